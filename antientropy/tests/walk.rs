@@ -8,7 +8,7 @@ use std::ops::Bound;
 use kvorum_antientropy::walk::{Named, lacking};
 use kvorum_antientropy::{Question, Walk, WalkStep};
 use kvorum_protocol::{
-    Actor, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, VersionSet,
+    About, Actor, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, VersionSet,
 };
 use kvorum_ring::{ClassId, PartitionCount, PartitionId};
 use proptest::collection::vec;
@@ -32,7 +32,9 @@ fn write(owner: &mut Owner, number: u32, actor: u64, deletes: bool) {
         false => Change::Value { bytes: vec![1].into(), expires_at_ms: None },
     };
     let operation = OperationId(u128::from(actor) << 64 | owner.len() as u128);
-    if let Ok(minted) = set.mint(Actor(actor), Replaces::Latest, change, operation) {
+    if let Ok(minted) =
+        set.mint(Actor(actor), Replaces::Latest, change, operation, About::default())
+    {
         owner.insert(name, (key, minted.set));
     }
 }

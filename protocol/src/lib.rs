@@ -3,7 +3,7 @@
 //! - [`version`]: dotted version vector sets, how a write is minted and under which actor, and how replicas merge.
 //! - [`mergeable`]: values that merge themselves: counters, sets, registers, maps.
 //! - [`context`]: the sealed token by which a write says what it replaces; [`session`]: the token by which a client reads its own writes.
-//! - [`key`]: buckets, keys, and what a store keeps for one key. [`large`]: how large values are cut.
+//! - [`key`]: buckets, keys, and what a store keeps for one key. [`large`]: how large values are cut. [`about`]: what is known about a value.
 //! - [`access`]: access tokens and their rights.
 //! - [`codec`]: the encoding of all this; [`frame`]: messages in a stream.
 //! - [`certificate`]: what may be wrong with a certificate; [`text`]: settings and secrets as editors save them.
@@ -12,6 +12,7 @@
 //! This crate is pure: no clock, no socket, no random number. Messages between nodes are in the node's crate, and the log's framing in the
 //! store's.
 
+pub mod about;
 pub mod access;
 pub mod certificate;
 pub mod codec;
@@ -27,6 +28,7 @@ pub mod session;
 pub mod text;
 pub mod version;
 
+pub use about::{About, Description, Tag};
 pub use access::{AccessToken, Grant, Rights, ShownToken, TokenDigest, TokenId, TokenName};
 pub use certificate::CertificateFault;
 pub use context::{Context, ContextError, ContextKeys};

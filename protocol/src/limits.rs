@@ -10,6 +10,9 @@ pub const BUCKET_NAME_BYTES: usize = 64;
 /// into stripes.
 pub const INLINE_VALUE_BYTES: usize = 1024 * 1024;
 
+/// What a writer may say of a value, in bytes of its texts together. It is part of every copy of the value's record, which is meant for the value.
+pub const DESCRIPTION_BYTES: usize = 4 * 1024;
+
 /// Bytes of each part of a large value but the last. One that was interrupted is sent again as a whole; each costs six files and an entry of
 /// the manifest.
 pub const PART_BYTES: u32 = 64 * 1024 * 1024;

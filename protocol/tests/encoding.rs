@@ -11,7 +11,8 @@ use kvorum_protocol::message::{
     RequestOptions, Response,
 };
 use kvorum_protocol::{
-    Actor, Change, ContextError, EncodedSet, MergeRule, OperationId, Record, Replaces, VersionSet,
+    About, Actor, Change, ContextError, EncodedSet, MergeRule, OperationId, Record, Replaces,
+    VersionSet,
 };
 use proptest::prelude::{Strategy, any, prop, proptest};
 use proptest::{prop_assert_eq, prop_oneof};
@@ -92,7 +93,13 @@ fn an_encoded_set_is_written_as_it_arrived_and_holds_its_values_once() {
 
 fn set_of(value_bytes: usize) -> VersionSet {
     let change = Change::Value { bytes: vec![7; value_bytes].into(), expires_at_ms: None };
-    let minted = VersionSet::empty().mint(Actor(1), Replaces::Nothing, change, OperationId(1));
+    let minted = VersionSet::empty().mint(
+        Actor(1),
+        Replaces::Nothing,
+        change,
+        OperationId(1),
+        About::default(),
+    );
     minted.expect("nothing is crowded").set
 }
 
@@ -144,15 +151,15 @@ fn a_newer_writers_field_is_kept_in_what_is_stored() {
 
 #[test]
 fn a_newer_writers_field_of_a_version_survives_mint_and_merge() {
-    // The last field that this version knows is written of large values alone.
-    let (dot, version) = samples::uploads().versions()[0].clone();
+    // The last field that this version knows is written of described values alone.
+    let (dot, version) = samples::uploads().versions()[1].clone();
     let pair = with_surplus(&encode(&(dot, version)));
     let (dot, version) =
         decode::<(kvorum_protocol::Dot, kvorum_protocol::Version)>(pair).expect("decodes");
-    assert_eq!((version.surplus.count(), version.is_open()), (1, true));
+    assert_eq!((version.surplus.count(), &version.about), (1, &samples::about()));
     let old = samples::uploads();
     let mut versions = old.versions().to_vec();
-    versions[0] = (dot, version);
+    versions[1] = (dot, version);
     let newer = VersionSet::from_parts(
         old.clock().clone(),
         versions,
@@ -287,6 +294,7 @@ fn any_request() -> impl Strategy<Value = Request> {
                 options,
                 expires_at_ms: expiry,
                 ttl_ms: None,
+                about: About::default(),
             })
         },
     )

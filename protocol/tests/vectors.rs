@@ -13,12 +13,14 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use kvorum_protocol::Record;
 use kvorum_protocol::codec::{Surplus, Tagged, decode, encode};
 use kvorum_protocol::frame::{read_message, write_frame, write_message};
 use kvorum_protocol::limits::{CLIENT_FRAME_BYTES, WHY_PATIENCE_MS};
 use kvorum_protocol::mergeable::{Stamped, State};
-use kvorum_protocol::message::{DiskRoom, Greeting, Request, Response, TokenTerms, WhyDone};
+use kvorum_protocol::message::{
+    DiskRoom, GetDone, GetOutcome, Greeting, Request, Response, TokenTerms, WhyDone,
+};
+use kvorum_protocol::{About, Record};
 use kvorum_ring::{ClassId, KeyHash, Layout};
 use serde::Deserialize;
 
@@ -143,6 +145,18 @@ const APPENDED: &[(&str, u32)] = &[
     ("in-session-response", 2),
     ("stored-response", 2),
     ("repair-response", 2),
+    ("put-request", 2),
+    ("get-request", 2),
+    ("get-stored-request", 2),
+    ("in-session-request", 2),
+    ("batch-put-request", 2),
+    ("batch-get-request", 2),
+    ("update-request", 2),
+    ("update-map-request", 2),
+    ("update-join-request", 2),
+    ("update-restore-request", 2),
+    ("merged-response", 2),
+    ("batch-merged-response", 2),
 ];
 
 /// The newest file of a message.
@@ -390,10 +404,48 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
         done.large = None;
     }
     assert_eq!(said_earlier::<Response>("repair-response-1"), repaired);
-    for name in ["get-response", "batch-get-response", "in-session-response", "stored-response"] {
-        let place = RESPONSES.iter().position(|response| *response == name).expect("a response");
-        let earlier = said_earlier::<Response>(&format!("{name}-1"));
-        assert_eq!(earlier, samples::responses()[place], "{name}");
+    // A value had nothing but its bytes, and a request nothing to say about it.
+    for name in ["get", "batch-get", "in-session", "stored", "merged", "batch-merged"] {
+        let name = format!("{name}-response");
+        let place = RESPONSES.iter().position(|response| **response == name);
+        let mut sample = samples::responses()[place.expect("a response")].clone();
+        forget_response(&mut sample);
+        assert_eq!(said_earlier::<Response>(&format!("{name}-1")), sample, "{name}");
+    }
+    for (name, sample) in REQUESTS.iter().zip(&mut samples::requests()) {
+        forget_request(sample);
+        if newest(name) > 1 {
+            assert_eq!(&said_earlier::<Request>(&format!("{name}-1")), sample, "{name}");
+        }
+    }
+}
+
+/// Leaves out what is known about values.
+fn forget_response(response: &mut Response) {
+    let forget = |done: &mut GetDone| {
+        done.values.iter_mut().for_each(|value| value.about = About::default());
+    };
+    match response {
+        Response::Get(done) | Response::Stored(done) => forget(done),
+        Response::Merged(done) => done.written_ms = None,
+        Response::InSession { response, .. } => forget_response(response),
+        Response::BatchGet(done) => done.outcomes.iter_mut().for_each(|outcome| match outcome {
+            GetOutcome::Done(done) => forget(done),
+            GetOutcome::Merged(done) => done.written_ms = None,
+            GetOutcome::Failed { .. } => {}
+        }),
+        other => panic!("{other:?} tells of no values"),
+    }
+}
+
+/// Leaves out what is said and asked about values.
+fn forget_request(request: &mut Request) {
+    match request {
+        Request::Put(put) => put.about = About::default(),
+        Request::BatchPut(batch) => batch.about = Vec::new(),
+        Request::Get(get) => get.about_only = false,
+        Request::InSession { request, .. } => forget_request(request),
+        _ => {}
     }
 }
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kvorum_antientropy::Leaves;
 use kvorum_protocol::{
-    BucketName, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Run, SetDigest,
-    Space, Upload,
+    About, BucketName, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Run,
+    SetDigest, Space, Upload,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
@@ -217,6 +217,8 @@ pub enum StoreWrite {
         change: Change,
         /// The client's name for the operation.
         operation: OperationId,
+        /// What is known about the value.
+        about: About,
     },
     /// A set from another node: replicated, repaired, handed off or exchanged.
     Merge {
@@ -231,6 +233,11 @@ pub enum StoreWrite {
 }
 
 impl StoreWrite {
+    /// A client's write that says nothing about its value.
+    pub fn update(replaces: Replaces, change: Change, operation: OperationId) -> StoreWrite {
+        StoreWrite::Update { replaces, change, operation, about: About::default() }
+    }
+
     /// Bytes that it adds to what waits for the disk, about.
     pub(crate) fn bytes(&self) -> usize {
         match self {

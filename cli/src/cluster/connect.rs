@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
-use kvorum_client::bucket::{DeleteRequest, GetRequest, Reply};
+use kvorum_client::bucket::{BatchGetRequest, DeleteRequest, GetRequest, Reply};
 use kvorum_client::large::PutFromRequest;
 use kvorum_client::merged::{ReadRequest, UpdateRequest};
 use kvorum_client::{
@@ -20,7 +20,7 @@ use kvorum_client::{
     SessionToken, Topology,
 };
 use kvorum_protocol::limits::SESSION_BYTES;
-use kvorum_protocol::message::{GetDone, MergedDone, PutDone, UpdateDone};
+use kvorum_protocol::message::{BatchGetDone, GetDone, MergedDone, PutDone, UpdateDone};
 use kvorum_protocol::{AccessToken, BucketName, MergeRule, RequestError, text};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -422,6 +422,7 @@ request!(write PutFromRequest: PutDone, PutError);
 request!(write DeleteRequest: PutDone, OperationError);
 request!(write UpdateRequest: UpdateDone, OperationError);
 request!(read GetRequest: GetDone);
+request!(read BatchGetRequest: BatchGetDone);
 request!(read ReadRequest: MergedDone);
 
 /// Runs futures concurrently. The results are in their order.

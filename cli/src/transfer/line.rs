@@ -1,8 +1,8 @@
 //! The lines of an export.
 //!
 //! ```text
-//! {"format":"kvorum-export","version":1,"ends":true,"buckets":[{"name":"default","rule":"siblings"}]}
-//! {"bucket":"default","key":"greeting","value":"hello"}
+//! {"format":"kvorum-export","version":2,"ends":true,"buckets":[{"name":"default","rule":"siblings"}]}
+//! {"bucket":"default","key":"greeting","value":"hello","written_ms":1700000000000,"content_type":"text/plain","tags":{"year":"2024"}}
 //! {"bucket":"default","key_base64":"/w==","value_base64":"AP8=","expires_at_ms":1800000000000}
 //! {"end":2}
 //! ```
@@ -11,10 +11,12 @@
 //! which an import joins with what is there; its readable value is for people and other programs.
 //! The last line counts the others, so that an incomplete export is noticed. Files of other programs may lack it, and `ends` with it.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kvorum_protocol::mergeable::{Joined, Operation, Stamped, State};
-use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, Key, MergeRule};
+use kvorum_protocol::message::{ArgumentKind, Bucket, BucketSettings};
+use kvorum_protocol::{About, BucketName, Description, Key, MergeRule};
 use kvorum_ring::ClassId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -24,8 +26,8 @@ use crate::encoding::{base64, from_base64};
 /// The format in the first line.
 const FORMAT: &str = "kvorum-export";
 
-/// The version of the format. Files of later versions are refused.
-const VERSION: u32 = 1;
+/// The version of the format. Files of later versions are refused. Version 2 tells about values; nothing else has changed.
+const VERSION: u32 = 2;
 
 /// The readable value of a counter, set, register or map.
 pub(crate) type Shows = fn(&Joined) -> Map<String, Value>;
@@ -77,6 +79,12 @@ struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     stamp_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    written_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tags: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     shows: Option<Map<String, Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<String>,
@@ -93,6 +101,15 @@ pub(crate) struct Held {
     pub(crate) expires_at_ms: Option<u64>,
     /// Whether it is the bytes of a client, without the stamp that the bucket may store.
     pub(crate) plain: bool,
+    /// What is known about it.
+    pub(crate) about: About,
+}
+
+impl Held {
+    /// The bytes of a client, of which nothing more is known.
+    pub(crate) fn plain(bytes: impl Into<Bytes>) -> Held {
+        Held { stored: bytes.into(), expires_at_ms: None, plain: true, about: About::default() }
+    }
 }
 
 /// A parsed line.
@@ -130,7 +147,7 @@ pub(crate) fn read_head(text: &str) -> Result<(Vec<Bucket>, bool), String> {
             "the first line does not name the format: {{\"format\":\"{FORMAT}\",\"version\":{VERSION},\"buckets\":[{{\"name\":\"default\",\"rule\":\"siblings\"}}]}}"
         ));
     }
-    if version != Some(VERSION.into()) {
+    if version > Some(VERSION.into()) {
         return Err("an export of a later version: import it with the kv that made it".to_owned());
     }
     let head: Head = serde_json::from_value(value).map_err(|error| error.to_string())?;
@@ -159,11 +176,15 @@ pub(crate) fn holds(
     shows: Shows,
 ) -> Result<String, String> {
     let (key, key_base64) = text_or_base64(key.as_bytes());
+    let description = held.about.description.as_deref().cloned().unwrap_or_default();
     let mut line = Line {
         bucket: Some(bucket.name.as_str().to_owned()),
         key,
         key_base64,
         expires_at_ms: held.expires_at_ms,
+        written_ms: held.about.written_ms,
+        tags: description.tags.into_iter().map(|tag| (tag.name, tag.value)).collect(),
+        content_type: description.content_type,
         ..Line::default()
     };
     match bucket.settings.rule {
@@ -210,21 +231,22 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said,
     let value = bytes("value", line.value, line.value_base64)?;
     let rule = bucket.settings.rule;
     let expires_at_ms = line.expires_at_ms;
+    let about = about(line.written_ms, line.content_type, line.tags)?;
     let held = match (value, line.state) {
         (Some(value), None) if !rule.is_mergeable() => match line.stamp_ms {
             Some(at_ms) if rule == MergeRule::LossyLww => {
                 let stored = Stamped { at_ms, value: value.into() }.encode();
-                Held { stored, expires_at_ms, plain: false }
+                Held { stored, expires_at_ms, plain: false, about }
             }
             Some(_) => return Err("only values of a lossy-lww bucket have a stamp".to_owned()),
-            None => Held { stored: value.into(), expires_at_ms, plain: true },
+            None => Held { expires_at_ms, about, ..Held::plain(value) },
         },
         (None, Some(state)) if rule.is_mergeable() => {
             if expires_at_ms.is_some() || line.stamp_ms.is_some() {
                 return Err(format!("a {} neither expires nor has a stamp", rule.name()));
             }
             let stored = state_of(rule, &state, line.shows.as_ref(), shows)?;
-            Held { stored, expires_at_ms: None, plain: false }
+            Held { stored, expires_at_ms: None, plain: false, about }
         }
         _ if rule.is_mergeable() => {
             return Err(format!(
@@ -242,6 +264,22 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said,
         }
     };
     Ok(Said::Holds(bucket.name.clone(), key, held))
+}
+
+/// What a line tells about its value.
+fn about(
+    written_ms: Option<u64>,
+    content_type: Option<String>,
+    tags: BTreeMap<String, String>,
+) -> Result<About, String> {
+    let says_something = content_type.is_some() || !tags.is_empty();
+    let description = Description { content_type, ..Description::of_tags(tags) };
+    let description = says_something.then(|| description.into());
+    let about = About { written_ms, description };
+    match about.is_valid() {
+        true => Ok(about),
+        false => Err(format!("what it tells about the value is {}", ArgumentKind::About)),
+    }
 }
 
 /// Checks that a state fits the merge rule and the readable value of its line.

@@ -98,7 +98,8 @@ async fn join(
             MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
             _ => Operation::Join { state: stored },
         };
-        bucket.update(key.to_bytes(), change).deadline(manner.deadline).send().await?;
+        let update = bucket.update(key.to_bytes(), change).about(held.about.clone());
+        update.deadline(manner.deadline).send().await?;
         done = Done::Written;
     }
     Ok(done)
@@ -175,6 +176,7 @@ impl Write<'_> {
     ) -> Result<Dot, OperationError> {
         let held = &wanted[place];
         let request = self.bucket.put(self.key.to_bytes(), held.stored.clone());
+        let request = request.about(held.about.clone());
         let request = match context {
             Some(context) => request.context(context.clone()),
             None => request.sibling(),
@@ -184,7 +186,8 @@ impl Write<'_> {
             None if self.manner.bucket_ttl => request,
             None => request.ttl(Duration::ZERO),
         };
-        let twins = wanted[..place].iter().filter(|other| *other == held).count();
+        let content = |held: &Held| (held.stored.clone(), held.expires_at_ms);
+        let twins = wanted[..place].iter().filter(|other| content(other) == content(held)).count();
         let operation = operation(self.bucket, self.key, held, twins, self.salt);
         let request = request.operation(operation).deadline(self.manner.deadline);
         Ok(request.send().await?.dot)
@@ -238,11 +241,8 @@ mod tests {
 
     #[test]
     fn what_is_there_as_often_and_as_long_is_not_missing() {
-        let held = |value: &'static str, expires_at_ms| Held {
-            stored: value.into(),
-            expires_at_ms,
-            plain: true,
-        };
+        let held =
+            |value: &'static str, expires_at_ms| Held { expires_at_ms, ..Held::plain(value) };
         let there = |values: &[(&'static str, Option<u64>)]| {
             values.iter().map(|(value, expiry)| (Bytes::from(*value), *expiry)).collect::<Vec<_>>()
         };

@@ -139,7 +139,7 @@ mod tests {
             hash: ContentHash::of_part(&[ContentHash::of_piece(bytes)]),
         };
         let large = Some(Manifest { parts: parts.iter().map(part).collect() });
-        GetValue { dot: Dot::new(Actor(7), 2), value: Bytes::new(), expires_at_ms: None, large }
+        GetValue { large, ..GetValue::new(Dot::new(Actor(7), 2), Bytes::new()) }
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Chain, Cursor, Read};
 
-use bytes::Bytes;
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, Key};
 use kvorum_ring::KeyHash;
@@ -299,7 +298,7 @@ impl<R: BufRead> Table<R> {
         if let Some(earlier) = self.seen.insert(hash, line) {
             return Err(format!("its key is that of line {earlier}"));
         }
-        let held = Held { stored: Bytes::from(value), expires_at_ms: None, plain: true };
+        let held = Held::plain(value);
         Ok(Some(Entry { line, bucket: self.bucket.clone(), key, held }))
     }
 }

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use kvorum_client::Client;
 use kvorum_client::bucket::Reply;
-use kvorum_client::large::size_of;
 use kvorum_protocol::explain::{Explanation, Sibling, explain};
 use kvorum_protocol::limits::LIST_PAGE_ITEMS;
 use kvorum_protocol::message::{GetDone, GetValue, ListItem, WriteMode};
@@ -321,7 +320,7 @@ pub(super) async fn show(
         table.row(vec![
             (number + 1).to_string(),
             style.dim(&value.dot.to_string()),
-            units::count(size_of(value)),
+            units::count(value.size()),
             written,
             by,
             mode,
@@ -406,7 +405,7 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
             let opened = opened.map_err(|error| {
                 explain::operation(&format!("read {name}"), &error, &client.topology())
             })?;
-            (kvorum_client::Source::stream(opened), Some(size_of(chosen)))
+            (kvorum_client::Source::stream(opened), Some(chosen.size()))
         }
         (None, None) => unreachable!("the parser wants one of them"),
     };
@@ -489,12 +488,7 @@ mod tests {
 
     #[test]
     fn a_sibling_is_picked_by_its_dot_or_its_number_from_one() {
-        let value = |counter| GetValue {
-            dot: Dot::new(Actor(7), counter),
-            value: Bytes::new(),
-            expires_at_ms: None,
-            large: None,
-        };
+        let value = |counter| GetValue::new(Dot::new(Actor(7), counter), Bytes::new());
         let values = [value(1), value(2)];
         assert_eq!(picked(&values, "2"), Ok(&values[1]));
         assert_eq!(picked(&values, &values[0].dot.to_string()), Ok(&values[0]));

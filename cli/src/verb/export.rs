@@ -204,6 +204,7 @@ impl Export {
                                 stored: value.value,
                                 expires_at_ms: value.expires_at_ms,
                                 plain,
+                                about: value.about,
                             })
                             .collect();
                         // Their dots differ from cluster to cluster.

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kvorum_client::bucket::Reply;
-use kvorum_client::large::size_of;
 use kvorum_client::{Bucket, Client, OperationError, Reader};
 use kvorum_protocol::message::{GetDone, GetValue};
 use kvorum_protocol::{BucketName, Key};
@@ -24,6 +23,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{Align, Output, Style, Table, units};
 use crate::transfer::Flow;
 use crate::transfer::partial::Partial;
+use crate::verb::stat::about_json;
 
 pub(crate) const GET_EXAMPLES: &str = "\
 Examples:
@@ -207,7 +207,7 @@ pub(super) async fn each_key<'a, R: Request<Error = OperationError>>(
 }
 
 /// The worse of two exit codes: an unknown outcome, then other failures, then a missing key.
-fn worse(one: ExitCode, other: ExitCode) -> ExitCode {
+pub(super) fn worse(one: ExitCode, other: ExitCode) -> ExitCode {
     let order = [ExitCode::Success, ExitCode::NotFound, ExitCode::Conflict, ExitCode::Unavailable];
     let rank = |code: ExitCode| match code {
         ExitCode::Unknown => usize::MAX,
@@ -241,7 +241,7 @@ impl Delivery<'_> {
 
     async fn to_stdout(&self, value: &GetValue, range: Option<ByteRange>) -> Outcome<()> {
         let mut reader = self.open(value, range.unwrap_or(ByteRange::ALL)).await?;
-        let total = range.is_none().then(|| size_of(reader.value()));
+        let total = range.is_none().then(|| reader.value().size());
         let mut flow = Flow::new(self.output.beside_bytes(), "Reading", total);
         let (mut written, is_large) = (0, reader.value().large.is_some());
         while let Some(bytes) = reader.next().await.map_err(|error| self.failed(&error))? {
@@ -271,7 +271,7 @@ impl Delivery<'_> {
             // Another value has taken its place meanwhile.
             value = reader.value().clone();
         };
-        let mut flow = Flow::new(self.output, "Reading", Some(size_of(&value)));
+        let mut flow = Flow::new(self.output, "Reading", Some(value.size()));
         flow.reach(partial.written());
         let broken_off = |error: OperationError| {
             let failure = self.failed(&error);
@@ -375,7 +375,7 @@ impl Found<'_> {
     fn too_large(&self, selection: Selection) -> Option<Failure> {
         let Chosen::One(value) = choose(&self.read.values, selection) else { return None };
         value.large.as_ref()?;
-        let (text, size) = (key_text(self.key), units::bytes(size_of(value)));
+        let (text, size) = (key_text(self.key), units::bytes(value.size()));
         let key = key_arguments(self.key, self.bucket);
         let failure = Failure::new(ExitCode::Refused, format!("{text} has {size}: get it alone"));
         Some(failure.advise(format!("kv get {key} --file FILE")))
@@ -444,7 +444,7 @@ fn siblings_table(values: &[GetValue], style: Style) -> Table {
     for (number, value) in values.iter().enumerate() {
         table.row(vec![
             (number + 1).to_string(),
-            units::count(size_of(value)),
+            units::count(value.size()),
             style.dim(&value.dot.to_string()),
             preview(value),
         ]);
@@ -483,11 +483,13 @@ fn beginning(value: &[u8]) -> String {
 /// A value: as base64, and as text when it is text. A large one has no place in a document: both are null.
 pub(super) fn value_json(value: &GetValue) -> Value {
     let bytes = Some(&value.value).filter(|_| value.large.is_none());
-    json!({
+    let mut document = json!({
         "value": bytes.and_then(|bytes| std::str::from_utf8(bytes).ok()),
-        "value_base64": bytes.map(|bytes| base64(bytes)), "bytes": size_of(value),
+        "value_base64": bytes.map(|bytes| base64(bytes)), "bytes": value.size(),
         "dot": value.dot.to_string(), "expires_at_ms": value.expires_at_ms,
-    })
+    });
+    merge(&mut document, about_json(&value.about));
+    document
 }
 
 /// Adds the fields of one JSON object to another.
@@ -507,12 +509,7 @@ mod tests {
     use crate::exit_code::ExitCode;
 
     fn value(text: &'static [u8]) -> GetValue {
-        GetValue {
-            dot: Dot::new(Actor(7), 1),
-            value: Bytes::from_static(text),
-            expires_at_ms: None,
-            large: None,
-        }
+        GetValue::new(Dot::new(Actor(7), 1), Bytes::from_static(text))
     }
 
     #[test]

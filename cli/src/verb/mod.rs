@@ -34,6 +34,7 @@ mod put;
 mod repair;
 mod ring;
 mod sim;
+mod stat;
 mod stats;
 mod status;
 mod tasks;
@@ -152,6 +153,9 @@ pub(crate) enum Verb {
     /// Write a value to standard output or a file, byte for byte
     #[command(after_help = get::GET_EXAMPLES)]
     Get(get::GetArguments),
+    /// Show what is known about values: size, time, type, tags
+    #[command(after_help = stat::STAT_EXAMPLES)]
+    Stat(stat::StatArguments),
     /// Delete a key
     #[command(after_help = delete::DELETE_EXAMPLES)]
     Delete(delete::DeleteVerb),
@@ -264,6 +268,7 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Dev(options) => wait(dev::run(&options, output)),
         Verb::Put(options) => wait(put::run(&options, output)),
         Verb::Get(options) => wait(get::run(&options, output)),
+        Verb::Stat(options) => wait(stat::run(&options, output)),
         Verb::Delete(delete::DeleteVerb::Keys(options)) => wait(delete::run(&options, output)),
         Verb::Delete(delete::DeleteVerb::Prefix(options)) => {
             wait(delete_prefix::run(&options, output))

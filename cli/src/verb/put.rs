@@ -11,8 +11,8 @@ use kvorum_client::bucket::Reply;
 use kvorum_client::large::{Progress, PutFromRequest};
 use kvorum_client::{Bucket, Client, OperationError, PutError};
 use kvorum_protocol::limits::PART_BYTES;
-use kvorum_protocol::message::{GetDone, PutDone};
-use kvorum_protocol::{Context, Key};
+use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone};
+use kvorum_protocol::{About, Context, Description, Key};
 use serde_json::{Value, json};
 
 use crate::args::{KeyArguments, ReplacesArguments, WriteArguments, ttl};
@@ -35,6 +35,7 @@ Examples:
   kv put cart milk,eggs --resolve                reads the siblings and replaces exactly those
   kv put greeting hello --operation 000102030405060708090a0b0c0d0e0f --retry
   kv put code 4711 --ttl 10m                     reads as deleted after ten minutes
+  kv put photo --file cat.jpg --content-type image/jpeg --tag year=2024 --tag place=Lisbon
   kv put greeting hello --session mine           kv get --session mine shows it, or what came after it
 ";
 
@@ -61,7 +62,43 @@ pub(crate) struct PutArguments {
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<Duration>,
     #[command(flatten)]
+    about: AboutArguments,
+    #[command(flatten)]
     write: WriteArguments,
+}
+
+/// What is said about the value.
+#[derive(Debug, Clone, Args)]
+struct AboutArguments {
+    /// What the value is, such as image/png: kv stat shows it
+    #[arg(long, value_name = "TYPE", help_heading = "About the value")]
+    content_type: Option<String>,
+    /// A tag of yours; may be given several times
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = tag, help_heading = "About the value")]
+    tags: Vec<(String, String)>,
+}
+
+fn tag(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+impl AboutArguments {
+    /// The same for the request.
+    ///
+    /// # Errors
+    /// No value can be described like that.
+    fn about(&self) -> Outcome<About> {
+        let AboutArguments { content_type, tags } = self.clone();
+        let says_something = content_type.is_some() || !tags.is_empty();
+        let description = Description { content_type, ..Description::of_tags(tags) };
+        let description = says_something.then(|| description.into());
+        let about = About { written_ms: None, description };
+        match about.is_valid() {
+            true => Ok(about),
+            false => Err(Failure::usage(format!("no value takes {}", ArgumentKind::About))),
+        }
+    }
 }
 
 /// The source of a value.
@@ -111,6 +148,7 @@ impl PutArguments {
 
 /// Stores the value.
 pub(super) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitCode> {
+    let about = options.about.about()?;
     let source = options.source();
     let content = source.open()?;
     let mut session = SessionFile::open(&options.write.session)?;
@@ -118,7 +156,8 @@ pub(super) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
     let KeyArguments { key, bucket } = &options.key;
     check_rule(&client, bucket, Access::Write, |rule| !rule.is_mergeable()).await?;
     let bucket = client.bucket_named(bucket.clone());
-    let mut request = store(&bucket, key, content, source.bytes(), output).with(&options.write);
+    let request = store(&bucket, key, content, source.bytes(), output).about(about);
+    let mut request = request.with(&options.write);
     if let Some(ttl) = options.ttl {
         request = request.ttl(ttl);
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Delete, Get, GetDone, GetOutcome, List,
-    ListDone, MergedDone, Put, PutDone, PutItem, PutOutcome, Request, RequestError, RequestOptions,
-    Response, Why, WhyDone,
+    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Delete, Get, GetDone, GetOutcome, GetValue,
+    List, ListDone, MergedDone, Put, PutDone, PutItem, PutOutcome, Request, RequestError,
+    RequestOptions, Response, Why, WhyDone,
 };
-use kvorum_protocol::{BucketName, Context, Key, OperationId, Replaces};
+use kvorum_protocol::{About, BucketName, Context, Key, OperationId, Replaces};
 
 pub use crate::call::Reply;
 use crate::call::{Call, Ready, is_large, only};
@@ -43,6 +43,7 @@ impl Bucket {
             replaces: Replaces::Latest,
             expires_at_ms: None,
             ttl_ms: None,
+            about: About::default(),
             settings: Settings::new(&self.client),
         }
     }
@@ -51,7 +52,17 @@ impl Bucket {
     /// [`any_size`](GetRequest::any_size) is asked for.
     pub fn get(&self, key: impl Into<Bytes>) -> GetRequest {
         let settings = Settings::new(&self.client);
-        GetRequest { bucket: self.clone(), key: key.into(), any_size: false, settings }
+        let (any_size, about_only) = (false, false);
+        GetRequest { bucket: self.clone(), key: key.into(), any_size, about_only, settings }
+    }
+
+    /// Reads what is known about the values of a key, whatever their size, without their bytes. [`GetValue::size`] tells how long they are, and
+    /// [`GetValue::about`] the rest. Values that merge themselves are read by [`Bucket::read`].
+    ///
+    /// [`GetValue::size`]: kvorum_protocol::message::GetValue::size
+    /// [`GetValue::about`]: kvorum_protocol::message::GetValue::about
+    pub fn stat(&self, key: impl Into<Bytes>) -> GetRequest {
+        GetRequest { any_size: true, about_only: true, ..self.get(key) }
     }
 
     /// Deletes the value of a key: by default whatever the coordinator holds.
@@ -72,7 +83,13 @@ impl Bucket {
 
     /// Reads several keys. Each succeeds or fails by itself, one above 1 MiB with [`RequestError::LargeValue`]. At most [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS).
     pub fn get_batch(&self, keys: Vec<Key>) -> BatchGetRequest {
-        BatchGetRequest { bucket: self.clone(), keys, settings: Settings::new(&self.client) }
+        let settings = Settings::new(&self.client);
+        BatchGetRequest { bucket: self.clone(), keys, about_only: false, settings }
+    }
+
+    /// As [`Bucket::stat`], of several keys. Each succeeds or fails by itself. Of values that merge themselves it is all that a read tells.
+    pub fn stat_batch(&self, keys: Vec<Key>) -> BatchGetRequest {
+        BatchGetRequest { about_only: true, ..self.get_batch(keys) }
     }
 
     /// Lists the keys that begin with `prefix`, in order, a page at a time.
@@ -256,11 +273,19 @@ macro_rules! settings {
             self
         }
     };
+    (@about) => {
+        /// What is said about the value: its type, tags, and of a copy when it was written. Reads tell it:
+        /// [`GetValue::about`](kvorum_protocol::message::GetValue::about).
+        pub fn about(mut self, about: About) -> Self {
+            self.about = about;
+            self
+        }
+    };
 }
 pub(crate) use settings;
 
 settings! {
-    PutRequest: context sibling expiry w strict deadline operation retry;
+    PutRequest: context sibling expiry about w strict deadline operation retry;
     GetRequest: r strict deadline;
     DeleteRequest: context w strict deadline operation retry;
     BatchPutRequest: w strict deadline retry;
@@ -304,6 +329,7 @@ pub struct PutRequest {
     pub(crate) replaces: Replaces<Context>,
     pub(crate) expires_at_ms: Option<u64>,
     pub(crate) ttl_ms: Option<u64>,
+    pub(crate) about: About,
     pub(crate) settings: Settings,
 }
 
@@ -334,6 +360,7 @@ impl PutRequest {
             options: self.settings.options.clone(),
             expires_at_ms: self.expires_at_ms,
             ttl_ms: self.ttl_ms,
+            about: self.about,
         };
         Ok(self.settings.write(&self.bucket, Request::Put(put), accept_put))
     }
@@ -354,6 +381,7 @@ pub struct GetRequest {
     bucket: Bucket,
     key: Bytes,
     any_size: bool,
+    about_only: bool,
     settings: Settings,
 }
 
@@ -375,7 +403,8 @@ impl GetRequest {
 
     pub(crate) fn ready(self) -> Result<Ready<GetDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
-        let get = Get { bucket, key: self.settings.key(&self.key)?, options };
+        let get = Get::new(bucket, self.settings.key(&self.key)?, options);
+        let get = Get { about_only: self.about_only, ..get };
         let accept = |response| match response {
             Response::Get(done) => Some(get_done(done)),
             _ => None,
@@ -437,7 +466,7 @@ impl BatchPutRequest {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
         let items = self.items.into_iter();
         let items = items.map(|item| PutItem { replaces: exactly(item.replaces), ..item });
-        let batch = Request::BatchPut(BatchPut { bucket, items: items.collect(), options });
+        let batch = Request::BatchPut(BatchPut::new(bucket, items.collect(), options));
         Ok(self.settings.write(&self.bucket, batch, |response| match response {
             Response::BatchPut(done) => {
                 let outcomes = done.outcomes.into_iter().map(|outcome| match outcome {
@@ -457,6 +486,7 @@ impl BatchPutRequest {
 pub struct BatchGetRequest {
     bucket: Bucket,
     keys: Vec<Key>,
+    about_only: bool,
     settings: Settings,
 }
 
@@ -471,11 +501,12 @@ impl BatchGetRequest {
 
     pub(crate) fn ready(self) -> Result<Ready<BatchGetDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
-        let batch = Request::BatchGet(BatchGet { bucket, keys: self.keys, options });
+        let (keys, about_only) = (self.keys, self.about_only);
+        let batch = Request::BatchGet(BatchGet { bucket, keys, options, about_only });
         Ok(self.settings.read(&self.bucket, batch, |response| match response {
             Response::BatchGet(done) => {
                 let outcomes = done.outcomes.into_iter().map(|outcome| match outcome {
-                    GetOutcome::Done(done) if done.values.iter().any(is_large) => {
+                    GetOutcome::Done(done) if done.values.iter().any(has_to_be_opened) => {
                         GetOutcome::Failed { error: RequestError::LargeValue }
                     }
                     GetOutcome::Done(done) => GetOutcome::Done(get_done(done)),
@@ -487,6 +518,11 @@ impl BatchGetRequest {
             _ => None,
         }))
     }
+}
+
+/// Whether a value is large, and its bytes were wanted.
+fn has_to_be_opened(value: &GetValue) -> bool {
+    is_large(value) && value.left_out.is_none()
 }
 
 /// A page of keys that has not been asked for.
@@ -554,7 +590,7 @@ impl StoredRequest {
     /// version.
     pub async fn send(self) -> Result<Reply<GetDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
-        let get = Get { bucket, key: self.settings.key(&self.key)?, options };
+        let get = Get::new(bucket, self.settings.key(&self.key)?, options);
         let accept = |response| match response {
             Response::Stored(done) => Some(get_done(done)),
             _ => None,

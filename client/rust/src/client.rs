@@ -556,7 +556,7 @@ mod tests {
     fn get(key: &'static str) -> Request {
         let options = RequestOptions::new(OperationId(1));
         let key = Key::new(key.as_bytes()).expect("a key");
-        Request::Get(Get { bucket: "default".parse().expect("a name"), key, options })
+        Request::Get(Get::new("default".parse().expect("a name"), key, options))
     }
 
     fn preferred(topology: &Topology, request: &Request) -> Vec<NodeId> {

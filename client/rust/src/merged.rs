@@ -35,9 +35,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_protocol::OperationId;
 use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{Get, MergedDone, Request, Response, Update, UpdateDone};
+use kvorum_protocol::{About, OperationId};
 
 use crate::bucket::{Bucket, Settings, merged_done, settings};
 use crate::call::{Ready, Reply, only};
@@ -47,7 +47,8 @@ impl Bucket {
     /// Applies an operation to a counter, set, register or map. It has to fit the bucket's merge rule.
     pub fn update(&self, key: impl Into<Bytes>, change: Operation) -> UpdateRequest {
         let settings = Settings::new(&self.client);
-        UpdateRequest { bucket: self.clone(), key: key.into(), change, settings }
+        let about = About::default();
+        UpdateRequest { bucket: self.clone(), key: key.into(), change, about, settings }
     }
 
     /// Reads a counter, set, register or map. Buckets with other merge rules are read by [`Bucket::get`].
@@ -57,7 +58,7 @@ impl Bucket {
 }
 
 settings! {
-    UpdateRequest: w strict deadline operation retry;
+    UpdateRequest: about w strict deadline operation retry;
     ReadRequest: r strict deadline;
 }
 
@@ -68,6 +69,7 @@ pub struct UpdateRequest {
     bucket: Bucket,
     key: Bytes,
     change: Operation,
+    about: About,
     settings: Settings,
 }
 
@@ -84,7 +86,8 @@ impl UpdateRequest {
     pub(crate) fn ready(self) -> Result<Ready<UpdateDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
         let key = self.settings.key(&self.key)?;
-        let update = Request::Update(Update { bucket, key, change: self.change, options });
+        let (change, about) = (self.change, self.about);
+        let update = Request::Update(Update { bucket, key, change, options, about });
         Ok(self.settings.write(&self.bucket, update, only!(Response::Update)))
     }
 }
@@ -109,7 +112,7 @@ impl ReadRequest {
 
     pub(crate) fn ready(self) -> Result<Ready<MergedDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
-        let get = Get { bucket, key: self.settings.key(&self.key)?, options };
+        let get = Get::new(bucket, self.settings.key(&self.key)?, options);
         Ok(self.settings.read(&self.bucket, Request::Get(get), |response| match response {
             Response::Merged(done) => Some(merged_done(done)),
             _ => None,

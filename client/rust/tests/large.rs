@@ -12,7 +12,7 @@ use std::task::{self, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_client::large::{Cut, Progress, size_of};
+use kvorum_client::large::{Cut, Progress};
 use kvorum_client::{
     Bucket, Client, Config, Endpoint, ErrorKind, OperationError, PutError, Source,
 };
@@ -68,7 +68,7 @@ async fn read(bucket: &Bucket, key: &'static str) -> Result<Vec<u8>, OperationEr
     while let Some(more) = reader.next().await? {
         all.extend_from_slice(&more);
     }
-    assert_eq!(all.len() as u64, size_of(reader.value()));
+    assert_eq!(all.len() as u64, reader.value().size());
     Ok(all)
 }
 

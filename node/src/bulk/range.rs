@@ -253,7 +253,7 @@ impl ReadRange {
         let GetRange { bucket, key, options, .. } = &self.range;
         let (bucket, key) = (bucket.clone(), key.clone());
         let options = RequestOptions { strict: true, ..RequestOptions::new(options.operation) };
-        turn.to_engine = Some(Request::Get(Get { bucket, key, options }));
+        turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
         Progress::Waiting
     }
 }

@@ -139,7 +139,7 @@ impl Task for RepairValues {
                     strict: true,
                     ..RequestOptions::new(self.repair.options.operation)
                 };
-                turn.to_engine = Some(Request::Get(Get { bucket, key, options }));
+                turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
                 Progress::Waiting
             }
             (Phase::Reading(done), Response::Get(read)) => self.look(turn, done, read.values),

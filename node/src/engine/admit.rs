@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use kvorum_protocol::message::{
-    ArgumentKind, BatchGet, BatchPut, BeginUpload, BucketSettings, Delete, FinishUpload,
+    ArgumentKind, BatchGet, BatchPut, BeginUpload, BucketSettings, Delete, Features, FinishUpload,
     Get as GetRequest, LimitKind, List as ListRequest, MergeRule, Put as PutRequest, Repair,
     RepairTarget, Request, RequestError, RequestOptions, Update, UploadRequest,
 };
 use kvorum_protocol::{
-    Change, Context, Finish, Manifest, Replaces, Session, SessionToken, Stamping, limits as bounds,
+    About, Change, Context, Finish, Manifest, Replaces, Session, SessionToken, Stamping,
+    limits as bounds,
 };
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{Now, Wanted};
@@ -20,7 +21,7 @@ use kvorum_store::{Now, Wanted};
 use crate::engine::batch::Batch;
 use crate::engine::clocks::Clocks;
 use crate::engine::forward::{Forward, Relay};
-use crate::engine::get::{Get, Read};
+use crate::engine::get::{Get, Look, Read};
 use crate::engine::list::{List, Listing};
 use crate::engine::machine::{Machine, small};
 use crate::engine::peers::Peers;
@@ -81,7 +82,7 @@ impl Desk<'_> {
             Request::AbortUpload(ref abort) => Task::Write(self.check_abort(abort)?),
             Request::Get(ref get) => Task::Read(self.check_get(get)?),
             Request::GetStored(ref get) => {
-                Task::Read(Read { stored: true, ..self.check_get(get)? })
+                Task::Read(Read { look: Look::Stored, ..self.check_get(get)? })
             }
             Request::InSession { session, request } => {
                 return self.in_session(session, *request, hops, deadline_ns);
@@ -222,7 +223,21 @@ impl Desk<'_> {
                 return Err(invalid(ArgumentKind::Rule));
             }
         };
-        self.check_write(place, &put.replaces, change, &put.options)
+        let about = self.about(&put.about)?;
+        let write = self.check_write(place, &put.replaces, change, &put.options)?;
+        Ok(Write { about, ..write })
+    }
+
+    /// What is known about a value that is written now.
+    fn about(&self, about: &About) -> Result<About, RequestError> {
+        if !about.is_valid() {
+            return Err(invalid(ArgumentKind::About));
+        }
+        if !about.is_empty() {
+            self.view.knows(Features::ABOUT)?;
+        }
+        let written_ms = about.written_ms.or_else(|| Some(self.clocks.written_ms(self.now)));
+        Ok(About { written_ms, ..about.clone() })
     }
 
     /// When a value expires that is written now.
@@ -249,7 +264,7 @@ impl Desk<'_> {
         if self.view.bucket(&begin.bucket)?.rule != MergeRule::Siblings {
             return Err(invalid(ArgumentKind::Rule));
         }
-        self.view.takes_uploads()?;
+        self.view.knows(Features::LARGE_VALUES)?;
         let change = Change::Begin { begun_ms: self.clocks.written_ms(self.now) };
         self.check_write(place, &Replaces::Nothing, change, &begin.options)
     }
@@ -262,7 +277,10 @@ impl Desk<'_> {
         let expires_at_ms = self.expires_at_ms(settings, expiry, &finish.options)?;
         let (upload, manifest) = (finish.upload, Manifest { parts: finish.parts.clone() });
         let change = Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms }));
-        self.check_write(place, &finish.replaces, change, &finish.options)
+        // The upload knows when it was begun.
+        let about = About { written_ms: finish.about.written_ms, ..self.about(&finish.about)? };
+        let write = self.check_write(place, &finish.replaces, change, &finish.options)?;
+        Ok(Write { about, ..write })
     }
 
     fn check_abort(&self, abort: &UploadRequest) -> Result<Write, RequestError> {
@@ -285,7 +303,9 @@ impl Desk<'_> {
             return Err(invalid(ArgumentKind::Rule));
         }
         let change = Change::Operation(Box::new(update.change.clone()));
-        self.check_write(place, &Replaces::Latest, change, &update.options)
+        let about = self.about(&update.about)?;
+        let write = self.check_write(place, &Replaces::Latest, change, &update.options)?;
+        Ok(Write { about, ..write })
     }
 
     fn check_write(
@@ -307,7 +327,19 @@ impl Desk<'_> {
         let (operation, retry, rule) = (options.operation, options.retry, settings.rule);
         let (sloppy, session) = (is_sloppy(options), None);
         let Quorums { w, bucket_w, .. } = quorums;
-        Ok(Write { place, rule, replaces, change, operation, w, bucket_w, retry, sloppy, session })
+        Ok(Write {
+            place,
+            rule,
+            replaces,
+            change,
+            operation,
+            about: About::default(),
+            w,
+            bucket_w,
+            retry,
+            sloppy,
+            session,
+        })
     }
 
     fn replaces(
@@ -329,8 +361,9 @@ impl Desk<'_> {
         let settings = self.view.bucket(&get.bucket)?;
         let Quorums { r, bucket_w, .. } = quorums(settings, &get.options, &place)?;
         let (strict, sloppy) = (get.options.strict, is_sloppy(&get.options));
-        let (rule, stored, session) = (settings.rule, false, None);
-        Ok(Read { place, rule, stored, r, bucket_w, strict, sloppy, session })
+        let (rule, session) = (settings.rule, None);
+        let look = if get.about_only { Look::About } else { Look::Shown };
+        Ok(Read { place, rule, look, r, bucket_w, strict, sloppy, session })
     }
 
     fn list(

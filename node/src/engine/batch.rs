@@ -6,11 +6,11 @@
 //! In a session each item is a request of that session with its share of the room in the token, because all are under way at once. The reply's
 //! token is what they have made of it together.
 
-use kvorum_protocol::Session;
 use kvorum_protocol::message::{
-    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Get, GetOutcome, Put, PutOutcome, Request,
-    RequestOptions, Response,
+    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Get, GetOutcome, Put, PutItem, PutOutcome,
+    Request, RequestOptions, Response,
 };
+use kvorum_protocol::{About, Session};
 use kvorum_ring::KeyHash;
 
 use crate::engine::machine::{Machine, Part, Progress, Turn, error_of};
@@ -36,8 +36,9 @@ enum Kind {
 impl Batch {
     /// A batch of puts; each keeps its own operation id.
     pub(crate) fn of_puts(batch: BatchPut, deadline_ns: u64) -> Batch {
-        let BatchPut { bucket, items, options } = batch;
-        let request = |item: kvorum_protocol::message::PutItem| {
+        let BatchPut { bucket, items, options, about } = batch;
+        let about = about.into_iter().chain(std::iter::repeat(About::default()));
+        let request = |(item, about): (PutItem, About)| {
             Request::Put(Put {
                 bucket: bucket.clone(),
                 key: item.key,
@@ -46,16 +47,19 @@ impl Batch {
                 options: RequestOptions { operation: item.operation, ..options.clone() },
                 expires_at_ms: item.expires_at_ms,
                 ttl_ms: item.ttl_ms,
+                about,
             })
         };
-        Batch::new(Kind::Put, items.into_iter().map(request).collect(), deadline_ns)
+        Batch::new(Kind::Put, items.into_iter().zip(about).map(request).collect(), deadline_ns)
     }
 
     /// A batch of gets.
     pub(crate) fn of_gets(batch: BatchGet, deadline_ns: u64) -> Batch {
-        let BatchGet { bucket, keys, options } = batch;
-        let request =
-            |key| Request::Get(Get { bucket: bucket.clone(), key, options: options.clone() });
+        let BatchGet { bucket, keys, options, about_only } = batch;
+        let request = |key| {
+            let (bucket, options) = (bucket.clone(), options.clone());
+            Request::Get(Get { bucket, key, options, about_only })
+        };
         Batch::new(Kind::Get, keys.into_iter().map(request).collect(), deadline_ns)
     }
 

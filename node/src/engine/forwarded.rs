@@ -117,7 +117,7 @@ mod tests {
         let (bucket, key) = ("b".parse().unwrap(), Key::new("k").unwrap());
         let replaces = Replaces::Latest;
         let settings = RequestOptions::new(OperationId(1));
-        let get = Get { bucket, key, options: settings.clone() };
+        let get = Get::new(bucket, key, settings.clone());
         let Get { bucket, key, .. } = get.clone();
         let (read, write) = (
             Request::Get(get),

@@ -38,8 +38,8 @@
 //! and says the count with its answer. If that was known before the owners were read, there was none since, and they are not read again.
 
 use kvorum_protocol::message::{
-    Get as GetRequest, GetDone, Happened, MergeRule, MergedDone, OwnerCause, OwnerFailure, Request,
-    RequestError, RequestOptions, Response, Way,
+    Get as GetRequest, GetDone, GetValue, Happened, MergeRule, MergedDone, OwnerCause,
+    OwnerFailure, Request, RequestError, RequestOptions, Response, Way,
 };
 use kvorum_protocol::{Clock, EncodedSet, OperationId, SetDigest, Space};
 use kvorum_ring::NodeId;
@@ -58,14 +58,24 @@ use crate::engine::view::Place;
 use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
 
+/// What a reply tells of what was read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Look {
+    /// What it shows.
+    Shown,
+    /// The same without the bytes of values.
+    About,
+    /// What is stored.
+    Stored,
+}
+
 /// What a client wants to read, checked.
 #[derive(Clone, Debug)]
 pub(crate) struct Read {
     pub(crate) place: Place,
     /// The bucket's.
     pub(crate) rule: MergeRule,
-    /// The reply is what is stored, not what it shows.
-    pub(crate) stored: bool,
+    pub(crate) look: Look,
     /// Answers to wait for.
     pub(crate) r: usize,
     /// Durable copies that the bucket's writes wait for.
@@ -430,7 +440,7 @@ impl Get {
                 sloppy: false,
                 ..RequestOptions::new(OperationId(turn.token.0.into()))
             };
-            let get = GetRequest { bucket: key.bucket.clone(), key: key.key.clone(), options };
+            let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
             let (request, deadline_ns) = (Request::Get(get), self.deadline_ns);
             turn.begin(Part { index: 0, request, deadline_ns });
         }
@@ -596,9 +606,12 @@ impl Get {
         let (hash, keys) = (self.read.place.hash, &turn.view.context_keys);
         let seen = merged.map(|set| set.visible_clock()).filter(|clock| !clock.is_empty());
         let context = seen.map(|clock| keys.seal(hash, &clock));
-        let Read { stored, rule, .. } = self.read;
-        let look = if stored { shown::stored } else { shown::shown };
-        let shown = match look(merged, rule, turn.now.wall_ms) {
+        let Read { look, rule, .. } = self.read;
+        let shown = match look {
+            Look::Stored => shown::stored(merged, rule, turn.now.wall_ms),
+            Look::Shown | Look::About => shown::shown(merged, rule, turn.now.wall_ms),
+        };
+        let shown = match shown {
             Ok(shown) => shown,
             Err(error) => return self.answer(turn, Response::Error { error }),
         };
@@ -606,12 +619,24 @@ impl Get {
         let (owners, fallbacks) = (small(self.owners.counted().len()), small(self.at_fallbacks()));
         let needed = small(self.owners.needed());
         let response = match shown {
-            Shown::Values(values) => {
+            Shown::Values(mut values) => {
+                if look == Look::About {
+                    values.iter_mut().for_each(GetValue::leave_out);
+                }
                 let done = GetDone { values, context, complete, owners, fallbacks, needed };
-                if stored { Response::Stored(done) } else { Response::Get(done) }
+                if look == Look::Stored { Response::Stored(done) } else { Response::Get(done) }
             }
             Shown::Merged(value) => {
-                Response::Merged(MergedDone { value, context, complete, owners, fallbacks, needed })
+                let written_ms = merged.and_then(|set| set.written_ms());
+                Response::Merged(MergedDone {
+                    value,
+                    context,
+                    complete,
+                    owners,
+                    fallbacks,
+                    needed,
+                    written_ms,
+                })
             }
         };
         let is_everywhere = self.is_everywhere();

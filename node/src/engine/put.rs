@@ -44,7 +44,8 @@ use kvorum_protocol::message::{
     RequestError, RequestOptions, Response, UpdateDone, Way, WriteMode,
 };
 use kvorum_protocol::{
-    Change, Clock, Dot, EncodedSet, Found, MintRefusal, OperationId, Replaces, Space, Version,
+    About, Change, Clock, Dot, EncodedSet, Found, MintRefusal, OperationId, Replaces, Space,
+    Version,
 };
 use kvorum_ring::NodeId;
 use kvorum_store::{Hint, MintedDot, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
@@ -72,6 +73,8 @@ pub(crate) struct Write {
     pub(crate) replaces: Replaces,
     pub(crate) change: Change,
     pub(crate) operation: OperationId,
+    /// What is known about the value.
+    pub(crate) about: About,
     /// Durable copies to wait for.
     pub(crate) w: usize,
     /// Those that the bucket's writes wait for.
@@ -226,8 +229,9 @@ impl Put {
             false => Change::Delete,
         };
         let change = std::mem::replace(&mut self.write.change, kept);
-        let (replaces, operation) = (self.write.replaces.clone(), self.write.operation);
-        self.apply(turn, StoreWrite::Update { replaces, change, operation });
+        let Write { replaces, operation, about, .. } = &self.write;
+        let (replaces, operation, about) = (replaces.clone(), *operation, about.clone());
+        self.apply(turn, StoreWrite::Update { replaces, change, operation, about });
         Progress::Waiting
     }
 
@@ -285,7 +289,7 @@ impl Put {
         let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
         let key = &self.write.place.key;
         let options = RequestOptions::new(self.write.operation);
-        let get = GetRequest { bucket: key.bucket.clone(), key: key.key.clone(), options };
+        let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
         let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
         turn.begin(Part { index: 0, request, deadline_ns });
         Progress::Waiting

@@ -7,7 +7,7 @@
 use kvorum_protocol::limits as bounds;
 use kvorum_protocol::mergeable::{Joined, State, remembering, stamped};
 use kvorum_protocol::message::{GetValue, LimitKind, MergeRule, RequestError};
-use kvorum_protocol::{Dot, EncodedSet, Found, OperationId, Version, VersionSet};
+use kvorum_protocol::{About, Dot, EncodedSet, Found, OperationId, Version, VersionSet};
 
 /// What a get replies.
 pub(crate) enum Shown {
@@ -39,10 +39,10 @@ pub(crate) fn shown(
     Ok(match rule {
         MergeRule::Siblings => {
             let value = |(dot, version): &(Dot, Version)| GetValue {
-                dot: *dot,
-                value: version.value.clone(),
                 expires_at_ms: version.expires_at_ms,
                 large: version.manifest().cloned(),
+                about: version.about.clone(),
+                ..GetValue::new(*dot, version.value.clone())
             };
             let values = set.into_iter().flat_map(|set| unexpired(set, wall_ms)).map(value);
             Shown::Values(values.collect())
@@ -77,7 +77,8 @@ pub(crate) fn stored(
         }),
         _ => State::of(set)?.zip(set.versions().last()).map(|(state, (dot, _))| {
             let value = state.encode();
-            GetValue { dot: *dot, value, expires_at_ms: None, large: None }
+            let about = About { written_ms: set.written_ms(), description: None };
+            GetValue { about, ..GetValue::new(*dot, value) }
         }),
     };
     Ok(Shown::Values(whole.into_iter().collect()))
@@ -113,8 +114,8 @@ pub(crate) fn counter_value(set: &VersionSet, rule: MergeRule) -> Option<Joined>
 /// The value that won. When it has expired no other takes its place: they have lost.
 fn winner(set: &VersionSet, wall_ms: u64) -> Option<GetValue> {
     let (dot, stamped, version) = stamped::winner(set)?;
-    let expires_at_ms = version.expires_at_ms;
-    let value = GetValue { dot, value: stamped.value, expires_at_ms, large: None };
+    let (expires_at_ms, about) = (version.expires_at_ms, version.about.clone());
+    let value = GetValue { expires_at_ms, about, ..GetValue::new(dot, stamped.value) };
     is_unexpired(version, wall_ms).then_some(value)
 }
 

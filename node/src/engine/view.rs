@@ -65,10 +65,10 @@ impl ClusterView {
         self.buckets.get(name).ok_or(RequestError::NoSuchBucket)
     }
 
-    /// Whether every member knows large values. One that does not would show an open upload as an empty value, and its next put would end the
-    /// upload.
-    pub(crate) fn takes_uploads(&self) -> Result<(), RequestError> {
-        let is_old = |member: &&MemberView| !member.features.contains(Features::LARGE_VALUES);
+    /// Whether every member knows these features. One that does not know large values would show an open upload as an empty value, and its next
+    /// put would end the upload; one that does not keep what is said about a value would drop it without a word.
+    pub(crate) fn knows(&self, features: Features) -> Result<(), RequestError> {
+        let is_old = |member: &&MemberView| !member.features.contains(features);
         let old = self.members.iter().find(is_old);
         old.map_or(Ok(()), |old| Err(RequestError::OldNode { node: old.name.clone() }))
     }

@@ -10,7 +10,7 @@ use kvorum_protocol::message::{
     Testimony, Way, WriteMode,
 };
 use kvorum_protocol::{
-    Actor, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Space, VersionSet,
+    About, Actor, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Space, VersionSet,
 };
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
@@ -35,7 +35,13 @@ fn record_key() -> RecordKey {
 
 fn set() -> EncodedSet {
     let change = Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
-    let minted = VersionSet::empty().mint(Actor(7), Replaces::Nothing, change, OperationId(9));
+    let minted = VersionSet::empty().mint(
+        Actor(7),
+        Replaces::Nothing,
+        change,
+        OperationId(9),
+        About::default(),
+    );
     EncodedSet::new(&minted.unwrap().set)
 }
 
@@ -141,11 +147,8 @@ fn entry() -> PeerEntry {
 
 fn every_kind() -> Vec<PeerFrame> {
     let reason = ReplicaRefusal::Overloaded { retry_after_ms: 20 };
-    let get = Get {
-        bucket: "b".parse().unwrap(),
-        key: Key::new("k").unwrap(),
-        options: RequestOptions::new(OperationId(1)),
-    };
+    let get =
+        Get::new("b".parse().unwrap(), Key::new("k").unwrap(), RequestOptions::new(OperationId(1)));
     let entries = vec![entry()];
     let response = Response::Done(Nothing {});
     let clock = set().clock().clone();

@@ -135,7 +135,7 @@ impl Client {
 
     pub(crate) fn get(&mut self, name: &str) -> GetDone {
         let options = RequestOptions::new(OperationId(1 << 100));
-        let get = Get { bucket: "default".parse().unwrap(), key: key(name), options };
+        let get = Get::new("default".parse().unwrap(), key(name), options);
         match self.ask(&Request::Get(get)) {
             Response::Get(done) => done,
             other => panic!("a get, not {other:?}"),
@@ -151,15 +151,13 @@ impl Client {
 }
 
 fn put(bucket: &str, name: &str, value: &'static [u8], options: RequestOptions) -> Request {
-    Request::Put(Put {
-        bucket: bucket.parse().unwrap(),
-        key: key(name),
-        value: Bytes::from_static(value),
-        replaces: Replaces::Latest,
+    Request::Put(Put::new(
+        bucket.parse().unwrap(),
+        key(name),
+        Bytes::from_static(value),
+        Replaces::Latest,
         options,
-        expires_at_ms: None,
-        ttl_ms: None,
-    })
+    ))
 }
 
 fn key(name: &str) -> Key {

@@ -25,15 +25,13 @@ fn key() -> Key {
 }
 
 fn put() -> Vec<u8> {
-    let put = Request::Put(Put {
-        bucket: "default".parse().unwrap(),
-        key: key(),
-        value: VALUE.into(),
-        replaces: Replaces::Latest,
-        options: RequestOptions::new(OperationId(1)),
-        expires_at_ms: None,
-        ttl_ms: None,
-    });
+    let put = Request::Put(Put::new(
+        "default".parse().unwrap(),
+        key(),
+        VALUE.into(),
+        Replaces::Latest,
+        RequestOptions::new(OperationId(1)),
+    ));
     let mut out = Vec::new();
     write_message(&mut out, CLIENT_FRAME_BYTES, 1, &put).unwrap();
     out
@@ -44,7 +42,7 @@ fn gets() -> Vec<u8> {
     let mut out = Vec::new();
     for request_id in GETS {
         let options = RequestOptions::new(OperationId(u128::from(request_id)));
-        let get = Get { bucket: "default".parse().unwrap(), key: key(), options };
+        let get = Get::new("default".parse().unwrap(), key(), options);
         write_message(&mut out, CLIENT_FRAME_BYTES, request_id, &Request::Get(get)).unwrap();
     }
     assert!(out.len() < 1_200, "{}", out.len());

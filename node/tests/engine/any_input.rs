@@ -21,8 +21,8 @@ use kvorum_protocol::message::{
     RequestError, RequestOptions, Response, TaskKind, Testimony, Update, UploadRequest, Way, Why,
 };
 use kvorum_protocol::{
-    Actor, Change, Context, Dot, EncodedSet, Key, MintRefusal, OperationId, Record, RecordKey,
-    Replaces, Run, Space, Stamping, VersionSet,
+    About, Actor, Change, Context, Description, Dot, EncodedSet, Key, MintRefusal, OperationId,
+    Record, RecordKey, Replaces, Run, Space, Stamping, VersionSet,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{
@@ -240,6 +240,7 @@ impl World {
                     options,
                     expires_at_ms,
                     ttl_ms,
+                    about: About::default(),
                 })
             }
         }
@@ -254,7 +255,7 @@ impl World {
         let value = Bytes::from_static(b"v");
         if self.dice.one_in(4) {
             let change = self.operation();
-            return Request::Update(Update { bucket, key, change, options });
+            return Request::Update(Update::new(bucket, key, change, options));
         }
         match self.dice.below(12) {
             11 => Request::Conflicts(List {
@@ -267,11 +268,12 @@ impl World {
             }),
             10 => Request::Why(Why { bucket, key, options }),
             0..=2 => {
-                let (expires_at_ms, ttl_ms) = (None, self.dice.pick(&[None, Some(0), Some(900)]));
-                let put = Put { bucket, key, value, replaces, options, expires_at_ms, ttl_ms };
-                Request::Put(put)
+                let ttl_ms = self.dice.pick(&[None, Some(0), Some(900)]);
+                let about = self.about();
+                let put = Put::new(bucket, key, value, replaces, options);
+                Request::Put(Put { ttl_ms, about, ..put })
             }
-            3..=4 => Request::Get(Get { bucket, key, options }),
+            3..=4 => Request::Get(Get::new(bucket, key, options)),
             5 => Request::Delete(Delete { bucket, key, replaces, options }),
             6 => {
                 let limit = self.dice.pick(&[0, 1, 3, 1_000]);
@@ -294,7 +296,7 @@ impl World {
                     expires_at_ms: None,
                     ttl_ms: None,
                 });
-                Request::BatchPut(BatchPut { bucket, items: items.collect(), options })
+                Request::BatchPut(BatchPut::new(bucket, items.collect(), options))
             }
             8 => {
                 let (class, partition) = (ClassId(0), PartitionId(self.dice.below(9) as u32));
@@ -305,9 +307,15 @@ impl World {
                 ]);
                 Request::Repair(Repair { target, options })
             }
-            _ if self.dice.one_in(4) => Request::Status(Nothing {}),
-            _ => Request::BatchGet(BatchGet { bucket, keys: vec![key; 3], options }),
+            _ => Request::BatchGet(BatchGet::new(bucket, vec![key; 3], options)),
         }
+    }
+
+    fn about(&mut self) -> About {
+        let name = self.dice.pick(&["", "tag"]).to_owned();
+        let description = Description::of_tags([(name, "value".to_owned())]).into();
+        let described = About { written_ms: Some(7), description: Some(description) };
+        self.dice.pick(&[About::default(), described])
     }
 
     fn operation(&mut self) -> Operation {
@@ -342,7 +350,7 @@ impl World {
                 (true, 0) => (actor, Change::Begin { begun_ms: self.now.wall_ms }),
                 _ => (actor, change),
             };
-            if let Ok(minted) = set.mint(actor, replaces, change, operation) {
+            if let Ok(minted) = set.mint(actor, replaces, change, operation, About::default()) {
                 set = minted.set;
             }
         }
@@ -739,9 +747,9 @@ impl World {
             StoreWrite::Update { operation, change, .. } if knows(&held, operation, &change) => {
                 StoreEvent::Applied { token, set: held, minted: None, changed: false }
             }
-            StoreWrite::Update { replaces, change, operation } => {
+            StoreWrite::Update { replaces, change, operation, about } => {
                 let actor = if matches!(change, Change::Begin { .. }) { 10 } else { 9 };
-                match held.mint(Actor(actor), replaces, change, operation) {
+                match held.mint(Actor(actor), replaces, change, operation, about) {
                     Ok(minted) => {
                         let set = EncodedSet::new(&minted.set);
                         let minted = Some(MintedDot { dot: minted.dot, replaced: minted.replaced });

@@ -12,7 +12,8 @@ use kvorum_protocol::message::{
     TakeParts, UploadRequest, UploadedPart,
 };
 use kvorum_protocol::{
-    Actor, ContentHash, Dot, Manifest, OperationId, Part, PartPlace, Replaces, limits as bounds,
+    About, Actor, ContentHash, Dot, Manifest, OperationId, Part, PartPlace, Replaces,
+    limits as bounds,
 };
 use kvorum_ring::NodeId;
 use kvorum_store::sim_files::SimFiles;
@@ -304,6 +305,7 @@ impl Nodes {
             options,
             expires_at_ms,
             ttl_ms,
+            about: About::default(),
         };
         let before = self.passed.len();
         self.ask(node, Request::FinishUpload(finish))?;
@@ -479,8 +481,7 @@ fn what_is_gone_was_replaced_or_else_is_lost() {
     }
     assert_eq!(nodes.range(1, &part, 0, 10), Err(RequestError::Replaced));
     let large = Some(Manifest { parts: vec![part] });
-    let value =
-        GetValue { dot: Dot::new(UPLOAD, 2), value: Bytes::new(), expires_at_ms: None, large };
+    let value = GetValue { large, ..GetValue::new(Dot::new(UPLOAD, 2), Bytes::new()) };
     nodes.held.push(value);
     assert_eq!(nodes.range(1, &part, 0, 10), Err(RequestError::Damaged));
     nodes.kill(3);
@@ -515,7 +516,7 @@ impl Nodes {
     fn hold(&mut self, parts: &[Part]) {
         let large = Some(Manifest { parts: parts.to_vec() });
         let (dot, value, expires_at_ms) = (Dot::new(UPLOAD, 2), Bytes::new(), None);
-        self.held = vec![GetValue { dot, value, expires_at_ms, large }];
+        self.held = vec![GetValue { expires_at_ms, large, ..GetValue::new(dot, value) }];
     }
 
     /// How many fragments of a part each node has on its disk.

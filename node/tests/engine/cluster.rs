@@ -114,7 +114,7 @@ fn view_with(nodes: usize, partitions: u32, class: ReplicationClass) -> ClusterV
         name: format!("{id:?}"),
         zone: Zone::default(),
         weight: Weight::default(),
-        features: Features::LARGE_VALUES,
+        features: Features::KNOWN,
         peer_addr: String::new(),
         client_addr: String::new(),
         admin_addr: String::new(),
@@ -411,7 +411,7 @@ impl Cluster {
         let options = RequestOptions::new(self.new_operation());
         let value = Bytes::copy_from_slice(value.as_bytes());
         let (bucket, key) = (bucket(), key.clone());
-        Put { bucket, key, value, replaces, options, expires_at_ms: None, ttl_ms: None }
+        Put::new(bucket, key, value, replaces, options)
     }
 
     pub(crate) fn delete_request(&mut self, key: &Key, replaces: Replaces<Context>) -> Delete {
@@ -420,11 +420,7 @@ impl Cluster {
     }
 
     pub(crate) fn get_request(&mut self, key: &Key) -> Get {
-        Get {
-            bucket: bucket(),
-            key: key.clone(),
-            options: RequestOptions::new(self.new_operation()),
-        }
+        Get::new(bucket(), key.clone(), RequestOptions::new(self.new_operation()))
     }
 
     pub(crate) fn put(

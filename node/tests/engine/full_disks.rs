@@ -59,7 +59,7 @@ fn a_batch_and_an_operation_are_taken_by_other_owners_too() {
         ttl_ms: None,
     });
     let options = RequestOptions::new(cluster.new_operation());
-    let batch = BatchPut { bucket: bucket(), items: items.to_vec(), options };
+    let batch = BatchPut::new(bucket(), items.to_vec(), options);
     let Response::BatchPut(done) = cluster.call(0, Request::BatchPut(batch)) else { panic!() };
     assert!(done.outcomes.iter().all(|outcome| matches!(outcome, PutOutcome::Done(_))), "{done:?}");
 
@@ -69,7 +69,7 @@ fn a_batch_and_an_operation_are_taken_by_other_owners_too() {
     fill(&mut cluster, owners[0]);
     let options = RequestOptions::new(cluster.new_operation());
     let change = Operation::Increment { by: 2 };
-    let mut update = Update { bucket: bucket(), key: key("k"), change, options };
+    let mut update = Update::new(bucket(), key("k"), change, options);
     for attempt in 0..3 {
         let Response::Update(done) = cluster.call(owners[0], Request::Update(update.clone()))
         else {

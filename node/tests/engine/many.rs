@@ -189,7 +189,7 @@ fn batch_put(cluster: &mut Cluster, items: &[(&str, &str)]) -> BatchPut {
             ttl_ms: None,
         })
         .collect();
-    BatchPut { bucket: bucket(), items, options: RequestOptions::new(cluster.new_operation()) }
+    BatchPut::new(bucket(), items, RequestOptions::new(cluster.new_operation()))
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn a_batchs_outcomes_come_in_the_order_of_its_items_each_by_itself() {
 
     let keys: Vec<Key> = names.iter().rev().map(|name| key(name)).collect();
     let options = RequestOptions::new(cluster.new_operation());
-    let batch = BatchGet { bucket: bucket(), keys, options };
+    let batch = BatchGet::new(bucket(), keys, options);
     let Response::BatchGet(done) = cluster.call(4, Request::BatchGet(batch)) else { panic!() };
     for (name, outcome) in names.iter().rev().zip(&done.outcomes) {
         let GetOutcome::Done(read) = outcome else { panic!("{outcome:?}") };

@@ -19,7 +19,7 @@ fn cluster_of(rule: MergeRule) -> (Cluster, Vec<usize>) {
 
 fn update_request(cluster: &mut Cluster, change: Operation) -> Update {
     let options = RequestOptions::new(cluster.new_operation());
-    Update { bucket: bucket(), key: key("k"), change, options }
+    Update::new(bucket(), key("k"), change, options)
 }
 
 fn update(cluster: &mut Cluster, node: usize, change: Operation) -> UpdateDone {
@@ -204,7 +204,7 @@ fn what_does_not_fit_the_buckets_rule_is_refused_and_changes_nothing() {
             };
             let options = put.options.clone();
             assert_eq!(error(cluster.call(owners[0], Request::Put(put))), refused);
-            let batch = BatchPut { bucket: bucket(), items: vec![item], options };
+            let batch = BatchPut::new(bucket(), vec![item], options);
             match cluster.call(owners[0], Request::BatchPut(batch)) {
                 Response::BatchPut(done) => {
                     assert_eq!(done.outcomes, [PutOutcome::Failed { error: refused.clone() }])
@@ -285,7 +285,7 @@ fn concurrent_states_are_one_key_in_a_listing_and_one_value_in_a_batch() {
     let mut get = cluster.get_request(&key("k"));
     get.options.r = Some(3);
     let keys = vec![key("k")];
-    let batch = kvorum_protocol::message::BatchGet { bucket: bucket(), keys, options: get.options };
+    let batch = kvorum_protocol::message::BatchGet::new(bucket(), keys, get.options);
     match cluster.call(owners[2], Request::BatchGet(batch)) {
         Response::BatchGet(done) => match &done.outcomes[..] {
             [GetOutcome::Merged(done)] => assert_eq!(done.value, counter(2)),

@@ -76,7 +76,7 @@ fn empty_oversized_and_misplaced_requests_are_refused() {
     let many = limits::BATCH_ITEMS + 1;
     let batch = |keys: usize| {
         let keys = vec![key("k"); keys];
-        Request::BatchGet(BatchGet { bucket: bucket(), keys, options: options.clone() })
+        Request::BatchGet(BatchGet::new(bucket(), keys, options.clone()))
     };
     let list = |limit| {
         let (bucket, prefix, options) = (bucket(), Bytes::new(), options.clone());
@@ -89,7 +89,7 @@ fn empty_oversized_and_misplaced_requests_are_refused() {
         size: limit as u64 + 1,
         limit: limit as u64,
     };
-    let no_puts = BatchPut { bucket: bucket(), items: Vec::new(), options: options.clone() };
+    let no_puts = BatchPut::new(bucket(), Vec::new(), options.clone());
     let cases = [
         (batch(0), invalid(ArgumentKind::Empty)),
         (batch(many), too_large(LimitKind::Batch, limits::BATCH_ITEMS)),

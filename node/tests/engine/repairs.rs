@@ -262,7 +262,7 @@ fn a_leader_that_lost_everything_learns_of_it_in_steps() {
             });
             let items = items.collect();
             let options = RequestOptions::new(cluster.new_operation());
-            let put = BatchPut { bucket: bucket(), items, options };
+            let put = BatchPut::new(bucket(), items, options);
             let Response::BatchPut(done) = cluster.call(1, Request::BatchPut(put)) else {
                 panic!("a batch is answered by a batch");
             };

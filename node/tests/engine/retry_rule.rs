@@ -222,7 +222,7 @@ pub(crate) fn explore(
         let options = RequestOptions { w: Some(1), ..RequestOptions::new(operation) };
         if rule == MergeRule::Counter {
             let change = Operation::Increment { by: AMOUNTS[number] };
-            return Request::Update(Update { bucket: bucket(), key: key.clone(), change, options });
+            return Request::Update(Update::new(bucket(), key.clone(), change, options));
         }
         let mut put = cluster.put_request(&key, VALUES[number], Replaces::Latest);
         put.options = options;

@@ -309,14 +309,14 @@ fn a_batch_is_one_request_of_its_session() {
         };
         let items = keys.iter().map(item).collect();
         let options = RequestOptions::new(cluster.new_operation());
-        let put = BatchPut { bucket: bucket(), items, options: options.clone() };
+        let put = BatchPut::new(bucket(), items, options.clone());
         let done = client.call(&mut cluster, here, Request::BatchPut(put));
         let Response::BatchPut(done) = done else { panic!("{done:?}") };
         assert!(done.outcomes.iter().all(|one| matches!(one, PutOutcome::Done(_))), "{done:?}");
         assert_eq!(Session::open(&client.token).unwrap().is_strict(), count == 50);
         cluster.restart(away);
         let options = RequestOptions { r: Some(1), ..options };
-        let get = BatchGet { bucket: bucket(), keys, options };
+        let get = BatchGet::new(bucket(), keys, options);
         let Response::BatchGet(read) = client.call(&mut cluster, away, Request::BatchGet(get))
         else {
             panic!()
@@ -338,7 +338,7 @@ fn a_session_counts_its_own_increments() {
     cluster.kill(owners[2]);
     let options = RequestOptions::new(cluster.new_operation());
     let (bucket, change) = (bucket(), Operation::Increment { by: 5 });
-    let update = Update { bucket, key: key("k"), change, options };
+    let update = Update::new(bucket, key("k"), change, options);
     client.call(&mut cluster, owners[0], Request::Update(update));
     cluster.restart(owners[2]);
     match client.get(&mut cluster, owners[2], &key("k")) {

@@ -16,7 +16,7 @@ fn cluster_of(rule: MergeRule) -> (Cluster, usize) {
 
 fn update(cluster: &mut Cluster, node: usize, change: Operation) {
     let options = RequestOptions::new(cluster.new_operation());
-    let update = Update { bucket: bucket(), key: key("k"), change, options };
+    let update = Update::new(bucket(), key("k"), change, options);
     let response = cluster.call(node, Request::Update(update));
     assert!(matches!(response, Response::Update(_)), "{response:?}");
 }

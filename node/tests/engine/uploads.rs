@@ -8,7 +8,9 @@ use kvorum_protocol::message::{
     ArgumentKind, BeginUpload, Features, FinishUpload, GetValue, List, ListDone, MergeRule,
     OpenUpload, Request, RequestError, RequestOptions, Response, UploadRequest, Uploads,
 };
-use kvorum_protocol::{Actor, Coding, ContentHash, Context, Dot, Key, Part, PartId, Replaces};
+use kvorum_protocol::{
+    About, Actor, Coding, ContentHash, Context, Dot, Key, Part, PartId, Replaces,
+};
 use kvorum_ring::PartitionId;
 
 use crate::cluster::{Cluster, Settings, bucket, key, put_done};
@@ -48,6 +50,7 @@ fn finish_request(
         options: RequestOptions::new(cluster.new_operation()),
         expires_at_ms: None,
         ttl_ms: None,
+        about: About::default(),
     }
 }
 

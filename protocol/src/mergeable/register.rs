@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::{Event, Operation, OperationRefusal};
+use crate::about::About;
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::limits;
 use crate::version::{Content, OperationId, Replaces, VersionSet};
@@ -33,7 +34,7 @@ impl Register {
             return Err(OperationRefusal::WrongType);
         };
         OperationRefusal::longer_than(limits::INLINE_VALUE_BYTES, value.len())?;
-        self.write(event, Content::of_bytes(value.clone(), None))
+        self.write(event, Content::of_bytes(value.clone(), None, About::default()))
     }
 
     /// Removes what is assigned.

@@ -69,15 +69,11 @@ pub fn winner(set: &VersionSet) -> Option<(Dot, Stamped, &Version)> {
     Some((dot, stamped, set.version(dot)?))
 }
 
-/// The later one of a stamped value and the set's winner, as it is stored, with its expiry. With equal stamps the winner stays.
-pub fn later(set: &VersionSet, stamped: Bytes, expires_at_ms: Option<u64>) -> (Bytes, Option<u64>) {
+/// The set's winner, if it also wins against a stamped value. With equal stamps it does.
+pub fn later_than<'a>(set: &'a VersionSet, stamped: &Bytes) -> Option<&'a Version> {
     let at_ms = Stamped::decode(stamped.clone()).map_or(0, |stamped| stamped.at_ms);
-    match winner(set) {
-        Some((_, shown, version)) if shown.at_ms >= at_ms => {
-            (version.value.clone(), version.expires_at_ms)
-        }
-        _ => (stamped, expires_at_ms),
-    }
+    let (_, shown, version) = winner(set)?;
+    (shown.at_ms >= at_ms).then_some(version)
 }
 
 /// The stamp of a write at `wall_ms`: later than any stamp in the set, so that a write wins against those that its coordinator has

@@ -33,6 +33,12 @@ impl Features {
     /// The client knows large values. To any other a get of one is answered with an error.
     pub const LARGE_VALUES: Features = Features(1);
 
+    /// The node keeps what a write says about its value. Any other would drop it.
+    pub const ABOUT: Features = Features(2);
+
+    /// All that this version knows.
+    pub const KNOWN: Features = Features(1 | 2);
+
     /// Whether all of `other`'s features are in.
     pub fn contains(self, other: Features) -> bool {
         self & other == other

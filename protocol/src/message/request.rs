@@ -5,10 +5,12 @@ use kvorum_ring::ClassId;
 
 use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
 use super::error::RequestError;
+use super::hello::Features;
 use super::upload::{
     BeginUpload, FinishUpload, GetRange, PlacePart, PutPiece, SealPart, TakeParts, UploadRequest,
 };
 use super::why::Why;
+use crate::about::About;
 use crate::access::{TokenCreate, TokenRevoke};
 use crate::codec::{self, DecodeError, Reader, Surplus, Wire, Writer};
 use crate::context::Context;
@@ -72,6 +74,8 @@ crate::wire_struct! {
         /// The same in milliseconds after the write, by the clock that most nodes share; 0 for never. Without either, the bucket's setting
         /// counts.
         pub ttl_ms: Option<u64> = None,
+        /// What is said about the value.
+        pub about: About = About::default(),
     }
 }
 
@@ -84,6 +88,8 @@ crate::wire_struct! {
         pub key: Key,
         /// How it wants to be served.
         pub options: RequestOptions,
+        /// Only tell about the values, and leave their bytes out. Without effect on values that merge themselves.
+        pub about_only: bool = false,
     }
 }
 
@@ -146,6 +152,8 @@ crate::wire_struct! {
         pub items: Vec<PutItem>,
         /// How they want to be served; the items name the operations.
         pub options: RequestOptions,
+        /// What is said about the values, in the order of the items; nothing about those behind its end.
+        pub about: Vec<About> = Vec::new(),
     }
 }
 
@@ -158,6 +166,8 @@ crate::wire_struct! {
         pub keys: Vec<Key>,
         /// How they want to be served.
         pub options: RequestOptions,
+        /// As in [`Get::about_only`].
+        pub about_only: bool = false,
     }
 }
 
@@ -172,6 +182,8 @@ crate::wire_struct! {
         pub change: Operation,
         /// How it wants to be served.
         pub options: RequestOptions,
+        /// What is known about a copy that is joined or restored.
+        pub about: About = About::default(),
     }
 }
 
@@ -203,6 +215,49 @@ crate::wire_struct! {
     /// A request that needs no more than its tag.
     #[derive(Copy, Default)]
     pub struct Nothing {}
+}
+
+/// Requests that ask for nothing but what every one of their kind says.
+impl Put {
+    /// A put that expires as the bucket says.
+    pub fn new(
+        bucket: BucketName,
+        key: Key,
+        value: Bytes,
+        replaces: Replaces<Context>,
+        options: RequestOptions,
+    ) -> Put {
+        let (expires_at_ms, ttl_ms, about) = (None, None, About::default());
+        Put { bucket, key, value, replaces, options, expires_at_ms, ttl_ms, about }
+    }
+}
+
+impl Get {
+    /// A get of a key.
+    pub fn new(bucket: BucketName, key: Key, options: RequestOptions) -> Get {
+        Get { bucket, key, options, about_only: false }
+    }
+}
+
+impl BatchGet {
+    /// A get of several keys.
+    pub fn new(bucket: BucketName, keys: Vec<Key>, options: RequestOptions) -> BatchGet {
+        BatchGet { bucket, keys, options, about_only: false }
+    }
+}
+
+impl BatchPut {
+    /// Several puts that say nothing about their values.
+    pub fn new(bucket: BucketName, items: Vec<PutItem>, options: RequestOptions) -> BatchPut {
+        BatchPut { bucket, items, options, about: Vec::new() }
+    }
+}
+
+impl Update {
+    /// An operation on a key.
+    pub fn new(bucket: BucketName, key: Key, change: Operation, options: RequestOptions) -> Update {
+        Update { bucket, key, change, options, about: About::default() }
+    }
 }
 
 crate::wire_enum! {
@@ -366,6 +421,18 @@ impl Request {
                 | Request::FinishUpload(_)
                 | Request::AbortUpload(_)
         )
+    }
+
+    /// What a node has to know to carry it out whole. Any other would leave something out without a word.
+    pub fn needs(&self) -> Features {
+        let says_something = match self.bare() {
+            Request::Put(put) => !put.about.is_empty(),
+            Request::BatchPut(batch) => batch.about.iter().any(|about| !about.is_empty()),
+            Request::Update(update) => !update.about.is_empty(),
+            Request::FinishUpload(finish) => !finish.about.is_empty(),
+            _ => false,
+        };
+        if says_something { Features::ABOUT } else { Features::NONE }
     }
 
     /// The operation, if this is a write of which an earlier attempt may have been applied.
@@ -564,8 +631,8 @@ mod tests {
             let (bucket, key, options) = (bucket.clone(), key.clone(), options(retry));
             Request::Delete(Delete { bucket, key, replaces: Replaces::Latest, options })
         };
-        let batch = BatchPut { bucket: bucket.clone(), items: Vec::new(), options: options(true) };
-        let get = Get { bucket: bucket.clone(), key: key.clone(), options: options(true) };
+        let batch = BatchPut::new(bucket.clone(), Vec::new(), options(true));
+        let get = Get::new(bucket.clone(), key.clone(), options(true));
         let doubtful = RequestError::Stopping.of_retry(operation);
         for (request, expected) in [
             (delete(false), RequestError::Stopping),

@@ -8,6 +8,7 @@ use super::error::RequestError;
 use super::request::{Bucket, Nothing};
 use super::upload::{PieceDone, Placed, RangeDone, Sealed, UploadedParts};
 use super::why::WhyDone;
+use crate::about::About;
 use crate::access::Tokens;
 use crate::context::Context;
 use crate::key::Key;
@@ -50,6 +51,30 @@ crate::wire_struct! {
         /// Of a large value: where its bytes are. `value` is empty then, and the dot's actor is its upload. Only told to a client that
         /// greeted with [`Features::LARGE_VALUES`](super::Features::LARGE_VALUES).
         pub large: Option<Manifest> = None,
+        /// What is known about it.
+        pub about: About = About::default(),
+        /// Its length in bytes, if the request wanted them left out: `value` is empty then.
+        pub left_out: Option<u64> = None,
+    }
+}
+
+impl GetValue {
+    /// A value of which nothing more is known.
+    pub fn new(dot: Dot, value: Bytes) -> GetValue {
+        let about = About::default();
+        GetValue { dot, value, expires_at_ms: None, large: None, about, left_out: None }
+    }
+
+    /// The value's length in bytes, wherever they are.
+    pub fn size(&self) -> u64 {
+        let large = || self.large.as_ref().map_or(self.value.len() as u64, Manifest::size);
+        self.left_out.unwrap_or_else(large)
+    }
+
+    /// Leaves its bytes out.
+    pub fn leave_out(&mut self) {
+        self.left_out = Some(self.size());
+        self.value = Bytes::new();
     }
 }
 
@@ -113,6 +138,8 @@ crate::wire_struct! {
         pub fallbacks: u8,
         /// Answers that were asked for.
         pub needed: u8,
+        /// When it was last written. As in [`About::written_ms`].
+        pub written_ms: Option<u64> = None,
     }
 }
 

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::request::RequestOptions;
+use crate::about::About;
 use crate::context::Context;
 use crate::key::{BucketName, Key};
 use crate::large::{ContentHash, Part, PartPlace};
@@ -127,6 +128,8 @@ crate::wire_struct! {
         pub expires_at_ms: Option<u64> = None,
         /// As in [`Put::ttl_ms`](super::request::Put::ttl_ms).
         pub ttl_ms: Option<u64> = None,
+        /// As in [`Put::about`](super::request::Put::about).
+        pub about: About = About::default(),
     }
 }
 

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use super::clock::{Actor, Clock, Dot, OperationId};
 use super::set::{Deletion, SupersededIds, Version, VersionSet};
 use super::upload::{self, Finish};
+use crate::about::About;
 use crate::codec::{DecodeError, Reader, Surplus, Wire, Writer};
 use crate::large::Large;
 use crate::limits;
@@ -207,7 +208,7 @@ impl VersionSet {
     /// The new clock covers what the set and the context cover. The dot is the actor's next event. What the context covers is no
     /// longer live.
     ///
-    /// `actor` is fresh where an upload begins, and has no effect where one ends.
+    /// `actor` is fresh where an upload begins, and has no effect where one ends. `about` is what is known about the value, if the change has one.
     ///
     /// # Errors
     /// A [`MintRefusal`]; nothing was minted.
@@ -217,6 +218,7 @@ impl VersionSet {
         replaces: Replaces,
         change: Change,
         operation: OperationId,
+        about: About,
     ) -> Result<Minted, MintRefusal> {
         let known = match &replaces {
             Replaces::Context { context: clock } => self.clock.get(actor).max(clock.get(actor)),
@@ -225,15 +227,15 @@ impl VersionSet {
         let dot = Dot::new(actor, known + 1);
         let (replaces, content) = match change {
             Change::Value { bytes, expires_at_ms } => {
-                (replaces, Content::of_bytes(bytes, expires_at_ms))
+                (replaces, Content::of_bytes(bytes, expires_at_ms, about))
             }
-            Change::Stamped(stamping) => (Replaces::Latest, self.stamped(*stamping)),
+            Change::Stamped(stamping) => (Replaces::Latest, self.stamped(*stamping, about)),
             Change::Operation(applied) => {
-                (Replaces::Latest, self.operated(*applied, dot, operation)?)
+                (Replaces::Latest, self.operated(*applied, dot, operation, about)?)
             }
             Change::Delete => (replaces, Content::Nothing),
             Change::Begin { begun_ms } => return self.begin(actor, begun_ms, operation),
-            Change::Finish(finish) => return self.finish(*finish, replaces, operation),
+            Change::Finish(finish) => return self.finish(*finish, replaces, operation, about),
             Change::Abort { upload } => return self.abort(upload),
         };
         self.mint_as(dot, replaces, content, operation)
@@ -271,13 +273,14 @@ impl VersionSet {
         let knows_all = self.clock.descends(&covered);
         let superseded = superseded_ids(&replaced, &undone, knows_all);
         match content {
-            Content::Value { bytes, large, expires_at_ms } => {
+            Content::Value { bytes, large, expires_at_ms, about } => {
                 let version = Version {
                     operation,
                     superseded,
                     value: bytes,
                     expires_at_ms,
                     large,
+                    about,
                     surplus: Surplus::NONE,
                 };
                 set.add(dot, version);
@@ -301,10 +304,10 @@ impl VersionSet {
     }
 
     /// A value with the stamp that makes it win.
-    fn stamped(&self, stamping: Stamping) -> Content {
+    fn stamped(&self, stamping: Stamping, about: About) -> Content {
         let Stamping { bytes, wall_ms, expires_at_ms } = stamping;
         let stamped = Stamped { at_ms: stamped::stamp(self, wall_ms), value: bytes };
-        Content::of_bytes(stamped.encode(), expires_at_ms)
+        Content::of_bytes(stamped.encode(), expires_at_ms, about)
     }
 
     /// What an operation makes of the join of what is live.
@@ -313,14 +316,22 @@ impl VersionSet {
         applied: Operation,
         dot: Dot,
         operation: OperationId,
+        about: About,
     ) -> Result<Content, MintRefusal> {
         if let Operation::Restore { stamped, expires_at_ms } = applied {
-            let (bytes, expires_at_ms) = stamped::later(self, stamped, expires_at_ms);
-            return Ok(Content::of_bytes(bytes, expires_at_ms));
+            return Ok(match stamped::later_than(self, &stamped) {
+                Some(winner) => {
+                    let Version { value, expires_at_ms, about, .. } = winner.clone();
+                    Content::of_bytes(value, expires_at_ms, about)
+                }
+                None => Content::of_bytes(stamped, expires_at_ms, about),
+            });
         }
         let event = Event { dot, operation };
         let bytes = mergeable::operate(self, event, &applied).map_err(MintRefusal::Operation)?;
-        Ok(Content::of_bytes(bytes, None))
+        // What is joined may be a copy of something older than what is here.
+        let written_ms = about.written_ms.max(self.written_ms());
+        Ok(Content::of_bytes(bytes, None, About { written_ms, description: None }))
     }
 
     /// Whether a write may be minted. A context that covers no live version adds a sibling, too.
@@ -347,15 +358,15 @@ impl VersionSet {
 /// What a write leaves under its dot.
 pub(crate) enum Content {
     /// A version, as it is stored.
-    Value { bytes: Bytes, large: Option<Box<Large>>, expires_at_ms: Option<u64> },
+    Value { bytes: Bytes, large: Option<Box<Large>>, expires_at_ms: Option<u64>, about: About },
     /// A delete.
     Nothing,
 }
 
 impl Content {
     /// A value that is stored inside its record.
-    pub(crate) fn of_bytes(bytes: Bytes, expires_at_ms: Option<u64>) -> Content {
-        Content::Value { bytes, large: None, expires_at_ms }
+    pub(crate) fn of_bytes(bytes: Bytes, expires_at_ms: Option<u64>, about: About) -> Content {
+        Content::Value { bytes, large: None, expires_at_ms, about }
     }
 }
 

@@ -15,8 +15,8 @@
 //! harmless.
 //!
 //! **Encoding**, the same on the wire and in the log: a set is `[clock, versions, deletions]`; a clock `[actor, counter, actor,
-//! counter, ...]`; a version `[actor, counter, operation, superseded, value, expiry or nil]`, and of a large value one field more, which
-//! releases that do not know it keep; a deletion `[actor, counter, operation, superseded]`. Fields of later versions are kept. A set is
+//! counter, ...]`; a version `[actor, counter, operation, superseded, value, expiry or nil]`, behind it what stands for a large value, when it was written
+//! and what its writer says of it, as far as there is any; a deletion `[actor, counter, operation, superseded]`. Fields of later versions are kept. A set is
 //! encoded once ([`EncodedSet`]): the same bytes go to every replica, into the log and into a repair.
 
 use std::cmp::Ordering;
@@ -27,6 +27,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::clock::{Clock, Dot, OperationId};
+use crate::about::About;
 use crate::codec::{
     DecodeError, Invalid, Reader, Surplus, Wire, WireFields, Writer, decode, encode,
 };
@@ -46,6 +47,8 @@ pub struct Version {
     pub expires_at_ms: Option<u64>,
     /// Of a large value or an open upload, whose `value` is empty. Boxed, because it is rare.
     pub large: Option<Box<Large>>,
+    /// What is known about the value.
+    pub about: About,
     /// Fields of a later version of this format.
     pub surplus: Surplus,
 }
@@ -231,6 +234,11 @@ impl VersionSet {
             }
             false => tips,
         }
+    }
+
+    /// When the latest of the live versions was written, as far as is known. See [`About::written_ms`].
+    pub fn written_ms(&self) -> Option<u64> {
+        self.written().filter_map(|(_, version)| version.about.written_ms).max()
     }
 
     /// Whether the key was never written: nothing live and nothing known.
@@ -552,15 +560,27 @@ impl Wire for SupersededIds {
 impl Wire for (Dot, Version) {
     fn write(&self, writer: &mut Writer<'_>) {
         let (dot, version) = self;
-        let has_more = version.large.is_some() || version.surplus.count() > 0;
-        writer.array(Dot::COUNT + 4 + u32::from(has_more) + version.surplus.count());
+        let About { written_ms, description } = &version.about;
+        // None is written behind the last one that says something.
+        let appended = match version {
+            _ if version.surplus.count() > 0 || description.is_some() => 3,
+            _ if written_ms.is_some() => 2,
+            _ => u32::from(version.large.is_some()),
+        };
+        writer.array(Dot::COUNT + 4 + appended + version.surplus.count());
         dot.write_fields(writer);
         version.operation.write(writer);
         version.superseded.write(writer);
         version.value.write(writer);
         version.expires_at_ms.write(writer);
-        if has_more {
+        if appended > 0 {
             version.large.write(writer);
+        }
+        if appended > 1 {
+            written_ms.write(writer);
+        }
+        if appended > 2 {
+            description.write(writer);
         }
         writer.encoded(version.surplus.encoded());
     }
@@ -573,8 +593,10 @@ impl Wire for (Dot, Version) {
         let value = reader.field(&mut fields)?;
         let expires_at_ms = reader.field(&mut fields)?;
         let large = reader.field_or(&mut fields, || None)?;
+        let written_ms = reader.field_or(&mut fields, || None)?;
+        let about = About { written_ms, description: reader.field_or(&mut fields, || None)? };
         let surplus = reader.close_keeping(fields)?;
-        Ok((dot, Version { operation, superseded, value, expires_at_ms, large, surplus }))
+        Ok((dot, Version { operation, superseded, value, expires_at_ms, large, about, surplus }))
     }
 }
 
@@ -775,7 +797,15 @@ mod tests {
     fn only_entries_of_which_nothing_is_left_are_spent_and_only_as_they_were_do_they_go() {
         let write = |set: &VersionSet, actor, operation| {
             let change = Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
-            set.mint(Actor(actor), Replaces::Latest, change, OperationId(operation)).unwrap().set
+            set.mint(
+                Actor(actor),
+                Replaces::Latest,
+                change,
+                OperationId(operation),
+                crate::About::default(),
+            )
+            .unwrap()
+            .set
         };
         let set = write(&write(&write(&VersionSet::empty(), 1, 1), 2, 2), 3, 3);
         let spent = [Dot::new(Actor(1), 1), Dot::new(Actor(2), 1)];
@@ -793,8 +823,13 @@ mod tests {
         for length in [0, 1, GATHERED_BYTES - 1, GATHERED_BYTES, GATHERED_BYTES + 1] {
             let change =
                 Change::Value { bytes: Bytes::from(vec![7; length]), expires_at_ms: Some(9) };
-            let minted =
-                VersionSet::empty().mint(Actor(3), Replaces::Nothing, change, OperationId(1));
+            let minted = VersionSet::empty().mint(
+                Actor(3),
+                Replaces::Nothing,
+                change,
+                OperationId(1),
+                crate::About::default(),
+            );
             let set = minted.expect("minted").set;
             let (dot, version) = &set.versions()[0];
             let mut hasher = blake3::Hasher::new();

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use super::clock::{Actor, Clock, Dot, OperationId};
 use super::mint::{Content, MintRefusal, Minted, Replaces};
 use super::set::{SupersededIds, Version, VersionSet};
+use crate::about::About;
 use crate::codec::Surplus;
 use crate::large::{Large, Manifest};
 use crate::limits;
@@ -121,6 +122,7 @@ impl VersionSet {
             value: Bytes::new(),
             expires_at_ms: None,
             large: Some(Box::new(Large::Open { begun_ms })),
+            about: About::default(),
             surplus: Surplus::NONE,
         };
         set.clock.raise(dot);
@@ -134,6 +136,7 @@ impl VersionSet {
         finish: Finish,
         replaces: Replaces,
         operation: OperationId,
+        about: About,
     ) -> Result<Minted, MintRefusal> {
         let dot = finish.dot();
         if let Replaces::Context { context: clock } = &replaces
@@ -144,7 +147,11 @@ impl VersionSet {
         }
         let Finish { upload, manifest, expires_at_ms } = finish;
         let large = Some(Box::new(Large::Whole(manifest)));
-        let content = Content::Value { bytes: Bytes::new(), large, expires_at_ms };
+        // Ended again elsewhere, the same dot must have the same time.
+        let begun = self.uploads().find(|open| open.id == upload);
+        let written_ms = about.written_ms.or(begun.map(|upload| upload.begun_ms));
+        let about = About { written_ms, ..about };
+        let content = Content::Value { bytes: Bytes::new(), large, expires_at_ms, about };
         self.closed(upload)?.mint_as(dot, replaces, content, operation)
     }
 

@@ -24,10 +24,10 @@ use kvorum_protocol::message::{
     Welcome, Why,
 };
 use kvorum_protocol::{
-    AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context, ContextError,
-    ContextKeys, Dot, EncodedSet, Finish, Grant, Key, Manifest, Mark, OperationId, Part, PartId,
-    PartPlace, Record, RecordKey, Replaces, Rights, Run, Session, SessionToken, SetDigest, Space,
-    TokenId, VersionSet,
+    About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
+    ContextError, ContextKeys, Description, Dot, EncodedSet, Finish, Grant, Key, Manifest, Mark,
+    OperationId, Part, PartId, PartPlace, Record, RecordKey, Replaces, Rights, Run, Session,
+    SessionToken, SetDigest, Space, TokenId, VersionSet,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionCount, PartitionId};
 
@@ -60,6 +60,17 @@ pub(crate) fn value(text: &'static str) -> Change {
     Change::Value { bytes: Bytes::from_static(text.as_bytes()), expires_at_ms: None }
 }
 
+pub(crate) const WRITTEN_MS: u64 = 1_750_000_000_000;
+
+/// Everything that can be known about a value.
+pub(crate) fn about() -> About {
+    let tags = [("place", "Lisbon"), ("year", "2024")];
+    let tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let description =
+        Description { content_type: Some("text/plain".to_owned()), ..Description::of_tags(tags) };
+    About { written_ms: Some(WRITTEN_MS), description: Some(description.into()) }
+}
+
 /// Two siblings, one of which replaced something, an expiry, and a delete that nothing replaced.
 pub(crate) fn version_set() -> VersionSet {
     let known = Clock::of([(Actor(9), 1)]);
@@ -76,8 +87,10 @@ pub(crate) fn version_set() -> VersionSet {
         (Actor(0xaaaa_bbbb_cccc_dddd), Replaces::Context { context: known }, Change::Delete),
     ];
     for (number, (actor, replaces, change)) in steps.into_iter().enumerate() {
-        set =
-            set.mint(actor, replaces, change, OperationId(number as u128 + 1)).expect("minted").set;
+        set = set
+            .mint(actor, replaces, change, OperationId(number as u128 + 1), About::default())
+            .expect("minted")
+            .set;
     }
     set
 }
@@ -94,7 +107,7 @@ pub(crate) fn uploads() -> VersionSet {
     ];
     for (number, (actor, change)) in steps.into_iter().enumerate() {
         let operation = OperationId(number as u128 + 1);
-        set = set.mint(actor, Replaces::Latest, change, operation).expect("minted").set;
+        set = set.mint(actor, Replaces::Latest, change, operation, about()).expect("minted").set;
     }
     set
 }
@@ -195,11 +208,12 @@ pub(crate) fn put() -> Request {
         options: options(),
         expires_at_ms: Some(1_800_000_000_000),
         ttl_ms: None,
+        about: about(),
     })
 }
 
 pub(crate) fn get() -> Request {
-    Request::Get(Get { bucket: bucket(), key: key("greeting"), options: options() })
+    Request::Get(Get { about_only: true, ..Get::new(bucket(), key("greeting"), options()) })
 }
 
 /// A session that has seen one version.
@@ -260,7 +274,8 @@ fn batch_put() -> Request {
             expires_at_ms: None,
             ttl_ms: None,
         });
-    Request::BatchPut(BatchPut { bucket: bucket(), items: items.into(), options: options() })
+    let about = vec![about()];
+    Request::BatchPut(BatchPut { about, ..BatchPut::new(bucket(), items.into(), options()) })
 }
 
 pub(crate) fn requests() -> Vec<Request> {
@@ -282,11 +297,7 @@ pub(crate) fn requests() -> Vec<Request> {
             options: options(),
         }),
         batch_put(),
-        Request::BatchGet(BatchGet {
-            bucket: bucket(),
-            keys: vec![key("a"), key("b")],
-            options: options(),
-        }),
+        Request::BatchGet(BatchGet::new(bucket(), vec![key("a"), key("b")], options())),
         Request::Topology(Nothing {}),
         Request::Status(Nothing {}),
         Request::Diag(Diag { sections: vec!["store".to_owned()] }),
@@ -329,7 +340,7 @@ pub(crate) fn requests() -> Vec<Request> {
             stamped: stamped().encode(),
             expires_at_ms: Some(1_900_000_000_000),
         }),
-        Request::GetStored(Get { bucket: bucket(), key: key("greeting"), options: options() }),
+        Request::GetStored(Get::new(bucket(), key("greeting"), options())),
     ];
     requests.extend(of_uploads());
     requests
@@ -390,6 +401,7 @@ fn of_uploads() -> Vec<Request> {
         options,
         expires_at_ms: None,
         ttl_ms: Some(60_000),
+        about: About::default(),
     };
     let range = |(bucket, key, options)| GetRange {
         bucket,
@@ -441,7 +453,7 @@ fn answers_of_uploads() -> Vec<Response> {
 
 pub(crate) fn update(change: Operation) -> Request {
     let bucket = "merged".parse().expect("a bucket name");
-    Request::Update(Update { bucket, key: key("greeting"), change, options: options() })
+    Request::Update(Update::new(bucket, key("greeting"), change, options()))
 }
 
 /// Every operation that a field can have.
@@ -476,6 +488,7 @@ pub(crate) fn merged_done() -> MergedDone {
         owners: 3,
         fallbacks: 0,
         needed: 2,
+        written_ms: Some(WRITTEN_MS),
     }
 }
 
@@ -504,10 +517,9 @@ pub(crate) fn put_done() -> PutDone {
 
 pub(crate) fn get_done() -> GetDone {
     let value = GetValue {
-        dot: Dot::new(Actor(0x1111_2222_3333_4444), 3),
-        value: Bytes::from_static(b"hello"),
         expires_at_ms: Some(1_800_000_000_000),
-        large: None,
+        about: about(),
+        ..GetValue::new(Dot::new(Actor(0x1111_2222_3333_4444), 3), Bytes::from_static(b"hello"))
     };
     GetDone {
         values: vec![value],

@@ -1,6 +1,8 @@
-//! P13: a read returns the bytes that some write stored.
+//! P13: a read returns the bytes that some write stored, and what that write said about them.
 //!
 //! Every value names its write and is filled with bytes that depend on it, so that a single wrong byte is found.
+
+use kvorum_protocol::{About, Description};
 
 use crate::oracle::WriteId;
 use crate::violation::{Property, Violation};
@@ -32,6 +34,22 @@ pub fn check(value: &[u8]) -> Result<WriteId, Violation> {
     }
 }
 
+/// What a write says about its value. Every other one says nothing.
+pub fn about_of(write: WriteId) -> About {
+    let tag = ("write".to_owned(), write.to_string());
+    let description = write.is_multiple_of(2).then(|| Description::of_tags([tag]).into());
+    About { written_ms: None, description }
+}
+
+/// Judges what a read tells about the value of a write.
+pub fn check_about(write: WriteId, about: &About) -> Result<(), Violation> {
+    if about.description == about_of(write).description && about.written_ms.is_some() {
+        return Ok(());
+    }
+    let what = format!("the value of write {write} came with what it never said: {about:?}");
+    Err(Violation::new(Property::P13, what))
+}
+
 /// Judges a scrub: whether it completed, how many damaged records it found, and how many are still in doubt.
 pub fn check_scrubbed(
     is_over: bool,
@@ -52,7 +70,17 @@ pub fn check_scrubbed(
 
 #[cfg(test)]
 mod tests {
-    use super::{check, check_scrubbed, value_of};
+    use kvorum_protocol::About;
+
+    use super::{about_of, check, check_about, check_scrubbed, value_of};
+
+    #[test]
+    fn what_another_write_said_is_caught() {
+        let told = |write| About { written_ms: Some(1), ..about_of(write) };
+        assert_eq!((check_about(4, &told(4)), check_about(5, &told(5))), (Ok(()), Ok(())));
+        assert!(check_about(4, &told(6)).is_err() && check_about(5, &told(4)).is_err());
+        assert!(check_about(4, &about_of(4)).is_err(), "without its time");
+    }
 
     #[test]
     fn a_scrub_without_an_end_a_false_alarm_and_what_is_not_healed_are_caught() {

@@ -24,7 +24,7 @@ use super::judge::operation_of;
 use super::responses::Arrival;
 use super::{Attempt, Happening, World};
 use crate::bits::Bits;
-use crate::checkers::p13_integrity::value_of;
+use crate::checkers::p13_integrity::{about_of, value_of};
 use crate::checkers::{p7_sessions, p14_honest_results, p19_liveness};
 use crate::history::{Outcome, Row};
 use crate::limits;
@@ -339,11 +339,11 @@ impl World {
         let key = |number: &u16| self.keys[usize::from(*number)].clone();
         let value = |id: WriteId, size: u32| Bytes::from(value_of(id, size));
         if let Some((number, change)) = self.change_of(operation) {
-            return Request::Update(Update { bucket, key: key(&number), change, options });
+            return Request::Update(Update::new(bucket, key(&number), change, options));
         }
         match &operation.kind {
             OperationKind::Get { key: number } => {
-                Request::Get(Get { bucket, key: key(number), options })
+                Request::Get(Get::new(bucket, key(number), options))
             }
             OperationKind::Put { key: number, size, .. } => Request::Put(Put {
                 expires_at_ms: self.history.row(operation.id).and_then(|row| row.expires_at_ms),
@@ -353,6 +353,7 @@ impl World {
                 value: value(operation.id, *size),
                 replaces: running.replaces.clone(),
                 options,
+                about: about_of(operation.id),
             }),
             OperationKind::Delete { key: number, .. } => Request::Delete(Delete {
                 bucket,
@@ -377,13 +378,13 @@ impl World {
                     expires_at_ms: None,
                     ttl_ms: None,
                 });
-                Request::BatchPut(BatchPut { bucket, items: items.collect(), options })
+                let about = (operation.id..).take(keys.len()).map(about_of).collect();
+                let batch = BatchPut::new(bucket, items.collect(), options);
+                Request::BatchPut(BatchPut { about, ..batch })
             }
-            OperationKind::BatchGet { keys } => Request::BatchGet(BatchGet {
-                bucket,
-                keys: keys.iter().map(key).collect(),
-                options,
-            }),
+            OperationKind::BatchGet { keys } => {
+                Request::BatchGet(BatchGet::new(bucket, keys.iter().map(key).collect(), options))
+            }
             OperationKind::Upload { .. } | OperationKind::Read { .. } => {
                 unreachable!("it is a transfer")
             }

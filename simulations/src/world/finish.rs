@@ -654,11 +654,11 @@ impl World {
         self.phase = Phase::Churning { left };
         let key = Key::new(Bytes::from_static(CHURNED)).expect("the key is short and not empty");
         for number in 0..self.plan.topology.nodes {
-            let write = StoreWrite::Update {
-                replaces: Replaces::Latest,
-                change: Change::Value { bytes: vec![0; CHURN_BYTES].into(), expires_at_ms: None },
-                operation: operation_of(u32::MAX - left),
-            };
+            let write = StoreWrite::update(
+                Replaces::Latest,
+                Change::Value { bytes: vec![0; CHURN_BYTES].into(), expires_at_ms: None },
+                operation_of(u32::MAX - left),
+            );
             let (token, key) = (Token(CHURN_TOKENS + u64::from(left)), self.record_of(key.clone()));
             self.submit_own(number, StoreRequest::Write { token, key, hint: None, write });
         }

@@ -621,7 +621,7 @@ fn view(topology: &Topology, rule: Rule) -> Option<ClusterView> {
             name: format!("n{number}"),
             zone: Zone::default(),
             weight: Weight::default(),
-            features: Features::LARGE_VALUES,
+            features: Features::KNOWN,
             peer_addr: format!("n{number}:1"),
             client_addr: format!("n{number}:2"),
             admin_addr: format!("n{number}:3"),

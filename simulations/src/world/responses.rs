@@ -316,6 +316,7 @@ impl World {
                 true => self.judge_large(key, value.dot, value.large.as_ref())?,
                 false => p13_integrity::check(&value.value)?,
             };
+            p13_integrity::check_about(write, &value.about)?;
             let version = oracle.version_of(shadow(value.dot));
             if version.is_none_or(|version| oracle.versions()[version].write != write) {
                 let what = format!(

@@ -22,7 +22,7 @@ use kvorum_protocol::{
 
 use super::judge::{operation_of, shadow};
 use super::{Happening, World};
-use crate::checkers::p13_integrity::value_of;
+use crate::checkers::p13_integrity::{about_of, value_of};
 use crate::checkers::p15_large_values;
 use crate::history::Outcome;
 use crate::oracle::WriteId;
@@ -294,7 +294,16 @@ impl World {
             }
             Step::Finish if transfer.value.is_empty() => {
                 let value = Bytes::new();
-                Request::Put(Put { bucket, key, value, replaces, options, expires_at_ms, ttl_ms })
+                Request::Put(Put {
+                    bucket,
+                    key,
+                    value,
+                    replaces,
+                    options,
+                    expires_at_ms,
+                    ttl_ms,
+                    about: about_of(id),
+                })
             }
             Step::Finish => Request::FinishUpload(FinishUpload {
                 bucket,
@@ -305,9 +314,10 @@ impl World {
                 options,
                 expires_at_ms,
                 ttl_ms,
+                about: about_of(id),
             }),
             Step::Abort => Request::AbortUpload(UploadRequest { bucket, key, upload, options }),
-            Step::Look | Step::Over => Request::Get(Get { bucket, key, options }),
+            Step::Look | Step::Over => Request::Get(Get::new(bucket, key, options)),
             Step::Range(Range { upload, part, offset, length, .. }) => {
                 Request::GetRange(GetRange { bucket, key, upload, part, offset, length, options })
             }

@@ -92,11 +92,11 @@ impl Writers {
         let key = Key::new(Bytes::from(format!("key-{number:012}"))).expect("a valid key");
         let key =
             RecordKey::new(ClassId::default(), PartitionCount::default(), self.bucket.clone(), key);
-        let write = StoreWrite::Update {
-            replaces: Replaces::Latest,
-            change: Change::Value { bytes: self.value.clone(), expires_at_ms: None },
-            operation: OperationId(u128::from(self.next)),
-        };
+        let write = StoreWrite::update(
+            Replaces::Latest,
+            Change::Value { bytes: self.value.clone(), expires_at_ms: None },
+            OperationId(u128::from(self.next)),
+        );
         shard.submit(StoreRequest::Write { token: Token(writer as u64), key, hint: None, write });
     }
 }

@@ -344,7 +344,7 @@ mod tests {
         let key = RecordKey::new(ClassId(0), PartitionCount::default(), "b".parse().unwrap(), key);
         let change = Change::Value { bytes: Bytes::from(vec![7; 400]), expires_at_ms: None };
         let (replaces, operation) = (Replaces::Latest, OperationId(number.into()));
-        let write = StoreWrite::Update { replaces, change, operation };
+        let write = StoreWrite::update(replaces, change, operation);
         StoreRequest::Write { token: Token(number.into()), key, hint: None, write }
     }
 

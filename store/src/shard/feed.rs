@@ -655,7 +655,7 @@ mod tests {
     fn put(operation: u128) -> StoreRequest {
         let change = Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
         let (replaces, operation) = (Replaces::Latest, OperationId(operation));
-        let write = StoreWrite::Update { replaces, change, operation };
+        let write = StoreWrite::update(replaces, change, operation);
         StoreRequest::Write { token: Token(operation.0 as u64), key: key(), hint: None, write }
     }
 

@@ -627,7 +627,7 @@ mod tests {
             let bytes = Bytes::copy_from_slice(&self.operation.to_be_bytes());
             let change = Change::Value { bytes, expires_at_ms: None };
             let operation = OperationId(self.operation);
-            let write = StoreWrite::Update { replaces: Replaces::Latest, change, operation };
+            let write = StoreWrite::update(Replaces::Latest, change, operation);
             let token = Token(self.operation as u64);
             self.opened
                 .shard

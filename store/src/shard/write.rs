@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::version::{choose_actor, mark_after_merge};
 use kvorum_protocol::{
-    Actor, Change, EncodedSet, Mark, MintRefusal, OperationId, Record, RecordKey, Replaces, Space,
-    VersionSet, limits as bounds, mergeable,
+    About, Actor, Change, EncodedSet, Mark, MintRefusal, OperationId, Record, RecordKey, Replaces,
+    Space, VersionSet, limits as bounds, mergeable,
 };
 use kvorum_ring::NodeId;
 
@@ -141,8 +141,8 @@ impl Shard {
             return self.refuse(token, StoreRefusal::Oversized);
         }
         let applied = match write {
-            StoreWrite::Update { replaces, change, operation } => {
-                self.mint(slot, current, replaces, change, operation)
+            StoreWrite::Update { replaces, change, operation, about } => {
+                self.mint(slot, current, (replaces, change), operation, about)
             }
             StoreWrite::Merge { set } => self.merge(slot, &key, current, &set, false),
             StoreWrite::Heal { set } => self.merge(slot, &key, current, &set, true),
@@ -187,9 +187,9 @@ impl Shard {
         &mut self,
         slot: Option<Slot>,
         current: Option<&Record>,
-        replaces: Replaces,
-        change: Change,
+        (replaces, change): (Replaces, Change),
         operation: OperationId,
+        about: About,
     ) -> Result<Applied, StoreRefusal> {
         if let Some(record) = current
             && knows(&record.set, operation, &change)
@@ -217,13 +217,15 @@ impl Shard {
         #[cfg(feature = "planted")]
         let actor = planted_actor(self.options.planted, self.store_id, set, actor);
         let minted =
-            set.mint(actor, replaces, change, operation).map_err(|refusal| match refusal {
-                MintRefusal::TooManySiblings => StoreRefusal::TooManySiblings,
-                MintRefusal::NothingToDelete => StoreRefusal::NothingToDelete,
-                MintRefusal::NoSuchUpload => StoreRefusal::NoSuchUpload,
-                MintRefusal::TooManyUploads => StoreRefusal::TooManyUploads,
-                MintRefusal::Operation(refusal) => StoreRefusal::Operation(refusal),
-            })?;
+            set.mint(actor, replaces, change, operation, about).map_err(
+                |refusal| match refusal {
+                    MintRefusal::TooManySiblings => StoreRefusal::TooManySiblings,
+                    MintRefusal::NothingToDelete => StoreRefusal::NothingToDelete,
+                    MintRefusal::NoSuchUpload => StoreRefusal::NoSuchUpload,
+                    MintRefusal::TooManyUploads => StoreRefusal::TooManyUploads,
+                    MintRefusal::Operation(refusal) => StoreRefusal::Operation(refusal),
+                },
+            )?;
         Ok(Applied {
             set: EncodedSet::bounded(&minted.set).map_err(|_| StoreRefusal::Oversized)?,
             mark: if is_of_upload { mark } else { Some(Mark { actor, run }) },
@@ -712,7 +714,7 @@ mod tests {
     fn hint(opened: &mut Opened<SimFiles, MemoryIndex>, key: &RecordKey, operation: u128) {
         let change = Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
         let (replaces, operation) = (Replaces::Latest, OperationId(operation));
-        let write = StoreWrite::Update { replaces, change, operation };
+        let write = StoreWrite::update(replaces, change, operation);
         let hint = Some(Hint { targets: vec![NodeId(1)], spare: false });
         let (token, key) = (Token(operation.0 as u64), key.clone());
         opened.shard.submit(Now::default(), StoreRequest::Write { token, key, hint, write });

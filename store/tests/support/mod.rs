@@ -82,7 +82,7 @@ pub(crate) fn value(text: &str) -> Change {
 }
 
 pub(crate) fn update(replaces: Replaces, change: Change, operation: u128) -> StoreWrite {
-    StoreWrite::Update { replaces, change, operation: OperationId(operation) }
+    StoreWrite::update(replaces, change, OperationId(operation))
 }
 
 /// The live values of a set, as text.

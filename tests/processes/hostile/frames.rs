@@ -58,22 +58,20 @@ pub(super) fn put(request_id: u64, bucket: &str, key: &[u8], context: Bytes) -> 
 }
 
 fn put_request(bucket: &str, key: &[u8], bytes: usize, replaces: Replaces<Context>) -> Put {
-    Put {
-        bucket: bucket.parse().expect("a name"),
-        key: Key::new(key.to_vec()).expect("a key"),
-        value: vec![b'!'; bytes].into(),
+    Put::new(
+        bucket.parse().expect("a name"),
+        Key::new(key.to_vec()).expect("a key"),
+        vec![b'!'; bytes].into(),
         replaces,
-        options: RequestOptions::new(OperationId(u128::from_be_bytes(*b"hostile client's"))),
-        expires_at_ms: None,
-        ttl_ms: None,
-    }
+        RequestOptions::new(OperationId(u128::from_be_bytes(*b"hostile client's"))),
+    )
 }
 
 /// A read.
 pub(super) fn get(request_id: u64, bucket: &str, key: &[u8]) -> Vec<u8> {
     let (bucket, key) = (bucket.parse().expect("a name"), Key::new(key.to_vec()).expect("a key"));
     let options = RequestOptions::new(OperationId(1));
-    frame(request_id, &Request::Get(Get { bucket, key, options }))
+    frame(request_id, &Request::Get(Get::new(bucket, key, options)))
 }
 
 /// Bytes behind a greeting that no node should carry out.

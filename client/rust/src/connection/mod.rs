@@ -23,7 +23,7 @@ use kvorum_protocol::codec::DecodeError;
 use kvorum_protocol::frame::{FrameDecoder, FrameError, read_message, write_message};
 use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::{
-    Greeting, Hello, PROTOCOL_VERSION, Request, RequestError, Response, Welcome,
+    Features, Greeting, Hello, PROTOCOL_VERSION, Request, RequestError, Response, Welcome,
 };
 use kvorum_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -47,6 +47,7 @@ pub(crate) struct Expected {
 #[derive(Debug)]
 pub(crate) struct Connection {
     node: NodeId,
+    features: Features,
     cluster: Arc<str>,
     transport: Transport,
     frames: mpsc::Sender<Vec<u8>>,
@@ -86,6 +87,7 @@ impl Connection {
         let writing = write(stream.writer, queue, Arc::clone(&pending));
         Ok(Connection {
             node: welcome.node,
+            features: welcome.features,
             cluster: welcome.cluster_name.into(),
             transport,
             frames,
@@ -125,12 +127,16 @@ impl Connection {
         !self.pending.is_closed()
     }
 
-    /// Sends a request and waits for its answer, at most `patience` in all.
+    /// Sends a request and waits for its answer, at most `patience` in all. A node that would drop a part of the request is not asked.
     pub(crate) async fn ask(
         &self,
         request: &Request,
         patience: Duration,
     ) -> Result<Response, NoAnswer> {
+        if !self.features.contains(request.needs()) {
+            let error = RequestError::OldNode { node: self.node.to_string() };
+            return Ok(Response::Error { error });
+        }
         let begun = Instant::now();
         let place = timeout(patience, self.places.acquire()).await;
         let _place = place.ok().and_then(Result::ok).ok_or(NoAnswer::NotSent)?;

@@ -34,7 +34,6 @@ pub(crate) mod store;
 mod uploads;
 
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, PART_BYTES};
-use kvorum_protocol::message::GetValue;
 
 pub use reader::{OpenRequest, Reader};
 pub use source::Source;
@@ -53,9 +52,4 @@ impl Default for Cut {
     fn default() -> Cut {
         Cut { inline_bytes: INLINE_VALUE_BYTES, part_bytes: PART_BYTES }
     }
-}
-
-/// The length of a value that a get returned, large or not.
-pub fn size_of(value: &GetValue) -> u64 {
-    value.large.as_ref().map_or(value.value.len() as u64, |manifest| manifest.size())
 }

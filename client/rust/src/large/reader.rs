@@ -19,7 +19,6 @@ use kvorum_protocol::{ContentHash, Key, Part};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::JoinHandle;
 
-use super::size_of;
 use crate::bucket::{Bucket, Reply, Settings, settings};
 use crate::call::only;
 use crate::error::{ErrorKind, OperationError};
@@ -146,7 +145,7 @@ impl Reader {
         range: (Bound<u64>, Bound<u64>),
         deadline: Duration,
     ) -> Reader {
-        let size = size_of(&value);
+        let size = value.size();
         let end = match range.1 {
             Bound::Included(last) => last.saturating_add(1).min(size),
             Bound::Excluded(end) => end.min(size),

@@ -198,6 +198,7 @@ impl<'a> Sending<'a> {
                 options: settings.options.clone(),
                 expires_at_ms: self.put.expires_at_ms,
                 ttl_ms: self.put.ttl_ms,
+                about: self.put.about.clone(),
             });
             let ready = settings.write(&self.put.bucket, request, accept_put);
             let error = match ready.send().await {

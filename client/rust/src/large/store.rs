@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_protocol::message::{PutDone, RequestError};
-use kvorum_protocol::{Context, OperationId, Replaces, SessionToken};
+use kvorum_protocol::{About, Context, OperationId, Replaces, SessionToken};
 
 use super::sending::Sending;
 use super::source::Source;
@@ -48,13 +48,14 @@ pub struct PutFromRequest {
     pub(super) replaces: Replaces<Context>,
     pub(super) expires_at_ms: Option<u64>,
     pub(super) ttl_ms: Option<u64>,
+    pub(super) about: About,
     pub(super) settings: Settings,
     pub(super) resumes: bool,
     pub(super) watcher: Watcher,
 }
 
 settings! {
-    PutFromRequest: context sibling expiry w strict deadline operation retry;
+    PutFromRequest: context sibling expiry about w strict deadline operation retry;
 }
 
 impl fmt::Debug for PutFromRequest {
@@ -93,7 +94,7 @@ impl PutRequest {
 
 impl PutFromRequest {
     fn new(put: PutRequest, source: Source) -> PutFromRequest {
-        let PutRequest { bucket, key, replaces, expires_at_ms, ttl_ms, settings, .. } = put;
+        let PutRequest { bucket, key, replaces, expires_at_ms, ttl_ms, about, settings, .. } = put;
         let (resumes, watcher): (_, Watcher) = (false, Box::new(|_| {}));
         PutFromRequest {
             bucket,
@@ -102,6 +103,7 @@ impl PutFromRequest {
             replaces,
             expires_at_ms,
             ttl_ms,
+            about,
             settings,
             resumes,
             watcher,
@@ -174,8 +176,10 @@ impl PutFromRequest {
     }
 
     fn small(self, value: Bytes) -> PutRequest {
-        let PutFromRequest { bucket, key, replaces, expires_at_ms, ttl_ms, settings, .. } = self;
-        PutRequest { bucket, key, value, replaces, expires_at_ms, ttl_ms, settings }
+        let PutFromRequest {
+            bucket, key, replaces, expires_at_ms, ttl_ms, about, settings, ..
+        } = self;
+        PutRequest { bucket, key, value, replaces, expires_at_ms, ttl_ms, about, settings }
     }
 
     /// Settings for a request of its own operation.

@@ -52,7 +52,7 @@ impl Dialler {
 
     /// The first message on a stream.
     pub(crate) fn hello(&self) -> Hello {
-        let hello = Hello { features: Features::LARGE_VALUES, ..Hello::current() };
+        let hello = Hello { features: Features::KNOWN, ..Hello::current() };
         match &self.token {
             Some(token) => hello.with_token(token),
             None => hello,

@@ -247,7 +247,7 @@ pub(crate) async fn speak(
     assert!(matches!(greeting, Greeting::Hello(_)));
     let welcome = Welcome {
         protocol: 1,
-        features: Features::LARGE_VALUES,
+        features: Features::KNOWN,
         node: node.id,
         cluster_name: shape.cluster.clone(),
     };
@@ -311,7 +311,7 @@ fn about_the_cluster(node: &Node, shape: &Shape, request: &Request) -> Option<Re
 fn usual(request: &Request) -> Response {
     let dot = Dot::new(Actor(1), 1);
     let read = |key: &Key| GetDone {
-        values: vec![GetValue { dot, value: key.to_bytes(), expires_at_ms: None, large: None }],
+        values: vec![GetValue::new(dot, key.to_bytes())],
         context: None,
         complete: true,
         owners: 2,

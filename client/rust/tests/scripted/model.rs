@@ -147,7 +147,8 @@ impl State {
             Request::Put(put) => {
                 let dot = Dot::new(Actor(self.draw()), 1);
                 let value = put.value.clone();
-                let value = GetValue { dot, value, expires_at_ms: put.expires_at_ms, large: None };
+                let value =
+                    GetValue { expires_at_ms: put.expires_at_ms, ..GetValue::new(dot, value) };
                 self.show(&put.key, value, &put.replaces);
                 Ok(Response::Put(put_done(dot)))
             }
@@ -295,7 +296,7 @@ impl State {
         self.open(finish.upload)?.end = Some(end);
         let large = Some(manifest);
         let expires_at_ms = finish.expires_at_ms;
-        let value = GetValue { dot, value: Bytes::new(), expires_at_ms, large };
+        let value = GetValue { expires_at_ms, large, ..GetValue::new(dot, Bytes::new()) };
         self.show(&finish.key, value, &finish.replaces);
         Ok(Response::Put(put_done(dot)))
     }

@@ -75,35 +75,25 @@ fn requests(name: &str) -> Vec<Request> {
     };
     let (create, set) = (BucketSet { bucket: settings.clone() }, BucketSet { bucket: settings });
     vec![
-        Request::Put(Put {
-            bucket: bucket.clone(),
-            key: key.clone(),
-            value: Bytes::new(),
-            replaces: replaces.clone(),
-            options: options.clone(),
-            expires_at_ms: None,
-            ttl_ms: None,
-        }),
+        Request::Put(Put::new(
+            bucket.clone(),
+            key.clone(),
+            Bytes::new(),
+            replaces.clone(),
+            options.clone(),
+        )),
         Request::Delete(Delete {
             bucket: bucket.clone(),
             key: key.clone(),
             replaces,
             options: options.clone(),
         }),
-        Request::BatchPut(BatchPut {
-            bucket: bucket.clone(),
-            items: Vec::new(),
-            options: options.clone(),
-        }),
-        Request::Get(Get { bucket: bucket.clone(), key: key.clone(), options: options.clone() }),
+        Request::BatchPut(BatchPut::new(bucket.clone(), Vec::new(), options.clone())),
+        Request::Get(Get::new(bucket.clone(), key.clone(), options.clone())),
         Request::List(list.clone()),
         Request::Why(Why { bucket: bucket.clone(), key: key.clone(), options: options.clone() }),
         Request::Conflicts(list),
-        Request::BatchGet(BatchGet {
-            bucket: bucket.clone(),
-            keys: Vec::new(),
-            options: options.clone(),
-        }),
+        Request::BatchGet(BatchGet::new(bucket.clone(), Vec::new(), options.clone())),
         Request::Repair(Repair {
             target: RepairTarget::Key { bucket: bucket.clone(), key: key.clone() },
             options: options.clone(),

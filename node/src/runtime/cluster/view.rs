@@ -45,7 +45,7 @@ pub(crate) fn lasting(saved: &FactSet) -> FactSet {
 pub(crate) fn write_own_member(config: &Config, facts: &mut Facts) -> bool {
     let key = FactKey::member(config.node.id);
     let mut right = member_fact(config.me());
-    right.features = Features::LARGE_VALUES;
+    right.features = Features::KNOWN;
     if let Some(held) = facts.set().get(&key)
         && let Ok(member) = MemberFact::decode(&held.body)
     {

@@ -278,7 +278,7 @@ mod tests {
 
     fn get() -> Request {
         let (bucket, key) = ("default".parse().unwrap(), Key::new(vec![1]).unwrap());
-        Request::Get(Get { bucket, key, options: RequestOptions::new(OperationId(1)) })
+        Request::Get(Get::new(bucket, key, RequestOptions::new(OperationId(1))))
     }
 
     fn opened(clients: &mut Clients) {
@@ -314,12 +314,7 @@ mod tests {
     #[test]
     fn an_old_client_is_told_an_error_in_the_place_of_each_large_value() {
         let done = |large: Option<Manifest>| GetDone {
-            values: vec![GetValue {
-                dot: Dot::new(Actor(1), 2),
-                value: Bytes::new(),
-                expires_at_ms: None,
-                large,
-            }],
+            values: vec![GetValue { large, ..GetValue::new(Dot::new(Actor(1), 2), Bytes::new()) }],
             context: None,
             complete: true,
             owners: 2,

@@ -723,7 +723,7 @@ mod late_tests {
     fn get(deadline_ms: u32) -> Request {
         let options = RequestOptions { deadline_ms, ..RequestOptions::new(OperationId(1)) };
         let (bucket, key) = ("default".parse().unwrap(), Key::new(vec![1]).unwrap());
-        Request::Get(Get { bucket, key, options })
+        Request::Get(Get::new(bucket, key, options))
     }
 
     fn left_ms(request: &Request) -> u32 {

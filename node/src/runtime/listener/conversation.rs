@@ -171,10 +171,9 @@ fn welcome(door: &Door, shown: Shown, frame: Bytes) -> Result<(Caller, Welcome),
     let Ok((_, Greeting::Hello(hello))) = read_message::<Greeting>(frame) else {
         return Err(RequestError::InvalidArgument { argument: ArgumentKind::Malformed });
     };
-    let (protocol, features) =
-        negotiate(&hello, VERSIONS, Features::LARGE_VALUES).map_err(|_| {
-            RequestError::UnsupportedVersion { min: *VERSIONS.start(), max: *VERSIONS.end() }
-        })?;
+    let (protocol, features) = negotiate(&hello, VERSIONS, Features::KNOWN).map_err(|_| {
+        RequestError::UnsupportedVersion { min: *VERSIONS.start(), max: *VERSIONS.end() }
+    })?;
     let caller = door.caller(shown, &hello.auth);
     let caller = caller.map_err(|reason| RequestError::Unauthenticated { reason })?;
     let cluster_name = door.cluster.clone();

@@ -163,15 +163,13 @@ async fn next_frame(
 }
 
 fn put(retry: bool) -> Request {
-    Request::Put(Put {
-        bucket: "default".parse().unwrap(),
-        key: Key::new(vec![1]).unwrap(),
-        value: Default::default(),
-        replaces: Replaces::Latest,
-        options: RequestOptions { retry, ..RequestOptions::new(OperationId(3)) },
-        expires_at_ms: None,
-        ttl_ms: None,
-    })
+    Request::Put(Put::new(
+        "default".parse().unwrap(),
+        Key::new(vec![1]).unwrap(),
+        Default::default(),
+        Replaces::Latest,
+        RequestOptions { retry, ..RequestOptions::new(OperationId(3)) },
+    ))
 }
 
 fn figures(meters: &Meters) -> String {
@@ -336,12 +334,7 @@ fn values_that_nobody_reads_do_not_gather_without_bound() {
     let (source, features) = (Source::of(Ipv4Addr::LOCALHOST.into()), Features::NONE);
     let account = Rc::new(Account::new((source, features), requests, unread));
     let answers = Answers { outgoing: outgoing.clone(), account };
-    let value = GetValue {
-        dot: Dot { actor: Actor(1), counter: 1 },
-        value: vec![0; 1 << 20].into(),
-        expires_at_ms: None,
-        large: None,
-    };
+    let value = GetValue::new(Dot { actor: Actor(1), counter: 1 }, vec![0; 1 << 20].into());
     let get = GetDone {
         values: vec![value],
         context: None,
@@ -566,15 +559,13 @@ fn a_large_request_without_room_is_overloaded_at_once_and_small_ones_go_on() {
             room.push(taken);
         }
         let put = |bytes: usize| {
-            Request::Put(Put {
-                bucket: "default".parse().unwrap(),
-                key: Key::new(&b"key"[..]).unwrap(),
-                value: vec![7; bytes].into(),
-                replaces: Replaces::Latest,
-                options: RequestOptions::new(OperationId(1)),
-                expires_at_ms: None,
-                ttl_ms: None,
-            })
+            Request::Put(Put::new(
+                "default".parse().unwrap(),
+                Key::new(&b"key"[..]).unwrap(),
+                vec![7; bytes].into(),
+                Replaces::Latest,
+                RequestOptions::new(OperationId(1)),
+            ))
         };
         client.say(1, &put(limits::LARGE_REQUEST_BYTES)).await;
         let (request_id, answer) = read_message::<Response>(client.frame().await).unwrap();
