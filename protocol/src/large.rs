@@ -31,7 +31,16 @@ crate::wire_newtype!(PartId, ContentHash);
 impl ContentHash {
     /// The hash of a piece.
     pub fn of_piece(bytes: &[u8]) -> ContentHash {
-        let hash = blake3::hash(bytes);
+        ContentHash::of_slices([bytes])
+    }
+
+    /// The hash of a piece that consists of these bytes, one behind the other.
+    pub fn of_slices<'a>(slices: impl IntoIterator<Item = &'a [u8]>) -> ContentHash {
+        let mut hasher = blake3::Hasher::new();
+        for slice in slices {
+            hasher.update(slice);
+        }
+        let hash = hasher.finalize();
         let (first, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
         ContentHash(*first)
     }
@@ -134,7 +143,57 @@ crate::wire_struct! {
     }
 }
 
+/// The bytes of a range that lie in one fragment of one piece.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Slice {
+    /// The piece's place in the part.
+    pub piece: u32,
+    /// The fragment: one of the first k.
+    pub index: u8,
+    /// Where they begin in the fragment.
+    pub from: u32,
+    /// Where they end in it.
+    pub to: u32,
+    /// They reach to the fragment's last byte that belongs to the piece.
+    pub is_end: bool,
+}
+
+impl Part {
+    /// The slices of a range within the part, in its order. The coding is [valid](Coding::is_valid).
+    pub fn slices(&self, offset: u32, length: u32) -> impl Iterator<Item = Slice> + use<> {
+        let Part { coding, length: part_length, .. } = *self;
+        let end = offset + length;
+        let pieces = offset / coding.piece_bytes..end.div_ceil(coding.piece_bytes);
+        pieces.flat_map(move |piece| {
+            let begin = piece * coding.piece_bytes;
+            let piece_length = coding.piece_length(part_length, piece);
+            let fragment = coding.fragment_length(piece_length);
+            let (low, high) = (offset.max(begin) - begin, end.min(begin + piece_length) - begin);
+            (0..coding.data).filter_map(move |index| {
+                let first = u32::from(index) * fragment;
+                let last = piece_length.min(first + fragment);
+                let (from, to) = (low.max(first), high.min(last));
+                let slice = || Slice {
+                    piece,
+                    index,
+                    from: from - first,
+                    to: to - first,
+                    is_end: to == last,
+                };
+                (from < to).then(slice)
+            })
+        })
+    }
+}
+
 impl Coding {
+    /// Whether pieces can be cut like that.
+    pub fn is_valid(&self) -> bool {
+        self.data > 0
+            && self.fragments() <= limits::FRAGMENTS
+            && (1..=limits::PIECE_BYTES).contains(&self.piece_bytes)
+    }
+
     /// How many fragments there are: k + m.
     pub fn fragments(&self) -> usize {
         usize::from(self.data) + usize::from(self.parity)

@@ -67,6 +67,8 @@ const REQUESTS: &[&str] = &[
     "get-range-request",
     "uploads-request",
     "take-parts-request",
+    "put-fragment-request",
+    "locate-part-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -131,6 +133,7 @@ const RESPONSES: &[&str] = &[
     "range-response",
     "uploads-response",
     "get-large-response",
+    "part-holders-response",
 ];
 
 /// The files of `samples::greetings`, in order.

@@ -138,7 +138,7 @@ fn large_values_are_measured_beside_a_plain_copy_and_removed() {
     let run = run(kv, b"");
     assert_eq!(run.code, Some(0), "{run:?}");
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
-    for operation in ["put", "get"] {
+    for operation in ["put", "get", "direct_put", "direct_get"] {
         for speed in ["mb_per_s", "plain_copy_mb_per_s", "nodes_cpu_s_per_gb"] {
             assert!(report[operation][speed].as_f64() > Some(0.0), "{operation} {speed}: {report}");
         }

@@ -195,6 +195,14 @@ pub(crate) struct ConnectionArguments {
     pub(crate) timeout: Duration,
 }
 
+/// The way of large values.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct RouteArguments {
+    /// Move a large value through a node, not directly to or from its holders: a put then sends a third less
+    #[arg(long, help_heading = "Large values")]
+    pub(crate) through_node: bool,
+}
+
 /// The nodes to ask, and how to reach them.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NodeArguments {

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, OperationError};
+use kvorum_protocol::BucketName;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::Serialize;
@@ -34,8 +35,12 @@ pub(crate) struct LargeReport {
     pub(crate) transport: String,
     pub(crate) value_bytes: u64,
     pub(crate) values: u64,
+    /// Through a node.
     pub(crate) put: Speed,
     pub(crate) get: Speed,
+    /// To and from the holders themselves.
+    pub(crate) direct_put: Speed,
+    pub(crate) direct_get: Speed,
 }
 
 /// How fast one operation was, and what it cost.
@@ -61,18 +66,22 @@ pub(crate) async fn run(
     output: Output,
 ) -> Outcome<LargeReport> {
     let client = site.connect(1, |config| config).await?.remove(0);
+    let through_node = site.connect(1, |config| config.direct(false)).await?.remove(0);
     let plain = site.plain_copy().await?;
-    let bucket = client.bucket(&work.bucket);
-    let bucket = bucket.map_err(|error| Failure::usage(format!("--bucket: {error}")))?;
+    let name = work.bucket.parse::<BucketName>();
+    let name = name.map_err(|error| Failure::usage(format!("--bucket: {error}")))?;
+    let (bucket, through_node) =
+        (client.bucket_named(name.clone()), through_node.bucket_named(name));
     let mut value = vec![0; usize::try_from(work.value_mib * MIB).unwrap_or(usize::MAX)];
     SmallRng::seed_from_u64(1).fill_bytes(&mut value);
     let run = Run { client: &client, work, value: value.into(), output };
 
     let put_plain = run.copy(plain.as_ref(), "storing a plain copy", PlainCopy::put).await?;
-    let put = run.measure("storing", |key, value| put(bucket.clone(), key, value)).await?;
-    let get = run.measure("reading", |key, value| get(bucket.clone(), key, value)).await?;
+    let (put, get) = run.put_and_get(&through_node, 0, "through a node").await?;
+    // Other keys, or the nodes would drop the first values meanwhile.
+    let (direct_put, direct_get) = run.put_and_get(&bucket, work.count, "directly").await?;
     let get_plain = run.copy(plain.as_ref(), "reading a plain copy", PlainCopy::get).await?;
-    for number in 0..work.count {
+    for number in 0..2 * work.count {
         let deleted = bucket.delete(key(number)).send().await;
         deleted.map_err(|error| failed("delete", number, &error))?;
     }
@@ -86,6 +95,8 @@ pub(crate) async fn run(
         values: work.count,
         put: Speed { plain_copy_mb_per_s: put_plain, ..put },
         get: Speed { plain_copy_mb_per_s: get_plain, ..get },
+        direct_put: Speed { plain_copy_mb_per_s: put_plain, ..direct_put },
+        direct_get: Speed { plain_copy_mb_per_s: get_plain, ..direct_get },
     })
 }
 
@@ -98,6 +109,14 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// Stores values, numbered from `first` on, and reads them.
+    async fn put_and_get(&self, bucket: &Bucket, first: u64, how: &str) -> Outcome<(Speed, Speed)> {
+        let put = |number, value| put(bucket.clone(), first + number, value);
+        let get = |number, value| get(bucket.clone(), first + number, value);
+        let put = self.measure(&format!("storing {how}"), put).await?;
+        Ok((put, self.measure(&format!("reading {how}"), get).await?))
+    }
+
     /// Does an operation with each value. Returns its speed without that of the copy.
     async fn measure<F>(&self, title: &str, operation: impl Fn(u64, Bytes) -> F) -> Outcome<Speed>
     where

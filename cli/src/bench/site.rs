@@ -127,14 +127,14 @@ impl<'a> Site<'a> {
     /// # Errors
     /// Unavailable when it does not start.
     pub(crate) async fn plain_copy(&self) -> Outcome<Option<PlainCopy>> {
-        let Some(own) = self.own.filter(|_| self.place.cluster.has_certificates()) else {
+        let (Some(own), Some(transport)) = (self.own, self.secured_by()) else {
             return Ok(None);
         };
         let node = &own.nodes()[0];
         let id = node.id.parse().map_err(|_| Failure::usage("a node has no id"))?;
         let certificates = own.directory().join(&node.name).join("certificates");
         let files = own.directory().join("plain-copy");
-        PlainCopy::start(id, &certificates, files).await.map(Some)
+        PlainCopy::start(transport, id, &certificates, files).await.map(Some)
     }
 
     /// A client for each connection to a node, by the options and changed by `adjust`.
@@ -159,18 +159,22 @@ impl<'a> Site<'a> {
         Ok(clients)
     }
 
+    /// The transport to nodes that were started for the run, if they have certificates.
+    fn secured_by(&self) -> Option<Transport> {
+        match self.place.cluster.transport {
+            Carrier::Quic => Some(Transport::Quic),
+            Carrier::Tls => Some(Transport::Tls),
+            Carrier::Plain => None,
+        }
+    }
+
     async fn connect_to_own(
         &self,
         cluster: &LocalCluster,
         nodes: &[usize],
         adjust: &impl Fn(Config) -> Config,
     ) -> Outcome<Client> {
-        let transport = match self.place.cluster.transport {
-            Carrier::Quic => Some(Transport::Quic),
-            Carrier::Tls => Some(Transport::Tls),
-            Carrier::Plain => None,
-        };
-        let config = cluster.client_config(nodes, transport)?;
+        let config = cluster.client_config(nodes, self.secured_by())?;
         let config = adjust(config.deadline(self.place.connection.timeout));
         Client::connect(config).await.map_err(|error| Failure::unavailable(error.to_string()))
     }

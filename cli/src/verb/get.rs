@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kvorum_client::bucket::Reply;
-use kvorum_client::{Bucket, Client, OperationError, Reader};
+use kvorum_client::{Bucket, Client, Config, OperationError, Reader};
 use kvorum_protocol::message::{GetDone, GetValue};
 use kvorum_protocol::{BucketName, Key};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::args::{KeysArguments, ReadArguments};
-use crate::cluster::connect::{Access, Read, Request, SessionFile, check_rule, connect};
+use crate::args::{KeysArguments, ReadArguments, RouteArguments};
+use crate::cluster::connect::{Access, Read, Request, SessionFile, check_rule, connect_with};
 use crate::cluster::explain;
 use crate::encoding::{base64, key_arguments, key_json, key_text};
 use crate::exit_code::ExitCode;
@@ -54,6 +54,8 @@ pub(crate) struct GetArguments {
     /// Only the bytes from FROM to TO, both included and counted from 0; without TO to the end
     #[arg(long, value_name = "FROM-TO", value_parser = range, conflicts_with = "file")]
     range: Option<ByteRange>,
+    #[command(flatten)]
+    route: RouteArguments,
     #[command(flatten)]
     pub(crate) read: ReadArguments,
 }
@@ -126,7 +128,8 @@ const PREVIEW_CHARACTERS: usize = 48;
 pub(super) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitCode> {
     let selection = options.selection(output.is_json())?;
     let mut session = SessionFile::open(&options.read.session)?;
-    let client = connect(&options.read.connection, output).await?;
+    let route = |config: Config| config.direct(!options.route.through_node);
+    let client = connect_with(&options.read.connection, output, route).await?;
     let KeysArguments { keys, bucket: name } = &options.keys;
     check_rule(&client, name, Access::Read, |rule| !rule.is_mergeable()).await?;
     let bucket = client.bucket_named(name.clone());

@@ -9,14 +9,14 @@ use std::time::Duration;
 use clap::Args;
 use kvorum_client::bucket::Reply;
 use kvorum_client::large::{Progress, PutFromRequest};
-use kvorum_client::{Bucket, Client, OperationError, PutError};
+use kvorum_client::{Bucket, Client, Config, OperationError, PutError};
 use kvorum_protocol::limits::PART_BYTES;
 use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone};
 use kvorum_protocol::{About, Context, Description, Key};
 use serde_json::{Value, json};
 
-use crate::args::{KeyArguments, ReplacesArguments, WriteArguments, ttl};
-use crate::cluster::connect::{Access, SessionFile, Write, check_rule, connect};
+use crate::args::{KeyArguments, ReplacesArguments, RouteArguments, WriteArguments, ttl};
+use crate::cluster::connect::{Access, SessionFile, Write, check_rule, connect_with};
 use crate::cluster::explain;
 use crate::encoding::key_text;
 use crate::exit_code::ExitCode;
@@ -63,6 +63,8 @@ pub(crate) struct PutArguments {
     ttl: Option<Duration>,
     #[command(flatten)]
     about: AboutArguments,
+    #[command(flatten)]
+    route: RouteArguments,
     #[command(flatten)]
     write: WriteArguments,
 }
@@ -152,7 +154,8 @@ pub(super) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
     let source = options.source();
     let content = source.open()?;
     let mut session = SessionFile::open(&options.write.session)?;
-    let client = connect(&options.write.connection, output).await?;
+    let route = |config: Config| config.direct(!options.route.through_node);
+    let client = connect_with(&options.write.connection, output, route).await?;
     let KeyArguments { key, bucket } = &options.key;
     check_rule(&client, bucket, Access::Write, |rule| !rule.is_mergeable()).await?;
     let bucket = client.bucket_named(bucket.clone());

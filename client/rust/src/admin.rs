@@ -18,6 +18,7 @@ use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
 use crate::error::{ErrorKind, OperationError};
 use crate::nodes::Insistence;
+use crate::transport::Purpose;
 
 impl Client {
     /// The figures of one node, from that node.
@@ -234,10 +235,11 @@ impl Client {
             return Err(failed(attempts, ErrorKind::NoNode(Vec::new())));
         };
         let begun = Instant::now();
-        let connection = match self.shared.reach(&known, Insistence::ThisNode).await {
-            Ok(connection) => connection,
-            Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),
-        };
+        let connection =
+            match self.shared.reach(&known, Purpose::Requests, Insistence::ThisNode).await {
+                Ok(connection) => connection,
+                Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),
+            };
         attempts.begin(node);
         let patience = self.shared.deadline.saturating_sub(begun.elapsed());
         let outcome = match connection.ask(&request, patience).await {

@@ -31,6 +31,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{ConnectError, ErrorKind, OperationError};
 use crate::limits;
 use crate::nodes::Insistence;
+use crate::transport::Purpose;
 
 /// With less time left than this, an attempt gets all of it.
 const WHOLE_BELOW: Duration = Duration::from_millis(500);
@@ -77,8 +78,10 @@ pub(crate) struct Call {
     pub(crate) is_retry: bool,
     /// The caller knows what to do with a large value. To any other it would look like an empty one, so it gets an error.
     pub(crate) any_size: bool,
-    /// How long its bytes may be on the way, beyond the deadline: nothing, but for pieces of large values.
-    pub(crate) on_the_way: Duration,
+    /// The connections that it takes.
+    pub(crate) purpose: Purpose,
+    /// The node that can serve it from its own disk, and is asked first.
+    pub(crate) holder: Option<NodeId>,
     /// It is about a place that certain nodes hold. When these cannot be reached, another place is better than another attempt.
     pub(crate) is_placed: bool,
 }
@@ -93,7 +96,8 @@ impl Call {
             is_write: false,
             is_retry: false,
             any_size: false,
-            on_the_way: Duration::ZERO,
+            purpose: Purpose::Requests,
+            holder: None,
             is_placed: false,
         }
     }
@@ -109,7 +113,13 @@ pub(crate) struct Ready<T> {
 impl<T> Ready<T> {
     /// It moves megabytes, over a line or to disks, which may be slow. The node still has to answer each attempt within the deadline.
     pub(crate) fn with_megabytes(mut self) -> Ready<T> {
-        self.call.on_the_way = limits::PIECE_ON_THE_WAY;
+        self.call.purpose = Purpose::Bulk;
+        self
+    }
+
+    /// It is about a fragment of this node.
+    pub(crate) fn at(mut self, holder: Option<NodeId>) -> Ready<T> {
+        self.call.holder = holder;
         self
     }
 
@@ -143,6 +153,7 @@ impl Shared {
         accept: impl Fn(Response) -> Option<T>,
     ) -> Result<Reply<T>, OperationError> {
         let begun = Instant::now();
+        let nodes = self.nodes(call.purpose);
         let mut state = CallState::new(call, begun, self.attempts);
         let mut in_flight = InFlight::default();
         // When the next attempt begins, if there is to be one.
@@ -167,8 +178,8 @@ impl Shared {
                     let is_read = is_read(&response);
                     match accept(response) {
                         Some(answer) => {
-                            self.hedging().note(ended.took);
-                            in_flight.silent().for_each(|silent| self.nodes.abandon(silent));
+                            nodes.hedging().note(ended.took);
+                            in_flight.silent().for_each(|silent| nodes.abandon(silent));
                             let (attempts, operation) =
                                 (state.attempts.made(), state.call.operation);
                             return Ok(Reply { answer, node, attempts, operation });
@@ -182,7 +193,7 @@ impl Shared {
                 }
                 Err(no_answer) => {
                     if no_answer == NoAnswer::Silent {
-                        self.nodes.abandon(&ended.connection);
+                        nodes.abandon(&ended.connection);
                     }
                     Outcome::Silent(node, no_answer)
                 }
@@ -212,7 +223,8 @@ impl Shared {
         state.unreachable.clear();
         for node in state.order(&topology, self.next_spread()) {
             let Some(node) = topology.node(node) else { continue };
-            match timeout_at(state.end, self.reach(node, Insistence::AnyNode)).await {
+            let reaching = self.reach(node, state.call.purpose, Insistence::AnyNode);
+            match timeout_at(state.end, reaching).await {
                 Ok(Ok(connection)) => return Some(connection),
                 Ok(Err(failure)) => {
                     self.doubt_topology();
@@ -236,8 +248,9 @@ impl Shared {
         if left.is_zero() || (connection.is_none() && !in_flight.is_empty()) {
             return None;
         }
-        let hedge_at = now + self.hedging().delay();
-        if !in_flight.is_empty() && !self.hedging().spend() {
+        let nodes = self.nodes(state.call.purpose);
+        let hedge_at = now + nodes.hedging().delay();
+        if !in_flight.is_empty() && !nodes.hedging().spend() {
             return Some(hedge_at);
         }
         state.rounds += 1;
@@ -275,8 +288,12 @@ struct CallState {
 impl CallState {
     fn new(call: Call, begun: Instant, attempts: u32) -> CallState {
         let longest = Duration::from_millis(u64::from(DEADLINE_MAX_MS));
+        let on_the_way = match call.purpose {
+            Purpose::Requests => Duration::ZERO,
+            Purpose::Bulk => limits::PIECE_ON_THE_WAY,
+        };
         CallState {
-            end: begun + call.deadline.min(longest) + call.on_the_way,
+            end: begun + call.deadline.min(longest) + on_the_way,
             attempts: Attempts::new(call.is_write, attempts),
             call,
             rounds: 0,
@@ -289,7 +306,7 @@ impl CallState {
 
     /// The nodes that may get the next attempt, the best one first.
     fn order(&self, topology: &Topology, spread: usize) -> Vec<NodeId> {
-        let first = self.attempts.first_coordinator();
+        let first = self.attempts.first_coordinator().or(self.call.holder);
         let mut order = topology.order(&self.call.request, first, spread);
         order.retain(|node| !self.attempts.are_in_flight_at(*node));
         order.sort_by_key(|node| self.avoided.iter().position(|avoided| avoided == node));
@@ -614,7 +631,7 @@ fn class_of(kind: &ErrorKind) -> ErrorClass {
     }
 }
 
-/// When to hedge, for all operations of a client. Pure: times come in as arguments.
+/// When to hedge, for all operations of one purpose. Pure: times come in as arguments.
 ///
 /// In an overloaded cluster all answers are slow, and hedging everything would double the load. So the delay grows with the slowest
 /// recent answers, up to a bound, and a budget allows a few hedges in a hundred operations.

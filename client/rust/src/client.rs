@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kvorum_protocol::codec::Invalid;
@@ -17,7 +17,6 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::bucket::Bucket;
-use crate::call::Hedging;
 use crate::connection::{Connection, NoAnswer};
 use crate::endpoint::{Endpoint, Transport};
 use crate::error::{ConnectError, OpenError, TopologyError};
@@ -25,7 +24,7 @@ use crate::identity::Identity;
 use crate::large::Cut;
 use crate::limits;
 use crate::nodes::{Insistence, Nodes};
-use crate::transport::Dialler;
+use crate::transport::{Dialler, Purpose};
 
 /// Where the cluster is, the credentials, and how long a request may take.
 ///
@@ -48,6 +47,7 @@ pub struct Config {
     pub(crate) attempts: u32,
     pub(crate) in_flight: usize,
     pub(crate) cut: Cut,
+    pub(crate) is_direct: bool,
 }
 
 impl Config {
@@ -63,6 +63,7 @@ impl Config {
             attempts: limits::ATTEMPTS,
             in_flight: limits::IN_FLIGHT,
             cut: Cut::default(),
+            is_direct: true,
         }
     }
 
@@ -113,6 +114,14 @@ impl Config {
         self
     }
 
+    /// Whether large values go to their holders and come from them directly, which is the default. That spares the nodes a hop, and has this client
+    /// send one and a half times a value's size: switch it off where the line to the cluster is slow.
+    #[must_use]
+    pub fn direct(mut self, is_direct: bool) -> Config {
+        self.is_direct = is_direct;
+        self
+    }
+
     /// Cuts values elsewhere. For tests: nodes expect the default.
     #[doc(hidden)]
     #[must_use]
@@ -130,14 +139,16 @@ pub struct Client {
 
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) nodes: Nodes,
+    nodes: Nodes,
+    /// Connections for the bytes of large values.
+    bulk: Nodes,
     pub(crate) deadline: Duration,
     pub(crate) attempts: u32,
     pub(crate) cut: Cut,
+    pub(crate) is_direct: bool,
     seeds: Vec<Endpoint>,
     known: Mutex<Known>,
     refreshing: Arc<AsyncMutex<()>>,
-    hedging: Mutex<Hedging>,
     /// Shifts the order of nodes for requests that may go to any of them.
     spread: AtomicUsize,
     /// A node could not be reached since the topology was fetched, which may list it as up.
@@ -159,18 +170,21 @@ impl Client {
     /// # Errors
     /// [`OpenError`] says why no endpoint can be used.
     pub async fn connect(config: Config) -> Result<Client, OpenError> {
-        let dialler = Dialler::new(config.identity, config.token);
-        let nodes = Nodes::new(dialler, config.cluster, config.in_flight);
+        let dialler =
+            |purpose| Dialler::new(purpose, config.identity.clone(), config.token.clone());
+        let nodes = Nodes::new(dialler(Purpose::Requests), config.cluster, config.in_flight);
         let known = fetch_from(&nodes, &config.endpoints, config.deadline).await?;
+        let cluster = Some(known.topology.cluster.as_str().into());
         let shared = Shared {
             nodes,
+            bulk: Nodes::new(dialler(Purpose::Bulk), cluster, config.in_flight),
             deadline: config.deadline,
             attempts: config.attempts,
             cut: config.cut,
+            is_direct: config.is_direct,
             seeds: config.endpoints,
             known: Mutex::new(known),
             refreshing: Arc::default(),
-            hedging: Mutex::new(Hedging::new()),
             spread: AtomicUsize::new(rand::random_range(0..limits::NODES)),
             doubted: AtomicBool::new(false),
         };
@@ -207,7 +221,7 @@ impl Client {
     /// Closes all connections of this handle and its clones. Await it before the program ends: otherwise nodes that were reached over QUIC keep
     /// the connection for half a minute. Requests in flight fail. Later requests connect again.
     pub async fn close(&self) {
-        self.shared.nodes.close().await;
+        tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
     }
 
     /// A fresh operation id.
@@ -247,10 +261,6 @@ impl Shared {
         known.topology
     }
 
-    pub(crate) fn hedging(&self) -> MutexGuard<'_, Hedging> {
-        self.hedging.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn next_spread(&self) -> usize {
         self.spread.fetch_add(1, Ordering::Relaxed)
     }
@@ -260,18 +270,26 @@ impl Shared {
         self.doubted.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn nodes(&self, purpose: Purpose) -> &Nodes {
+        match purpose {
+            Purpose::Requests => &self.nodes,
+            Purpose::Bulk => &self.bulk,
+        }
+    }
+
     /// The connection to a member, opened if there is none.
     pub(crate) async fn reach(
         &self,
         node: &TopologyNode,
+        purpose: Purpose,
         insistence: Insistence,
     ) -> Result<Arc<Connection>, (Endpoint, ConnectError)> {
-        if let Some(connection) = self.nodes.open_connection(node.id) {
+        if let Some(connection) = self.nodes(purpose).open_connection(node.id) {
             return Ok(connection);
         }
         let endpoint = endpoint_of(node, self.known().transport);
         let endpoint = endpoint.ok_or_else(|| (Endpoint::unknown(), ConnectError::NoAddress))?;
-        let connecting = self.nodes.connection(node.id, &endpoint, insistence);
+        let connecting = self.nodes(purpose).connection(node.id, &endpoint, insistence);
         let connection = timeout(self.deadline, connecting).await;
         connection.unwrap_or(Err(ConnectError::TimedOut)).map_err(|error| (endpoint, error))
     }
@@ -295,7 +313,10 @@ impl Shared {
         members.rotate_left(shift);
         members.sort_by_key(|node| !node.up);
         for node in members {
-            let Ok(connection) = self.reach(node, Insistence::AnyNode).await else { continue };
+            let Ok(connection) = self.reach(node, Purpose::Requests, Insistence::AnyNode).await
+            else {
+                continue;
+            };
             let seed = Endpoint { transport: known.transport, ..Endpoint::unknown() };
             match fetch(&connection, &seed, limits::TOPOLOGY_PATIENCE).await {
                 Ok(known) => {
@@ -504,6 +525,7 @@ fn part_of(request: &Request) -> Option<u64> {
     match request {
         Request::PlacePart(place) => Some(stored(place.upload, place.number)),
         Request::PutPiece(piece) => Some(stored(piece.upload, piece.place.number)),
+        Request::PutFragment(fragment) => Some(stored(fragment.upload, fragment.place.number)),
         Request::SealPart(seal) => Some(stored(seal.upload, seal.place.number)),
         Request::GetRange(range) => Some(range.part.id.0),
         _ => None,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kvorum_ring::NodeId;
@@ -15,6 +15,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::call::Hedging;
 use crate::connection::{Connection, Expected};
 use crate::endpoint::Endpoint;
 use crate::error::ConnectError;
@@ -59,12 +60,18 @@ pub(crate) struct Nodes {
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     /// The most requests in flight on one connection.
     in_flight: usize,
+    hedging: Mutex<Hedging>,
 }
 
 impl Nodes {
     pub(crate) fn new(dialler: Dialler, cluster: Option<Arc<str>>, in_flight: usize) -> Nodes {
         let (dialler, cluster) = (Arc::new(dialler), Mutex::new(cluster));
-        Nodes { dialler, cluster, links: Mutex::default(), in_flight }
+        let hedging = Mutex::new(Hedging::new());
+        Nodes { dialler, cluster, links: Mutex::default(), in_flight, hedging }
+    }
+
+    pub(crate) fn hedging(&self) -> MutexGuard<'_, Hedging> {
+        self.hedging.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn link(&self, node: NodeId) -> Arc<Link> {
@@ -230,7 +237,7 @@ async fn dial(
     let found = timeout(limits::CONNECT_PATIENCE, dialler.addresses(&endpoint)).await;
     let addresses = found.unwrap_or(Err(ConnectError::Resolve(io::ErrorKind::TimedOut)))?;
     let mut last = ConnectError::NoAddress;
-    let transports = endpoint.transports();
+    let transports = dialler.transports(&endpoint);
     for (position, transport) in transports.iter().copied().enumerate() {
         let is_last = position + 1 == transports.len();
         let patience = if is_last { limits::CONNECT_PATIENCE } else { limits::OTHERWISE_PATIENCE };

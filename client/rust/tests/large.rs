@@ -19,7 +19,7 @@ use kvorum_client::{
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::{ErrorClass, GetOutcome, Request, RequestError};
 use kvorum_protocol::{Context, Key, Replaces, SessionToken};
-use scripted::model::Model;
+use scripted::model::{HOLDERS, Model};
 use scripted::{Cluster, Reaction};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
@@ -39,12 +39,18 @@ struct Stage {
 }
 
 impl Stage {
+    /// With a client that goes through nodes.
     async fn open(nodes: u128) -> Stage {
+        Stage::with(nodes, false).await
+    }
+
+    async fn with(nodes: u128, is_direct: bool) -> Stage {
         let model = Arc::new(Model::new(PIECE as u32));
         let cluster = Cluster::storing(nodes, &model).await;
         let seeds = cluster.nodes.iter().map(|node| Endpoint::loopback(node.address.port()));
         let cut = Cut { inline_bytes: INLINE, part_bytes: PART as u32 };
-        let client = Client::connect(Config::new(seeds).cut(cut)).await.expect("a node answers");
+        let config = Config::new(seeds).cut(cut).direct(is_direct);
+        let client = Client::connect(config).await.expect("a node answers");
         let bucket = client.bucket("default").expect("a name");
         Stage { cluster, model, bucket }
     }
@@ -90,40 +96,46 @@ fn answered(error: &OperationError) -> Option<&RequestError> {
 
 #[tokio::test]
 async fn a_value_of_any_size_comes_back_as_it_was_from_whatever_it_was_read() {
-    let stage = Stage::open(3).await;
-    let around = |size: usize| [size - 1, size, size + 1];
-    let sizes = [vec![0, 1], around(INLINE).into(), around(PIECE).into(), around(PART).into()];
-    for size in sizes.into_iter().flatten().chain(around(3 * PART)) {
-        let value = bytes(size);
-        let chunks: Vec<Bytes> = value.chunks(7).map(Bytes::copy_from_slice).collect();
-        let stream = Source::stream(std::io::Cursor::new(value.clone()));
-        for source in [value.clone().into(), file(&value).into(), stream, Source::chunks(chunks)] {
-            let told = format!("{size} bytes from {source:?}");
-            stage.bucket.delete("k").send().await.expect("deleted");
-            stage.bucket.put_from("k", source).send().await.expect(&told);
-            assert!(stage.read("k").await == value, "{told}");
+    for is_direct in [false, true] {
+        let stage = Stage::with(3, is_direct).await;
+        let around = |size: usize| [size - 1, size, size + 1];
+        let sizes = [vec![0, 1], around(INLINE).into(), around(PIECE).into(), around(PART).into()];
+        for size in sizes.into_iter().flatten().chain(around(3 * PART)) {
+            let value = bytes(size);
+            let chunks: Vec<Bytes> = value.chunks(7).map(Bytes::copy_from_slice).collect();
+            let stream = Source::stream(std::io::Cursor::new(value.clone()));
+            for source in
+                [value.clone().into(), file(&value).into(), stream, Source::chunks(chunks)]
+            {
+                let told = format!("{size} bytes from {source:?}");
+                stage.bucket.delete("k").send().await.expect("deleted");
+                stage.bucket.put_from("k", source).send().await.expect(&told);
+                assert!(stage.read("k").await == value, "{told}");
+            }
+            stage.bucket.put("k", value.clone()).send().await.expect("stored");
+            assert!(stage.read("k").await == value, "{size} bytes by a plain put");
+            let is_small = stage.bucket.get("k").send().await.is_ok();
+            assert_eq!(is_small, size <= INLINE, "{size} bytes are in the record itself");
         }
-        stage.bucket.put("k", value.clone()).send().await.expect("stored");
-        assert!(stage.read("k").await == value, "{size} bytes by a plain put");
-        let is_small = stage.bucket.get("k").send().await.is_ok();
-        assert_eq!(is_small, size <= INLINE, "{size} bytes are in the record itself");
+        assert_eq!(stage.model.open_parts(), 0);
     }
-    assert_eq!(stage.model.open_parts(), 0);
 }
 
 #[tokio::test]
 async fn any_range_can_be_read() {
-    let stage = Stage::open(3).await;
-    let value = bytes(3 * PART + 5);
-    stage.bucket.put("k", value.clone()).send().await.expect("stored");
-    let found = stage.bucket.get("k").any_size().send().await.expect("found");
-    let ends = [0, 1, PIECE - 1, PIECE, PART - 1, PART, PART + 1, 2 * PART, value.len(), 1_000];
-    for (from, to) in ends.iter().flat_map(|from| ends.iter().map(move |to| (*from, *to))) {
-        let open = stage.bucket.open("k", &found.values[0]).range(from as u64..to as u64);
-        let mut read = Vec::new();
-        open.send().await.expect("opened").read_to_end(&mut read).await.expect("read");
-        let (to, from) = (to.min(value.len()), from.min(to).min(value.len()));
-        assert_eq!(read, value[from..to], "{from}..{to}");
+    for is_direct in [false, true] {
+        let stage = Stage::with(3, is_direct).await;
+        let value = bytes(3 * PART + 5);
+        stage.bucket.put("k", value.clone()).send().await.expect("stored");
+        let found = stage.bucket.get("k").any_size().send().await.expect("found");
+        let ends = [0, 1, PIECE - 1, PIECE, PART - 1, PART, PART + 1, 2 * PART, value.len(), 1_000];
+        for (from, to) in ends.iter().flat_map(|from| ends.iter().map(move |to| (*from, *to))) {
+            let open = stage.bucket.open("k", &found.values[0]).range(from as u64..to as u64);
+            let mut read = Vec::new();
+            open.send().await.expect("opened").read_to_end(&mut read).await.expect("read");
+            let (to, from) = (to.min(value.len()), from.min(to).min(value.len()));
+            assert_eq!(read, value[from..to], "{from}..{to}");
+        }
     }
 }
 
@@ -158,44 +170,48 @@ async fn in_a_batch_a_large_value_fails_alone() {
 
 #[tokio::test]
 async fn whichever_answer_is_lost_the_value_is_stored_and_read_once_and_whole() {
-    let value = bytes(2 * PART + 5);
-    let steps = {
-        let stage = Stage::open(3).await;
-        stage.bucket.put_from("k", file(&value)).send().await.expect("stored");
-        let written = stage.model.asked();
-        assert!(stage.read("k").await == value);
-        assert!(written > 12 && stage.model.asked() > written + 5);
-        stage.model.asked()
-    };
-    for lost in 0..steps {
-        let stage = Stage::open(3).await;
-        stage.model.lose(lost);
-        let stream = Source::stream(std::io::Cursor::new(value.clone()));
-        let put = stage.bucket.put_from("k", stream).sibling().send().await;
-        put.unwrap_or_else(|error| panic!("answer {lost} was lost: {error}"));
-        assert!(stage.read("k").await == value, "answer {lost} was lost");
-        assert!(stage.model.asked() > steps, "it had to be asked again");
+    for is_direct in [false, true] {
+        let value = bytes(2 * PART + 5);
+        let steps = {
+            let stage = Stage::with(3, is_direct).await;
+            stage.bucket.put_from("k", file(&value)).send().await.expect("stored");
+            let written = stage.model.asked();
+            assert!(stage.read("k").await == value);
+            assert!(written > 12 && stage.model.asked() > written + 5);
+            stage.model.asked()
+        };
+        for lost in 0..steps {
+            let stage = Stage::with(3, is_direct).await;
+            stage.model.lose(lost);
+            let stream = Source::stream(std::io::Cursor::new(value.clone()));
+            let put = stage.bucket.put_from("k", stream).sibling().send().await;
+            put.unwrap_or_else(|error| panic!("answer {lost} was lost: {error}"));
+            assert!(stage.read("k").await == value, "answer {lost} was lost");
+            assert!(stage.model.asked() > steps, "it had to be asked again");
+        }
     }
 }
 
 #[tokio::test]
 async fn a_node_that_dies_in_the_middle_costs_neither_a_put_nor_a_read() {
-    let value = bytes(40 * PART);
-    for died in 0..3 {
-        let stage = Stage::open(3).await;
-        let (half, mut reached) = tokio::sync::mpsc::channel(1);
-        let put = stage.bucket.put_from("k", file(&value)).watch(move |progress| {
-            if matches!(progress, Progress::Stored { bytes } if bytes > 20 * PART as u64) {
-                let _ = half.try_send(());
-            }
-        });
-        let death = async {
-            reached.recv().await.expect("half of it");
-            stage.cluster.nodes[died].stop().await;
-        };
-        let (put, ()) = tokio::join!(put.send(), death);
-        put.expect("the others take it");
-        assert!(stage.read("k").await == value, "{died}");
+    for is_direct in [false, true] {
+        let value = bytes(40 * PART);
+        for died in 0..3 {
+            let stage = Stage::with(3, is_direct).await;
+            let (half, mut reached) = tokio::sync::mpsc::channel(1);
+            let put = stage.bucket.put_from("k", file(&value)).watch(move |progress| {
+                if matches!(progress, Progress::Stored { bytes } if bytes > 20 * PART as u64) {
+                    let _ = half.try_send(());
+                }
+            });
+            let death = async {
+                reached.recv().await.expect("half of it");
+                stage.cluster.nodes[died].stop().await;
+            };
+            let (put, ()) = tokio::join!(put.send(), death);
+            put.expect("the others take it");
+            assert!(stage.read("k").await == value, "{died}");
+        }
     }
 }
 
@@ -219,6 +235,68 @@ async fn one_node_takes_all_of_a_part_and_the_parts_go_to_all_nodes() {
         let none = parts.iter().filter(|requests| **requests == 0).count();
         assert_eq!((whole, none), (2, 4), "{parts:?}");
     }
+}
+
+#[tokio::test]
+async fn on_the_direct_path_each_node_gets_and_gives_what_it_holds_on_a_connection_of_its_own() {
+    let stage = Stage::with(3, true).await;
+    stage.bucket.put("k", bytes(2 * PART)).send().await.expect("stored");
+    assert!(stage.read("k").await == bytes(2 * PART));
+    let (mut sent, mut read) = (0, 0);
+    for node in &stage.cluster.nodes {
+        for request in node.asked() {
+            match request {
+                Request::PutPiece(piece) => panic!("{piece:?}"),
+                Request::PutFragment(fragment) => {
+                    assert_eq!(HOLDERS[usize::from(fragment.index)], node.id);
+                    sent += fragment.bytes.len();
+                }
+                Request::GetRange(range) => {
+                    assert_eq!(HOLDERS[range.offset as usize % PIECE / (PIECE / 4)], node.id);
+                    read += range.length as usize;
+                }
+                _ => {}
+            }
+        }
+    }
+    assert_eq!((sent, read), (3 * PART, 2 * PART));
+    let used = || stage.cluster.nodes.iter().map(|node| node.last_on()).collect::<Vec<_>>();
+    let by_ranges = used();
+    stage.bucket.get("small").send().await.expect("read");
+    assert_ne!(used(), by_ranges);
+}
+
+#[tokio::test]
+async fn a_piece_that_a_holder_does_not_take_goes_through_a_node_to_the_same_place() {
+    let away = RequestError::Unavailable { needed: 6, got: 0, causes: Vec::new() };
+    for error in [away, RequestError::DiskFull, MISFIT] {
+        let stage = Stage::with(1, true).await;
+        // A beginning, a place and two fragments.
+        let before = std::iter::repeat_n(Reaction::Usual, 4);
+        stage.cluster.nodes[0].script(before.chain([Reaction::Fail(error)]));
+        stage.bucket.put("k", bytes(2 * PART)).send().await.expect("stored");
+        assert!(stage.read("k").await == bytes(2 * PART));
+        let (mut placed, mut whole) = (Vec::new(), Vec::new());
+        for request in stage.asked() {
+            match request {
+                Request::PlacePart(place) => placed.push(place.number),
+                Request::PutPiece(piece) => whole.push(piece.place.number),
+                _ => {}
+            }
+        }
+        whole.dedup();
+        assert_eq!((placed, whole), (vec![0, 1], vec![0]), "the next part goes directly again");
+    }
+}
+
+#[tokio::test]
+async fn a_part_whose_holders_are_not_told_is_read_through_a_node() {
+    let stage = Stage::with(1, true).await;
+    stage.bucket.put("k", bytes(PART)).send().await.expect("stored");
+    stage.cluster.nodes[0].script([Reaction::Usual, Reaction::Fail(MISFIT)]);
+    assert!(stage.read("k").await == bytes(PART));
+    let ranges = stage.asked().into_iter().filter(|asked| matches!(asked, Request::GetRange(_)));
+    assert_eq!(ranges.count(), PART / PIECE);
 }
 
 /// What a node says when a holder has lost its share of the part.

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
 use kvorum_protocol::frame::{FrameError, write_frame};
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
-use kvorum_protocol::message::OwnerCause;
+use kvorum_protocol::message::{OwnerCause, PutFragment};
 use kvorum_protocol::{
-    Actor, Coding, ContentHash, Part, PartId, RecordKey, wire_enum, wire_struct,
+    Actor, Coding, ContentHash, Part, PartId, PartPlace, RecordKey, wire_enum, wire_struct,
 };
 use kvorum_ring::{KeyHash, PartitionId};
 use kvorum_store::{FragmentError, FragmentHead, FragmentName, SealedFragment};
@@ -155,6 +155,16 @@ wire_struct! {
         pub piece_hash: ContentHash,
         /// The piece's bytes of this fragment.
         pub bytes: Bytes,
+    }
+}
+
+impl FragmentWrite {
+    /// What the holder of a client's fragment is asked.
+    pub(super) fn of(key: RecordKey, fragment: PutFragment) -> FragmentWrite {
+        let PutFragment { upload, piece, piece_length, piece_hash, index, bytes, .. } = fragment;
+        let PartPlace { id: part, number, partition, coding, .. } = fragment.place;
+        let head = FragmentHead { key, upload, part, number, partition, coding, index };
+        FragmentWrite { head, piece, piece_length, piece_hash, bytes }
     }
 }
 

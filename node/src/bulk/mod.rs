@@ -6,6 +6,7 @@
 //!
 //! It decides nothing about records. Where it has to know whether a value still stands, it asks the engine, like a client.
 
+mod direct;
 mod holder;
 mod located;
 mod mend;
@@ -24,16 +25,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_protocol::message::{
-    ArgumentKind, GetRange, LimitKind, Placed, PutPiece, Repair, RepairTarget, Request,
-    RequestError, Response,
+    ArgumentKind, GetRange, LimitKind, Placed, Repair, RepairTarget, Request, RequestError,
+    Response,
 };
-use kvorum_protocol::{Coding, limits as bounds};
+use kvorum_protocol::{PartPlace, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
 use kvorum_store::{FragmentDone, FragmentJob, FragmentName, Now};
 
 pub use message::{BulkFrame, BulkMessage, Refusal};
 
+use crate::bulk::direct::{Locate, StoreFragment};
 use crate::bulk::holder::{Asker, Holder, Reaction};
 use crate::bulk::located::Located;
 use crate::bulk::message::UploadName;
@@ -298,6 +300,8 @@ impl Bulk {
                 | Request::TakeParts(_)
                 | Request::FinishUpload(_)
                 | Request::GetRange(_)
+                | Request::PutFragment(_)
+                | Request::LocatePart(_)
                 | Request::Repair(Repair { target: RepairTarget::Key { .. }, .. })
         )
     }
@@ -458,9 +462,19 @@ impl Bulk {
             }
             Request::PutPiece(piece) => {
                 let key = self.view.record_key(&piece.bucket, &piece.key)?;
-                self.check_piece(&piece)?;
+                self.check_piece(&piece.place, piece.piece, piece.bytes.len())?;
                 let bytes = 2 * piece.bytes.len();
                 (Box::new(StorePiece::new(key, piece)), bytes)
+            }
+            Request::PutFragment(fragment) => {
+                let key = self.view.record_key(&fragment.bucket, &fragment.key)?;
+                self.check_piece(&fragment.place, fragment.piece, fragment.piece_length as usize)?;
+                let bytes = fragment.bytes.len();
+                (Box::new(StoreFragment::new(key, fragment).ok_or(INVALID)?), bytes)
+            }
+            Request::LocatePart(locate) => {
+                let key = self.view.record_key(&locate.bucket, &locate.key)?.key_hash();
+                (Box::new(Locate::new(UploadName { key, upload: locate.upload }, locate.part)), 0)
             }
             Request::SealPart(seal) => {
                 let key = self.view.record_key(&seal.bucket, &seal.key)?;
@@ -519,12 +533,16 @@ impl Bulk {
         Ok(())
     }
 
-    fn check_piece(&self, piece: &PutPiece) -> Result<(), RequestError> {
-        let PutPiece { place, bytes, .. } = piece;
-        let Coding { piece_bytes, .. } = place.coding;
+    fn check_piece(
+        &self,
+        place: &PartPlace,
+        piece: u32,
+        length: usize,
+    ) -> Result<(), RequestError> {
+        let piece_bytes = place.coding.piece_bytes;
         let fits = place::is_valid(place, &self.view)
-            && (1..=piece_bytes as usize).contains(&bytes.len())
-            && u64::from(piece.piece) * u64::from(piece_bytes) + bytes.len() as u64
+            && (1..=piece_bytes as usize).contains(&length)
+            && u64::from(piece) * u64::from(piece_bytes) + length as u64
                 <= u64::from(bounds::PART_BYTES);
         if fits { Ok(()) } else { Err(INVALID) }
     }
@@ -643,11 +661,7 @@ fn too_many_parts(parts: usize) -> RequestError {
 
 fn check_range(range: &GetRange) -> Result<(), RequestError> {
     let GetRange { part, offset, length, .. } = range;
-    let Coding { data, piece_bytes, .. } = part.coding;
-    let is_part = (1..=bounds::PART_BYTES).contains(&part.length)
-        && data > 0
-        && part.coding.fragments() <= bounds::FRAGMENTS
-        && (1..=bounds::PIECE_BYTES).contains(&piece_bytes);
+    let is_part = (1..=bounds::PART_BYTES).contains(&part.length) && part.coding.is_valid();
     let is_range = (1..=bounds::PIECE_BYTES).contains(length)
         && offset.checked_add(*length).is_some_and(|end| end <= part.length);
     if is_part && is_range { Ok(()) } else { Err(INVALID) }

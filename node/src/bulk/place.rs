@@ -71,11 +71,8 @@ pub(super) fn place(turn: &mut Turn<'_>, number: u32) -> Result<PartPlace, Reque
 
 /// Whether a client's place can be one that a node gave it, of this release or a later one.
 pub(super) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
-    let Coding { data, piece_bytes, .. } = place.coding;
     let is_member = |node: &NodeId| view.members.iter().any(|member| member.id == *node);
-    data > 0
-        && place.coding.fragments() <= bounds::FRAGMENTS
-        && (1..=bounds::PIECE_BYTES).contains(&piece_bytes)
+    place.coding.is_valid()
         && (place.number as usize) < bounds::PARTS
         && place.holders.len() == place.coding.fragments()
         && place.holders.iter().all(is_member)

@@ -9,12 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use kvorum_protocol::Part;
+use kvorum_protocol::large::Slice;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::message::{
     Get, GetRange, RangeDone, Request, RequestError, RequestOptions, Response,
 };
-use kvorum_protocol::{Coding, Part};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::FragmentName;
 
@@ -47,7 +48,7 @@ fn cells_of(part: &Part, offset: u32, length: u32) -> BTreeMap<Cells, Gathering>
     let Part { coding, length: part_length, .. } = *part;
     let cell = CELL_BYTES as u32;
     let mut gathered: BTreeMap<Cells, Gathering> = BTreeMap::new();
-    for Slice { piece, index, from, to, is_end } in slices(coding, part_length, offset, length) {
+    for Slice { piece, index, from, to, is_end } in part.slices(offset, length) {
         let whole = coding.fragment_length(coding.piece_length(part_length, piece));
         // What pads the last fragment is read, too, so that a whole piece is the same cells of all fragments.
         let to = if is_end { whole } else { to.next_multiple_of(cell).min(whole) };
@@ -55,42 +56,6 @@ fn cells_of(part: &Part, offset: u32, length: u32) -> BTreeMap<Cells, Gathering>
         gathered.entry(cells).or_default().wanted.insert(index);
     }
     gathered
-}
-
-/// A part of a range that lies in one fragment.
-struct Slice {
-    piece: u32,
-    index: u8,
-    /// In bytes of the fragment.
-    from: u32,
-    to: u32,
-    /// It reaches to the fragment's last byte that belongs to the piece.
-    is_end: bool,
-}
-
-/// The slices of a range, in its order.
-fn slices(
-    coding: Coding,
-    part_length: u32,
-    offset: u32,
-    length: u32,
-) -> impl Iterator<Item = Slice> {
-    let end = offset + length;
-    let pieces = offset / coding.piece_bytes..end.div_ceil(coding.piece_bytes);
-    pieces.flat_map(move |piece| {
-        let begin = piece * coding.piece_bytes;
-        let piece_length = coding.piece_length(part_length, piece);
-        let fragment = coding.fragment_length(piece_length);
-        let (low, high) = (offset.max(begin) - begin, end.min(begin + piece_length) - begin);
-        (0..coding.data).filter_map(move |index| {
-            let first = u32::from(index) * fragment;
-            let last = piece_length.min(first + fragment);
-            let (from, to) = (low.max(first), high.min(last));
-            let slice =
-                || Slice { piece, index, from: from - first, to: to - first, is_end: to == last };
-            (from < to).then(slice)
-        })
-    })
 }
 
 /// How far a read is.
@@ -222,8 +187,8 @@ impl ReadRange {
 
     fn succeed(&mut self, turn: &mut Turn<'_>) -> Progress {
         let GetRange { part, offset, length, .. } = &self.range;
-        let mut bytes = BytesMut::with_capacity(*length as usize);
-        for slice in slices(part.coding, part.length, *offset, *length) {
+        let mut slices = Vec::new();
+        for slice in part.slices(*offset, *length) {
             let holds = |cells: &Cells| {
                 cells.piece == slice.piece && cells.from <= slice.from && slice.to <= cells.to
             };
@@ -236,9 +201,13 @@ impl ReadRange {
                 return turn.fail(RequestError::Damaged);
             };
             let (from, to) = ((slice.from - cells.from) as usize, (slice.to - cells.from) as usize);
-            bytes.extend_from_slice(&found[from..to]);
+            slices.push(found.slice(from..to));
         }
-        turn.answer(Response::Range(RangeDone { bytes: bytes.freeze() }))
+        let bytes = match &slices[..] {
+            [only] => only.clone(),
+            several => several.concat().into(),
+        };
+        turn.answer(Response::Range(RangeDone { bytes }))
     }
 
     /// Too few fragments are left of some cells, as far as is known.

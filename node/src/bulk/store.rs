@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvorum_protocol::message::{PieceDone, PutPiece, RequestError, Response, SealPart, Sealed};
 use kvorum_protocol::{ContentHash, Part, PartPlace, RecordKey};
 use kvorum_ring::NodeId;
-use kvorum_store::{FragmentHead, FragmentName};
+use kvorum_store::FragmentName;
 
 use super::message::{BulkMessage, FragmentWrite, Refusal};
 use super::place::{is_safe, too_few};
@@ -99,17 +99,11 @@ impl StorePiece {
 
 impl Task for StorePiece {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let PutPiece { upload, piece, .. } = self.piece;
-        let bytes = std::mem::take(&mut self.piece.bytes);
-        let PartPlace { id, number, partition, coding, .. } = self.share.place;
-        let fragments: Vec<Bytes> = coding.encode(&bytes);
-        let (key, piece_hash) = (self.key.clone(), self.hash);
-        let piece_length = bytes.len() as u32;
+        let fragments = self.piece.fragments(self.hash);
+        self.piece.bytes = Bytes::new();
         self.share.ask(turn, |index| {
-            let (key, part) = (key.clone(), id);
-            let head = FragmentHead { key, upload, part, number, partition, coding, index };
-            let bytes = fragments[usize::from(index)].clone();
-            BulkMessage::Write(FragmentWrite { head, piece, piece_length, piece_hash, bytes })
+            let fragment = fragments[usize::from(index)].clone();
+            BulkMessage::Write(FragmentWrite::of(self.key.clone(), fragment))
         });
         self.judge(turn)
     }

@@ -229,6 +229,8 @@ fn need(request: &Request) -> Need<'_> {
         Request::Conflicts(list) => Need::Rights(&list.bucket, Rights::READ),
         Request::Uploads(list) => Need::Rights(&list.bucket, Rights::READ),
         Request::GetRange(range) => Need::Rights(&range.bucket, Rights::READ),
+        Request::LocatePart(locate) => Need::Rights(&locate.bucket, Rights::READ),
+        Request::PutFragment(fragment) => Need::Rights(&fragment.bucket, Rights::WRITE),
         Request::BeginUpload(begin) => Need::Rights(&begin.bucket, Rights::WRITE),
         Request::PlacePart(place) => Need::Rights(&place.bucket, Rights::WRITE),
         Request::PutPiece(piece) => Need::Rights(&piece.bucket, Rights::WRITE),

@@ -138,6 +138,8 @@ fn kind(request: &Request) -> &'static str {
         Request::GetRange(_) => "get range",
         Request::Uploads(_) => "uploads",
         Request::TakeParts(_) => "take parts",
+        Request::PutFragment(_) => "put fragment",
+        Request::LocatePart(_) => "locate part",
         Request::BucketCreate(_) => "bucket create",
         Request::BucketSet(_) => "bucket set",
         Request::BucketShow(_) => "bucket show",

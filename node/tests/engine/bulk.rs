@@ -7,9 +7,9 @@ use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkOptions};
 use kvorum_node::engine::{ClientId, ClusterView, Now, Verdict};
 use kvorum_protocol::message::{
-    FinishUpload, GetDone, GetRange, GetValue, PlacePart, PutPiece, Repair, RepairDone,
-    RepairTarget, RepairedValue, Request, RequestError, RequestOptions, Response, SealPart,
-    TakeParts, UploadRequest, UploadedPart,
+    FinishUpload, GetDone, GetRange, GetValue, LocatePart, PlacePart, PutFragment, PutPiece,
+    Repair, RepairDone, RepairTarget, RepairedValue, Request, RequestError, RequestOptions,
+    Response, SealPart, TakeParts, UploadRequest, UploadedPart,
 };
 use kvorum_protocol::{
     About, Actor, ContentHash, Dot, Manifest, OperationId, Part, PartPlace, Replaces,
@@ -353,6 +353,57 @@ fn parts_of_every_length_are_read_back_whole_and_in_ranges() {
             }
         }
     }
+}
+
+/// The fragments of a part of one piece.
+fn fragments(place: &PartPlace, bytes: &Bytes) -> Vec<PutFragment> {
+    let (bucket, key, options) = (bucket(), key("k"), request_options());
+    let (hash, place, bytes) = (ContentHash::of_piece(bytes), place.clone(), bytes.clone());
+    PutPiece { bucket, key, upload: UPLOAD, place, piece: 0, bytes, options }.fragments(hash)
+}
+
+#[test]
+fn fragments_that_a_client_has_cut_make_a_part_whose_holders_are_told() {
+    let (mut nodes, bytes) = (Nodes::new(6), value(PIECE - 3));
+    let place = nodes.place(0, 0).unwrap();
+    for fragment in fragments(&place, &bytes) {
+        nodes.ask(0, Request::PutFragment(fragment)).unwrap();
+    }
+    let part = nodes.seal(0, &place, PIECE - 3).unwrap();
+    let holder = |index: usize| (0..6).find(|node| node_id(*node) == place.holders[index]).unwrap();
+    let (bucket, key, options) = (bucket(), key("k"), request_options());
+    let locate = Request::LocatePart(LocatePart { bucket, key, upload: UPLOAD, part, options });
+    let mut holders: Vec<_> = place.holders.iter().copied().map(Some).collect();
+    for lost in 0..2 {
+        let told = nodes.ask(holder(5), locate.clone());
+        assert!(matches!(told, Ok(Response::PartHolders(told)) if told.holders == holders));
+        nodes.kill(holder(lost));
+        holders[lost] = None;
+    }
+    assert_eq!(nodes.range(holder(5), &part, 0, PIECE - 3).unwrap(), bytes);
+}
+
+#[test]
+fn fragments_that_do_not_fit_are_refused_and_too_few_make_no_part() {
+    let (mut nodes, bytes) = (Nodes::new(6), value(PIECE));
+    let place = nodes.place(0, 0).unwrap();
+    let cut = fragments(&place, &bytes);
+    for wrong in [
+        PutFragment { index: 6, ..cut[0].clone() },
+        PutFragment { piece: u32::MAX, ..cut[0].clone() },
+        PutFragment { piece_length: u32::MAX, ..cut[0].clone() },
+        PutFragment { bytes: value(7), ..cut[0].clone() },
+    ] {
+        let refused = nodes.ask(0, Request::PutFragment(wrong));
+        assert!(matches!(refused, Err(RequestError::InvalidArgument { .. })), "{refused:?}");
+    }
+    for fragment in &cut[..4] {
+        nodes.ask(0, Request::PutFragment(fragment.clone())).unwrap();
+    }
+    assert!(matches!(nodes.seal(0, &place, PIECE), Err(RequestError::Unavailable { .. })));
+    nodes.put_piece(1, &place, 0, bytes.clone()).unwrap();
+    let part = nodes.seal(0, &place, PIECE).unwrap();
+    assert_eq!(nodes.range(2, &part, 0, PIECE).unwrap(), bytes);
 }
 
 #[test]

@@ -36,8 +36,9 @@ pub use response::{
     ListDone, ListItem, MergedDone, OpenUpload, PutDone, PutOutcome, Response, UpdateDone, Uploads,
 };
 pub use upload::{
-    BeginUpload, FinishUpload, GetRange, PieceDone, PlacePart, Placed, PutPiece, RangeDone,
-    SealPart, Sealed, TakeParts, UploadRequest, UploadedPart, UploadedParts,
+    BeginUpload, FinishUpload, GetRange, LocatePart, PartHolders, PieceDone, PlacePart, Placed,
+    PutFragment, PutPiece, RangeDone, SealPart, Sealed, TakeParts, UploadRequest, UploadedPart,
+    UploadedParts,
 };
 pub use why::{
     Happened, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum, LogPlace,

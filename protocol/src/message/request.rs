@@ -7,7 +7,8 @@ use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
 use super::error::RequestError;
 use super::hello::Features;
 use super::upload::{
-    BeginUpload, FinishUpload, GetRange, PlacePart, PutPiece, SealPart, TakeParts, UploadRequest,
+    BeginUpload, FinishUpload, GetRange, LocatePart, PlacePart, PutFragment, PutPiece, SealPart,
+    TakeParts, UploadRequest,
 };
 use super::why::Why;
 use crate::about::About;
@@ -338,6 +339,10 @@ crate::wire_enum! {
         58 = Uploads(list: List),
         /// Give an upload the parts of a broken one. Answered by `UploadedParts` with all that it has.
         59 = TakeParts(take: TakeParts),
+        /// Store a fragment of a piece. Answered by `Done`.
+        60 = PutFragment(fragment: PutFragment),
+        /// Ask who holds the fragments of a part. Answered by `PartHolders`.
+        61 = LocatePart(locate: LocatePart),
     }
 }
 
@@ -372,6 +377,8 @@ impl Request {
             Request::FinishUpload(finish) => Some(&finish.options),
             Request::GetRange(range) => Some(&range.options),
             Request::TakeParts(take) => Some(&take.options),
+            Request::PutFragment(fragment) => Some(&fragment.options),
+            Request::LocatePart(locate) => Some(&locate.options),
             Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
             Request::Hints(_) | Request::Tasks(_) => None,
             Request::Tombstones(_) => None,
@@ -405,6 +412,8 @@ impl Request {
             Request::FinishUpload(finish) => Some(&mut finish.options),
             Request::GetRange(range) => Some(&mut range.options),
             Request::TakeParts(take) => Some(&mut take.options),
+            Request::PutFragment(fragment) => Some(&mut fragment.options),
+            Request::LocatePart(locate) => Some(&mut locate.options),
             _ => None,
         }
     }
@@ -471,6 +480,8 @@ impl Request {
             Request::FinishUpload(finish) => Some((&finish.bucket, &finish.key)),
             Request::GetRange(range) => Some((&range.bucket, &range.key)),
             Request::TakeParts(take) => Some((&take.bucket, &take.key)),
+            Request::PutFragment(fragment) => Some((&fragment.bucket, &fragment.key)),
+            Request::LocatePart(locate) => Some((&locate.bucket, &locate.key)),
             _ => None,
         }
     }

@@ -6,7 +6,7 @@ use kvorum_ring::PartitionId;
 use super::cluster::{HintsDone, RepairDone, StatusDone, TasksDone, TombstonesDone, TopologyDone};
 use super::error::RequestError;
 use super::request::{Bucket, Nothing};
-use super::upload::{PieceDone, Placed, RangeDone, Sealed, UploadedParts};
+use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedParts};
 use super::why::WhyDone;
 use crate::about::About;
 use crate::access::Tokens;
@@ -329,6 +329,8 @@ crate::wire_enum! {
         57 = Range(done: RangeDone),
         /// Open uploads.
         58 = Uploads(done: Uploads),
+        /// Who holds the fragments of a part.
+        61 = PartHolders(done: PartHolders),
     }
 }
 

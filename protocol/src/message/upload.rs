@@ -4,6 +4,7 @@
 //! a few megabytes, several of them under way: that bounds memory, and needs nothing that small values do not need.
 
 use bytes::Bytes;
+use kvorum_ring::NodeId;
 
 use super::request::RequestOptions;
 use crate::about::About;
@@ -57,6 +58,63 @@ crate::wire_struct! {
         pub bytes: Bytes,
         /// How it wants to be served.
         pub options: RequestOptions,
+    }
+}
+
+crate::wire_struct! {
+    /// Stores one fragment of a piece that the client has cut itself. All of them together do what a [`PutPiece`] does. A node that is not the
+    /// fragment's holder passes it on.
+    pub struct PutFragment {
+        /// The bucket.
+        pub bucket: BucketName,
+        /// The key.
+        pub key: Key,
+        /// The upload.
+        pub upload: Actor,
+        /// Where the part is stored.
+        pub place: PartPlace,
+        /// The piece's place in the part, from 0.
+        pub piece: u32,
+        /// The piece's length in bytes.
+        pub piece_length: u32,
+        /// The piece's hash.
+        pub piece_hash: ContentHash,
+        /// Which fragment of the piece this is, from 0.
+        pub index: u8,
+        /// The fragment, as [`Coding::encode`](crate::Coding::encode) gives it.
+        pub bytes: Bytes,
+        /// How it wants to be served.
+        pub options: RequestOptions,
+    }
+}
+
+impl PutPiece {
+    /// The requests that do the same, one for each fragment. `piece_hash` is the hash of the piece's bytes.
+    pub fn fragments(&self, piece_hash: ContentHash) -> Vec<PutFragment> {
+        let fragment = |(bytes, index)| {
+            let PutPiece { bucket, key, upload, place, piece, options, .. } = self.clone();
+            let piece_length = self.bytes.len() as u32;
+            PutFragment {
+                bucket,
+                key,
+                upload,
+                place,
+                piece,
+                piece_length,
+                piece_hash,
+                index,
+                bytes,
+                options,
+            }
+        };
+        self.place.coding.encode(&self.bytes).into_iter().zip(0..).map(fragment).collect()
+    }
+}
+
+impl PutFragment {
+    /// The node that is to hold it; `None` if the place has no such fragment.
+    pub fn holder(&self) -> Option<NodeId> {
+        self.place.holders.get(usize::from(self.index)).copied()
     }
 }
 
@@ -150,6 +208,30 @@ crate::wire_struct! {
         pub length: u32,
         /// How it wants to be served.
         pub options: RequestOptions,
+    }
+}
+
+crate::wire_struct! {
+    /// Asks who holds the fragments of a part, in order to ask each for the ranges that lie on its own disk.
+    pub struct LocatePart {
+        /// The bucket.
+        pub bucket: BucketName,
+        /// The key.
+        pub key: Key,
+        /// The upload that the value came from.
+        pub upload: Actor,
+        /// The part, as the value's manifest names it.
+        pub part: Part,
+        /// How it wants to be served.
+        pub options: RequestOptions,
+    }
+}
+
+crate::wire_struct! {
+    /// Who held the fragments of a part lately. Only a hint: any node answers any range.
+    pub struct PartHolders {
+        /// In the order of the fragments; absent where nobody who can be reached is known to hold one.
+        pub holders: Vec<Option<NodeId>>,
     }
 }
 

@@ -14,14 +14,14 @@ use kvorum_protocol::message::{
     Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, Delete, Diag, DiagSection,
     Diagnosis, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue,
     Greeting, Hello, HintsAsk, HintsDone, LayoutLabel, LimitKind, List, ListDone, ListItem,
-    ListedToken, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure,
-    PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome, PutPiece,
-    RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget, RepairedOwner,
-    RepairedValue, Request, RequestError, RequestOptions, Response, SealPart, Sealed, StatusDone,
-    TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone,
-    TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode,
-    Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, WaitingTombstones,
-    Welcome, Why,
+    ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause,
+    OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem,
+    PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
+    RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response, SealPart,
+    Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk,
+    TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone,
+    TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads,
+    WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -429,6 +429,8 @@ fn of_uploads() -> Vec<Request> {
         Request::GetRange(range(named())),
         Request::Uploads(list(named())),
         Request::TakeParts(take(named())),
+        Request::PutFragment(piece(named()).fragments(ContentHash::of_piece(b"hello")).remove(1)),
+        Request::LocatePart(LocatePart { bucket, key, upload: UPLOAD, part: part(), options }),
     ]
 }
 
@@ -448,6 +450,7 @@ fn answers_of_uploads() -> Vec<Response> {
         Response::Range(RangeDone { bytes: Bytes::from_static(b"ell") }),
         Response::Uploads(uploads),
         Response::Get(large),
+        Response::PartHolders(PartHolders { holders: vec![Some(place().holders[0]), None] }),
     ]
 }
 

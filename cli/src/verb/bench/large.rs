@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::{Carrier, ClusterArguments, number};
+use super::{ClusterArguments, number};
 use crate::args::ConnectionArguments;
 use crate::bench::large::{self, LargeReport, Speed};
 use crate::bench::site::{Place, at_site};
@@ -16,7 +16,8 @@ Examples:
   kv bench large --nodes 6 --value-mib 1000 --count 2 --in-flight 1
   kv bench large --endpoint 127.0.0.1:7401 --json
 
-With --nodes and certificates, the same bytes also go over one plain QUIC connection into files on the same disk, and back:
+Each value goes through a node, and then directly to and from its holders.
+With --nodes and certificates, the same bytes also go over the same transport into plain files on the same disk, and back:
 so fast could it be on this machine without any copies. Every byte that is read is compared with what was written.
 Keys are named bench/large/.. and are deleted at the end.
 ";
@@ -84,7 +85,12 @@ fn speeds(report: &LargeReport) -> Table {
         ("nodes' CPU s/GB", Align::Right),
         ("client's", Align::Right),
     ]);
-    for (name, speed) in [("put", &report.put), ("get", &report.get)] {
+    for (name, speed) in [
+        ("put through a node", &report.put),
+        ("get through a node", &report.get),
+        ("put directly", &report.direct_put),
+        ("get directly", &report.direct_get),
+    ] {
         let Speed { mb_per_s, plain_copy_mb_per_s, nodes_cpu_s_per_gb, client_cpu_s_per_gb } =
             speed;
         let share = plain_copy_mb_per_s.map(|plain| units::percent(mb_per_s / plain));
@@ -98,13 +104,6 @@ fn speeds(report: &LargeReport) -> Table {
         ]);
     }
     table
-}
-
-impl ClusterArguments {
-    /// Whether the nodes of the run have certificates, which then lie in their directories.
-    pub(crate) fn has_certificates(&self) -> bool {
-        self.nodes.is_some() && self.transport != Carrier::Plain
-    }
 }
 
 #[cfg(test)]
@@ -130,6 +129,8 @@ mod tests {
             values: 1,
             put: speed(Some(300.0)),
             get: speed(None),
+            direct_put: speed(None),
+            direct_get: speed(None),
         };
         let lines = speeds(&report).lines(Style::plain());
         assert!(lines[1].starts_with("put") && lines[1].contains("50"), "{lines:?}");

@@ -557,6 +557,33 @@ class TakeParts:
     options: Options
 
 
+@dataclass(frozen=True)
+class PutFragment:
+    """Brings one fragment of a piece to its holder. This client leaves the cutting to nodes."""
+
+    bucket: BucketName
+    key: bytes
+    upload: int
+    place: PartPlace
+    piece: int
+    piece_length: int
+    piece_hash: bytes
+    index: int
+    content: bytes
+    options: Options
+
+
+@dataclass(frozen=True)
+class LocatePart:
+    """Asks who holds the fragments of a part."""
+
+    bucket: BucketName
+    key: bytes
+    upload: int
+    part: Part
+    options: Options
+
+
 READ, WRITE, ADMIN = 1, 2, 4
 """Rights of a :class:`Grant`, to be added up with ``|``."""
 
@@ -640,6 +667,8 @@ REQUEST = Choice(
         57: GetRange,
         58: ListUploads,
         59: TakeParts,
+        60: PutFragment,
+        61: LocatePart,
     }
 )
 
@@ -1146,6 +1175,13 @@ class UploadedParts:
 
 
 @dataclass(frozen=True)
+class PartHolders:
+    """Who holds each fragment of a part, as far as is known."""
+
+    holders: tuple[NodeId | None, ...]
+
+
+@dataclass(frozen=True)
 class RangeDone:
     """The bytes that were asked for."""
 
@@ -1231,11 +1267,13 @@ RESPONSE = Choice(
         54: UploadedParts,
         57: RangeDone,
         58: UploadsDone,
+        61: PartHolders,
     }
 )
 
 UploadRequest = (
     BeginUpload | PlacePart | PutPiece | SealPart | GetUploadedParts | FinishUpload | AbortUpload | GetRange | TakeParts
+    | PutFragment | LocatePart
 )  # fmt: skip
 DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Update | UploadRequest
 Request = (
@@ -1245,7 +1283,7 @@ Request = (
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
-    | RangeDone | UploadsDone
+    | RangeDone | UploadsDone | PartHolders
 )  # fmt: skip
 
 

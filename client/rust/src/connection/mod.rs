@@ -182,7 +182,8 @@ fn about_bytes(request: &Request) -> usize {
         Request::InSession { session, request } => session.as_bytes().len() + about_bytes(request),
         Request::Put(put) => HEADS + key + put.value.len(),
         Request::Update(update) => HEADS + key + update.change.bytes(),
-        Request::PutPiece(piece) => 2 * HEADS + key + piece.bytes.len(),
+        Request::PutPiece(piece) => 4 * HEADS + key + piece.bytes.len(),
+        Request::PutFragment(fragment) => 4 * HEADS + key + fragment.bytes.len(),
         _ => HEADS + key,
     }
 }
@@ -389,9 +390,11 @@ async fn read(
             }
         }
         // Room for many answers at once. Frames are slices of this buffer, so a new one is allocated when it is used up.
+        let missing = decoder.missing();
         let buffer = decoder.buffer();
-        if buffer.capacity() - buffer.len() < limits::READ_BYTES / 8 {
-            buffer.reserve(limits::READ_BYTES);
+        let needed = if missing > 0 { missing } else { limits::READ_BYTES / 8 };
+        if buffer.capacity() - buffer.len() < needed {
+            buffer.reserve(limits::READ_BYTES.max(missing));
         }
         match reader.read_buf(buffer).await {
             Ok(0) | Err(_) => return,

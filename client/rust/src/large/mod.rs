@@ -24,8 +24,10 @@
 //! ```
 //!
 //! Code map: [`source`] is what a value is stored from. `store` begins a put, `resume` finds what an interrupted one has stored, and `sending`
-//! brings the rest. [`reader`] reads a value. `uploads` lists and ends what was begun and not ended.
+//! brings the rest. [`reader`] reads a value. Both leave the way of each piece to `piece`.
+//! `uploads` lists and ends what was begun and not ended.
 
+mod piece;
 pub mod reader;
 mod resume;
 mod sending;

@@ -9,18 +9,19 @@ use std::future::poll_fn;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use kvorum_protocol::limits::PIECE_BYTES;
-use kvorum_protocol::message::{GetRange, GetValue, RangeDone, Request, RequestError, Response};
+use kvorum_protocol::message::{GetRange, GetValue, RequestError};
 use kvorum_protocol::{ContentHash, Key, Part};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::JoinHandle;
 
+use super::piece::{Fetched, Route, same};
 use crate::bucket::{Bucket, Reply, Settings, settings};
-use crate::call::only;
 use crate::error::{ErrorKind, OperationError};
 use crate::limits;
 
@@ -71,7 +72,7 @@ impl OpenRequest {
             let mut reader = Reader::new(&bucket, &key, value, range, settings.deadline);
             let replaced = match reader.next().await {
                 Ok(first) => {
-                    reader.first = first.unwrap_or_default();
+                    reader.put_back(first.unwrap_or_default());
                     return Ok(reader);
                 }
                 Err(error) if is_replaced(&error) => error,
@@ -103,12 +104,14 @@ pub struct Reader {
     value: GetValue,
     deadline: Duration,
     /// What is handed out next: the rest of a range.
-    first: Bytes,
+    ready: VecDeque<Bytes>,
     /// The next byte to ask for, the end, and where the part that holds the next byte begins.
     next: u64,
     end: u64,
     part: usize,
     part_begin: u64,
+    /// The way to that part.
+    route: Arc<Route>,
     asked: VecDeque<Asked>,
     /// Hashes of the pieces of the part under way; `None` if its beginning was left out.
     pieces: Option<Vec<ContentHash>>,
@@ -120,7 +123,7 @@ struct Asked {
     part: usize,
     offset: u32,
     length: u32,
-    answer: JoinHandle<Result<Reply<RangeDone>, OperationError>>,
+    answer: JoinHandle<Result<Reply<Fetched>, OperationError>>,
 }
 
 /// Nobody waits for it any more.
@@ -160,11 +163,12 @@ impl Reader {
             bucket: bucket.clone(),
             key: key.clone(),
             deadline,
-            first: Bytes::new(),
+            ready: VecDeque::new(),
             next: begin,
             end,
             part: 0,
             part_begin: 0,
+            route: Arc::new(Route::new(bucket, deadline)),
             asked: VecDeque::new(),
             pieces: None,
             failed: None,
@@ -189,8 +193,8 @@ impl Reader {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, OperationError>> {
-        if !self.first.is_empty() {
-            return Poll::Ready(Ok(Some(std::mem::take(&mut self.first))));
+        if let Some(bytes) = self.ready.pop_front() {
+            return Poll::Ready(Ok(Some(bytes)));
         }
         if let Some(failed) = &self.failed {
             return Poll::Ready(Err(failed.clone()));
@@ -209,7 +213,15 @@ impl Reader {
             self.failed = Some(error.clone());
             self.asked.clear();
         }
-        Poll::Ready(checked.map(Some))
+        self.ready = checked?.into();
+        Poll::Ready(Ok(self.ready.pop_front()))
+    }
+
+    /// These bytes are handed out next.
+    fn put_back(&mut self, bytes: Bytes) {
+        if !bytes.is_empty() {
+            self.ready.push_front(bytes);
+        }
     }
 
     /// Asks for the next ranges.
@@ -221,6 +233,7 @@ impl Reader {
             if offset >= u64::from(part.length) {
                 self.part_begin += u64::from(part.length);
                 self.part += 1;
+                self.route = Arc::new(Route::new(&self.bucket, self.deadline));
                 continue;
             }
             // Within one piece it is read from the fewest nodes.
@@ -240,42 +253,36 @@ impl Reader {
         part: &Part,
         offset: u32,
         length: u32,
-    ) -> JoinHandle<Result<Reply<RangeDone>, OperationError>> {
-        let settings = Settings { deadline: self.deadline, ..Settings::new(&self.bucket.client) };
-        let request = Request::GetRange(GetRange {
+    ) -> JoinHandle<Result<Reply<Fetched>, OperationError>> {
+        let route = Arc::clone(&self.route);
+        let range = GetRange {
             bucket: self.bucket.name.clone(),
             key: self.key.clone(),
             upload: self.value.dot.actor,
             part: *part,
             offset,
             length,
-            options: settings.options.clone(),
-        });
-        let ready = settings.read(&self.bucket, request, only!(Response::Range));
-        tokio::spawn(ready.with_megabytes().send())
+            options: route.settings().options,
+        };
+        tokio::spawn(async move { route.fetch(range).await })
     }
 
     /// The bytes of the oldest range that was asked for, if they are what was stored.
-    fn check(&mut self, reply: Reply<RangeDone>) -> Result<Bytes, OperationError> {
+    fn check(&mut self, reply: Reply<Fetched>) -> Result<Vec<Bytes>, OperationError> {
         let asked = self.asked.pop_front().expect("it was answered");
         let part = &self.value.large.as_ref().expect("a large value").parts[asked.part];
-        let Reply { answer: RangeDone { bytes }, node, attempts, operation } = reply;
         if asked.offset == 0 {
             self.pieces = Some(Vec::new());
         }
         let is_end = asked.offset + asked.length == part.length;
         let is_same = self.pieces.as_mut().is_none_or(|pieces| {
-            pieces.push(ContentHash::of_piece(&bytes));
+            pieces.push(reply.hash);
             !is_end || ContentHash::of_part(pieces) == part.hash
         });
         if is_end {
             self.pieces = None;
         }
-        if bytes.len() == asked.length as usize && is_same {
-            return Ok(bytes);
-        }
-        let kind = ErrorKind::Answered { node, error: RequestError::Damaged };
-        Err(OperationError { operation, attempts, retried: false, kind })
+        same(&reply, is_same).map(|()| reply.answer.slices)
     }
 }
 
@@ -290,7 +297,7 @@ impl AsyncRead for Reader {
         let length = bytes.len().min(buffer.remaining());
         buffer.put_slice(&bytes[..length]);
         bytes.advance(length);
-        self.first = bytes;
+        self.put_back(bytes);
         Poll::Ready(Ok(()))
     }
 }

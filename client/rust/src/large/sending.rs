@@ -3,20 +3,22 @@
 //! The pieces of a part are sent a few at a time. A part that fails is placed and sent again as a whole.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_protocol::limits::{PARTS, PIECE_BYTES};
 use kvorum_protocol::message::{
-    ErrorClass, FinishUpload, PieceDone, PlacePart, Placed, PutDone, PutPiece, Request,
-    RequestError, Response, SealPart, Sealed,
+    ErrorClass, FinishUpload, PlacePart, Placed, PutDone, PutPiece, Request, RequestError,
+    Response, SealPart, Sealed,
 };
 use kvorum_protocol::{Actor, ContentHash, Key, Part, PartPlace};
 use tokio::task::JoinSet;
 
+use super::piece::{Route, same};
 use super::store::{Progress, PutFromRequest, refusal};
 use crate::bucket::{Reply, accept_put, exactly};
 use crate::call::{Ready, only};
-use crate::error::{ErrorKind, OperationError, PutError};
+use crate::error::{OperationError, PutError};
 use crate::limits;
 
 /// A large value on its way.
@@ -121,54 +123,44 @@ impl<'a> Sending<'a> {
         let part_bytes = self.put.bucket.client.shared.cut.part_bytes;
         let piece_bytes = place.coding.piece_bytes.clamp(1, PIECE_BYTES);
         let begin = self.begin_of(place.number);
-        let (mut hashes, mut length, mut stored) = (Vec::new(), 0, 0);
-        let mut under_way = JoinSet::new();
-        while length < part_bytes {
-            let most = piece_bytes.min(part_bytes - length);
-            let bytes = self.put.source.read(begin, length.into(), most as usize).await?;
-            let (sent, piece) = (bytes.len() as u32, hashes.len() as u32);
-            if sent == 0 {
-                break;
+        let route = Arc::new(Route::new(&self.put.bucket, self.put.settings.deadline));
+        let (mut hashes, mut length, mut stored) = (BTreeMap::new(), 0, 0);
+        let (mut under_way, mut is_read) = (JoinSet::new(), false);
+        loop {
+            while !is_read && under_way.len() < limits::PIECES_UNDER_WAY {
+                let most = piece_bytes.min(part_bytes - length);
+                let bytes = self.put.source.read(begin, length.into(), most as usize).await?;
+                let (sent, number) = (bytes.len() as u32, length / piece_bytes);
+                length += sent;
+                is_read = sent < most || length == part_bytes;
+                if sent > 0 {
+                    let (route, piece) = (Arc::clone(&route), self.piece(&place, number, bytes));
+                    under_way.spawn(async move { (number, sent, route.store(piece).await) });
+                }
             }
-            let hash = ContentHash::of_piece(&bytes);
-            hashes.push(hash);
-            length += sent;
-            if under_way.len() == limits::PIECES_UNDER_WAY {
-                stored += ended(&mut under_way).await?;
-                self.tell(stored);
-            }
-            let ready = self.piece(&place, piece, bytes);
-            under_way.spawn(async move {
-                let reply = ready.send().await?;
-                same(&reply, reply.hash == hash).map(|()| u64::from(sent))
-            });
-            if sent < most {
-                break;
-            }
-        }
-        while !under_way.is_empty() {
-            stored += ended(&mut under_way).await?;
+            let Some(ended) = under_way.join_next().await else { break };
+            let (number, sent, hash) = ended.expect("a request does not panic");
+            hashes.insert(number, hash?);
+            stored += u64::from(sent);
             self.tell(stored);
         }
         let sealed = self.seal(place, length).send().await?;
+        let hashes: Vec<ContentHash> = hashes.into_values().collect();
         let is_same = sealed.part.hash == ContentHash::of_part(&hashes);
         same(&sealed, is_same && sealed.part.length == length)?;
         Ok(sealed.answer.part)
     }
 
-    /// A piece that can be sent.
-    fn piece(&self, place: &PartPlace, piece: u32, bytes: Bytes) -> Ready<PieceDone> {
-        let settings = self.put.fresh();
-        let request = Request::PutPiece(PutPiece {
+    fn piece(&self, place: &PartPlace, piece: u32, bytes: Bytes) -> PutPiece {
+        PutPiece {
             bucket: self.put.bucket.name.clone(),
             key: self.key.clone(),
             upload: self.upload,
             place: place.clone(),
             piece,
             bytes,
-            options: settings.options.clone(),
-        });
-        settings.read(&self.put.bucket, request, only!(Response::Piece)).with_megabytes().placed()
+            options: self.put.fresh().options,
+        }
     }
 
     fn seal(&self, place: PartPlace, length: u32) -> Ready<Sealed> {
@@ -231,22 +223,6 @@ impl<'a> Sending<'a> {
     fn tell(&mut self, stored: u64) {
         (self.put.watcher)(Progress::Stored { bytes: self.bytes + stored });
     }
-}
-
-/// The bytes of the next piece that is stored.
-async fn ended(
-    under_way: &mut JoinSet<Result<u64, OperationError>>,
-) -> Result<u64, OperationError> {
-    let ended = under_way.join_next().await.expect("one is under way");
-    ended.expect("a request does not panic")
-}
-
-/// An error when a node holds something else than was sent.
-fn same<T>(reply: &Reply<T>, is_same: bool) -> Result<(), OperationError> {
-    let Reply { node, attempts, operation, .. } = *reply;
-    let kind = ErrorKind::Answered { node, error: RequestError::Damaged };
-    let damaged = OperationError { operation, attempts, retried: false, kind };
-    if is_same { Ok(()) } else { Err(damaged) }
 }
 
 /// Whether a part may succeed at another place.

@@ -30,9 +30,20 @@ pub(crate) struct Stream {
     pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
+/// What a connection is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Purpose {
+    /// Everything but the bytes of large values.
+    #[default]
+    Requests,
+    /// These bytes. On one stream with them, small requests would wait for megabytes.
+    Bulk,
+}
+
 /// What opening a stream may need.
 #[derive(Debug, Default)]
 pub(crate) struct Dialler {
+    purpose: Purpose,
     identity: Option<Identity>,
     token: Option<AccessToken>,
     quic: QuicSockets,
@@ -40,8 +51,21 @@ pub(crate) struct Dialler {
 }
 
 impl Dialler {
-    pub(crate) fn new(identity: Option<Identity>, token: Option<AccessToken>) -> Dialler {
-        Dialler { identity, token, ..Dialler::default() }
+    pub(crate) fn new(
+        purpose: Purpose,
+        identity: Option<Identity>,
+        token: Option<AccessToken>,
+    ) -> Dialler {
+        Dialler { purpose, identity, token, ..Dialler::default() }
+    }
+
+    /// The transports to try, in order. Megabytes cost both sides less processor time over TCP, whose packets the system cuts and joins.
+    pub(crate) fn transports(&self, endpoint: &Endpoint) -> Vec<Transport> {
+        let mut transports = endpoint.transports().to_vec();
+        if self.purpose == Purpose::Bulk {
+            transports.sort_by_key(|transport| *transport == Transport::Quic);
+        }
+        transports
     }
 
     /// A dialler for plaintext that resolves names with `lookup`.

@@ -5,9 +5,9 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
 use kvorum_protocol::message::{
-    ArgumentKind, BatchGetDone, FinishUpload, GetDone, GetOutcome, GetRange, GetValue, OpenUpload,
-    PieceDone, Placed, PutPiece, RangeDone, Request, RequestError, Response, SealPart, Sealed,
-    UploadedPart, UploadedParts, Uploads,
+    ArgumentKind, BatchGetDone, FinishUpload, GetDone, GetOutcome, GetRange, GetValue, Nothing,
+    OpenUpload, PartHolders, PieceDone, Placed, PutFragment, PutPiece, RangeDone, Request,
+    RequestError, Response, SealPart, Sealed, UploadedPart, UploadedParts, Uploads,
 };
 use kvorum_protocol::{
     Actor, Coding, ContentHash, Context, Dot, Key, Manifest, OperationId, Part, PartId, PartPlace,
@@ -37,7 +37,13 @@ struct State {
     uploads: BTreeMap<Actor, Upload>,
     /// The pieces of parts, by the names of the parts.
     pieces: BTreeMap<PartId, BTreeMap<u32, Bytes>>,
+    /// What has come of pieces that clients cut themselves.
+    fragments: BTreeMap<(PartId, u32), BTreeMap<u8, Bytes>>,
 }
+
+/// Who holds the fragments of every part.
+pub(crate) const HOLDERS: [NodeId; 6] =
+    [NodeId(2), NodeId(3), NodeId(1), NodeId(2), NodeId(3), NodeId(1)];
 
 #[derive(Debug)]
 struct Upload {
@@ -125,6 +131,10 @@ impl Model {
     }
 }
 
+fn holders() -> Response {
+    Response::PartHolders(PartHolders { holders: HOLDERS.map(Some).to_vec() })
+}
+
 impl State {
     fn draw(&mut self) -> u64 {
         self.drawn += 1;
@@ -173,11 +183,13 @@ impl State {
                 let id = PartId(self.draw());
                 self.pieces.insert(id, BTreeMap::new());
                 let (number, partition) = (place.number, PartitionId(0));
-                let holders = vec![NodeId(1); coding.fragments()];
+                let holders = HOLDERS.to_vec();
                 let place = PartPlace { id, number, partition, coding, holders };
                 Ok(Response::Placed(Placed { place }))
             }
             Request::PutPiece(piece) => self.put_piece(piece),
+            Request::PutFragment(fragment) => self.put_fragment(fragment),
+            Request::LocatePart(_) => Ok(holders()),
             Request::SealPart(seal) => self.seal(seal),
             Request::UploadedParts(upload) => {
                 let parts = self.open(upload.upload)?.parts.clone();
@@ -241,6 +253,24 @@ impl State {
         let stored = self.pieces.get_mut(&piece.place.id).ok_or(RequestError::NoSuchUpload)?;
         stored.insert(piece.piece, bytes.freeze());
         Ok(Response::Piece(PieceDone { hash }))
+    }
+
+    /// A piece is there when all of its fragments are. It is computed from the last ones, so that wrong parity shows.
+    fn put_fragment(&mut self, fragment: &PutFragment) -> Answer {
+        let PutFragment { place: PartPlace { id, coding, .. }, piece, .. } = *fragment;
+        self.open(fragment.upload)?;
+        let came = self.fragments.entry((id, piece)).or_default();
+        came.insert(fragment.index, Bytes::copy_from_slice(&fragment.bytes));
+        if came.len() == coding.fragments() {
+            let last: Vec<_> =
+                std::mem::take(came).into_iter().skip(coding.parity.into()).collect();
+            let own = (0..coding.data).map(|index| coding.restore(index, &last).expect("enough"));
+            let mut bytes = own.collect::<Vec<Bytes>>().concat();
+            bytes.truncate(fragment.piece_length as usize);
+            assert_eq!(ContentHash::of_piece(&bytes), fragment.piece_hash);
+            self.pieces.get_mut(&id).ok_or(RequestError::NoSuchUpload)?.insert(piece, bytes.into());
+        }
+        Ok(Response::Done(Nothing {}))
     }
 
     fn seal(&mut self, seal: &SealPart) -> Answer {

@@ -488,8 +488,12 @@ impl<R: AsyncRead + Unpin> Intake<R> {
     /// Reads some bytes; false at the end of the stream.
     async fn fill(&mut self) -> Result<bool, ConversationError> {
         let is_between_frames = self.decoder.is_between_frames() && self.skipped == 0;
+        let counted = self.room.as_ref().map(|_| self.decoder.missing());
         let buffer = self.decoder.buffer();
-        if buffer.capacity() - buffer.len() < self.room_bytes / ENOUGH {
+        if let Some(missing) = counted {
+            // A large frame would be copied each time that the buffer grows.
+            buffer.reserve(missing);
+        } else if buffer.capacity() - buffer.len() < self.room_bytes / ENOUGH {
             buffer.reserve(self.room_bytes);
             self.room_bytes = (self.room_bytes * 2).min(ROOM_BYTES_MAX);
         }

@@ -1,0 +1,166 @@
+//! The way of one piece: straight to its holders and from them, or through a node.
+//!
+//! The direct path is a short cut and no more. A piece of which any fragment is not taken is given whole to a node, which knows whether the other
+//! holders are enough; they write nothing twice. A holder that has lost what it is asked for computes it from the others, like any node.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvorum_protocol::ContentHash;
+use kvorum_protocol::message::{GetRange, LocatePart, PutPiece, Request, RequestError, Response};
+use kvorum_ring::NodeId;
+use tokio::sync::OnceCell;
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
+
+use crate::bucket::{Bucket, Reply, Settings};
+use crate::call::{Ready, only};
+use crate::error::{ErrorKind, OperationError};
+
+/// What the pieces of one part share.
+pub(super) struct Route {
+    bucket: Bucket,
+    deadline: Duration,
+    /// The holders are asked themselves. Once that has failed, the rest of the part goes through a node.
+    is_direct: AtomicBool,
+    /// Of a part that is read: the holder of each fragment, as far as any is known.
+    holders: OnceCell<Vec<Option<NodeId>>>,
+}
+
+/// A range of a piece.
+pub(super) struct Fetched {
+    /// Its bytes, in order.
+    pub(super) slices: Vec<Bytes>,
+    pub(super) hash: ContentHash,
+}
+
+impl Route {
+    pub(super) fn new(bucket: &Bucket, deadline: Duration) -> Route {
+        let is_direct = AtomicBool::new(bucket.client.shared.is_direct);
+        Route { bucket: bucket.clone(), deadline, is_direct, holders: OnceCell::new() }
+    }
+
+    /// Settings for a request of its own operation.
+    pub(super) fn settings(&self) -> Settings {
+        Settings { deadline: self.deadline, ..Settings::new(&self.bucket.client) }
+    }
+
+    fn ready<T>(&self, request: Request, accept: fn(Response) -> Option<T>) -> Ready<T> {
+        let mut settings = self.settings();
+        settings.options = request.options().cloned().unwrap_or(settings.options);
+        settings.read(&self.bucket, request, accept)
+    }
+
+    /// Stores a piece, and returns its hash.
+    pub(super) async fn store(&self, piece: PutPiece) -> Result<ContentHash, OperationError> {
+        let is_direct = self.is_direct.load(Ordering::Relaxed) && piece.place.coding.is_valid();
+        let (hash, fragments, piece) = compute(move || {
+            let hash = ContentHash::of_piece(&piece.bytes);
+            (hash, is_direct.then(|| piece.fragments(hash)), piece)
+        })
+        .await;
+        if let Some(fragments) = fragments {
+            let requests = fragments.into_iter().map(|fragment| {
+                let holder = fragment.holder();
+                let ready = self.ready(Request::PutFragment(fragment), only!(Response::Done));
+                ready.with_megabytes().placed().at(holder)
+            });
+            match all(requests.collect()).await {
+                Ok(_) => return Ok(hash),
+                Err(error) => tracing::debug!(%error, "the rest of a part goes through a node"),
+            }
+            self.is_direct.store(false, Ordering::Relaxed);
+        }
+        let ready = self.ready(Request::PutPiece(piece), only!(Response::Piece));
+        let reply = ready.with_megabytes().placed().send().await?;
+        same(&reply, reply.hash == hash).map(|()| hash)
+    }
+
+    /// Reads a range that lies within one piece.
+    pub(super) async fn fetch(&self, range: GetRange) -> Result<Reply<Fetched>, OperationError> {
+        let holders = self.holders.get_or_init(|| self.locate(&range)).await;
+        let ranges = by_holder(&range, holders).unwrap_or_else(|| vec![(None, range)]);
+        let requests = ranges.iter().map(|(holder, range)| {
+            let ready = self.ready(Request::GetRange(range.clone()), only!(Response::Range));
+            ready.with_megabytes().at(*holder)
+        });
+        let replies = all(requests.collect()).await?;
+        for (reply, (_, range)) in replies.iter().zip(&ranges) {
+            same(reply, reply.bytes.len() == range.length as usize)?;
+        }
+        let Reply { node, attempts, operation, .. } = replies[0];
+        let slices: Vec<Bytes> = replies.into_iter().map(|reply| reply.answer.bytes).collect();
+        let answer = compute(move || {
+            let hash = ContentHash::of_slices(slices.iter().map(|slice| &slice[..]));
+            Fetched { slices, hash }
+        });
+        Ok(Reply { answer: answer.await, node, attempts, operation })
+    }
+
+    /// Who holds the fragments of the part; nobody where that is not wanted, or not told.
+    async fn locate(&self, range: &GetRange) -> Vec<Option<NodeId>> {
+        let GetRange { bucket, key, upload, part, options, .. } = range.clone();
+        if !self.is_direct.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let request = Request::LocatePart(LocatePart { bucket, key, upload, part, options });
+        let told = self.ready(request, only!(Response::PartHolders)).send().await;
+        told.map(|told| told.answer.holders).unwrap_or_default()
+    }
+}
+
+/// A range cut where its fragments end, with the holder of each. `None` if one has no holder: to compute it takes the others, so one node had
+/// better read all.
+fn by_holder(
+    range: &GetRange,
+    holders: &[Option<NodeId>],
+) -> Option<Vec<(Option<NodeId>, GetRange)>> {
+    if !range.part.coding.is_valid() {
+        return None;
+    }
+    let (mut ranges, mut offset) = (Vec::new(), range.offset);
+    for slice in range.part.slices(range.offset, range.length) {
+        let holder = (*holders.get(usize::from(slice.index))?)?;
+        let length = slice.to - slice.from;
+        ranges.push((Some(holder), GetRange { offset, length, ..range.clone() }));
+        offset += length;
+    }
+    Some(ranges)
+}
+
+/// Sends requests side by side: their answers in their order, or the first error that comes.
+async fn all<T: Send + 'static>(requests: Vec<Ready<T>>) -> Result<Vec<Reply<T>>, OperationError> {
+    let mut under_way = JoinSet::new();
+    for (place, ready) in requests.into_iter().enumerate() {
+        under_way.spawn(async move { (place, ready.send().await) });
+    }
+    let mut replies = BTreeMap::new();
+    while let Some(ended) = under_way.join_next().await {
+        let (place, reply) = outcome(ended).await;
+        replies.insert(place, reply?);
+    }
+    Ok(replies.into_values().collect())
+}
+
+/// To hash or cut a piece takes milliseconds, for which the program's other tasks should not wait.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    outcome(spawn_blocking(work).await).await
+}
+
+/// What a task has returned. It is cancelled only by a runtime that ends, and takes this task with it.
+async fn outcome<T>(ended: Result<T, JoinError>) -> T {
+    match ended.map_err(JoinError::try_into_panic) {
+        Ok(returned) => returned,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+/// An error when a node holds something else than was sent.
+pub(super) fn same<T>(reply: &Reply<T>, is_same: bool) -> Result<(), OperationError> {
+    let Reply { node, attempts, operation, .. } = *reply;
+    let kind = ErrorKind::Answered { node, error: RequestError::Damaged };
+    let damaged = OperationError { operation, attempts, retried: false, kind };
+    if is_same { Ok(()) } else { Err(damaged) }
+}
