@@ -1178,7 +1178,7 @@ class UploadedParts:
 class PartHolders:
     """Who holds each fragment of a part, as far as is known."""
 
-    holders: tuple[NodeId | None, ...]
+    holders: tuple[bytes | None, ...]
 
 
 @dataclass(frozen=True)
