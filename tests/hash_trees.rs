@@ -3,7 +3,7 @@
 //! Trees know only digests and version sets know nothing of trees; that the two fit together shows only here.
 
 use kvorum_antientropy::{Digest, LeafKey, Tree};
-use kvorum_protocol::{About, Actor, Change, OperationId, Replaces, VersionSet};
+use kvorum_protocol::{Actor, Change, OperationId, Replaces, VersionSet};
 use kvorum_ring::{ClassId, KeyHash};
 
 /// One key on one replica, and the tree that its changes feed.
@@ -29,7 +29,7 @@ impl Replica {
 fn write(over: &VersionSet, actor: u64, replaces: Replaces, value: &'static [u8]) -> VersionSet {
     let change = Change::Value { bytes: value.into(), expires_at_ms: None };
     let operation = OperationId(u128::from(actor));
-    over.mint(Actor(actor), replaces, change, operation, About::default()).unwrap().set
+    over.mint(Actor(actor), replaces, change, operation).unwrap().set
 }
 
 #[test]
@@ -59,9 +59,7 @@ fn a_sibling_that_one_replica_lacks_shows_until_it_is_merged() {
 #[test]
 fn a_deleted_key_looks_like_one_that_never_was() {
     let written = write(&VersionSet::empty(), 1, Replaces::Nothing, b"value");
-    let deleted = written
-        .mint(Actor(1), Replaces::Latest, Change::Delete, OperationId(9), About::default())
-        .unwrap();
+    let deleted = written.mint(Actor(1), Replaces::Latest, Change::Delete, OperationId(9)).unwrap();
     let mut replica = Replica::new();
     replica.merge(&written);
     replica.merge(&deleted.set);

@@ -13,8 +13,7 @@ use kvorum_antientropy::{
 };
 use kvorum_protocol::codec::{decode, encode};
 use kvorum_protocol::{
-    About, Actor, BucketName, Change, Clock, EncodedSet, Key, OperationId, RecordKey, Replaces,
-    VersionSet,
+    Actor, BucketName, Change, Clock, EncodedSet, Key, OperationId, RecordKey, Replaces, VersionSet,
 };
 use kvorum_ring::{ClassId, KeyHash, PartitionCount, PartitionId};
 use proptest::collection::vec;
@@ -69,9 +68,7 @@ impl Owner {
         let key = self.key(number);
         let operation = OperationId(u128::from(actor) << 32 | u128::from(number));
         let set = self.held(&key).cloned().unwrap_or_default();
-        if let Ok(minted) =
-            set.mint(Actor(actor), Replaces::Latest, change, operation, About::default())
-        {
+        if let Ok(minted) = set.mint(Actor(actor), Replaces::Latest, change, operation) {
             self.merge(&key, &minted.set);
         }
     }
@@ -395,10 +392,7 @@ fn where_nothing_is_known_an_exchange_ends_soon() {
 fn one_key_in_a_million_that_differs_is_found_and_repaired_within_64_kib() {
     let mut asker = Owner::new(4_096);
     let set = VersionSet::empty();
-    let minted = set
-        .mint(Actor(1), Replaces::Latest, value("old"), OperationId(1), About::default())
-        .unwrap()
-        .set;
+    let minted = set.mint(Actor(1), Replaces::Latest, value("old"), OperationId(1)).unwrap().set;
     let (digest, minted) = (Digest::new(minted.live_digest().0), Arc::new(minted));
     for number in 0..1_000_000 {
         let key = asker.key(number);

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use kvorum_antientropy::walk::{Named, lacking};
 use kvorum_antientropy::{Question, Walk, WalkStep};
 use kvorum_protocol::{
-    About, Actor, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, VersionSet,
+    Actor, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, VersionSet,
 };
 use kvorum_ring::{ClassId, PartitionCount, PartitionId};
 use proptest::collection::vec;
@@ -32,9 +32,7 @@ fn write(owner: &mut Owner, number: u32, actor: u64, deletes: bool) {
         false => Change::Value { bytes: vec![1].into(), expires_at_ms: None },
     };
     let operation = OperationId(u128::from(actor) << 64 | owner.len() as u128);
-    if let Ok(minted) =
-        set.mint(Actor(actor), Replaces::Latest, change, operation, About::default())
-    {
+    if let Ok(minted) = set.mint(Actor(actor), Replaces::Latest, change, operation) {
         owner.insert(name, (key, minted.set));
     }
 }

@@ -93,13 +93,7 @@ fn an_encoded_set_is_written_as_it_arrived_and_holds_its_values_once() {
 
 fn set_of(value_bytes: usize) -> VersionSet {
     let change = Change::Value { bytes: vec![7; value_bytes].into(), expires_at_ms: None };
-    let minted = VersionSet::empty().mint(
-        Actor(1),
-        Replaces::Nothing,
-        change,
-        OperationId(1),
-        About::default(),
-    );
+    let minted = VersionSet::empty().mint(Actor(1), Replaces::Nothing, change, OperationId(1));
     minted.expect("nothing is crowded").set
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvorum_protocol::mergeable::{FieldChange, Joined, Operation, State, remembering};
-use kvorum_protocol::{About, Actor, Change, Dot, OperationId, Replaces, VersionSet};
+use kvorum_protocol::{Actor, Change, Dot, OperationId, Replaces, VersionSet};
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert_eq, proptest};
 
@@ -101,11 +101,7 @@ impl Key {
             // Neither ascending nor descending by age.
             Actor(self.actors * 7919 % 10_007)
         });
-        owner.set = owner
-            .set
-            .mint(actor, Replaces::Latest, change, operation, About::default())
-            .unwrap()
-            .set;
+        owner.set = owner.set.mint(actor, Replaces::Latest, change, operation).unwrap().set;
         owner.seen.insert(id);
     }
 

@@ -5,9 +5,7 @@ use bytes::Bytes;
 use kvorum_protocol::mergeable::{
     FieldChange, Joined, JoinedField, Operation, Stamped, State, stamped,
 };
-use kvorum_protocol::{
-    About, Actor, Change, MergeRule, OperationId, Replaces, Stamping, VersionSet,
-};
+use kvorum_protocol::{Actor, Change, MergeRule, OperationId, Replaces, Stamping, VersionSet};
 use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, any, prop_assert_eq, proptest};
 
@@ -25,8 +23,7 @@ impl Held {
     fn change(&mut self, actor: u64, change: Change) {
         self.events += 1;
         let operation = OperationId(u128::from(actor) << 64 | self.events);
-        let minted =
-            self.set.mint(Actor(actor), Replaces::Latest, change, operation, About::default());
+        let minted = self.set.mint(Actor(actor), Replaces::Latest, change, operation);
         self.set = minted.expect("a small change").set;
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{decode, encode};
-use kvorum_protocol::{About, Actor, Change, Finish, Manifest, OperationId, Replaces, VersionSet};
+use kvorum_protocol::{Actor, Change, Finish, Manifest, OperationId, Replaces, VersionSet};
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, proptest};
 
@@ -48,13 +48,7 @@ fn replicas(history: &[Step], retries: bool) -> [VersionSet; REPLICAS] {
         // A coordinator mints no operation that it already knows.
         let actor = if change == BEGIN { 100 + number } else { step.at };
         if sets[step.at].find_operation(operation).is_none()
-            && let Ok(minted) = sets[step.at].mint(
-                Actor(actor as u64),
-                replaces,
-                change,
-                operation,
-                About::default(),
-            )
+            && let Ok(minted) = sets[step.at].mint(Actor(actor as u64), replaces, change, operation)
         {
             sets[step.at] = minted.set;
         }
@@ -157,9 +151,7 @@ fn retries_that_replaced_each_other_on_two_branches_lose_nothing() {
     let mint = |set: &VersionSet, actor, operation| {
         let bytes = Bytes::from(vec![operation as u8]);
         let change = Change::Value { bytes, expires_at_ms: None };
-        set.mint(Actor(actor), Replaces::Latest, change, OperationId(operation), About::default())
-            .unwrap()
-            .set
+        set.mint(Actor(actor), Replaces::Latest, change, OperationId(operation)).unwrap().set
     };
     let one = mint(&VersionSet::empty(), 1, 1);
     let two = mint(&VersionSet::empty(), 2, 2);
@@ -179,22 +171,17 @@ fn retries_that_replaced_each_other_on_two_branches_lose_nothing() {
 fn the_second_dot_of_an_operation_is_not_shown_beside_what_replaced_the_first() {
     let value = || Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
     let minted = |actor| {
-        VersionSet::empty()
-            .mint(Actor(actor), Replaces::Nothing, value(), OperationId(7), About::default())
-            .unwrap()
+        VersionSet::empty().mint(Actor(actor), Replaces::Nothing, value(), OperationId(7)).unwrap()
     };
     for (read, late) in [(1, 2), (2, 1)] {
         for change in [value(), Change::Delete] {
             let (read, late) = (minted(read).set, minted(late).set);
-            let next = read
-                .mint(Actor(3), Replaces::Latest, change, OperationId(8), About::default())
-                .unwrap();
+            let next = read.mint(Actor(3), Replaces::Latest, change, OperationId(8)).unwrap();
             let merged = next.set.merge(&late);
             assert!(merged.values().eq(next.set.versions()), "no sibling that its writer has read");
             assert!(merged.clock().descends(late.clock()), "and a context covers it");
-            let resolved = merged
-                .mint(Actor(4), Replaces::Latest, value(), OperationId(9), About::default())
-                .unwrap();
+            let resolved =
+                merged.mint(Actor(4), Replaces::Latest, value(), OperationId(9)).unwrap();
             assert_eq!(resolved.set.versions().len(), 1, "so that the next write replaces it, too");
         }
     }

@@ -7,9 +7,7 @@ use bytes::Bytes;
 use kvorum_protocol::mergeable::{
     FieldChange, Joined, JoinedField, Operation, OperationRefusal, State, remembering,
 };
-use kvorum_protocol::{
-    About, Actor, Change, MintRefusal, OperationId, Replaces, VersionSet, limits,
-};
+use kvorum_protocol::{Actor, Change, MintRefusal, OperationId, Replaces, VersionSet, limits};
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, proptest};
 
@@ -67,7 +65,6 @@ impl Replica {
             Replaces::Latest,
             Change::Operation(Box::new(operation)),
             known,
-            About::default(),
         );
         self.set = minted.expect("a small operation").set;
         self.events += 1;
@@ -540,7 +537,7 @@ fn a_map_with_a_field_that_has_no_name_is_refused_even_where_it_is_hidden() {
 
 fn refusal(replica: &Replica, operation: Operation) -> OperationRefusal {
     let change = Change::Operation(Box::new(operation));
-    match replica.set.mint(Actor(1), Replaces::Latest, change, OperationId(99), About::default()) {
+    match replica.set.mint(Actor(1), Replaces::Latest, change, OperationId(99)) {
         Err(MintRefusal::Operation(refusal)) => refusal,
         other => panic!("{other:?}"),
     }
@@ -602,7 +599,7 @@ fn a_value_over_its_limit_takes_only_what_makes_it_smaller() {
         let operation = Operation::Add { elements: vec![element(number)] };
         let change = Change::Operation(Box::new(operation));
         let id = OperationId(u128::from(number) + 1);
-        match replica.set.mint(Actor(1), Replaces::Latest, change, id, About::default()) {
+        match replica.set.mint(Actor(1), Replaces::Latest, change, id) {
             Ok(minted) => replica.set = minted.set,
             Err(refusal) => refused = Some(refusal),
         }
@@ -625,10 +622,7 @@ fn after_a_delete_an_actor_begins_anew_and_brings_nothing_back() {
     let (mut a, mut b) = (Replica::default(), Replica::default());
     counted(&mut a, 1, 0..5);
     b.merge(&a);
-    let deleted = a
-        .set
-        .mint(Actor(1), Replaces::Latest, Change::Delete, OperationId(50), About::default())
-        .unwrap();
+    let deleted = a.set.mint(Actor(1), Replaces::Latest, Change::Delete, OperationId(50)).unwrap();
     a.set = deleted.set;
     assert_eq!(a.state(), None);
     counted(&mut a, 1, 60..61);

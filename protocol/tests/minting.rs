@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::limits::{SIBLING_BYTES, SIBLINGS, SUPERSEDED_IDS, UPLOAD_CLOCK_ENTRIES};
 use kvorum_protocol::{
-    About, Actor, Change, Clock, Coding, ContentHash, Dot, Finish, Found, LiveDigest, Manifest,
+    Actor, Change, Clock, Coding, ContentHash, Dot, Finish, Found, LiveDigest, Manifest,
     MintRefusal, Minted, OperationId, Part, PartId, Replaces, Upload, VersionSet,
 };
 use kvorum_ring::PartitionId;
@@ -21,11 +21,11 @@ fn operation(number: usize) -> OperationId {
 }
 
 fn put(set: &VersionSet, actor: Actor, replaces: Replaces, number: usize) -> Minted {
-    set.mint(actor, replaces, value("value"), operation(number), About::default()).expect("minted")
+    set.mint(actor, replaces, value("value"), operation(number)).expect("minted")
 }
 
 fn delete(set: &VersionSet, actor: Actor, replaces: Replaces, number: usize) -> Minted {
-    set.mint(actor, replaces, Change::Delete, operation(number), About::default()).expect("minted")
+    set.mint(actor, replaces, Change::Delete, operation(number)).expect("minted")
 }
 
 #[test]
@@ -76,9 +76,8 @@ fn a_delete_leaves_a_tombstone_that_knows_what_it_deleted() {
 
 #[test]
 fn a_delete_of_nothing_is_refused() {
-    let refused = |set: &VersionSet, replaces| {
-        set.mint(A, replaces, Change::Delete, operation(1), About::default()).err()
-    };
+    let refused =
+        |set: &VersionSet, replaces| set.mint(A, replaces, Change::Delete, operation(1)).err();
     let empty = VersionSet::empty();
     let written = put(&empty, A, Replaces::Nothing, 1).set;
     assert_eq!(refused(&empty, Replaces::Latest), Some(MintRefusal::NothingToDelete));
@@ -147,9 +146,8 @@ fn a_crowded_key_refuses_only_what_adds_a_sibling() {
     for number in 0..SIBLINGS {
         set = put(&set, A, Replaces::Nothing, number).set;
     }
-    let refused = |set: &VersionSet, replaces| {
-        set.mint(A, replaces, value("more"), operation(999), About::default()).err()
-    };
+    let refused =
+        |set: &VersionSet, replaces| set.mint(A, replaces, value("more"), operation(999)).err();
     assert_eq!(refused(&set, Replaces::Nothing), Some(MintRefusal::TooManySiblings));
     let unrelated = Clock::of([(B, 1)]);
     assert_eq!(
@@ -157,9 +155,7 @@ fn a_crowded_key_refuses_only_what_adds_a_sibling() {
         Some(MintRefusal::TooManySiblings)
     );
     assert_eq!(refused(&set, Replaces::Latest), None);
-    assert!(
-        set.mint(A, Replaces::Latest, Change::Delete, operation(999), About::default()).is_ok()
-    );
+    assert!(set.mint(A, Replaces::Latest, Change::Delete, operation(999)).is_ok());
     // Merging never refuses.
     let more = put(&VersionSet::empty(), B, Replaces::Nothing, 1_000).set;
     assert_eq!(set.merge(&more).versions().len(), SIBLINGS + 1);
@@ -168,12 +164,10 @@ fn a_crowded_key_refuses_only_what_adds_a_sibling() {
 #[test]
 fn a_key_heavy_with_siblings_refuses_another() {
     let heavy = Change::Value { bytes: Bytes::from(vec![0; SIBLING_BYTES]), expires_at_ms: None };
-    let set = VersionSet::empty()
-        .mint(A, Replaces::Nothing, heavy, operation(1), About::default())
-        .expect("minted")
-        .set;
+    let set =
+        VersionSet::empty().mint(A, Replaces::Nothing, heavy, operation(1)).expect("minted").set;
     assert_eq!(set.value_bytes(), SIBLING_BYTES);
-    let another = set.mint(A, Replaces::Nothing, value("more"), operation(2), About::default());
+    let another = set.mint(A, Replaces::Nothing, value("more"), operation(2));
     assert_eq!(another.err(), Some(MintRefusal::TooManySiblings));
 }
 
@@ -215,13 +209,12 @@ fn the_digest_sees_dots_values_and_expiries_and_nothing_else() {
         "the dot"
     );
     let other = VersionSet::empty()
-        .mint(A, Replaces::Nothing, value("other"), operation(1), About::default())
+        .mint(A, Replaces::Nothing, value("other"), operation(1))
         .expect("minted");
     assert_ne!(other.set.live_digest(), digest, "the value");
     let expiring = Change::Value { bytes: Bytes::from_static(b"value"), expires_at_ms: Some(0) };
-    let expiring = VersionSet::empty()
-        .mint(A, Replaces::Nothing, expiring, operation(1), About::default())
-        .expect("minted");
+    let expiring =
+        VersionSet::empty().mint(A, Replaces::Nothing, expiring, operation(1)).expect("minted");
     assert_ne!(expiring.set.live_digest(), digest, "the expiry");
     let wider = VersionSet::from_parts(
         Clock::of([(A, 1), (B, 9)]),
@@ -252,7 +245,7 @@ const UPLOAD: Actor = Actor(77);
 const BEGIN: Change = Change::Begin { begun_ms: 5 };
 
 fn begin(set: &VersionSet, number: usize) -> Minted {
-    set.mint(UPLOAD, Replaces::Nothing, BEGIN, operation(number), About::default()).expect("begun")
+    set.mint(UPLOAD, Replaces::Nothing, BEGIN, operation(number)).expect("begun")
 }
 
 fn finish(length: u32) -> Finish {
@@ -263,7 +256,7 @@ fn finish(length: u32) -> Finish {
 }
 
 fn end(set: &VersionSet, finish: Finish, replaces: Replaces) -> Result<Minted, MintRefusal> {
-    set.mint(A, replaces, Change::Finish(Box::new(finish)), operation(50), About::default())
+    set.mint(A, replaces, Change::Finish(Box::new(finish)), operation(50))
 }
 
 #[test]
@@ -273,18 +266,12 @@ fn an_open_upload_is_no_value_and_nothing_that_was_read_covers_it() {
     assert!(begun.set.values().next().is_none() && !begun.set.is_tombstone());
     assert_eq!((begun.set.visible_clock(), begun.set.tips()), (Clock::EMPTY, Vec::new()));
     assert_eq!((begun.set.spent(), begun.set.expired(u64::MAX)), (Vec::new(), None));
-    let deleted =
-        begun.set.mint(A, Replaces::Latest, Change::Delete, operation(2), About::default());
+    let deleted = begun.set.mint(A, Replaces::Latest, Change::Delete, operation(2));
     assert_eq!(deleted.err(), Some(MintRefusal::NothingToDelete));
     let written = put(&begun.set, A, Replaces::Latest, 3);
     assert_eq!(written.replaced, []);
     assert!(written.set.uploads().eq([Upload { id: UPLOAD, begun_ms: 5 }]));
-    assert!(
-        written
-            .set
-            .mint(A, Replaces::Latest, Change::Delete, operation(4), About::default())
-            .is_ok()
-    );
+    assert!(written.set.mint(A, Replaces::Latest, Change::Delete, operation(4)).is_ok());
 }
 
 #[test]
@@ -326,13 +313,7 @@ fn an_upload_ends_once_and_the_same_end_is_known_again() {
 fn an_aborted_upload_shows_nothing_and_an_end_at_the_same_time_wins() {
     let begun = begin(&VersionSet::empty(), 1).set;
     let abort = |set: &VersionSet| {
-        set.mint(
-            A,
-            Replaces::Latest,
-            Change::Abort { upload: UPLOAD },
-            operation(2),
-            About::default(),
-        )
+        set.mint(A, Replaces::Latest, Change::Abort { upload: UPLOAD }, operation(2))
     };
     let aborted = abort(&begun).expect("aborted").set;
     assert!(aborted.has_aborted(UPLOAD) && !begun.has_aborted(UPLOAD));
@@ -349,7 +330,7 @@ fn a_key_with_a_long_clock_takes_no_upload_and_goes_on_with_those_it_has() {
     let clock = Clock::of((1_000..1_000 + UPLOAD_CLOCK_ENTRIES as u64 - 1).map(|n| (Actor(n), 1)));
     let set = VersionSet::from_parts(clock, Vec::new(), Vec::new(), Surplus::NONE).unwrap();
     let begun = begin(&set, 1).set;
-    let another = begun.mint(B, Replaces::Nothing, BEGIN, operation(2), About::default());
+    let another = begun.mint(B, Replaces::Nothing, BEGIN, operation(2));
     assert_eq!(another.err(), Some(MintRefusal::TooManyUploads));
     assert!(end(&begun, finish(9), Replaces::Latest).is_ok());
 }

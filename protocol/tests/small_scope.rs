@@ -20,7 +20,7 @@ use kvorum_protocol::version::{
     Actor, Change, Clock, Dot, Finish, Minted, OperationId, Replaces, VersionSet,
 };
 use kvorum_protocol::version::{choose_actor, mark_after_merge};
-use kvorum_protocol::{About, Manifest, Mark, Run};
+use kvorum_protocol::{Manifest, Mark, Run};
 
 const REPLICAS: usize = 3;
 /// Events are numbered by replica, run and counter, so that the same event has the same number in every interleaving.
@@ -53,7 +53,7 @@ struct Rules {
 const RIGHT: Rules = Rules {
     merge: VersionSet::merge,
     mint: |set, actor, replaces, change, operation| {
-        set.mint(actor, replaces, change, operation, About::default()).ok()
+        set.mint(actor, replaces, change, operation).ok()
     },
     actor: |mark, run, fresh, _| choose_actor(mark, run, || fresh),
 };
@@ -107,8 +107,7 @@ impl World {
         let mut world = World::default();
         let set = VersionSet::empty();
         let begin = Change::Begin { begun_ms: 5 };
-        let begun =
-            set.mint(UPLOAD, Replaces::Nothing, begin, OperationId(u128::MAX), About::default());
+        let begun = set.mint(UPLOAD, Replaces::Nothing, begin, OperationId(u128::MAX));
         let Minted { set, dot, .. } = begun.expect("begun");
         world.events.push(Event { number: BEGUN, dot, replaced: 0, deletes: false });
         world.replicas[0] = Replica { set, heard: 1 << BEGUN, ..Replica::default() };
@@ -484,7 +483,7 @@ fn a_put_that_covers_more_than_its_context_is_noticed() {
                 }
                 other => other,
             };
-            set.mint(actor, replaces, change, operation, About::default()).ok()
+            set.mint(actor, replaces, change, operation).ok()
         },
         ..RIGHT
     };
@@ -496,7 +495,7 @@ fn a_put_that_forgets_what_its_context_knew_is_noticed() {
     // The new version then stands beside the one it replaced as soon as the two meet again.
     let rules = Rules {
         mint: |set, actor, replaces, change, operation| {
-            let mut minted = set.mint(actor, replaces, change, operation, About::default()).ok()?;
+            let mut minted = set.mint(actor, replaces, change, operation).ok()?;
             let known = set.clock().iter().chain([(minted.dot.actor, minted.dot.counter)]);
             let versions = minted.set.versions().to_vec();
             let deletions = minted.set.deletions().to_vec();

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_protocol::{
-    About, Actor, Change, Clock, Coding, ContentHash, Dot, Finish, Manifest, Minted, OperationId,
-    Part, PartId, Replaces, VersionSet,
+    Actor, Change, Clock, Coding, ContentHash, Dot, Finish, Manifest, Minted, OperationId, Part,
+    PartId, Replaces, VersionSet,
 };
 use kvorum_ring::PartitionId;
 
@@ -39,7 +39,7 @@ fn right(
         Change::Finish(finish) if set.has_finished(finish, operation) => {
             Some(Minted { set: set.clone(), dot: finish.dot(), replaced: Vec::new() })
         }
-        _ => set.mint(actor, replaces, change, operation, About::default()).ok(),
+        _ => set.mint(actor, replaces, change, operation).ok(),
     }
 }
 
@@ -152,13 +152,7 @@ impl World {
         let operation = OperationId(upload.0.into());
         let set = &self.nodes[at].set;
         let begun = set
-            .mint(
-                upload,
-                Replaces::Nothing,
-                Change::Begin { begun_ms: 5 },
-                operation,
-                About::default(),
-            )
+            .mint(upload, Replaces::Nothing, Change::Begin { begun_ms: 5 }, operation)
             .expect("begun");
         assert!(begun.set.values().eq(set.values()) && begun.set.tips() == set.tips());
         assert_eq!(begun.set.visible_clock(), set.visible_clock());
@@ -277,13 +271,8 @@ fn an_end_that_does_not_look_whether_its_upload_is_open_is_noticed() {
             let Change::Finish(finish) = &change else { return minted };
             minted.or_else(|| {
                 let upload = finish.upload;
-                let begun = set.mint(
-                    upload,
-                    Replaces::Nothing,
-                    Change::Begin { begun_ms: 5 },
-                    operation,
-                    About::default(),
-                );
+                let begun =
+                    set.mint(upload, Replaces::Nothing, Change::Begin { begun_ms: 5 }, operation);
                 right(&begun.ok()?.set, actor, replaces, change.clone(), operation)
             })
         },
@@ -299,9 +288,9 @@ fn an_end_that_draws_a_new_dot_when_it_is_repeated_is_noticed() {
                 return right(set, actor, replaces, change, operation);
             };
             let abort = Change::Abort { upload: finish.upload };
-            let aborted = set.mint(actor, Replaces::Nothing, abort, operation, About::default());
+            let aborted = set.mint(actor, Replaces::Nothing, abort, operation);
             let value = Change::Value { bytes: Bytes::new(), expires_at_ms: None };
-            aborted.ok()?.set.mint(actor, replaces, value, operation, About::default()).ok()
+            aborted.ok()?.set.mint(actor, replaces, value, operation).ok()
         },
         "has the dots",
     );
@@ -318,7 +307,7 @@ fn an_abort_that_wins_against_an_end_that_it_has_not_seen_is_noticed() {
             let context = Clock::of([(upload, 2)]);
             // A delete with that context covers the end, too.
             let replaces = Replaces::Context { context };
-            minted.set.mint(actor, replaces, Change::Delete, operation, About::default()).ok()
+            minted.set.mint(actor, replaces, Change::Delete, operation).ok()
         },
         "are live instead of",
     );

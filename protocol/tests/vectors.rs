@@ -20,7 +20,7 @@ use kvorum_protocol::mergeable::{Stamped, State};
 use kvorum_protocol::message::{
     DiskRoom, GetDone, GetOutcome, Greeting, Request, Response, TokenTerms, WhyDone,
 };
-use kvorum_protocol::{About, Record};
+use kvorum_protocol::{About, Record, VersionSet};
 use kvorum_ring::{ClassId, KeyHash, Layout};
 use serde::Deserialize;
 
@@ -140,10 +140,10 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 const APPENDED: &[(&str, u32)] = &[
     ("status-response", 2),
     ("why-response", 3),
-    ("get-response", 2),
-    ("batch-get-response", 2),
-    ("in-session-response", 2),
-    ("stored-response", 2),
+    ("get-response", 3),
+    ("batch-get-response", 3),
+    ("in-session-response", 3),
+    ("stored-response", 3),
     ("repair-response", 2),
     ("put-request", 2),
     ("get-request", 2),
@@ -157,6 +157,8 @@ const APPENDED: &[(&str, u32)] = &[
     ("update-restore-request", 2),
     ("merged-response", 2),
     ("batch-merged-response", 2),
+    ("finish-upload-request", 2),
+    ("get-large-response", 2),
 ];
 
 /// The newest file of a message.
@@ -209,7 +211,7 @@ fn stored_things() -> Vec<(&'static str, Vec<u8>)> {
         ("record-3", doubted),
         ("record-key-1", samples::record_key().to_index_bytes()),
         ("version-set-1", encode(&samples::version_set()).to_vec()),
-        ("version-set-with-uploads-1", encode(&samples::uploads()).to_vec()),
+        ("version-set-with-uploads-2", encode(&samples::uploads()).to_vec()),
         ("live-digest-1", samples::version_set().live_digest().0.to_be_bytes().to_vec()),
         ("context-1", samples::context().to_vec()),
         ("bucket-settings-1", samples::bucket_settings().settings.to_bytes().to_vec()),
@@ -372,6 +374,10 @@ fn what_was_stored_when_the_format_was_new_is_read_today() {
         assert_eq!(State::decode(stored(name)), Ok(state), "{name}");
     }
     assert_eq!(Stamped::decode(stored("stamped-value-1")), Ok(samples::stamped()));
+    // Written again, it has to be the same, or owners of different releases would disagree about it.
+    let uploads: VersionSet = decode(stored("version-set-with-uploads-1")).expect("a set");
+    assert_eq!(encode(&uploads), stored("version-set-with-uploads-1"));
+    assert_eq!(uploads.live_digest(), samples::uploads().live_digest());
     let without_limits = TokenTerms { in_flight: None, rate: None, ..samples::token_terms() };
     assert_eq!(decode(stored("token-terms-1")), Ok(without_limits));
 }
@@ -405,12 +411,15 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     }
     assert_eq!(said_earlier::<Response>("repair-response-1"), repaired);
     // A value had nothing but its bytes, and a request nothing to say about it.
-    for name in ["get", "batch-get", "in-session", "stored", "merged", "batch-merged"] {
+    for name in ["get", "batch-get", "in-session", "stored", "merged", "batch-merged", "get-large"]
+    {
         let name = format!("{name}-response");
         let place = RESPONSES.iter().position(|response| **response == name);
         let mut sample = samples::responses()[place.expect("a response")].clone();
         forget_response(&mut sample);
-        assert_eq!(said_earlier::<Response>(&format!("{name}-1")), sample, "{name}");
+        for number in 1..newest(&name) {
+            assert_eq!(said_earlier::<Response>(&format!("{name}-{number}")), sample, "{name}");
+        }
     }
     for (name, sample) in REQUESTS.iter().zip(&mut samples::requests()) {
         forget_request(sample);
@@ -423,7 +432,9 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
 /// Leaves out what is known about values.
 fn forget_response(response: &mut Response) {
     let forget = |done: &mut GetDone| {
-        done.values.iter_mut().for_each(|value| value.about = About::default());
+        done.values
+            .iter_mut()
+            .for_each(|value| (value.about, value.left_out) = (About::default(), None));
     };
     match response {
         Response::Get(done) | Response::Stored(done) => forget(done),
@@ -443,6 +454,7 @@ fn forget_request(request: &mut Request) {
     match request {
         Request::Put(put) => put.about = About::default(),
         Request::BatchPut(batch) => batch.about = Vec::new(),
+        Request::FinishUpload(finish) => finish.about = About::default(),
         Request::Get(get) => get.about_only = false,
         Request::InSession { request, .. } => forget_request(request),
         _ => {}
@@ -457,7 +469,13 @@ fn no_vector_is_forgotten() {
     let mut names: BTreeSet<String> = files.collect();
     names.extend(stored_things().iter().map(|(name, _)| format!("{name}.hex")));
     // What was stored before it was appended to.
-    let others = ["README.md", "record-1.hex", "routing-1.json", "token-terms-1.hex"];
+    let others = [
+        "README.md",
+        "record-1.hex",
+        "routing-1.json",
+        "token-terms-1.hex",
+        "version-set-with-uploads-1.hex",
+    ];
     names.extend(others.map(|name| name.to_owned()));
     let directory = fs::read_dir(path("x", "").with_file_name("")).expect("the directory");
     let found: BTreeSet<String> = directory

@@ -4,7 +4,7 @@ mod support;
 
 use std::collections::BTreeSet;
 
-use kvorum_protocol::{About, Actor, Change, EncodedSet, OperationId, Replaces, Space};
+use kvorum_protocol::{Actor, Change, EncodedSet, OperationId, Replaces, Space};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
@@ -135,13 +135,7 @@ fn a_spent_entry_of_a_clock_goes_with_the_mark_on_its_actor() {
     store.settle();
     let mine = store.outcome(mine).minted.expect("it is a write").dot;
     let (replaces, operation) = (Replaces::Latest, OperationId(7));
-    let theirs = store.get_set("k").unwrap().mint(
-        Actor(9),
-        replaces,
-        value("theirs"),
-        operation,
-        About::default(),
-    );
+    let theirs = store.get_set("k").unwrap().mint(Actor(9), replaces, value("theirs"), operation);
     let set = EncodedSet::new(&theirs.unwrap().set);
     store.apply("k", StoreWrite::Merge { set });
     store.settle();

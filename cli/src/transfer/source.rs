@@ -595,7 +595,7 @@ mod tests {
         let shorter = format!("{head}\n{{\"end\":1}}\n");
         assert!(read(shorter.as_bytes())[0].contains("lines were added or are missing"));
         assert!(read(b"{\"version\":2}")[0].contains("does not name the format"));
-        let later = HEAD.replace("\"version\":1", "\"version\":2");
+        let later = HEAD.replace("\"version\":1", "\"version\":3");
         assert!(read(later.as_bytes())[0].contains("later version"));
     }
 

@@ -246,3 +246,10 @@ def test_of_a_token_only_the_digest_of_its_secret_is_told() -> None:
 def test_the_key_derivation_is_that_of_the_published_vectors() -> None:
     context = "BLAKE3 2019-12-27 16:29:52 test vectors context"
     assert derived(context, b"").hex() == "2cc39783c223154fea8dfb7c1b1660f2ac2dcbd1c1de8277b0b0dd39b7e50d7d"
+
+
+def test_a_node_that_would_drop_tags_is_not_asked() -> None:
+    node, outcome = play([PUT], lambda bucket: bucket.put(b"k", b"v", tags={"year": "2024"}))
+    assert isinstance(outcome, errors.OldNode)
+    assert outcome.not_applied
+    assert node.asked == []

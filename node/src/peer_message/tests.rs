@@ -10,7 +10,7 @@ use kvorum_protocol::message::{
     Testimony, Way, WriteMode,
 };
 use kvorum_protocol::{
-    About, Actor, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Space, VersionSet,
+    Actor, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Space, VersionSet,
 };
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
@@ -35,13 +35,7 @@ fn record_key() -> RecordKey {
 
 fn set() -> EncodedSet {
     let change = Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
-    let minted = VersionSet::empty().mint(
-        Actor(7),
-        Replaces::Nothing,
-        change,
-        OperationId(9),
-        About::default(),
-    );
+    let minted = VersionSet::empty().mint(Actor(7), Replaces::Nothing, change, OperationId(9));
     EncodedSet::new(&minted.unwrap().set)
 }
 
@@ -244,10 +238,12 @@ fn messages_have_the_bytes_of_the_first_release() {
     for ((kind, bytes), frame) in vectors.into_iter().zip(frames) {
         assert!(format!("{:?}", frame.message).starts_with(kind));
         assert_eq!(decode::<PeerFrame>(Bytes::from(bytes.clone())), Ok(frame.clone()), "{kind}");
-        // Fields of `PeerScan` and `PeerEntry` were appended later.
+        // Fields of `Get`, `PeerScan` and `PeerEntry` were appended later.
         let has_grown = matches!(
             frame.message,
-            PeerMessage::Scan { .. } | PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. }
+            PeerMessage::Forward { .. }
+                | PeerMessage::Scan { .. }
+                | PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. }
         );
         if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");

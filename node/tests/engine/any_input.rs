@@ -350,7 +350,7 @@ impl World {
                 (true, 0) => (actor, Change::Begin { begun_ms: self.now.wall_ms }),
                 _ => (actor, change),
             };
-            if let Ok(minted) = set.mint(actor, replaces, change, operation, About::default()) {
+            if let Ok(minted) = set.mint(actor, replaces, change, operation) {
                 set = minted.set;
             }
         }
@@ -749,7 +749,7 @@ impl World {
             }
             StoreWrite::Update { replaces, change, operation, about } => {
                 let actor = if matches!(change, Change::Begin { .. }) { 10 } else { 9 };
-                match held.mint(Actor(actor), replaces, change, operation, about) {
+                match held.mint_about(Actor(actor), replaces, change, operation, about) {
                     Ok(minted) => {
                         let set = EncodedSet::new(&minted.set);
                         let minted = Some(MintedDot { dot: minted.dot, replaced: minted.replaced });

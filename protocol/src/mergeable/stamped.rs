@@ -69,8 +69,16 @@ pub fn winner(set: &VersionSet) -> Option<(Dot, Stamped, &Version)> {
     Some((dot, stamped, set.version(dot)?))
 }
 
+/// The later one of a stamped value and the set's winner, as it is stored, with its expiry. With equal stamps the winner stays.
+pub fn later(set: &VersionSet, stamped: Bytes, expires_at_ms: Option<u64>) -> (Bytes, Option<u64>) {
+    match later_than(set, &stamped) {
+        Some(winner) => (winner.value.clone(), winner.expires_at_ms),
+        None => (stamped, expires_at_ms),
+    }
+}
+
 /// The set's winner, if it also wins against a stamped value. With equal stamps it does.
-pub fn later_than<'a>(set: &'a VersionSet, stamped: &Bytes) -> Option<&'a Version> {
+pub(crate) fn later_than<'a>(set: &'a VersionSet, stamped: &Bytes) -> Option<&'a Version> {
     let at_ms = Stamped::decode(stamped.clone()).map_or(0, |stamped| stamped.at_ms);
     let (_, shown, version) = winner(set)?;
     (shown.at_ms >= at_ms).then_some(version)

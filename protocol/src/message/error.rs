@@ -174,7 +174,7 @@ crate::wire_enum! {
         #[error("the value was replaced while it was read")]
         29 = Replaced,
         /// A member of the cluster runs a release that does not know large values. Nothing was applied. Update that node.
-        #[error("node {node} runs a release without large values: update it")]
+        #[error("node {node} runs a release that cannot do this: update it")]
         30 = OldNode {
             /// The node's name.
             node: String,

@@ -208,11 +208,25 @@ impl VersionSet {
     /// The new clock covers what the set and the context cover. The dot is the actor's next event. What the context covers is no
     /// longer live.
     ///
-    /// `actor` is fresh where an upload begins, and has no effect where one ends. `about` is what is known about the value, if the change has one.
+    /// `actor` is fresh where an upload begins, and has no effect where one ends.
     ///
     /// # Errors
     /// A [`MintRefusal`]; nothing was minted.
     pub fn mint(
+        &self,
+        actor: Actor,
+        replaces: Replaces,
+        change: Change,
+        operation: OperationId,
+    ) -> Result<Minted, MintRefusal> {
+        self.mint_about(actor, replaces, change, operation, About::default())
+    }
+
+    /// As [`VersionSet::mint`], with what is known about the value, if the change has one.
+    ///
+    /// # Errors
+    /// A [`MintRefusal`]; nothing was minted.
+    pub fn mint_about(
         &self,
         actor: Actor,
         replaces: Replaces,

@@ -797,15 +797,7 @@ mod tests {
     fn only_entries_of_which_nothing_is_left_are_spent_and_only_as_they_were_do_they_go() {
         let write = |set: &VersionSet, actor, operation| {
             let change = Change::Value { bytes: Bytes::from_static(b"v"), expires_at_ms: None };
-            set.mint(
-                Actor(actor),
-                Replaces::Latest,
-                change,
-                OperationId(operation),
-                crate::About::default(),
-            )
-            .unwrap()
-            .set
+            set.mint(Actor(actor), Replaces::Latest, change, OperationId(operation)).unwrap().set
         };
         let set = write(&write(&write(&VersionSet::empty(), 1, 1), 2, 2), 3, 3);
         let spent = [Dot::new(Actor(1), 1), Dot::new(Actor(2), 1)];
@@ -823,13 +815,8 @@ mod tests {
         for length in [0, 1, GATHERED_BYTES - 1, GATHERED_BYTES, GATHERED_BYTES + 1] {
             let change =
                 Change::Value { bytes: Bytes::from(vec![7; length]), expires_at_ms: Some(9) };
-            let minted = VersionSet::empty().mint(
-                Actor(3),
-                Replaces::Nothing,
-                change,
-                OperationId(1),
-                crate::About::default(),
-            );
+            let minted =
+                VersionSet::empty().mint(Actor(3), Replaces::Nothing, change, OperationId(1));
             let set = minted.expect("minted").set;
             let (dot, version) = &set.versions()[0];
             let mut hasher = blake3::Hasher::new();

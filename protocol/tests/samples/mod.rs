@@ -87,10 +87,8 @@ pub(crate) fn version_set() -> VersionSet {
         (Actor(0xaaaa_bbbb_cccc_dddd), Replaces::Context { context: known }, Change::Delete),
     ];
     for (number, (actor, replaces, change)) in steps.into_iter().enumerate() {
-        set = set
-            .mint(actor, replaces, change, OperationId(number as u128 + 1), About::default())
-            .expect("minted")
-            .set;
+        set =
+            set.mint(actor, replaces, change, OperationId(number as u128 + 1)).expect("minted").set;
     }
     set
 }
@@ -107,7 +105,10 @@ pub(crate) fn uploads() -> VersionSet {
     ];
     for (number, (actor, change)) in steps.into_iter().enumerate() {
         let operation = OperationId(number as u128 + 1);
-        set = set.mint(actor, Replaces::Latest, change, operation, about()).expect("minted").set;
+        set = set
+            .mint_about(actor, Replaces::Latest, change, operation, about())
+            .expect("minted")
+            .set;
     }
     set
 }

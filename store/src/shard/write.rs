@@ -217,15 +217,15 @@ impl Shard {
         #[cfg(feature = "planted")]
         let actor = planted_actor(self.options.planted, self.store_id, set, actor);
         let minted =
-            set.mint(actor, replaces, change, operation, about).map_err(
-                |refusal| match refusal {
+            set.mint_about(actor, replaces, change, operation, about).map_err(|refusal| {
+                match refusal {
                     MintRefusal::TooManySiblings => StoreRefusal::TooManySiblings,
                     MintRefusal::NothingToDelete => StoreRefusal::NothingToDelete,
                     MintRefusal::NoSuchUpload => StoreRefusal::NoSuchUpload,
                     MintRefusal::TooManyUploads => StoreRefusal::TooManyUploads,
                     MintRefusal::Operation(refusal) => StoreRefusal::Operation(refusal),
-                },
-            )?;
+                }
+            })?;
         Ok(Applied {
             set: EncodedSet::bounded(&minted.set).map_err(|_| StoreRefusal::Oversized)?,
             mark: if is_of_upload { mark } else { Some(Mark { actor, run }) },

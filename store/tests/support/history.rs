@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_protocol::{About, Actor, Change, Dot, EncodedSet, OperationId, Replaces, VersionSet};
+use kvorum_protocol::{Actor, Change, Dot, EncodedSet, OperationId, Replaces, VersionSet};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::{Recording, SimFiles};
 use kvorum_store::{ShardOptions, StoreRequest, StoreWrite, Token};
@@ -97,7 +97,6 @@ impl History {
             Replaces::Latest,
             text(format!("peer {}", rng.below(1_000))),
             operation,
-            About::default(),
         );
         EncodedSet::new(&minted.unwrap().set)
     }

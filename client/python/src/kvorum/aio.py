@@ -20,11 +20,12 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Generic, Literal, TypeVar, cast, overload
 
 from kvorum import config, download, messages, upload
+from kvorum.about import described
 from kvorum.blake3 import derived
 from kvorum.cluster import Cluster
 from kvorum.data import Data, returned, sent
@@ -285,6 +286,8 @@ class Bucket(Generic[Data]):
         deadline: float | None = None,
         expires_at_ms: int | None = None,
         ttl: float | None = None,
+        content_type: str | None = None,
+        tags: Mapping[str, str] | None = None,
         operation: bytes | None = None,
         retry: bool = False,
         session: Session | None = None,
@@ -295,6 +298,8 @@ class Bucket(Generic[Data]):
         :param sibling: replaces nothing: the value becomes a sibling of what is there.
         :param expires_at_ms: when the value begins to read as deleted, in milliseconds since 1970.
         :param ttl: the same in seconds from now, by the clock of the coordinator. 0 stands for never, whatever the bucket's default is.
+        :param content_type: what the value is, such as ``image/png``.
+        :param tags: names with values. With the content type up to 4,096 bytes, without control characters.
         :param operation: the operation's id; by default a random one.
         :param retry: the same operation was sent before, perhaps by another process.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
@@ -303,7 +308,9 @@ class Bucket(Generic[Data]):
         replaces = replaces_of(context, sibling)
         ttl_ms = ttl_ms_of(ttl)
         data = check_key(key, self.text), sent(value, self.text)
-        request = messages.Put(self.name, *data, replaces, options, expires_at_ms, ttl_ms)
+        request = messages.Put(
+            self.name, *data, replaces, options, expires_at_ms, ttl_ms, described(content_type, tags)
+        )
         if len(request.value) > upload.INLINE_BYTES:
             return await upload.store(self._core, request, request.value, deadline, session)
         return await self._call(request, messages.PutDone, deadline, session)
@@ -321,6 +328,8 @@ class Bucket(Generic[Data]):
         deadline: float | None = None,
         expires_at_ms: int | None = None,
         ttl: float | None = None,
+        content_type: str | None = None,
+        tags: Mapping[str, str] | None = None,
         operation: bytes | None = None,
         retry: bool = False,
         session: Session | None = None,
@@ -336,7 +345,8 @@ class Bucket(Generic[Data]):
         options = self._options(None, w, strict, operation, retry)
         replaces = replaces_of(context, sibling)
         key_bytes = check_key(key, self.text)
-        request = messages.Put(self.name, key_bytes, b"", replaces, options, expires_at_ms, ttl_ms_of(ttl))
+        about = described(content_type, tags)
+        request = messages.Put(self.name, key_bytes, b"", replaces, options, expires_at_ms, ttl_ms_of(ttl), about)
         return await upload.store(self._core, request, source, deadline, session, resume)
 
     async def get(
@@ -359,6 +369,20 @@ class Bucket(Generic[Data]):
         if not any_size and _holds_large(found):
             raise LargeValue
         return found
+
+    async def stat(
+        self,
+        key: Data,
+        *,
+        r: int | None = None,
+        strict: bool = False,
+        deadline: float | None = None,
+        session: Session | None = None,
+    ) -> messages.GetDone[Data]:
+        """As :meth:`get`, whatever the size, and without the bytes: each version has ``size``, ``written_ms``, ``content_type`` and ``tags``."""
+        options = self._options(r, None, strict, None, False)
+        request = messages.Get(self.name, check_key(key, self.text), options, about_only=True)
+        return await self._call(request, messages.GetDone, deadline, session)
 
     async def pieces(
         self,

@@ -236,6 +236,7 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
     put = _blocking(aio.Bucket.put)
     put_from = _blocking(aio.Bucket.put_from)
     get = _blocking(aio.Bucket.get)
+    stat = _blocking(aio.Bucket.stat)
     delete = _blocking(aio.Bucket.delete)
     update = _blocking(aio.Bucket.update)
     read = _blocking(aio.Bucket.read)

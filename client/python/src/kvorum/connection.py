@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from kvorum import messages, wire
 from kvorum.endpoint import Endpoint, Identity, server_name
-from kvorum.errors import ConnectError, UnknownError
+from kvorum.errors import ConnectError, OldNode, UnknownError
 from kvorum.processes import Inherited, leave_to_parent
 from kvorum.wire import DecodeError
 
@@ -51,6 +51,7 @@ class Connection(asyncio.Protocol, Inherited):
     def __init__(self) -> None:
         self.node = b""
         self.cluster = ""
+        self._features = 0
         self.heard = 0
         """How often bytes have come: any bytes, even parts of an answer."""
         loop = asyncio.get_running_loop()
@@ -101,7 +102,7 @@ class Connection(asyncio.Protocol, Inherited):
 
     async def _greet(self, endpoint: Endpoint, token: str) -> None:
         version = messages.PROTOCOL_VERSION
-        hello = messages.Hello(version, version, messages.LARGE_VALUES, token.encode())
+        hello = messages.Hello(version, version, messages.FEATURES, token.encode())
         self._send(wire.write_frame(messages.GREETING, 0, hello))
         tag, _, fields = wire.read_head(await self._greeting)
         answer = messages.GREETING.take_kind(tag, fields)
@@ -112,6 +113,7 @@ class Connection(asyncio.Protocol, Inherited):
         if endpoint.node is not None and answer.node != endpoint.node:
             raise ConnectError(f"{endpoint}: another node answered: {answer.node.hex()}")
         self.node, self.cluster = answer.node, answer.cluster_name
+        self._features = answer.features
 
     @property
     def is_open(self) -> bool:
@@ -119,13 +121,15 @@ class Connection(asyncio.Protocol, Inherited):
         return self._transport is not None and not self._ended.done()
 
     async def ask(self, request: messages.Request, patience_s: float) -> messages.Response:
-        """Sends a request and waits for its answer.
+        """Sends a request and waits for its answer. A node that would drop a part of the request is not asked.
 
         :raises NotSent: the request never left.
         :raises Lost: it was sent, and the connection ended.
         :raises Silent: it was sent, and then nothing at all came.
         :raises TimeoutError: it was sent, and no answer came in time.
         """
+        if messages.needs(request) & ~self._features:
+            return messages.Failed(OldNode(self.node.hex()))
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[messages.Response] | None = None
         sent_at, heard_before = 0.0, 0

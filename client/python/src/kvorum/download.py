@@ -38,6 +38,8 @@ async def pieces(
 ) -> AsyncGenerator[bytes, None]:
     """The bytes of a version that a get of the key has returned, from ``start`` to ``stop``."""
     if version.large is None:
+        if version.left_out:
+            raise ValueError("this version is from a stat, which leaves the bytes out: get the key")
         value = version.value.encode() if isinstance(version.value, str) else version.value
         if value := value[start:stop]:
             yield value

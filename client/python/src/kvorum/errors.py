@@ -94,6 +94,7 @@ class Argument(OpenEnum):
     AMOUNT = 18
     SESSION = 19
     PART = 20
+    ABOUT = 21
 
 
 class Limit(OpenEnum):
@@ -505,10 +506,10 @@ class Replaced(RequestError):
 
 @dataclass(eq=False)
 class OldNode(RequestError):
-    """A member of the cluster runs a release without large values: update it. Nothing was applied."""
+    """A member of the cluster runs a release that lacks what the request needs: update it. Nothing was applied."""
 
     code = 30
-    _text = "the node {node} runs a release without large values"
+    _text = "the node {node} runs a release that cannot do this"
     node: str
 
 

@@ -7,6 +7,7 @@ import os
 from dataclasses import dataclass
 from typing import Annotated, Any, Generic
 
+from kvorum.about import UNTOLD, About
 from kvorum.data import Data
 from kvorum.errors import ERRORS, OpenEnum, OwnerCause, RequestError, UnknownError
 from kvorum.testimony import AskTasks, TasksDone, TombstonesDone, WhyDone
@@ -19,6 +20,10 @@ PIECE_BYTES = 4 * 1024 * 1024
 """The most bytes of a large value that one message carries."""
 LARGE_VALUES = 1
 """The feature of a client that wants to be told of large values."""
+ABOUT = 2
+"""The feature of a node that keeps what a write says about its value."""
+FEATURES = LARGE_VALUES | ABOUT
+"""All that this client knows."""
 
 BucketName = Annotated[str, Name]
 ErrorField = Annotated[RequestError, Choice(ERRORS, UnknownError)]
@@ -103,6 +108,7 @@ class Put:
     options: Options
     expires_at_ms: int | None = None
     ttl_ms: int | None = None
+    about: About = UNTOLD
 
 
 @dataclass(frozen=True)
@@ -112,6 +118,7 @@ class Get:
     bucket: BucketName
     key: bytes
     options: Options
+    about_only: bool = False
 
 
 @dataclass(frozen=True)
@@ -160,6 +167,7 @@ class BatchPut:
     bucket: BucketName
     items: tuple[PutItem, ...]
     options: Options
+    about: tuple[About, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -169,6 +177,7 @@ class BatchGet:
     bucket: BucketName
     keys: tuple[bytes, ...]
     options: Options
+    about_only: bool = False
 
 
 @dataclass(frozen=True)
@@ -266,6 +275,7 @@ class Update:
     key: bytes
     change: Annotated[Operation, OPERATION]
     options: Options
+    about: About = UNTOLD
 
 
 class _AnyRequest(Choice):
@@ -520,6 +530,7 @@ class FinishUpload:
     options: Options
     expires_at_ms: int | None = None
     ttl_ms: int | None = None
+    about: About = UNTOLD
 
 
 @dataclass(frozen=True)
@@ -685,10 +696,30 @@ class Version(Generic[Data]):
     expires_at_ms: int | None = None
     large: Manifest | None = None
     """Of a value over 1 MiB: what it consists of. :meth:`Bucket.pieces <kvorum.aio.Bucket.pieces>` reads it."""
+    about: About = dataclasses.field(default=UNTOLD, compare=False)
+    left_out: int | None = None
+    """The length of a value whose bytes were not asked for."""
+
+    @property
+    def written_ms(self) -> int | None:
+        """When it was written, in milliseconds since 1970; ``None`` if by a release that did not keep the time."""
+        return self.about.written_ms
+
+    @property
+    def content_type(self) -> str | None:
+        """Its media type, if its writer has named one."""
+        return self.about.description.content_type if self.about.description else None
+
+    @property
+    def tags(self) -> dict[str, str]:
+        """The tags that its writer gave it."""
+        return {tag.name: tag.value for tag in self.about.description.tags} if self.about.description else {}
 
     @property
     def size(self) -> int:
         """The bytes of the value, large or not."""
+        if self.left_out is not None:
+            return self.left_out
         if self.large is not None:
             return sum(part.length for part in self.large.parts)
         return len(self.value.encode() if isinstance(self.value, str) else self.value)
@@ -808,6 +839,8 @@ class MergedDone(Generic[Data]):
     owners: int
     fallbacks: int
     needed: int
+    written_ms: int | None = dataclasses.field(default=None, compare=False)
+    """When it was last changed, as :attr:`Version.written_ms`."""
 
 
 @dataclass(frozen=True)
@@ -1253,3 +1286,14 @@ def with_options(request: DataRequest, deadline_ms: int, retry: bool) -> DataReq
     """The same request with the time that is left and whether it was sent before."""
     options = dataclasses.replace(request.options, deadline_ms=deadline_ms, retry=retry)
     return dataclasses.replace(request, options=options)
+
+
+def needs(request: Request) -> int:
+    """The features that a node must have to carry a request out whole. Any other would leave something out without a word."""
+    if isinstance(request, InSession):
+        return needs(request.request)
+    if isinstance(request, Put | Update | FinishUpload) and request.about != UNTOLD:
+        return ABOUT
+    if isinstance(request, BatchPut) and any(about != UNTOLD for about in request.about):
+        return ABOUT
+    return 0

@@ -238,7 +238,9 @@ class _Upload:
         put, options = self._put, self._put.options
         for attempt in range(1, FINISH_ATTEMPTS + 1):
             address = put.bucket, put.key, self._id
-            finish = messages.FinishUpload(*address, tuple(parts), put.replaces, options, put.expires_at_ms, put.ttl_ms)
+            finish = messages.FinishUpload(
+                *address, tuple(parts), put.replaces, options, put.expires_at_ms, put.ttl_ms, put.about
+            )
             try:
                 return await self._core.call(finish, messages.PutDone, self._deadline)
             except KvorumError as error:

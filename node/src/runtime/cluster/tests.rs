@@ -118,7 +118,7 @@ fn every_node_derives_the_same_layout_members_and_first_bucket() {
     assert_eq!(one.view(), two.view());
     // Each says of itself alone what it knows.
     let features = one.view().members.iter().map(|member| member.features);
-    assert!(features.eq([1, 1, 0, 0].map(Features)));
+    assert!(features.eq([Features::KNOWN, Features::KNOWN, Features::NONE, Features::NONE]));
     assert_eq!(one.view().members.len(), 4);
     assert!(one.view().buckets.contains_key(&named("default")));
     assert_eq!(one.view().layout.partitions().get(), 16);
