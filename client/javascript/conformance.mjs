@@ -9,6 +9,7 @@ import { connect } from "node:net";
 const { cases } = JSON.parse(readFileSync(process.argv[2], "utf8"));
 const ready = JSON.parse(process.argv[3]);
 const WIDE = { useBigInt64: true }; // dots exceed 2^53: all 64-bit numbers are bigints
+const FEATURES = 2 | 4; // what is said about a value; listings with a delimiter or from a quorum
 const PATIENCE_MS = 15000; // for a step that gives no time of its own, and for what comes about eventually
 
 // A connection: requests in any number, answers in any order.
@@ -20,7 +21,7 @@ class Connection {
     this.socket.on("data", (bytes) => this.read(bytes));
     this.socket.on("error", () => {}); // "close" follows
     this.socket.on("close", () => this.waiting.forEach(({ fail }) => fail(new Error("connection lost"))));
-    (this.greeting = this.ask([1, 1, 1, 0, Buffer.from(token)])).catch(() => {}); // whoever asks finds out
+    (this.greeting = this.ask([1, 1, 1, FEATURES, Buffer.from(token)])).catch(() => {}); // whoever asks finds out
   }
   read(bytes) {
     this.unread = Buffer.concat([this.unread, bytes]);
@@ -78,6 +79,8 @@ function replacing({ replaces = "latest", alter }) {
   if (alter) context[context.length - 1] ^= 1;
   return [3, context];
 }
+const description = ({ content_type, tags = {} }) =>
+  content_type || Object.keys(tags).length ? [content_type ?? null, Object.keys(tags).sort().map((name) => [name, tags[name]])] : null;
 const plain = (value) =>
   Array.isArray(value) ? value.map(plain) : value instanceof Uint8Array ? hex(value) : value;
 const native = (value) =>
@@ -109,10 +112,12 @@ async function request(step, after) {
   const [key, value] = step.op === "put" ? [valueOf(step.key), valueOf(step.value)] : [];
   const put = value?.length > 1 << 20 ? await upload(bucket, key, value) : [10, bucket, key, value];
   const requests = {
-    put: (retry) => [...put, replacing(step), options(retry), null, null], // it never expires
+    put: (retry) => [...put, replacing(step), options(retry), null, null, [null, description(step)]], // it never expires
+    stat: (retry) => [11, bucket, valueOf(step.key), options(retry), true],
     get: (retry) => [11, bucket, valueOf(step.key), options(retry)],
     delete: (retry) => [12, bucket, valueOf(step.key), replacing(step), options(retry)],
-    list: (retry) => [13, bucket, valueOf(step.prefix), after ?? null, step.limit, false, options(retry)],
+    list: (retry) => [13, bucket, valueOf(step.prefix), after ?? null, step.limit, false, options(retry),
+      valueOf(step.delimiter ?? "bytes:"), step.quorum ?? false],
     put_batch: (retry) => [14, bucket, items, options(retry)],
     get_batch: (retry) => [15, bucket, step.keys.map(valueOf), options(retry)],
     update: (retry) => [16, bucket, valueOf(step.key), native(step.change), options(retry)],
@@ -130,7 +135,7 @@ async function request(step, after) {
   }
   if (step.op !== "list" || answer[0] !== 13 || answer[2] === null) return answer;
   const rest = await request(step, answer[2]); // the next page
-  return [13, [...answer[1], ...rest[1]], null];
+  return [13, [...answer[1], ...rest[1]], null, [], [...answer[4], ...rest[4]]];
 }
 
 function trouble(step) {
@@ -157,6 +162,11 @@ function compare([tag, ...fields], expect, failure = 1) {
   if (expect.retry_checked !== undefined) same(fields[tag === 16 ? 4 : 6], expect.retry_checked);
   if (expect.merged !== undefined) same(plain(fields[tag === 16 ? 5 : 0]), plain(native(expect.merged)));
   if (expect.keys) same(fields[0].map((item) => hex(item[0])), expect.keys.map(valueOf).map(hex));
+  if (expect.prefixes) same(fields[3].map(hex), expect.prefixes.map(valueOf).map(hex));
+  if (expect.about) {
+    const [[, value, , , [writtenMs, said], size]] = fields[0];
+    same([value.length, writtenMs > 0, said, size], [0, true, description(expect.about), expect.about.size]);
+  }
   if (expect.siblings) same(fields[0].map((item) => item[1]), expect.siblings);
 }
 function differs(answer, step) {

@@ -137,7 +137,7 @@ class Runner:
 
     def do_put(self, step: Json) -> kvorum.PutDone:
         key, value = value_of(step["key"]), value_of(step["value"])
-        settings = self.settings(step, "w", "strict", "retry")
+        settings = self.settings(step, "w", "strict", "retry", "content_type", "tags")
         done: kvorum.PutDone = self.remember(step, self.bucket(step).put(key, value, **self.replaces(step), **settings))
         return done
 
@@ -160,8 +160,16 @@ class Runner:
         found: kvorum.MergedDone = self.remember(step, read)
         return found
 
-    def do_list(self, step: Json) -> list[kvorum.ListItem]:
-        return [*self.bucket(step).keys(value_of(step["prefix"]), limit=step["limit"])]
+    def do_list(self, step: Json) -> kvorum.ListDone:
+        prefix, settings = value_of(step["prefix"]), self.settings(step, "limit", "quorum")
+        if "delimiter" not in step:
+            return kvorum.ListDone(tuple(self.bucket(step).keys(prefix, **settings)), None, ())
+        pages = [*self.bucket(step).pages(prefix, delimiter=value_of(step["delimiter"]), **settings)]
+        items = tuple(item for page in pages for item in page.items)
+        return kvorum.ListDone(items, None, (), tuple(rolled for page in pages for rolled in page.prefixes))
+
+    def do_stat(self, step: Json) -> kvorum.GetDone:
+        return self.bucket(step).stat(value_of(step["key"]))
 
     def do_put_batch(self, step: Json) -> list[kvorum.PutDone | kvorum.RequestError]:
         items = [
@@ -241,10 +249,16 @@ class Runner:
         for name in {"complete", "acked_owners", "retry_checked"} & expect.keys():
             found = getattr(outcome, name)
             assert found >= expect[name] if name == "acked_owners" else found == expect[name], outcome
+        if "about" in expect:
+            (version,) = outcome.versions
+            assert {name: getattr(version, name) for name in expect["about"]} == expect["about"], outcome
+            assert (version.value, version.written_ms is None) == (b"", False), outcome
+        if "prefixes" in expect:
+            assert [*outcome.prefixes] == [*map(value_of, expect["prefixes"])], outcome
         if "keys" in expect:
-            assert [item.key for item in outcome] == [*map(value_of, expect["keys"])], outcome
+            assert [item.key for item in outcome.items] == [*map(value_of, expect["keys"])], outcome
         if "siblings" in expect:
-            assert [item.siblings for item in outcome] == expect["siblings"], outcome
+            assert [item.siblings for item in outcome.items] == expect["siblings"], outcome
 
 
 def main(cases: Iterable[Json], ready: Json) -> int:

@@ -26,7 +26,7 @@ pub const MAX_HOPS: u8 = 2;
 /// short, and its token continues.
 pub const MAX_LIST_SCANS: usize = 4_096;
 
-/// Scans behind one page of keys with siblings or open uploads, each of which looks at many keys and may find none: about a second's work. Past it the
+/// Scans behind one page of prefixes, or of keys with siblings or open uploads, each of which looks at many keys and may find none: about a second's work. Past it the
 /// page is cut short, however little was found.
 pub const MAX_RARE_KEY_SCANS: usize = 64;
 

@@ -406,6 +406,10 @@ wire_struct! {
         pub unexpired_only: bool = false,
         /// Only keys with open uploads. A release that does not know this tells of all keys, and of no uploads.
         pub uploads_only: bool = false,
+        /// Of keys that this rolls up only witnesses: see [`kvorum_protocol::rollup`]. A release that does not know this tells of all keys.
+        pub delimiter: Bytes = Bytes::new(),
+        /// Keys come with their digests. A release that does not know this tells of none.
+        pub digests: bool = false,
     }
 }
 
@@ -447,6 +451,8 @@ wire_struct! {
         pub value_bytes: u64,
         /// Its open uploads.
         pub uploads: Vec<Upload> = Vec::new(),
+        /// The digest of its live versions, if that was asked for.
+        pub digest: Option<u128> = None,
     }
 }
 

@@ -40,6 +40,18 @@ crate::wire_struct! {
 }
 
 impl About {
+    /// What a writer says of a new value. Tags as in [`Description::of_tags`].
+    pub fn described(
+        content_type: Option<String>,
+        tags: impl IntoIterator<Item = (String, String)>,
+    ) -> About {
+        let said = Description { content_type, ..Description::of_tags(tags) };
+        About {
+            written_ms: None,
+            description: (said != Description::default()).then(|| said.into()),
+        }
+    }
+
     /// Whether there is nothing to say.
     pub fn is_empty(&self) -> bool {
         *self == About::default()

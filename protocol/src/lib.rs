@@ -4,6 +4,7 @@
 //! - [`mergeable`]: values that merge themselves: counters, sets, registers, maps.
 //! - [`context`]: the sealed token by which a write says what it replaces; [`session`]: the token by which a client reads its own writes.
 //! - [`key`]: buckets, keys, and what a store keeps for one key. [`large`]: how large values are cut. [`about`]: what is known about a value.
+//! - [`rollup`]: how a listing with a delimiter rolls keys up.
 //! - [`access`]: access tokens and their rights.
 //! - [`codec`]: the encoding of all this; [`frame`]: messages in a stream.
 //! - [`certificate`]: what may be wrong with a certificate; [`text`]: settings and secrets as editors save them.
@@ -24,6 +25,7 @@ pub mod large;
 pub mod limits;
 pub mod mergeable;
 pub mod message;
+pub mod rollup;
 pub mod session;
 pub mod text;
 pub mod version;
@@ -38,6 +40,7 @@ pub use message::error::{ErrorClass, OwnerCause, OwnerFailure, RequestError};
 pub use message::hello::PROTOCOL_VERSION;
 pub use message::request::{BucketSettings, MergeRule, Request, RequestOptions};
 pub use message::response::Response;
+pub use rollup::Rollup;
 pub use session::{Session, SessionToken};
 pub use version::{
     Actor, Change, Clock, Deletion, Dot, EncodedSet, Finish, Found, LiveDigest, Mark, MintRefusal,

@@ -159,6 +159,11 @@ const APPENDED: &[(&str, u32)] = &[
     ("batch-merged-response", 2),
     ("finish-upload-request", 2),
     ("get-large-response", 2),
+    ("list-request", 2),
+    ("conflicts-request", 2),
+    ("uploads-request", 2),
+    ("list-response", 2),
+    ("conflicts-response", 2),
 ];
 
 /// The newest file of a message.
@@ -411,8 +416,17 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     }
     assert_eq!(said_earlier::<Response>("repair-response-1"), repaired);
     // A value had nothing but its bytes, and a request nothing to say about it.
-    for name in ["get", "batch-get", "in-session", "stored", "merged", "batch-merged", "get-large"]
-    {
+    for name in [
+        "get",
+        "batch-get",
+        "in-session",
+        "stored",
+        "merged",
+        "batch-merged",
+        "get-large",
+        "list",
+        "conflicts",
+    ] {
         let name = format!("{name}-response");
         let place = RESPONSES.iter().position(|response| **response == name);
         let mut sample = samples::responses()[place.expect("a response")].clone();
@@ -429,7 +443,7 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     }
 }
 
-/// Leaves out what is known about values.
+/// Leaves out what is known about values, and prefixes.
 fn forget_response(response: &mut Response) {
     let forget = |done: &mut GetDone| {
         done.values
@@ -438,6 +452,7 @@ fn forget_response(response: &mut Response) {
     };
     match response {
         Response::Get(done) | Response::Stored(done) => forget(done),
+        Response::List(done) | Response::Conflicts(done) => done.prefixes.clear(),
         Response::Merged(done) => done.written_ms = None,
         Response::InSession { response, .. } => forget_response(response),
         Response::BatchGet(done) => done.outcomes.iter_mut().for_each(|outcome| match outcome {
@@ -449,12 +464,13 @@ fn forget_response(response: &mut Response) {
     }
 }
 
-/// Leaves out what is said and asked about values.
+/// Leaves out what is said and asked about values, and how to list.
 fn forget_request(request: &mut Request) {
     match request {
         Request::Put(put) => put.about = About::default(),
         Request::BatchPut(batch) => batch.about = Vec::new(),
         Request::FinishUpload(finish) => finish.about = About::default(),
+        Request::List(list) => (list.delimiter, list.quorum) = (Bytes::new(), false),
         Request::Get(get) => get.about_only = false,
         Request::InSession { request, .. } => forget_request(request),
         _ => {}

@@ -239,7 +239,14 @@ fn operation(stream: &mut Stream, topology: &Topology, workload: &Workload, id: 
     } else if is(list) {
         let limit = stream.pick(&[1, 3, 10]);
         let after = (stream.below(3) == 0).then_some(key);
-        OperationKind::List { limit, after, partial: stream.below(4) == 0 }
+        let manner = stream.below(4);
+        OperationKind::List {
+            limit,
+            after,
+            partial: manner == 0,
+            rolls_up: manner == 1,
+            quorum: key % 2 == 1,
+        }
     } else if is(batch_put) {
         OperationKind::BatchPut { keys: several, size }
     } else {

@@ -82,6 +82,13 @@ impl Holders {
         common
     }
 
+    /// The versions of `key` that more than half of `owners` hold durably.
+    pub fn held_by_most(&self, owners: &[u16], key: u16) -> Bits {
+        let held = || owners.iter().filter_map(|owner| self.durable.get(&(*owner, key)));
+        let copies = |version| held().filter(|held| held.contains(version)).count();
+        held().flat_map(Bits::iter).filter(|version| copies(*version) > owners.len() / 2).collect()
+    }
+
     /// Notes which writes will be gone with the disk of `node`: it holds their last durable copies.
     pub fn lose(&mut self, node: u16, nodes: u16, keys: &[KeyOracle]) {
         for (oracle, key) in keys.iter().zip(0..) {

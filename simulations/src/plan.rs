@@ -298,6 +298,12 @@ pub enum OperationKind {
         /// Whether the page may leave out partitions that cannot be read.
         #[serde(default)]
         partial: bool,
+        /// Whether keys are rolled up at the digit 1.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        rolls_up: bool,
+        /// Whether a quorum of owners is asked.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        quorum: bool,
     },
     /// Writes several keys at once, each as `latest`.
     BatchPut {

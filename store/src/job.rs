@@ -188,6 +188,8 @@ pub(crate) struct Overlay {
     pub(crate) values: Option<(u16, u64)>,
     /// The key's open uploads.
     pub(crate) uploads: Vec<Upload>,
+    /// The record, if its digest is wanted. To hash it is the reader's work.
+    pub(crate) undigested: Option<Arc<Record>>,
 }
 
 /// The result of a load.

@@ -185,7 +185,7 @@ pub const CONTENTS_KEYS: u32 = 4_096;
 /// Keys of one page of a scan.
 pub const SCAN_KEYS: u32 = 10_000;
 
-/// Keys that one page of a scan for siblings or uploads looks at, over all partitions: a tenth of a second of one reader.
+/// Keys that one page of a scan for siblings, uploads or prefixes looks at, over all partitions: a tenth of a second of one reader.
 pub const RARE_KEYS_LOOKED_FOR: usize = 128 * 1024;
 
 /// Keys that such a page looks at in each partition at least, so that every page makes progress.

@@ -277,6 +277,11 @@ pub struct ScanRange {
     pub wanted: Wanted,
     /// Only siblings that have not expired count. Their records are read, because the index knows only the last expiry.
     pub unexpired_only: bool,
+    /// Unless it is empty only live keys are wanted, and of those that it rolls up only witnesses: see [`kvorum_protocol::rollup`]. The page
+    /// then looks at [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys at most.
+    pub delimiter: Bytes,
+    /// Whether keys come with their digests.
+    pub digests: bool,
 }
 
 /// The keys that a scan is for. Of any but all of them a page looks at [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys at most, whatever it
@@ -313,6 +318,8 @@ pub struct ScannedKey {
     pub value_bytes: u64,
     /// Its open uploads, ascending.
     pub uploads: Vec<Upload>,
+    /// The digest of its live versions, if that was asked for.
+    pub digest: Option<u128>,
 }
 
 /// Keys of a partition that are held as an owner, by hash.

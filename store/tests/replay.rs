@@ -45,6 +45,8 @@ fn names(store: &mut Store) -> Vec<String> {
         limit: 1_000,
         wanted: Wanted::Keys,
         unexpired_only: false,
+        delimiter: Bytes::new(),
+        digests: false,
     };
     let token = store.submit(|token| StoreRequest::Scan { token, range });
     while store.outcome(token).scanned.is_none() {

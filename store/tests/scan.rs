@@ -24,6 +24,8 @@ fn range(partitions: &[u32], prefix: &str, after: Option<Key>, limit: u32) -> Sc
         limit,
         wanted: Wanted::Keys,
         unexpired_only: false,
+        delimiter: Bytes::new(),
+        digests: false,
     }
 }
 
@@ -206,4 +208,62 @@ fn siblings_that_have_expired_are_none_any_more() {
     let (indexed, recent) = (one("indexed0"), one("recent0"));
     assert_eq!(scan(5_000, Wanted::Keys), [indexed, both("indexed1"), recent, both("recent1")]);
     assert_eq!(scan(9_000, Wanted::Siblings), []);
+}
+
+#[test]
+fn a_prefix_is_told_by_its_lowest_live_key_wherever_that_is() {
+    let mut store =
+        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+    let witnesses = |store: &mut Store| {
+        // With so many partitions a page looks at few keys of each: it gets behind a prefix only by skipping it.
+        let partitions: Vec<u32> = (0..8_192).collect();
+        let range =
+            ScanRange { delimiter: "/".into(), digests: true, ..range(&partitions, "", None, 9) };
+        let token = store.submit(|token| StoreRequest::Scan { token, range });
+        store.settle();
+        let page = store.outcome(token).scanned.unwrap().unwrap();
+        assert!(!page.more);
+        page.keys
+    };
+    let many = (100..300).map(|number| format!("a/{number}"));
+    for name in many.chain(["a0", "b/1", "c/2"].map(str::to_owned)) {
+        store.put(&name, "v");
+        store.settle();
+    }
+    store.pass_ms(60_000);
+    store.settle();
+    store.apply("a/100", update(Replaces::Latest, Change::Delete, 9_000));
+    store.apply("b/1", update(Replaces::Latest, Change::Delete, 9_001));
+    store.put("c/1", "v");
+    store.settle();
+    let recent = witnesses(&mut store);
+    let names: Vec<String> = recent.iter().map(|scanned| scanned.key.to_string()).collect();
+    assert_eq!(names, ["a/101", "a0", "c/1"]);
+    store.pass_ms(60_000);
+    store.settle();
+    assert_eq!(witnesses(&mut store), recent, "from the index alone, with the same digests");
+}
+
+#[test]
+fn a_page_ends_at_a_witness_that_only_its_record_shows_to_have_expired() {
+    let mut store =
+        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+    // The index knows no expiry of a key with an open upload.
+    let expiring = Change::Value { bytes: "v".into(), expires_at_ms: Some(5_000) };
+    store.apply("a/1", update(Replaces::Latest, expiring, 9_000));
+    store.apply("a/1", update(Replaces::Nothing, Change::Begin { begun_ms: 0 }, 9_001));
+    store.put("a/2", "v");
+    store.settle();
+    store.pass_ms(60_000);
+    store.settle();
+    store.now.wall_ms = 5_000;
+    let mut scan = |after| {
+        let range = ScanRange { delimiter: "/".into(), ..range(&[0, 1, 2, 3], "", after, 9) };
+        let token = store.submit(|token| StoreRequest::Scan { token, range });
+        store.settle();
+        store.outcome(token).scanned.unwrap().unwrap()
+    };
+    let first = scan(None);
+    assert!(first.keys.is_empty() && first.more, "{first:?}");
+    assert_eq!(scan(first.through).keys[0].key.to_string(), "a/2");
 }

@@ -195,6 +195,8 @@ fn what_has_expired_is_listed_no_more_and_later_found_with_the_tombstones() {
             limit: 9,
             wanted: Wanted::Keys,
             unexpired_only: true,
+            delimiter: Default::default(),
+            digests: false,
         };
         let token = store.submit(|token| StoreRequest::Scan { token, range });
         store.settle();

@@ -67,6 +67,8 @@ fn scan(store: &mut Store, wanted: Wanted) -> Vec<(String, u16, u64, Vec<Upload>
         limit: 100,
         wanted,
         unexpired_only: true,
+        delimiter: Bytes::new(),
+        digests: false,
     };
     let token = store.submit(|token| StoreRequest::Scan { token, range });
     store.settle();

@@ -25,6 +25,7 @@ mod hostile;
 mod kv;
 mod large;
 mod lifecycle;
+mod listings;
 mod merging;
 mod metrics;
 mod overload;

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvorum_protocol::mergeable::{Joined, Operation, Stamped, State};
 use kvorum_protocol::message::{ArgumentKind, Bucket, BucketSettings};
-use kvorum_protocol::{About, BucketName, Description, Key, MergeRule};
+use kvorum_protocol::{About, BucketName, Key, MergeRule};
 use kvorum_ring::ClassId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -272,10 +272,7 @@ fn about(
     content_type: Option<String>,
     tags: BTreeMap<String, String>,
 ) -> Result<About, String> {
-    let says_something = content_type.is_some() || !tags.is_empty();
-    let description = Description { content_type, ..Description::of_tags(tags) };
-    let description = says_something.then(|| description.into());
-    let about = About { written_ms, description };
+    let about = About { written_ms, ..About::described(content_type, tags) };
     match about.is_valid() {
         true => Ok(about),
         false => Err(format!("what it tells about the value is {}", ArgumentKind::About)),

@@ -12,7 +12,7 @@ use kvorum_client::large::{Progress, PutFromRequest};
 use kvorum_client::{Bucket, Client, OperationError, PutError};
 use kvorum_protocol::limits::PART_BYTES;
 use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone};
-use kvorum_protocol::{About, Context, Description, Key};
+use kvorum_protocol::{About, Context, Key};
 use serde_json::{Value, json};
 
 use crate::args::{KeyArguments, ReplacesArguments, WriteArguments, ttl};
@@ -90,10 +90,7 @@ impl AboutArguments {
     /// No value can be described like that.
     fn about(&self) -> Outcome<About> {
         let AboutArguments { content_type, tags } = self.clone();
-        let says_something = content_type.is_some() || !tags.is_empty();
-        let description = Description { content_type, ..Description::of_tags(tags) };
-        let description = says_something.then(|| description.into());
-        let about = About { written_ms: None, description };
+        let about = About::described(content_type, tags);
         match about.is_valid() {
             true => Ok(about),
             false => Err(Failure::usage(format!("no value takes {}", ArgumentKind::About))),

@@ -66,17 +66,43 @@ pub(super) async fn run(options: &StatArguments, output: Output) -> Outcome<Exit
 #[derive(Default)]
 pub(super) struct Known {
     /// A line for each value.
-    rows: Vec<Vec<String>>,
+    pub(super) rows: Vec<Vec<String>>,
     /// A document for each key.
-    pub(super) documents: Vec<Value>,
+    documents: Vec<Value>,
 }
 
 impl Known {
     /// Adds what a read told of a key; says so if that was nothing.
-    pub(super) fn add(&mut self, key: &Key, outcome: &GetOutcome) -> Option<Failure> {
-        let name = key_text(key);
+    fn add(&mut self, key: &Key, outcome: &GetOutcome) -> Option<Failure> {
+        let (values, complete) = match self.add_values(key, outcome) {
+            Ok(told) => told,
+            Err(failure) => {
+                self.documents.push(failed(key, &failure));
+                return Some(failure);
+            }
+        };
         let mut document = key_json(key);
-        let (values, complete) = match outcome {
+        merge(&mut document, json!({ "values": values, "complete": complete }));
+        self.documents.push(document);
+        values.is_empty().then(|| not_found(&key_text(key), complete))
+    }
+
+    /// Adds a line with nothing but a name.
+    pub(super) fn add_name(&mut self, name: &Key) {
+        self.rows.push(vec![key_text(name)]);
+    }
+
+    /// Adds a line for each value that a read told of. Returns the same as JSON, and whether the read was complete.
+    ///
+    /// # Errors
+    /// That of the read.
+    pub(super) fn add_values(
+        &mut self,
+        key: &Key,
+        outcome: &GetOutcome,
+    ) -> Outcome<(Vec<Value>, bool)> {
+        let name = key_text(key);
+        Ok(match outcome {
             GetOutcome::Done(done) => {
                 self.rows.extend(done.values.iter().map(|value| row(&name, value)));
                 (done.values.iter().map(known_json).collect(), done.complete)
@@ -91,15 +117,9 @@ impl Known {
             }
             GetOutcome::Failed { error } => {
                 let code = explain::code_of(error.class());
-                let failure = Failure::new(code, format!("cannot read {name}: {error}"));
-                self.documents.push(failed(key, &failure));
-                return Some(failure);
+                return Err(Failure::new(code, format!("cannot read {name}: {error}")));
             }
-        };
-        let is_missing = values.is_empty();
-        merge(&mut document, json!({ "values": values, "complete": complete }));
-        self.documents.push(document);
-        is_missing.then(|| not_found(&name, complete))
+        })
     }
 
     /// Prints a table, if there is anything.

@@ -253,3 +253,10 @@ def test_a_node_that_would_drop_tags_is_not_asked() -> None:
     assert isinstance(outcome, errors.OldNode)
     assert outcome.not_applied
     assert node.asked == []
+
+
+def test_a_node_that_would_give_a_plain_listing_instead_is_not_asked() -> None:
+    page = messages.ListDone((), None, ())
+    assert isinstance(play([page], lambda bucket: bucket.page(delimiter=b"/"))[1], errors.OldNode)
+    assert isinstance(play([page], lambda bucket: bucket.page(quorum=True))[1], errors.OldNode)
+    assert play([page], lambda bucket: bucket.page())[1] == page

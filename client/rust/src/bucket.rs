@@ -100,6 +100,8 @@ impl Bucket {
             after: None,
             limit: kvorum_protocol::limits::LIST_PAGE_ITEMS as u32,
             partial: false,
+            delimiter: Bytes::new(),
+            quorum: false,
             settings: Settings::new(&self.client),
         }
     }
@@ -142,7 +144,16 @@ impl Bucket {
     ) -> Result<Reply<ListDone>, OperationError> {
         let settings = Settings::new(&self.client);
         let (bucket, options) = (self.name.clone(), settings.options.clone());
-        let list = List { bucket, prefix: prefix.into(), after, limit, partial, options };
+        let list = List {
+            bucket,
+            prefix: prefix.into(),
+            after,
+            limit,
+            partial,
+            options,
+            delimiter: Bytes::new(),
+            quorum: false,
+        };
         settings.read(self, Request::Conflicts(list), only!(Response::Conflicts)).send().await
     }
 }
@@ -534,6 +545,8 @@ pub struct ListRequest {
     after: Option<Key>,
     limit: u32,
     partial: bool,
+    delimiter: Bytes,
+    quorum: bool,
     settings: Settings,
 }
 
@@ -547,6 +560,18 @@ impl ListRequest {
     /// The most keys in the page, up to [`LIST_PAGE_ITEMS`](kvorum_protocol::limits::LIST_PAGE_ITEMS).
     pub fn limit(mut self, limit: u32) -> ListRequest {
         self.limit = limit;
+        self
+    }
+
+    /// Rolls keys up that have this behind the prefix: what they begin with, up to there, is among the [`prefixes`](ListDone::prefixes) once.
+    pub fn delimiter(mut self, delimiter: impl Into<Bytes>) -> ListRequest {
+        self.delimiter = delimiter.into();
+        self
+    }
+
+    /// Asks a quorum of owners, and so shows what was just written, and not what was just deleted.
+    pub fn quorum(mut self) -> ListRequest {
+        self.quorum = true;
         self
     }
 
@@ -568,6 +593,8 @@ impl ListRequest {
             limit: self.limit,
             partial: self.partial,
             options: self.settings.options.clone(),
+            delimiter: self.delimiter,
+            quorum: self.quorum,
         };
         self.settings.read(&self.bucket, Request::List(list), only!(Response::List)).send().await
     }

@@ -74,7 +74,16 @@ impl Search {
             let (bucket, prefix, after) = (bucket.clone(), Bytes::new(), None);
             let limit = bounds::LIST_PAGE_ITEMS as u32;
             let options = RequestOptions::new(OperationId(0));
-            Request::Uploads(List { bucket, prefix, after, limit, partial: true, options })
+            Request::Uploads(List {
+                bucket,
+                prefix,
+                after,
+                limit,
+                partial: true,
+                options,
+                delimiter: Bytes::new(),
+                quorum: false,
+            })
         };
         Search { requests: buckets.map(page).collect(), asked: None }
     }

@@ -15,7 +15,7 @@ use kvorum_protocol::{
     About, Change, Context, Finish, Manifest, Replaces, Session, SessionToken, Stamping,
     limits as bounds,
 };
-use kvorum_ring::{KeyHash, NodeId};
+use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{Now, Wanted};
 
 use crate::engine::batch::Batch;
@@ -372,14 +372,25 @@ impl Desk<'_> {
         wanted: Wanted,
         deadline_ns: u64,
     ) -> Result<Box<dyn Machine>, RequestError> {
-        let BucketSettings { class, rule, .. } = *self.view.bucket(&list.bucket)?;
+        let BucketSettings { class, rule, w, .. } = *self.view.bucket(&list.bucket)?;
         let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
         if limit == 0 {
             return Err(invalid(ArgumentKind::Empty));
         }
         check_size(LimitKind::Page, limit, bounds::LIST_PAGE_ITEMS)?;
-        let ListRequest { bucket, prefix, after, partial, .. } = list;
-        let listing = Listing { class, rule, bucket, prefix, after, limit, partial, wanted };
+        if !list.is_plain() {
+            if wanted != Wanted::Keys {
+                return Err(invalid(ArgumentKind::Malformed));
+            }
+            self.view.knows(Features::LISTINGS)?;
+        }
+        let ListRequest { bucket, prefix, delimiter, after, partial, quorum, .. } = list;
+        // Any n - W + 1 owners include one of the W that have a write.
+        let n = self.view.owners(class, PartitionId(0)).len();
+        let w = w.map_or(n / 2 + 1, usize::from).max(1);
+        let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
+        let listing =
+            Listing { class, rule, bucket, prefix, delimiter, after, limit, partial, wanted, r };
         Ok(Box::new(List::new(listing, deadline_ns)))
     }
 

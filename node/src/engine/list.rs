@@ -1,31 +1,33 @@
-//! One listing: a bucket's keys in order, from one owner of each partition.
+//! One listing: a bucket's keys in order, from one owner of each partition or from a quorum.
 //!
 //! Keys are spread over partitions by their hash, so a page needs every partition. One owner of each is asked: this node
 //! where it can be, or else an owner that can be reached, in turn. Their pages are merged by key.
 //!
-//! The pages end at different keys. A key may be returned only if no unfinished scan can still bring a smaller one, that is, up to the
-//! smallest of their last keys (see [`Pages`]). A scan whose page ends there is continued until there is enough, or everything.
-//!
 //! One owner is no quorum: on an owner that is behind, a key that was written a moment ago may be missing, and one that was deleted a moment ago may
 //! be there. Tombstones are not listed. An owner that is being refilled does not list. One that is silent for half of the time is replaced,
 //! if another owner can be asked.
+//!
+//! A listing from a quorum asks several owners of each partition. A key that all of them hold alike is listed as it is. Any other that one of them has live is
+//! *disputed*, and a strict get decides. With a delimiter owners tell of one key for each prefix: see [`kvorum_protocol::rollup`].
 
-use std::collections::BTreeMap;
+mod page;
+mod pages;
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvorum_protocol::limits as bounds;
-use kvorum_protocol::message::{
-    ListDone, ListItem, MergeRule, OpenUpload, RequestError, Response, Uploads,
-};
-use kvorum_protocol::{BucketName, Key, Upload};
-use kvorum_ring::{ClassId, NodeId, PartitionId};
+use kvorum_protocol::message::{Get, MergeRule, Request, RequestError, RequestOptions, Response};
+use kvorum_protocol::{BucketName, Key, OperationId, Rollup};
+use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{StoreEvent, StoreRequest, Wanted};
 
-use crate::engine::machine::{Machine, Progress, Turn, remaining_ms};
+use self::page::{NoCursor, Page};
+use self::pages::Pages;
+use crate::engine::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
 use crate::engine::quorum::Owners;
 use crate::engine::replica::{scan_outcome, store_range};
 use crate::limits;
-use crate::peer_message::{PeerEntry, PeerMessage, PeerPage, PeerScan, ScanOutcome};
+use crate::peer_message::{PeerMessage, PeerPage, PeerScan, ScanOutcome};
 
 /// What a client wants listed, checked.
 #[derive(Clone, Debug)]
@@ -34,6 +36,7 @@ pub(crate) struct Listing {
     pub(crate) rule: MergeRule,
     pub(crate) bucket: BucketName,
     pub(crate) prefix: Bytes,
+    pub(crate) delimiter: Bytes,
     pub(crate) after: Option<Key>,
     /// Keys on the page, at least 1.
     pub(crate) limit: usize,
@@ -41,12 +44,26 @@ pub(crate) struct Listing {
     pub(crate) partial: bool,
     /// Which keys.
     pub(crate) wanted: Wanted,
+    /// Owners of each partition that are asked.
+    pub(crate) r: usize,
+}
+
+impl Listing {
+    fn rollup(&self) -> Rollup {
+        Rollup::new(&self.prefix, &self.delimiter, self.after.as_ref())
+    }
+
+    fn partition_of(&self, turn: &Turn<'_>, key: &Key) -> PartitionId {
+        let hash = KeyHash::of(self.bucket.as_bytes(), key.as_bytes());
+        turn.view.layout.partitions().partition_of(hash)
+    }
 }
 
 /// One node's share of the partitions. Its number is its place in the list of scans.
 #[derive(Clone)]
 struct Scan {
     node: NodeId,
+    /// Ascending.
     partitions: Vec<PartitionId>,
 }
 
@@ -59,17 +76,34 @@ pub(crate) struct List {
     pages: Pages,
     /// Nodes that failed a scan; they are not asked again.
     failed: Vec<NodeId>,
-    /// Partitions that nobody can be asked for.
-    uncovered: Vec<PartitionId>,
+    /// Partitions that too few can be asked for.
+    uncovered: BTreeSet<PartitionId>,
     asked: usize,
+    /// The page, and how many gets of its disputed keys have yet to answer.
+    disputed: Option<(Page, usize)>,
 }
 
 impl List {
     /// A listing that has not begun.
-    pub(crate) fn new(listing: Listing, deadline_ns: u64) -> List {
-        let pages = Pages::new(listing.limit, listing.wanted);
-        let (scans, failed, uncovered) = (Vec::new(), Vec::new(), Vec::new());
-        List { listing, deadline_ns, scans, pages, failed, uncovered, asked: 0 }
+    pub(crate) fn new(mut listing: Listing, deadline_ns: u64) -> List {
+        let rollup = listing.rollup();
+        if let Some(shown) = listing.after.as_mut().filter(|after| rollup.is_prefix(after)) {
+            *shown = Rollup::end_of(shown);
+        }
+        let pages = Pages::new(listing.limit, listing.wanted, rollup);
+        let (scans, failed, uncovered) = (Vec::new(), Vec::new(), BTreeSet::new());
+        List { listing, deadline_ns, scans, pages, failed, uncovered, asked: 0, disputed: None }
+    }
+
+    /// Asks for the keys of all partitions.
+    fn scan_all(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // Under other rules there are neither siblings nor uploads.
+        if self.listing.wanted == Wanted::Keys || self.listing.rule == MergeRule::Siblings {
+            let all = turn.view.layout.partitions().partitions();
+            let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
+            self.cover(turn, each.collect(), self.listing.after.clone());
+        }
+        self.judge(turn)
     }
 
     /// Divides partitions among nodes and asks each for its keys behind `after`.
@@ -77,7 +111,7 @@ impl List {
         let first = self.scans.len();
         for partition in partitions {
             match self.choose(turn, partition) {
-                None => self.uncovered.push(partition),
+                None => drop(self.uncovered.insert(partition)),
                 Some(node) => match self.scans[first..].iter_mut().find(|scan| scan.node == node) {
                     Some(scan) => scan.partitions.push(partition),
                     None => self.scans.push(Scan { node, partitions: vec![partition] }),
@@ -99,10 +133,16 @@ impl List {
         owners.get(partition.0 as usize % turns).copied()
     }
 
-    /// The owners of a partition that can be asked.
+    /// The owners of a partition that can be asked, and have not been.
     fn owners(&self, turn: &Turn<'_>, partition: PartitionId) -> Owners {
         let mut owners = turn.view.owners(self.listing.class, partition);
-        owners.retain(|node| turn.reaches(*node) && !self.failed.contains(node));
+        let is_asked = |node: NodeId| {
+            self.scans
+                .iter()
+                .any(|scan| scan.node == node && scan.partitions.binary_search(&partition).is_ok())
+        };
+        owners
+            .retain(|node| turn.reaches(*node) && !self.failed.contains(node) && !is_asked(*node));
         owners
     }
 
@@ -120,6 +160,8 @@ impl List {
             // Elsewhere versions that live side by side are one value.
             unexpired_only: self.listing.rule == MergeRule::Siblings,
             uploads_only: self.listing.wanted == Wanted::Uploads,
+            delimiter: self.listing.delimiter.clone(),
+            digests: self.listing.r > 1,
         };
         if *node == turn.me {
             turn.store(StoreRequest::Scan { token: turn.token, range: store_range(range) });
@@ -174,7 +216,7 @@ impl List {
         let scans = self.scans.iter().enumerate();
         let open = scans.filter(|(scan, of)| of.node == node && self.pages.is_open(*scan));
         let mut partitions = open.flat_map(|(_, scan)| &scan.partitions);
-        partitions.all(|partition| self.owners(turn, *partition).iter().any(|owner| *owner != node))
+        partitions.all(|partition| !self.owners(turn, *partition).is_empty())
     }
 
     /// A node will not answer: other owners take over what its scans have not brought.
@@ -190,16 +232,19 @@ impl List {
     }
 
     fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.disputed.is_some() {
+            return Progress::Waiting;
+        }
         if !self.uncovered.is_empty() && !self.listing.partial {
             return self.fail(turn);
         }
         if let Some(page) = self.pages.finished() {
-            return self.answer(turn, page);
+            return self.confirm(turn, page);
         }
         let scans = self.pages.held_up_by();
         if !scans.is_empty() && self.asked >= self.most_scans() {
             let page = self.pages.cut_short();
-            return self.answer(turn, page);
+            return self.confirm(turn, page);
         }
         for scan in scans {
             self.pages.go_on(scan);
@@ -210,44 +255,72 @@ impl List {
 
     fn most_scans(&self) -> usize {
         match self.listing.wanted {
-            Wanted::Keys => limits::MAX_LIST_SCANS,
-            Wanted::Siblings | Wanted::Uploads => limits::MAX_RARE_KEY_SCANS,
+            Wanted::Keys if self.listing.delimiter.is_empty() => limits::MAX_LIST_SCANS,
+            _ => limits::MAX_RARE_KEY_SCANS,
+        }
+    }
+
+    /// Ends the scans, and has gets decide about the disputed keys of their page.
+    fn confirm(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
+        for scan in 0..self.scans.len() {
+            self.pages.close(scan);
+            self.scans[scan].partitions.clear();
+        }
+        let options = RequestOptions {
+            r: Some(small(self.listing.r)),
+            strict: true,
+            ..RequestOptions::new(OperationId(turn.token.0.into()))
+        };
+        let mut gets = 0;
+        let entries = page.entries.iter().enumerate();
+        for (index, found) in entries.filter(|(_, found)| found.agreeing < self.listing.r) {
+            let partition = self.listing.partition_of(turn, &found.entry.key);
+            if turn.now.mono_ns >= self.deadline_ns {
+                self.uncovered.insert(partition);
+            }
+            if !self.uncovered.contains(&partition) {
+                let (bucket, key) = (self.listing.bucket.clone(), found.entry.key.clone());
+                let get = Get { bucket, key, options: options.clone(), about_only: true };
+                turn.begin(Part {
+                    index,
+                    request: Request::Get(get),
+                    deadline_ns: self.deadline_ns,
+                });
+                gets += 1;
+            }
+        }
+        self.await_gets(turn, page, gets)
+    }
+
+    fn await_gets(&mut self, turn: &mut Turn<'_>, page: Page, gets: usize) -> Progress {
+        if gets > 0 {
+            self.disputed = Some((page, gets));
+            return Progress::Waiting;
+        }
+        match self.uncovered.is_empty() || self.listing.partial {
+            true => self.answer(turn, page),
+            false => self.fail(turn),
         }
     }
 
     fn answer(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
-        let mut uncovered = std::mem::take(&mut self.uncovered);
-        uncovered.sort_unstable();
-        let Page { entries, next } = page;
-        // Elsewhere versions that live side by side are one value to whoever reads it.
-        let tells_siblings = self.listing.rule == MergeRule::Siblings;
-        let item = |entry: PeerEntry| ListItem {
-            key: entry.key,
-            siblings: if tells_siblings { entry.siblings } else { 1 },
-            value_bytes: entry.value_bytes,
+        let (rule, uncovered) = (self.listing.rule, self.uncovered.iter().copied().collect());
+        let response = match self.listing.wanted {
+            Wanted::Keys => page.keys(rule, uncovered).map(Response::List),
+            Wanted::Siblings => page.keys(rule, uncovered).map(Response::Conflicts),
+            Wanted::Uploads => Ok(Response::Uploads(page.uploads(uncovered))),
         };
-        let open = |entry: PeerEntry| {
-            let key = entry.key;
-            entry.uploads.into_iter().map(move |Upload { id, begun_ms }| OpenUpload {
-                key: key.clone(),
-                upload: id,
-                begun_ms,
-            })
-        };
-        let entries = entries.into_iter();
-        turn.answer(match self.listing.wanted {
-            Wanted::Keys => {
-                Response::List(ListDone { items: entries.map(item).collect(), next, uncovered })
+        match response {
+            Ok(response) => turn.answer(response),
+            Err(_) if turn.now.mono_ns >= self.deadline_ns => {
+                turn.answer(Response::Error { error: RequestError::DeadlineExceeded });
             }
-            Wanted::Siblings => {
-                let items = entries.map(item).collect();
-                Response::Conflicts(ListDone { items, next, uncovered })
+            Err(NoCursor(key)) => {
+                self.listing.after = Some(key);
+                self.pages.begin_anew(self.listing.rollup());
+                return self.scan_all(turn);
             }
-            Wanted::Uploads => {
-                let uploads = entries.flat_map(open).collect();
-                Response::Uploads(Uploads { uploads, next, uncovered })
-            }
-        });
+        }
         Progress::Done
     }
 
@@ -262,19 +335,12 @@ impl List {
 impl Machine for List {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.wake_at(turn.now.mono_ns.midpoint(self.deadline_ns));
-        let partitions =
-            match self.listing.wanted == Wanted::Keys || self.listing.rule == MergeRule::Siblings {
-                true => turn.view.layout.partitions().partitions().collect(),
-                // Under other rules there are neither siblings nor uploads.
-                false => Vec::new(),
-            };
-        self.cover(turn, partitions, self.listing.after.clone());
-        self.judge(turn)
+        self.scan_all(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        // This node is asked for all that it owns at once, so it has one scan.
-        let Some(scan) = self.scans.iter().position(|scan| scan.node == turn.me) else {
+        // This node is asked for all that it owns at once, so only its last scan is open.
+        let Some(scan) = self.scans.iter().rposition(|scan| scan.node == turn.me) else {
             return Progress::Waiting;
         };
         match event {
@@ -301,6 +367,15 @@ impl Machine for List {
         }
     }
 
+    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+        let Some((mut page, gets)) = self.disputed.take() else { return Progress::Waiting };
+        let found = &mut page.entries[index];
+        if found.correct(response).is_err() {
+            self.uncovered.insert(self.listing.partition_of(turn, &found.entry.key));
+        }
+        self.await_gets(turn, page, gets - 1)
+    }
+
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.lose(turn, node);
         self.judge(turn)
@@ -311,6 +386,10 @@ impl Machine for List {
             turn.wake_at(self.deadline_ns);
             return self.replace_silent(turn);
         }
+        // The gets have the same deadline, and each answers by then.
+        if self.disputed.is_some() {
+            return Progress::Waiting;
+        }
         for scan in 0..self.scans.len() {
             if self.pages.awaits(scan) {
                 self.uncovered.extend(&self.scans[scan].partitions);
@@ -319,155 +398,8 @@ impl Machine for List {
         }
         if self.listing.partial {
             let page = self.pages.cut_short();
-            return self.answer(turn, page);
+            return self.confirm(turn, page);
         }
         self.fail(turn)
-    }
-}
-
-/// How far a scan is.
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum State {
-    /// Its next page is on its way.
-    Asked,
-    /// It has brought a page and has more.
-    Paused,
-    /// It has brought everything, or is replaced by others.
-    Closed,
-}
-
-#[derive(Clone)]
-struct Position {
-    /// The last key it brought, or where it began.
-    last: Option<Key>,
-    state: State,
-}
-
-/// What a client gets.
-struct Page {
-    entries: Vec<PeerEntry>,
-    /// Where the next page begins.
-    next: Option<Key>,
-}
-
-/// The keys that scans have brought, and how far each is.
-#[derive(Clone)]
-struct Pages {
-    limit: usize,
-    wanted: Wanted,
-    positions: Vec<Position>,
-    /// Wanted keys only: a tombstone moves its scan's position and is forgotten.
-    entries: BTreeMap<Key, PeerEntry>,
-}
-
-impl Pages {
-    /// No scans yet; the page is to hold `limit` keys.
-    fn new(limit: usize, wanted: Wanted) -> Pages {
-        Pages { limit, wanted, positions: Vec::new(), entries: BTreeMap::new() }
-    }
-
-    /// One more scan, asked for its keys behind `after`.
-    fn add(&mut self, after: Option<Key>) {
-        self.positions.push(Position { last: after, state: State::Asked });
-    }
-
-    /// Where a scan's next page begins.
-    fn position(&self, scan: usize) -> Option<&Key> {
-        self.positions[scan].last.as_ref()
-    }
-
-    /// Whether a page of this scan is on its way.
-    fn awaits(&self, scan: usize) -> bool {
-        self.positions.get(scan).is_some_and(|position| position.state == State::Asked)
-    }
-
-    /// Whether this scan has not brought everything yet.
-    fn is_open(&self, scan: usize) -> bool {
-        self.positions[scan].state != State::Closed
-    }
-
-    /// Takes a scan's page. A page that claims to have more without getting any farther would go on for ever, and is the last.
-    fn take(&mut self, scan: usize, page: PeerPage) {
-        let position = &mut self.positions[scan];
-        let last = page.through.or_else(|| page.entries.last().map(|last| last.key.clone()));
-        position.state = if page.more && last.is_some() { State::Paused } else { State::Closed };
-        if let Some(last) = last {
-            position.last = Some(last);
-        }
-        let wanted = self.wanted;
-        let is_wanted = |entry: &PeerEntry| match wanted {
-            Wanted::Keys => entry.siblings > 0,
-            Wanted::Siblings => entry.siblings > 1,
-            Wanted::Uploads => !entry.uploads.is_empty(),
-        };
-        let entries = page.entries.into_iter().filter(is_wanted);
-        self.entries.extend(entries.map(|entry| (entry.key.clone(), entry)));
-    }
-
-    /// Ends a scan, and says how far it was.
-    fn close(&mut self, scan: usize) -> Option<Key> {
-        self.positions[scan].state = State::Closed;
-        self.positions[scan].last.clone()
-    }
-
-    /// The page, if enough is settled or nothing more can come.
-    fn finished(&self) -> Option<Page> {
-        let is_enough = self.settled().count() >= self.limit;
-        (is_enough || self.open().next().is_none()).then(|| self.page())
-    }
-
-    /// Whatever is settled by now; more may follow behind it.
-    fn cut_short(&self) -> Page {
-        self.page()
-    }
-
-    /// The scans whose next page everybody waits for, and who have not been asked for it yet.
-    fn held_up_by(&self) -> Vec<usize> {
-        let Some(bound) = self.bound() else { return Vec::new() };
-        let holds_up = |position: &Position| {
-            position.state == State::Paused && position.last.as_ref() == bound
-        };
-        let scans = self.positions.iter().enumerate();
-        scans.filter(|(_, position)| holds_up(position)).map(|(scan, _)| scan).collect()
-    }
-
-    /// A scan is asked for its next page.
-    fn go_on(&mut self, scan: usize) {
-        self.positions[scan].state = State::Asked;
-    }
-
-    fn page(&self) -> Page {
-        let mut bytes = 0;
-        let fits = |entry: &&PeerEntry| {
-            bytes += entry.key.as_bytes().len();
-            bytes <= bounds::LIST_PAGE_BYTES
-        };
-        let entries: Vec<PeerEntry> =
-            self.settled().take(self.limit).take_while(fits).cloned().collect();
-        let given = entries.last().map(|entry| entry.key.clone());
-        let next = if entries.len() < self.entries.len() {
-            given.or_else(|| self.bound().flatten().cloned())
-        } else {
-            // Everything known is given out, so the next page begins where the slowest scan stands.
-            self.bound().flatten().cloned()
-        };
-        Page { entries, next }
-    }
-
-    /// The keys up to which nothing more can arrive.
-    fn settled(&self) -> impl Iterator<Item = &PeerEntry> {
-        let bound = self.bound();
-        self.entries
-            .values()
-            .take_while(move |entry| bound.is_none_or(|bound| Some(&entry.key) <= bound))
-    }
-
-    /// The smallest position of an open scan; none when none is open.
-    fn bound(&self) -> Option<Option<&Key>> {
-        self.open().map(|position| position.last.as_ref()).min()
-    }
-
-    fn open(&self) -> impl Iterator<Item = &Position> {
-        self.positions.iter().filter(|position| position.state != State::Closed)
     }
 }

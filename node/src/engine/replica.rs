@@ -329,6 +329,8 @@ pub(crate) fn store_range(range: PeerScan) -> ScanRange {
             _ => Wanted::Keys,
         },
         unexpired_only: range.unexpired_only,
+        delimiter: range.delimiter,
+        digests: range.digests,
     }
 }
 
@@ -342,6 +344,7 @@ pub(crate) fn scan_outcome(result: Result<ScanPage, ReadError>, refilling: bool)
                 siblings: scanned.values.into(),
                 value_bytes: scanned.value_bytes,
                 uploads: scanned.uploads,
+                digest: scanned.digest,
             };
             let entries = page.keys.into_iter().map(entry).collect();
             ScanOutcome::Page(PeerPage { entries, more: page.more, through: page.through })

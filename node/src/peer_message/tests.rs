@@ -131,12 +131,14 @@ fn range() -> PeerScan {
         siblings_only: false,
         unexpired_only: false,
         uploads_only: false,
+        delimiter: Bytes::new(),
+        digests: false,
     }
 }
 
 fn entry() -> PeerEntry {
     let (key, uploads) = (Key::new("pb").unwrap(), Vec::new());
-    PeerEntry { key, siblings: 2, value_bytes: 64, uploads }
+    PeerEntry { key, siblings: 2, value_bytes: 64, uploads, digest: None }
 }
 
 fn every_kind() -> Vec<PeerFrame> {

@@ -225,7 +225,16 @@ impl World {
             1 => Request::AbortUpload(UploadRequest { bucket, key, upload, options }),
             2 => {
                 let (prefix, after) = (Bytes::new(), None);
-                let list = List { bucket, prefix, after, limit: 3, partial: false, options };
+                let list = List {
+                    bucket,
+                    prefix,
+                    after,
+                    limit: 3,
+                    partial: false,
+                    options,
+                    delimiter: Bytes::new(),
+                    quorum: false,
+                };
                 Request::Uploads(list)
             }
             _ => {
@@ -265,6 +274,8 @@ impl World {
                 limit: self.dice.pick(&[0, 3]),
                 partial: self.dice.one_in(2),
                 options,
+                delimiter: Bytes::new(),
+                quorum: false,
             }),
             10 => Request::Why(Why { bucket, key, options }),
             0..=2 => {
@@ -285,6 +296,8 @@ impl World {
                     limit,
                     partial,
                     options,
+                    delimiter: Bytes::new(),
+                    quorum: false,
                 })
             }
             7 => {
@@ -447,18 +460,18 @@ impl World {
                 PeerMessage::Forwarded { response: Box::new(response), stamp: 0 }
             }
             9 => {
-                let partitions = vec![self.record().partition];
-                let (bucket, prefix) = (bucket(), Bytes::new());
                 let range = PeerScan {
                     class: ClassId(0),
-                    partitions,
-                    bucket,
-                    prefix,
+                    partitions: vec![self.record().partition],
+                    bucket: bucket(),
+                    prefix: Bytes::new(),
                     after: None,
                     limit: 9,
                     siblings_only: false,
                     unexpired_only: false,
                     uploads_only: false,
+                    delimiter: Bytes::new(),
+                    digests: false,
                 };
                 PeerMessage::Scan { scan: 0, range: Box::new(range), deadline_ms }
             }
@@ -468,6 +481,7 @@ impl World {
                     siblings: 1,
                     value_bytes: 1,
                     uploads: Vec::new(),
+                    digest: None,
                 }];
                 let page = ScanOutcome::Page(PeerPage {
                     entries,

@@ -38,7 +38,16 @@ fn put_for(cluster: &mut Cluster, node: usize, key: &Key, ttl_ms: u64) {
 
 fn listed(cluster: &mut Cluster, node: usize) -> usize {
     let (prefix, options) = (Default::default(), RequestOptions::new(cluster.new_operation()));
-    let list = List { bucket: bucket(), prefix, after: None, limit: 100, partial: false, options };
+    let list = List {
+        bucket: bucket(),
+        prefix,
+        after: None,
+        limit: 100,
+        partial: false,
+        options,
+        delimiter: Default::default(),
+        quorum: false,
+    };
     match cluster.call(node, Request::List(list)) {
         Response::List(done) => done.items.len(),
         other => panic!("{other:?}"),

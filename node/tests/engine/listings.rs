@@ -12,7 +12,16 @@ fn page(cluster: &mut Cluster) -> List {
     let options =
         RequestOptions { deadline_ms: DEADLINE_MS, ..RequestOptions::new(cluster.new_operation()) };
     let (prefix, after) = (Bytes::new(), None);
-    List { bucket: bucket(), prefix, after, limit: 100, partial: false, options }
+    List {
+        bucket: bucket(),
+        prefix,
+        after,
+        limit: 100,
+        partial: false,
+        options,
+        delimiter: Bytes::new(),
+        quorum: false,
+    }
 }
 
 fn keys_and_siblings(response: &Response) -> Vec<(String, u32)> {

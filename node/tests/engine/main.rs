@@ -24,6 +24,7 @@ mod merging;
 mod orders;
 #[cfg(feature = "planted")]
 mod planted;
+mod prefixes;
 mod puts;
 mod reclaim_rule;
 mod reclaims;

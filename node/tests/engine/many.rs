@@ -13,7 +13,16 @@ use crate::cluster::{Cluster, Flight, bucket, error, key};
 fn list(cluster: &mut Cluster, prefix: &str, after: Option<Key>, limit: u32) -> Request {
     let options = RequestOptions::new(cluster.new_operation());
     let prefix = Bytes::copy_from_slice(prefix.as_bytes());
-    Request::List(List { bucket: bucket(), prefix, after, limit, partial: false, options })
+    Request::List(List {
+        bucket: bucket(),
+        prefix,
+        after,
+        limit,
+        partial: false,
+        options,
+        delimiter: Bytes::new(),
+        quorum: false,
+    })
 }
 
 fn listed(response: Response) -> ListDone {

@@ -295,7 +295,16 @@ fn concurrent_states_are_one_key_in_a_listing_and_one_value_in_a_batch() {
     }
     let options = RequestOptions::new(cluster.new_operation());
     let (prefix, after, limit) = (Bytes::new(), None, 10);
-    let list = List { bucket: bucket(), prefix, after, limit, partial: false, options };
+    let list = List {
+        bucket: bucket(),
+        prefix,
+        after,
+        limit,
+        partial: false,
+        options,
+        delimiter: Bytes::new(),
+        quorum: false,
+    };
     match cluster.call(owners[0], Request::List(list)) {
         Response::List(done) => {
             let siblings: Vec<u32> = done.items.iter().map(|item| item.siblings).collect();

@@ -80,7 +80,16 @@ fn empty_oversized_and_misplaced_requests_are_refused() {
     };
     let list = |limit| {
         let (bucket, prefix, options) = (bucket(), Bytes::new(), options.clone());
-        Request::List(List { bucket, prefix, after: None, limit, partial: false, options })
+        Request::List(List {
+            bucket,
+            prefix,
+            after: None,
+            limit,
+            partial: false,
+            options,
+            delimiter: Bytes::new(),
+            quorum: false,
+        })
     };
     let replaces = Replaces::Nothing;
     let delete = Delete { bucket: bucket(), key: key("k"), replaces, options: options.clone() };
@@ -205,6 +214,8 @@ fn a_replica_scans_no_partition_twice_for_one_question() {
             siblings_only: false,
             unexpired_only: false,
             uploads_only: false,
+            delimiter: Bytes::new(),
+            digests: false,
         });
         let message = PeerMessage::Scan { scan: 0, range, deadline_ms: 1_000 };
         cluster.in_flight.push(Flight { from: 0, to: 1, token: 5, message });
@@ -268,8 +279,13 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
 
 #[test]
 fn a_peers_page_that_is_no_page_is_not_listed() {
-    let entry =
-        |name: &str| PeerEntry { key: key(name), siblings: 1, value_bytes: 1, uploads: Vec::new() };
+    let entry = |name: &str| PeerEntry {
+        key: key(name),
+        siblings: 1,
+        value_bytes: 1,
+        uploads: Vec::new(),
+        digest: None,
+    };
     let unsorted = vec![entry("b"), entry("a")];
     let twice = vec![entry("a"), entry("a")];
     let behind = vec![entry("Z")];
@@ -285,6 +301,8 @@ fn a_peers_page_that_is_no_page_is_not_listed() {
             limit: 8,
             partial: false,
             options,
+            delimiter: Bytes::new(),
+            quorum: false,
         };
         let request = cluster.ask(0, Request::List(list));
         let asked = cluster.in_flight.remove(0);

@@ -364,6 +364,8 @@ fn what_is_no_token_and_what_no_session_can_ask_is_refused() {
         limit: 1,
         partial: false,
         options,
+        delimiter: Bytes::new(),
+        quorum: false,
     };
     assert_eq!(error(client.call(&mut cluster, 0, Request::List(list))), invalid);
     let (session, request) = (SessionToken::default(), cluster.get_request(&key("k")));

@@ -84,7 +84,16 @@ fn shown(cluster: &mut Cluster, at: usize, key: &Key) -> (Vec<String>, Option<Co
 fn list(cluster: &mut Cluster) -> List {
     let options = RequestOptions::new(cluster.new_operation());
     let (prefix, after) = (Bytes::new(), None);
-    List { bucket: bucket(), prefix, after, limit: 100, partial: false, options }
+    List {
+        bucket: bucket(),
+        prefix,
+        after,
+        limit: 100,
+        partial: false,
+        options,
+        delimiter: Bytes::new(),
+        quorum: false,
+    }
 }
 
 /// All open uploads.

@@ -36,8 +36,11 @@ impl Features {
     /// The node keeps what a write says about its value. Any other would drop it.
     pub const ABOUT: Features = Features(2);
 
+    /// The node lists with a delimiter, and from a quorum. Any other would give a plain listing instead.
+    pub const LISTINGS: Features = Features(4);
+
     /// All that this version knows.
-    pub const KNOWN: Features = Features(1 | 2);
+    pub const KNOWN: Features = Features(1 | 2 | 4);
 
     /// Whether all of `other`'s features are in.
     pub fn contains(self, other: Features) -> bool {

@@ -122,6 +122,11 @@ crate::wire_struct! {
         pub partial: bool,
         /// How it wants to be served.
         pub options: RequestOptions,
+        /// Keys that have these bytes behind `prefix` are rolled up into what they begin with, up to there; empty for none. If `after` is
+        /// such a prefix, the page begins behind all of its keys.
+        pub delimiter: Bytes = Bytes::new(),
+        /// Ask so many owners that the page shows every write and delete that owners have acknowledged under the bucket's `w`.
+        pub quorum: bool = false,
     }
 }
 
@@ -236,6 +241,13 @@ impl Get {
     /// A get of a key.
     pub fn new(bucket: BucketName, key: Key, options: RequestOptions) -> Get {
         Get { bucket, key, options, about_only: false }
+    }
+}
+
+impl List {
+    /// Whether it has no delimiter and asks no quorum.
+    pub fn is_plain(&self) -> bool {
+        self.delimiter.is_empty() && !self.quorum
     }
 }
 
@@ -426,6 +438,7 @@ impl Request {
     /// What a node has to know to carry it out whole. Any other would leave something out without a word.
     pub fn needs(&self) -> Features {
         let says_something = match self.bare() {
+            Request::List(list) if !list.is_plain() => return Features::LISTINGS,
             Request::Put(put) => !put.about.is_empty(),
             Request::BatchPut(batch) => batch.about.iter().any(|about| !about.is_empty()),
             Request::Update(update) => !update.about.is_empty(),

@@ -188,6 +188,8 @@ crate::wire_struct! {
         pub next: Option<Key>,
         /// Partitions without an owner that could be asked; only if the request allowed a partial answer.
         pub uncovered: Vec<PartitionId>,
+        /// What keys were rolled up into, in order, each with the delimiter at its end. They count for the page's limit.
+        pub prefixes: Vec<Key> = Vec::new(),
     }
 }
 

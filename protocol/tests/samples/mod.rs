@@ -296,6 +296,8 @@ pub(crate) fn requests() -> Vec<Request> {
             limit: 100,
             partial: true,
             options: options(),
+            delimiter: Bytes::from_static(b"/"),
+            quorum: true,
         }),
         batch_put(),
         Request::BatchGet(BatchGet::new(bucket(), vec![key("a"), key("b")], options())),
@@ -325,6 +327,8 @@ pub(crate) fn requests() -> Vec<Request> {
             limit: 100,
             partial: false,
             options: options(),
+            delimiter: Bytes::new(),
+            quorum: false,
         }),
         Request::BucketCreate(BucketSet { bucket: bucket_settings() }),
         Request::BucketSet(BucketSet { bucket: bucket_settings() }),
@@ -417,7 +421,8 @@ fn of_uploads() -> Vec<Request> {
         |(bucket, key, options)| TakeParts { bucket, key, upload: UPLOAD, from: Actor(7), options };
     let list = |(bucket, _, options)| {
         let (prefix, after) = (Bytes::from_static(b"gre"), None);
-        List { bucket, prefix, after, limit: 100, partial: false, options }
+        let (delimiter, quorum) = (Bytes::new(), false);
+        List { bucket, prefix, after, limit: 100, partial: false, options, delimiter, quorum }
     };
     vec![
         Request::BeginUpload(begin(named())),
@@ -753,6 +758,7 @@ pub(crate) fn responses() -> Vec<Response> {
             items: vec![item],
             next: Some(key("greeting")),
             uncovered: vec![PartitionId(4_095)],
+            prefixes: vec![Key::new("greens/").expect("a key")],
         }),
         Response::BatchPut(BatchPutDone {
             outcomes: vec![
@@ -775,6 +781,7 @@ pub(crate) fn responses() -> Vec<Response> {
             items: vec![ListItem { key: key("greeting"), siblings: 2, value_bytes: 10 }],
             next: None,
             uncovered: Vec::new(),
+            prefixes: Vec::new(),
         }),
         Response::Buckets(Buckets { buckets: vec![bucket_settings()] }),
         Response::Tokens(Tokens { tokens: vec![listed_token()] }),

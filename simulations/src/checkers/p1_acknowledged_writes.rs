@@ -94,7 +94,7 @@ pub fn check_listed(page: &Page<'_>, certain: &[&[u8]]) -> Result<(), Violation>
         Some(key) => Err(Violation::new(
             Property::P1,
             format!(
-                "a listing leaves out {}, which every owner held when it was asked for",
+                "a listing leaves out {}, which enough owners held when it was asked for",
                 String::from_utf8_lossy(key)
             ),
         )),

@@ -299,7 +299,8 @@ impl Story {
             self.fault(1_000, Fault::Wipe { node, down_us: 50_000 });
         }
         let (limit, after, partial) = (HUNDREDS, None, false);
-        self.ask(400, node, OperationKind::List { limit, after, partial }, false);
+        let list = OperationKind::List { limit, after, partial, rolls_up: false, quorum: false };
+        self.ask(400, node, list, false);
     }
 
     /// Stores crash repeatedly with more keys than a batch, a page or a list has in most seeds, and before most of

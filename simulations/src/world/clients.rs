@@ -262,6 +262,7 @@ impl World {
     /// For each key the versions that a listing which begins now must account for.
     fn owed_by(&self, kind: &OperationKind) -> Vec<Bits> {
         match kind {
+            OperationKind::List { quorum: true, .. } => self.held_by_most(),
             OperationKind::List { .. } => self.held_everywhere(),
             _ => Vec::new(),
         }
@@ -323,13 +324,12 @@ impl World {
 
     fn request(&self, running: &Running, deadline_ms: u32) -> Request {
         let operation = &running.operation;
-        let write = |kind: &OperationKind| {
-            !matches!(kind, OperationKind::Get { .. } | OperationKind::BatchGet { .. })
-        };
+        let writes =
+            !matches!(operation.kind, OperationKind::Get { .. } | OperationKind::BatchGet { .. });
         let quorum = Some(operation.quorum);
         let options = RequestOptions {
-            r: if write(&operation.kind) { None } else { quorum },
-            w: if write(&operation.kind) { quorum } else { None },
+            r: if writes { None } else { quorum },
+            w: if writes { quorum } else { None },
             strict: operation.strict,
             deadline_ms,
             retry: running.attempt > 0,
@@ -361,14 +361,18 @@ impl World {
                 replaces: running.replaces.clone(),
                 options,
             }),
-            OperationKind::List { limit, after, partial } => Request::List(List {
-                bucket,
-                prefix: Bytes::from_static(b"k"),
-                after: after.as_ref().map(key),
-                limit: u32::from(*limit),
-                partial: *partial,
-                options: RequestOptions { w: None, ..options },
-            }),
+            OperationKind::List { limit, after, partial, rolls_up, quorum } => {
+                Request::List(List {
+                    bucket,
+                    prefix: Bytes::from_static(b"k"),
+                    after: after.as_ref().map(key),
+                    limit: u32::from(*limit),
+                    partial: *partial,
+                    delimiter: Bytes::from_static(if *rolls_up { b"1" } else { b"" }),
+                    quorum: *quorum,
+                    options: RequestOptions { w: None, ..options },
+                })
+            }
             OperationKind::BatchPut { keys, size } => {
                 let items = keys.iter().zip(operation.id..).map(|(number, id)| PutItem {
                     key: key(number),

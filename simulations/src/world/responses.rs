@@ -692,6 +692,12 @@ impl World {
         owners.map(|(owners, key)| self.holders.held_by_all(owners, key)).collect()
     }
 
+    /// For each key the versions that most of its owners hold durably.
+    pub(super) fn held_by_most(&self) -> Vec<Bits> {
+        let owners = self.owners.iter().zip(0..);
+        owners.map(|(owners, key)| self.holders.held_by_most(owners, key)).collect()
+    }
+
     /// Whether one of these versions is certainly live: it was not deleted, cannot expire, and was not reclaimed.
     fn is_certain(&self, key: usize, held: &Bits) -> bool {
         let oracle = &self.oracle[key];
@@ -704,12 +710,15 @@ impl World {
     /// live.
     fn receive_list(&mut self, attempt: Attempt, done: &ListDone) {
         let running = &self.running[attempt.slot as usize];
-        let OperationKind::List { limit, after, .. } = running.operation.kind else { return };
+        let OperationKind::List { limit, after, rolls_up, quorum, .. } = running.operation.kind
+        else {
+            return;
+        };
         let after = after.map(|key| &self.keys[usize::from(key)]);
         let keys: Vec<&[u8]> = done.items.iter().map(|item| item.key.as_bytes()).collect();
         let page = Page {
             after: after.map(|key| key.as_bytes()),
-            limit: limit.into(),
+            limit: usize::from(limit).saturating_sub(done.prefixes.len()),
             keys: &keys,
             next: done.next.as_ref().map(|key| key.as_bytes()),
         };
@@ -717,10 +726,24 @@ impl World {
             let partition = self.record_of(self.keys[key].clone()).partition;
             !done.uncovered.contains(&partition)
         };
-        let held = running.held.iter().enumerate();
+        let mut held = running.held.clone();
+        if quorum {
+            // A copy may have been lost meanwhile, and a quorum has none to spare.
+            held.iter_mut()
+                .zip(self.held_by_most())
+                .for_each(|(held, now)| held.intersect_with(&now));
+        }
+        // The page accounts for the keys of its prefixes, and of the one that it begins behind.
+        let is_rolled_up = |key: &[u8]| {
+            let end = key.iter().position(|byte| rolls_up && *byte == b'1');
+            let mut prefixes = done.prefixes.iter().chain(after);
+            end.is_some_and(|end| prefixes.any(|prefix| prefix.as_bytes() == &key[..=end]))
+        };
+        let held = held.iter().enumerate();
         let certain: Vec<&[u8]> = held
             .filter(|(key, held)| is_covered(*key) && self.is_certain(*key, held))
             .map(|(key, _)| self.keys[key].as_bytes())
+            .filter(|key| !is_rolled_up(key))
             .collect();
         let mut judgement = p1_acknowledged_writes::check_page(&page)
             .and_then(|()| p1_acknowledged_writes::check_listed(&page, &certain));

@@ -775,6 +775,7 @@ impl Shard {
             overlay.extend(wanted.map(|entry| Overlay {
                 key: entry.key.to_index_bytes().into(),
                 values: entry.body.record().map(|record| summary_at(&record.set, wall_ms)),
+                undigested: entry.body.record().filter(|_| range.digests).cloned(),
                 uploads:
                     entry.body.record().map_or(Vec::new(), |record| record.set.uploads().collect()),
             }));

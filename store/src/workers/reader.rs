@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_protocol::{Key, RecordKey, Upload};
+use kvorum_protocol::{Key, RecordKey, Rollup, Upload};
 use kvorum_ring::PartitionId;
 
 use super::contents;
@@ -128,7 +128,7 @@ impl<F: Files, I: Index> Reader<F, I> {
 
     /// Counts the values that a reader sees of each key, and makes the page.
     fn finish(&self, range: &ScanRange, page: Page) -> ScanPage {
-        let wall_ms = page.wall_ms;
+        let (wall_ms, rollup) = (page.wall_ms, page.rollup.clone());
         let Lowest { keys, mut more, mut through } = page.finish(range.limit as usize);
         let (mut told, mut bytes, mut last) = (Vec::new(), 0, None);
         for (key, mut counted) in keys {
@@ -147,9 +147,14 @@ impl<F: Files, I: Index> Reader<F, I> {
                 }
             }
             last = Some(key.clone());
+            // Keys were skipped for a witness that has expired. The next page looks at them.
+            if counted.values.0 == 0 && rollup.witnessed_by(&key).is_some() {
+                (more, through) = (true, None);
+                break;
+            }
             if counted.is_wanted(range.wanted) {
-                let Counted { values: (values, value_bytes), uploads, .. } = counted;
-                told.push(ScannedKey { key, values, value_bytes, uploads });
+                let Counted { values: (values, value_bytes), uploads, digest, .. } = counted;
+                told.push(ScannedKey { key, values, value_bytes, uploads, digest });
             }
         }
         let is_told = told.last().map(|told| &told.key) == last.as_ref();
@@ -174,36 +179,43 @@ impl<F: Files, I: Index> Reader<F, I> {
         {
             if let (Some(values), Some(key)) = (known.values, bounds.key(&known.key)) {
                 let uploads = known.uploads.clone();
-                if page.add(key, Counted { values, uploads, in_doubt: None }).is_break() {
+                let digest = known.undigested.as_ref().map(|record| record.set.live_digest().0);
+                if page.add(key, Counted { values, uploads, digest, in_doubt: None }).is_break() {
                     break;
                 }
             }
         }
         let known = |key: &[u8]| overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        let mut looked = 0;
-        self.index.scan(&bounds.start, &mut |bytes, entry| {
-            if !bytes.starts_with(&bounds.prefix) {
-                return ControlFlow::Break(());
-            }
-            if bounds.is_passed(bytes) {
-                return ControlFlow::Continue(());
-            }
-            looked += 1;
-            if page.looks_no_further(looked, || bounds.key(bytes)) {
-                return ControlFlow::Break(());
-            }
-            if known(bytes) || entry.is_removed() {
-                return ControlFlow::Continue(());
-            }
-            let Some(key) = bounds.key(bytes) else { return ControlFlow::Continue(()) };
-            let values = match entry.has_expired(page.wall_ms) {
-                true => (0, 0),
-                false => (entry.values, entry.value_bytes),
-            };
-            let is_in_doubt = entry.has_uploads || (range.unexpired_only && values.0 > 1);
-            let in_doubt = is_in_doubt.then_some((partition, *entry));
-            page.add(key, Counted { values, uploads: Vec::new(), in_doubt })
-        })
+        let (mut looked, mut next) = (0, Some(bounds.start.clone()));
+        while let Some(start) = next.take() {
+            self.index.scan(&start, &mut |bytes, entry| {
+                if !bytes.starts_with(&bounds.prefix) {
+                    return ControlFlow::Break(());
+                }
+                if bounds.is_passed(bytes) {
+                    return ControlFlow::Continue(());
+                }
+                looked += 1;
+                if page.looks_no_further(looked, || bounds.key(bytes)) {
+                    return ControlFlow::Break(());
+                }
+                if known(bytes) || entry.is_removed() {
+                    return ControlFlow::Continue(());
+                }
+                let Some(key) = bounds.key(bytes) else { return ControlFlow::Continue(()) };
+                let values = match entry.has_expired(page.wall_ms) {
+                    true => (0, 0),
+                    false => (entry.values, entry.value_bytes),
+                };
+                let is_in_doubt = entry.has_uploads || (range.unexpired_only && values.0 > 1);
+                let in_doubt = is_in_doubt.then_some((partition, *entry));
+                let digest = range.digests.then_some(entry.digest);
+                page.add(key.clone(), Counted { values, uploads: Vec::new(), digest, in_doubt })?;
+                next = page.rollup.skipped(&page.keys, &key).map(|rolled| bounds.behind(&rolled));
+                if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+        }
+        Ok(())
     }
 }
 
@@ -220,6 +232,7 @@ pub(super) enum Unread {
 struct Counted {
     values: (u16, u64),
     uploads: Vec<Upload>,
+    digest: Option<u128>,
     /// Some of the values may have expired, or there are uploads. The record at this index entry tells.
     in_doubt: Option<(PartitionId, IndexEntry)>,
 }
@@ -249,6 +262,9 @@ struct Lowest {
 struct Page {
     keys: BTreeMap<Key, Counted>,
     wanted: Wanted,
+    rollup: Rollup,
+    /// Whether tombstones are left out.
+    live_only: bool,
     /// One more than the page may have.
     most: usize,
     /// Values that have expired by then are not counted.
@@ -262,12 +278,14 @@ struct Page {
 impl Page {
     fn new(range: &ScanRange, wall_ms: u64) -> Page {
         let share = limits::RARE_KEYS_LOOKED_FOR / range.partitions.len().max(1);
+        let rollup = Rollup::new(&range.prefix, &range.delimiter, range.after.as_ref());
+        let live_only = !range.delimiter.is_empty();
         let looks_at = match range.wanted {
-            Wanted::Keys => usize::MAX,
-            Wanted::Siblings | Wanted::Uploads => share.max(limits::RARE_KEYS_LOOKED_FOR_LEAST),
+            Wanted::Keys if !live_only => usize::MAX,
+            _ => share.max(limits::RARE_KEYS_LOOKED_FOR_LEAST),
         };
         let (keys, most) = (BTreeMap::new(), range.limit as usize + 1);
-        Page { keys, wanted: range.wanted, most, wall_ms, looks_at, bound: None }
+        Page { keys, wanted: range.wanted, rollup, live_only, most, wall_ms, looks_at, bound: None }
     }
 
     /// Whether a partition is looked at no further than this key, its `looked`th: another partition ended before it, or enough keys
@@ -288,7 +306,9 @@ impl Page {
 
     /// Adds a key. Breaks when the page is full of lower ones.
     fn add(&mut self, key: Key, counted: Counted) -> ControlFlow<()> {
-        if !counted.is_wanted(self.wanted) {
+        let is_wanted =
+            counted.is_wanted(self.wanted) && !(self.live_only && counted.values.0 == 0);
+        if !is_wanted || !self.rollup.make_room(&mut self.keys, &key) {
             return ControlFlow::Continue(());
         }
         if self.keys.len() >= self.most {
@@ -343,6 +363,16 @@ impl Bounds {
     /// Whether an index key is the last one of the page before.
     fn is_passed(&self, key: &[u8]) -> bool {
         self.starts_behind && key == self.start
+    }
+
+    /// The first index key behind all keys that begin with `rolled`.
+    fn behind(&self, rolled: &Key) -> Vec<u8> {
+        let mut bytes = [&self.prefix[..self.head], rolled.as_bytes()].concat();
+        let last =
+            bytes.iter().rposition(|byte| *byte < u8::MAX).expect("a bucket's name is ASCII");
+        bytes.truncate(last + 1);
+        bytes[last] += 1;
+        bytes
     }
 
     /// The client's key.

@@ -516,14 +516,43 @@ class Bucket(Generic[Data]):
         *,
         after: Data | None = None,
         limit: int = PAGE_ITEMS,
+        delimiter: Data | Literal[b""] = b"",
         partial: bool = False,
+        quorum: bool = False,
         deadline: float | None = None,
     ) -> messages.ListDone[Data]:
-        """One page of keys, in order. Its ``next`` is the ``after`` of the next page; ``None`` after the last one."""
+        """One page of keys, in order. Its ``next`` is the ``after`` of the next page; ``None`` after the last one.
+
+        :param delimiter: keys that have this behind ``prefix`` are rolled up: what they begin with, up to there, is in ``prefixes`` once.
+        :param quorum: asks a quorum of owners, and so shows what was just written, and not what was just deleted.
+        """
         options = self._options(None, None, False, None, False)
         behind = None if after is None else sent(after, self.text)
-        request = messages.List(self.name, sent(prefix, self.text), behind, limit, partial, options)
+        request = messages.List(
+            self.name, sent(prefix, self.text), behind, limit, partial, options, sent(delimiter, self.text), quorum
+        )
         return await self._call(request, messages.ListDone, deadline)
+
+    async def pages(
+        self,
+        prefix: Data | Literal[b""] = b"",
+        *,
+        limit: int = PAGE_ITEMS,
+        delimiter: Data | Literal[b""] = b"",
+        partial: bool = False,
+        quorum: bool = False,
+        deadline: float | None = None,
+    ) -> AsyncIterator[messages.ListDone[Data]]:
+        """All pages of a listing; the arguments are those of :meth:`page`."""
+        after: Data | None = None
+        while True:
+            page = await self.page(
+                prefix, after=after, limit=limit, delimiter=delimiter, partial=partial, quorum=quorum, deadline=deadline
+            )
+            yield page
+            after = page.next
+            if after is None:
+                return
 
     async def keys(
         self,
@@ -531,17 +560,13 @@ class Bucket(Generic[Data]):
         *,
         limit: int = PAGE_ITEMS,
         partial: bool = False,
+        quorum: bool = False,
         deadline: float | None = None,
     ) -> AsyncIterator[messages.ListItem[Data]]:
         """All keys that begin with ``prefix``, in order, fetched in pages of ``limit`` keys."""
-        after: Data | None = None
-        while True:
-            page = await self.page(prefix, after=after, limit=limit, partial=partial, deadline=deadline)
+        async for page in self.pages(prefix, limit=limit, partial=partial, quorum=quorum, deadline=deadline):
             for item in page.items:
                 yield item
-            after = page.next
-            if after is None:
-                return
 
     async def put_batch(
         self,

@@ -241,6 +241,7 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
     update = _blocking(aio.Bucket.update)
     read = _blocking(aio.Bucket.read)
     page = _blocking(aio.Bucket.page)
+    pages = _iterated(aio.Bucket.pages)
     put_batch = _blocking(aio.Bucket.put_batch)
     get_batch = _blocking(aio.Bucket.get_batch)
     pieces = _iterated(aio.Bucket.pieces)
@@ -266,12 +267,13 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
         *,
         limit: int = aio.PAGE_ITEMS,
         partial: bool = False,
+        quorum: bool = False,
         deadline: float | None = None,
     ) -> Iterator[messages.ListItem[Data]]:
         """All keys that begin with ``prefix``, in order, fetched in pages of ``limit`` keys."""
         after: Data | None = None
         while True:
-            page = self.page(prefix, after=after, limit=limit, partial=partial, deadline=deadline)
+            page = self.page(prefix, after=after, limit=limit, partial=partial, quorum=quorum, deadline=deadline)
             yield from page.items
             after = page.next
             if after is None:

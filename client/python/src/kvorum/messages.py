@@ -22,7 +22,9 @@ LARGE_VALUES = 1
 """The feature of a client that wants to be told of large values."""
 ABOUT = 2
 """The feature of a node that keeps what a write says about its value."""
-FEATURES = LARGE_VALUES | ABOUT
+LISTINGS = 4
+"""The feature of a node that lists with a delimiter, and from a quorum."""
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS
 """All that this client knows."""
 
 BucketName = Annotated[str, Name]
@@ -146,6 +148,8 @@ class List:
     limit: int
     partial: bool
     options: Options
+    delimiter: bytes = b""
+    quorum: bool = False
 
 
 @dataclass(frozen=True)
@@ -861,6 +865,8 @@ class ListDone(Generic[Data]):
     """To be given as ``after`` for the next page; ``None`` behind the last."""
     uncovered: tuple[int, ...]
     """Partitions that nobody could be asked for; only when a partial page was allowed."""
+    prefixes: tuple[Data, ...] = ()
+    """What keys were rolled up into, in order, each with the delimiter at its end."""
 
 
 @dataclass(frozen=True)
@@ -1296,4 +1302,6 @@ def needs(request: Request) -> int:
         return ABOUT
     if isinstance(request, BatchPut) and any(about != UNTOLD for about in request.about):
         return ABOUT
+    if isinstance(request, List) and (request.delimiter or request.quorum):
+        return LISTINGS
     return 0

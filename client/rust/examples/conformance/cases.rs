@@ -26,6 +26,12 @@ pub(crate) struct Step {
     #[serde(flatten)]
     pub(crate) write: Item,
     pub(crate) prefix: Option<String>,
+    pub(crate) delimiter: Option<String>,
+    #[serde(default)]
+    pub(crate) quorum: bool,
+    pub(crate) content_type: Option<String>,
+    #[serde(default)]
+    pub(crate) tags: BTreeMap<String, String>,
     pub(crate) limit: Option<u32>,
     pub(crate) keys: Option<Vec<String>>,
     pub(crate) items: Option<Vec<Item>>,
@@ -82,6 +88,9 @@ pub(crate) struct Expected {
     pub(crate) retry_checked: Option<bool>,
     pub(crate) outcomes: Option<Vec<Expected>>,
     pub(crate) keys: Option<Vec<String>>,
+    pub(crate) prefixes: Option<Vec<String>>,
+    /// `size`, `content_type` and `tags` of the one value, which has a time and comes without its bytes.
+    pub(crate) about: Option<Value>,
     pub(crate) siblings: Option<Vec<u32>>,
     /// A mergeable value as it stands on the wire; null is none.
     #[serde(default, deserialize_with = "even_null")]

@@ -7,6 +7,7 @@ use kvorum_protocol::message::{
     GetDone, GetOutcome, ListItem, MergedDone, PutDone, PutOutcome, RequestError, Response,
     UpdateDone,
 };
+use serde_json::{Value, json};
 
 use crate::cases::{Expected, value_of};
 use crate::raw::decoded;
@@ -22,8 +23,8 @@ pub(crate) enum Outcome {
     Updated(UpdateDone),
     /// A read of one.
     Merged(MergedDone),
-    /// All pages of a listing.
-    Listed(Vec<ListItem>),
+    /// All pages of a listing: keys and prefixes.
+    Listed(Vec<ListItem>, Vec<bytes::Bytes>),
     /// The items of a batch.
     Batch(Vec<Outcome>),
     /// Something else that went well.
@@ -115,6 +116,15 @@ fn says_something(context: &Option<Context>) -> bool {
     !context.as_ref().expect("a context, be it empty").is_empty()
 }
 
+/// What a stat told of its one value, as cases have it.
+fn about(done: &GetDone) -> Option<Value> {
+    let [value] = &done.values[..] else { return None };
+    let said = value.about.description.clone().unwrap_or_default();
+    let tags: Value = said.tags.into_iter().map(|tag| (tag.name, tag.value)).collect();
+    let told = json!({ "size": value.size(), "content_type": said.content_type, "tags": tags });
+    (value.value.is_empty() && value.about.written_ms.is_some()).then_some(told)
+}
+
 /// Compares an outcome with what was expected.
 pub(crate) fn compare(outcome: &Outcome, expected: &Expected) -> Result<(), String> {
     match (outcome, &expected.error) {
@@ -135,6 +145,7 @@ pub(crate) fn compare(outcome: &Outcome, expected: &Expected) -> Result<(), Stri
         (Outcome::Read(done), None) => {
             check("context", says_something(&done.context), expected.context)?;
             check("complete", done.complete, expected.complete)?;
+            check("about", about(done), expected.about.clone().map(Some))?;
             check("count", done.values.len(), expected.count)?;
             let sorted = |mut values: Vec<bytes::Bytes>| {
                 values.sort();
@@ -154,7 +165,9 @@ pub(crate) fn compare(outcome: &Outcome, expected: &Expected) -> Result<(), Stri
             check("complete", done.complete, expected.complete)?;
             check("merged", done.value.clone(), expected.merged.as_ref().map(decoded))
         }
-        (Outcome::Listed(items), None) => {
+        (Outcome::Listed(items, prefixes), None) => {
+            let wanted = expected.prefixes.iter().flatten().map(|text| value_of(text));
+            check("prefixes", prefixes.clone(), Some(wanted.collect()))?;
             let wanted = expected.keys.as_ref();
             let wanted = wanted.map(|keys| keys.iter().map(|text| value_of(text)).collect());
             check(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use kvorum_client::{Bucket, Client, Config, Endpoint, OperationError, SessionToken};
 use kvorum_protocol::message::PutItem;
-use kvorum_protocol::{BucketSettings, Context, Key, OperationId, Replaces};
+use kvorum_protocol::{About, BucketSettings, Context, Key, OperationId, Replaces};
 use serde_json::json;
 
 use crate::cases::{Item, Ready, Step, value_of};
@@ -108,6 +108,7 @@ impl Runner {
                 get = if step.strict { get.strict() } else { get };
                 sent!(self, step, get).map(|reply| Outcome::Read(reply.answer))
             }
+            "stat" => Ok(Outcome::Read(bucket.stat(key()).send().await?.answer)),
             "list" => list(&bucket, step).await,
             "put_batch" => {
                 let items = step.items.iter().flatten().map(|item| self.item(item));
@@ -156,6 +157,7 @@ impl Runner {
             Replaces::Nothing => put.sibling(),
             Replaces::Context { context } => put.context(context),
         };
+        put = put.about(About::described(step.content_type.clone(), step.tags.clone()));
         put = step.w.into_iter().fold(put, |put, w| put.w(w));
         put = self.operation(step).into_iter().fold(put, |put, id| put.operation(id));
         let deadline = step.deadline_ms.map(Duration::from_millis);
@@ -239,15 +241,18 @@ impl Runner {
 
 async fn list(bucket: &Bucket, step: &Step) -> Result<Outcome, OperationError> {
     let prefix = value_of(step.prefix.as_ref().expect("a prefix"));
-    let (mut items, mut after) = (Vec::new(), None);
+    let (mut items, mut prefixes, mut after) = (Vec::new(), Vec::new(), None);
     loop {
         let mut page = bucket.list(prefix.clone()).limit(step.limit.expect("a limit"));
         page = after.into_iter().fold(page, |page, key| page.after(key));
+        page = page.delimiter(step.delimiter.as_deref().map(value_of).unwrap_or_default());
+        page = if step.quorum { page.quorum() } else { page };
         let page = page.send().await?.answer;
         items.extend(page.items);
+        prefixes.extend(page.prefixes.iter().map(Key::to_bytes));
         match page.next {
             Some(key) => after = Some(key),
-            None => return Ok(Outcome::Listed(items)),
+            None => return Ok(Outcome::Listed(items, prefixes)),
         }
     }
 }

@@ -25,7 +25,16 @@ impl Bucket {
     ) -> Result<Reply<Uploads>, OperationError> {
         let settings = Settings::new(&self.client);
         let (bucket, options) = (self.name.clone(), settings.options.clone());
-        let list = List { bucket, prefix: prefix.into(), after, limit, partial, options };
+        let list = List {
+            bucket,
+            prefix: prefix.into(),
+            after,
+            limit,
+            partial,
+            options,
+            delimiter: Bytes::new(),
+            quorum: false,
+        };
         settings.read(self, Request::Uploads(list), only!(Response::Uploads)).send().await
     }
 

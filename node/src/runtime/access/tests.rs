@@ -72,6 +72,8 @@ fn requests(name: &str) -> Vec<Request> {
         limit: 1,
         partial: false,
         options: options.clone(),
+        delimiter: Bytes::new(),
+        quorum: false,
     };
     let (create, set) = (BucketSet { bucket: settings.clone() }, BucketSet { bucket: settings });
     vec![
