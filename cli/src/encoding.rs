@@ -99,6 +99,16 @@ fn hex(word: &mut String, byte: u8) {
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
+/// The place of each byte in the alphabet. To search it would limit the speed of an import.
+static PLACES: [Option<u8>; 256] = {
+    let (mut places, mut place) = ([None; 256], 0);
+    while place < ALPHABET.len() {
+        places[ALPHABET[place] as usize] = Some(place as u8);
+        place += 1;
+    }
+    places
+};
+
 /// Bytes as base64.
 pub(crate) fn base64(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
@@ -122,10 +132,10 @@ pub(crate) fn from_base64(text: &[u8]) -> Option<Vec<u8>> {
     }
     let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
     for chunk in text[..text.len() - padding].chunks(4) {
-        let value = |letter: &u8| ALPHABET.iter().position(|known| known == letter);
+        let value = |letter: &u8| PLACES[usize::from(*letter)];
         let group = chunk
             .iter()
-            .try_fold(0u32, |group, letter| Some(group << 6 | value(letter)? as u32))?;
+            .try_fold(0u32, |group, letter| Some(group << 6 | u32::from(value(letter)?)))?;
         let group = group << (6 * (4 - chunk.len()));
         let group = group.to_be_bytes();
         let (whole, rest) = group[1..].split_at(chunk.len() - 1);

@@ -38,8 +38,6 @@ pub(crate) enum ExitCode {
     NotRepaired = 14,
     /// `kv key why`: some owner lacks something that others hold.
     OwnersDiffer = 16,
-    /// `kv export`: keys with large values are not in the export. All others are.
-    LargeLeftOut = 17,
     /// `kv sim`: the simulated node, or the simulator, panicked.
     SimulationCrash = 20,
     /// `kv sim`: a safety property was violated.
@@ -54,7 +52,7 @@ pub(crate) enum ExitCode {
 
 impl ExitCode {
     /// Every code, in order: help and tests walk over it.
-    pub(crate) const ALL: [ExitCode; 21] = [
+    pub(crate) const ALL: [ExitCode; 20] = [
         ExitCode::Success,
         ExitCode::NotFound,
         ExitCode::Usage,
@@ -70,7 +68,6 @@ impl ExitCode {
         ExitCode::OverloadFailed,
         ExitCode::NotRepaired,
         ExitCode::OwnersDiffer,
-        ExitCode::LargeLeftOut,
         ExitCode::SimulationCrash,
         ExitCode::SimulationSafety,
         ExitCode::SimulationLiveness,
@@ -101,7 +98,6 @@ impl ExitCode {
             ExitCode::OverloadFailed => "overload_failed",
             ExitCode::NotRepaired => "not_repaired",
             ExitCode::OwnersDiffer => "owners_differ",
-            ExitCode::LargeLeftOut => "large_left_out",
             ExitCode::SimulationCrash => "simulation_crash",
             ExitCode::SimulationSafety => "simulation_safety",
             ExitCode::SimulationLiveness => "simulation_liveness",
@@ -134,7 +130,6 @@ impl ExitCode {
             }
             ExitCode::NotRepaired => "repair: some owner is not known to hold what the others hold",
             ExitCode::OwnersDiffer => "key why: some owner lacks something that others hold",
-            ExitCode::LargeLeftOut => "export: keys with large values were left out",
             ExitCode::SimulationCrash => "sim: crash",
             ExitCode::SimulationSafety => "sim: safety violated",
             ExitCode::SimulationLiveness => "sim: liveness violated",
@@ -170,7 +165,7 @@ mod tests {
         let numbers: Vec<u8> = ExitCode::ALL.iter().map(|code| code.number()).collect();
         assert_eq!(
             numbers,
-            [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 16, 17, 20, 21, 22, 23, 24]
+            [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 16, 20, 21, 22, 23, 24]
         );
     }
 

@@ -153,14 +153,11 @@ fn siblings_may_be_large_and_a_large_one_can_be_kept() {
 }
 
 #[test]
-fn an_export_says_which_keys_it_lacks() {
+fn a_get_of_several_keys_leaves_a_large_value_out() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["put", "small", "s"]).expect(0);
     dev.kv_with_input(&["put", "film", "-"], &large(2)).expect(0);
-    let export = dev.kv(&["export"]).expect(17);
-    assert!(export.stderr.contains("film"), "{}", export.stderr);
-    assert!(export.text().contains("\"small\"") && !export.text().contains("film"));
     let several = dev.kv(&["get", "small", "film"]).expect(5);
     assert_eq!(several.stdout, b"s\n\n");
 }

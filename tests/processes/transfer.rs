@@ -182,3 +182,75 @@ fn an_import_overwrites_nothing_unseen_and_a_prefix_is_deleted_only_on_purpose()
     assert!(refused.stderr.contains("merges by the rule siblings here"), "{refused:?}");
     dev.stop();
 }
+
+/// The values of a key as `kv stat` tells them.
+fn stat(dev: &Dev, key: &str) -> Vec<Value> {
+    let told = dev.kv(&["stat", key, "--json"]).expect(0).json();
+    told["values"].as_array().expect("a list").clone()
+}
+
+#[test]
+fn large_values_are_carried_with_their_siblings_and_all_that_is_known() {
+    let (home, other) = (directory(), directory());
+    let (source, target) = (Dev::start(home.path(), 1), Dev::start(other.path(), 1));
+    let films = [random_bytes(1, 2 << 20), random_bytes(2, (4 << 20) + 1)];
+    let put = |dev: &Dev, value: &[u8], more: &[&str]| {
+        dev.kv_with_input(&[&["put", "film", "-"], more].concat(), value).expect(0);
+    };
+    put(&source, &films[0], &[]);
+    put(&source, &films[1], &["--sibling", "--ttl", "30d", "--content-type", "video/mp4"]);
+    put(&source, b"small", &["--sibling", "--tag", "year=2024"]);
+    source.kv(&["put", "next", "v"]).expect(0);
+    let file = home.path().join("first.jsonl");
+    let first = export(&source, &file);
+    let piped = |more: &[&str]| {
+        target
+            .kv_with_input(&[&["import", "--json"], more].concat(), first.as_bytes())
+            .expect(0)
+            .json()
+    };
+    assert_eq!(piped(&["--prefix", "next"])["written"], 1);
+    assert_eq!(import(&target, &file)["written"], 1);
+    assert!(export(&target, &other.path().join("second.jsonl")) == first);
+    let before = stat(&target, "film");
+    assert_eq!(piped(&[])["unchanged"], 2);
+    assert_eq!(stat(&target, "film"), before);
+
+    let typed = before.iter().find(|value| value["content_type"] == "video/mp4").expect("carried");
+    assert!(typed["expires_at_ms"].is_u64());
+    target
+        .kv(&["conflicts", "resolve", "film", "--pick", typed["dot"].as_str().expect("text")])
+        .expect(0);
+    assert_eq!(stat(&target, "film")[0]["content_type"], "video/mp4");
+    assert_eq!(piped(&[])["written"], 0, "what was replaced does not return");
+    assert!(target.kv(&["get", "film"]).expect(0).stdout == films[1]);
+
+    target.kv(&["delete", "film"]).expect(0);
+    assert_eq!(piped(&[])["written"], 1);
+    assert_eq!(stat(&target, "film").len(), 3, "what was deleted does");
+
+    put(&source, &films[0], &[]);
+    assert_eq!(import(&source, &file)["written"], 1);
+    assert_eq!(stat(&source, "film").len(), 3, "pieces of the one that is there are passed over");
+}
+
+#[test]
+fn a_large_value_that_is_cut_or_damaged_in_the_input_is_not_shown() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    dev.kv_with_input(&["put", "film", "-"], &vec![0; 2 << 20]).expect(0);
+    let file = home.path().join("all.jsonl");
+    let whole = export(&dev, &file);
+    dev.kv(&["delete", "film"]).expect(0);
+    let cut = whole.lines().take(8).collect::<Vec<_>>().join("\n");
+    for (input, cause) in
+        [(cut, "the file cut"), (whole.replacen("AAAA", "AAAB", 1), "hash differs")]
+    {
+        let refused = dev.kv_with_input(&["import"], input.as_bytes()).expect(6);
+        assert!(refused.stderr.contains(cause), "{}", refused.stderr);
+        std::fs::write(&file, input).expect("written");
+        dev.kv(&["import", file.to_str().expect("UTF-8")]).expect(2);
+        dev.kv(&["stat", "film"]).expect(1);
+        assert!(!dev.kv(&["uploads", "ls"]).expect(0).text().contains("film"));
+    }
+}

@@ -85,7 +85,7 @@ pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) ->
 }
 
 /// Whether a key could not be read because it holds a large value, which the command has no use for.
-pub(crate) fn is_large(error: &OperationError) -> bool {
+fn is_large(error: &OperationError) -> bool {
     matches!(&error.kind, ErrorKind::Answered { error: RequestError::LargeValue, .. })
 }
 

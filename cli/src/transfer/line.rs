@@ -4,11 +4,14 @@
 //! {"format":"kvorum-export","version":2,"ends":true,"buckets":[{"name":"default","rule":"siblings"}]}
 //! {"bucket":"default","key":"greeting","value":"hello","written_ms":1700000000000,"content_type":"text/plain","tags":{"year":"2024"}}
 //! {"bucket":"default","key_base64":"/w==","value_base64":"AP8=","expires_at_ms":1800000000000}
-//! {"end":2}
+//! {"bucket":"default","key":"film","large":{"bytes":3,"hash":"..."}}
+//! {"piece":"AAEC"}
+//! {"end":4}
 //! ```
 //!
 //! Keys and values are any bytes, as text or as base64. Siblings are consecutive lines of one key. A counter, set, register or map is a *state*,
 //! which an import joins with what is there; its readable value is for people and other programs.
+//! The bytes of large values follow the last line of their key, in pieces, so that an import knows all siblings before it writes one.
 //! The last line counts the others, so that an incomplete export is noticed. Files of other programs may lack it, and `ends` with it.
 
 use std::collections::BTreeMap;
@@ -22,12 +25,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::encoding::{base64, from_base64};
+use crate::transfer::fingerprint::Fingerprint;
 
 /// The format in the first line.
 const FORMAT: &str = "kvorum-export";
 
-/// The version of the format. Files of later versions are refused. Version 2 tells about values; nothing else has changed.
+/// The version of the format. Files of later versions are refused. Version 2 tells about values, and has large ones.
 const VERSION: u32 = 2;
+
+/// Bytes of a large value in one line. Dozens of lines wait in memory.
+pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 
 /// The readable value of a counter, set, register or map.
 pub(crate) type Shows = fn(&Joined) -> Map<String, Value>;
@@ -61,7 +68,7 @@ struct Described {
 }
 
 /// Any other line.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -74,6 +81,10 @@ struct Line {
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    large: Option<Large>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    piece: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,11 +103,36 @@ struct Line {
     end: Option<u64>,
 }
 
+/// What stands for a large value in its line.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Large {
+    bytes: u64,
+    hash: String,
+}
+
+impl Large {
+    /// Checks that it is the only value of its line, in a bucket that takes it.
+    fn checked(&self, line: &Line, rule: MergeRule) -> Result<Fingerprint, &'static str> {
+        if rule != MergeRule::Siblings {
+            return Err("only a siblings bucket has large values");
+        }
+        if line.value.is_some() || line.value_base64.is_some() || self.bytes == 0 {
+            return Err("a large value has at least one byte, and all of them in pieces");
+        }
+        let hash =
+            u128::from_str_radix(&self.hash, 16).map_err(|_| "its hash is not 32 hex digits")?;
+        Ok(Fingerprint { bytes: self.bytes, hash })
+    }
+}
+
 /// One value of a key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Held {
     /// The stored bytes: of a client, with a stamp, or a state.
     pub(crate) stored: Bytes,
+    /// Of a large value, whose bytes come in pieces. `stored` is empty then.
+    pub(crate) large: Option<Fingerprint>,
     /// Wall-clock time in milliseconds since 1970 from which on it reads as deleted.
     pub(crate) expires_at_ms: Option<u64>,
     /// Whether it is the bytes of a client, without the stamp that the bucket may store.
@@ -108,7 +144,18 @@ pub(crate) struct Held {
 impl Held {
     /// The bytes of a client, of which nothing more is known.
     pub(crate) fn plain(bytes: impl Into<Bytes>) -> Held {
-        Held { stored: bytes.into(), expires_at_ms: None, plain: true, about: About::default() }
+        Held {
+            stored: bytes.into(),
+            large: None,
+            expires_at_ms: None,
+            plain: true,
+            about: About::default(),
+        }
+    }
+
+    /// The length and hash of its bytes, wherever they are.
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        self.large.unwrap_or_else(|| Fingerprint::of(&self.stored))
     }
 }
 
@@ -117,6 +164,8 @@ impl Held {
 pub(crate) enum Said {
     /// A value of a key.
     Holds(BucketName, Key, Held),
+    /// The next bytes of a large value.
+    Piece(Bytes),
     /// The last line, with the number of the others.
     End(u64),
 }
@@ -181,6 +230,9 @@ pub(crate) fn holds(
         bucket: Some(bucket.name.as_str().to_owned()),
         key,
         key_base64,
+        large: held
+            .large
+            .map(|Fingerprint { bytes, hash }| Large { bytes, hash: format!("{hash:032x}") }),
         expires_at_ms: held.expires_at_ms,
         written_ms: held.about.written_ms,
         tags: description.tags.into_iter().map(|tag| (tag.name, tag.value)).collect(),
@@ -188,6 +240,7 @@ pub(crate) fn holds(
         ..Line::default()
     };
     match bucket.settings.rule {
+        MergeRule::Siblings if held.large.is_some() => {}
         MergeRule::Siblings => (line.value, line.value_base64) = text_or_base64(&held.stored),
         MergeRule::LossyLww => {
             let stamped = Stamped::decode(held.stored.clone()).map_err(|bad| bad.to_string())?;
@@ -203,6 +256,11 @@ pub(crate) fn holds(
     Ok(text(&line))
 }
 
+/// The line of the next bytes of a large value.
+pub(crate) fn piece(bytes: &[u8]) -> String {
+    text(&Line { piece: Some(base64(bytes)), ..Line::default() })
+}
+
 /// The last line, after so many others.
 pub(crate) fn end(lines: u64) -> String {
     text(&Line { end: Some(lines), ..Line::default() })
@@ -213,9 +271,13 @@ pub(crate) fn end(lines: u64) -> String {
 /// # Errors
 /// What is wrong with it.
 pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said, String> {
-    let line: Line = serde_json::from_str(text).map_err(|error| not_json(&error))?;
+    let mut line: Line = serde_json::from_str(text).map_err(|error| not_json(&error))?;
     if let Some(lines) = line.end {
         return Ok(Said::End(lines));
+    }
+    if let Some(piece) = line.piece.take() {
+        let piece = from_base64(piece.as_bytes()).filter(|_| line == Line::default());
+        return Ok(Said::Piece(piece.ok_or("a piece is base64, and alone in its line")?.into()));
     }
     let name = line.bucket.as_deref();
     let bucket = match (name, buckets) {
@@ -226,27 +288,28 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said,
             .find(|bucket| bucket.name.as_str() == name)
             .ok_or_else(|| format!("the first line does not tell of a bucket {name}"))?,
     };
+    let rule = bucket.settings.rule;
+    let large = line.large.as_ref().map(|large| large.checked(&line, rule)).transpose()?;
     let key = bytes("key", line.key, line.key_base64)?;
     let key = Key::new(key.ok_or("it names no key")?).map_err(|invalid| invalid.to_string())?;
-    let value = bytes("value", line.value, line.value_base64)?;
-    let rule = bucket.settings.rule;
+    let value = bytes("value", line.value, line.value_base64)?.or(large.map(|_| Vec::new()));
     let expires_at_ms = line.expires_at_ms;
     let about = about(line.written_ms, line.content_type, line.tags)?;
     let held = match (value, line.state) {
         (Some(value), None) if !rule.is_mergeable() => match line.stamp_ms {
             Some(at_ms) if rule == MergeRule::LossyLww => {
                 let stored = Stamped { at_ms, value: value.into() }.encode();
-                Held { stored, expires_at_ms, plain: false, about }
+                Held { stored, large, expires_at_ms, plain: false, about }
             }
             Some(_) => return Err("only values of a lossy-lww bucket have a stamp".to_owned()),
-            None => Held { expires_at_ms, about, ..Held::plain(value) },
+            None => Held { large, expires_at_ms, about, ..Held::plain(value) },
         },
         (None, Some(state)) if rule.is_mergeable() => {
             if expires_at_ms.is_some() || line.stamp_ms.is_some() {
                 return Err(format!("a {} neither expires nor has a stamp", rule.name()));
             }
             let stored = state_of(rule, &state, line.shows.as_ref(), shows)?;
-            Held { stored, expires_at_ms: None, plain: false, about }
+            Held { stored, large, expires_at_ms: None, plain: false, about }
         }
         _ if rule.is_mergeable() => {
             return Err(format!(

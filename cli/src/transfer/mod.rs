@@ -2,7 +2,7 @@
 //!
 //! An export is lines of JSON ([`line`]) in a fixed order, so that equal clusters have equal exports: buckets by name, keys in order, siblings by
 //! their bytes. An import reads such lines or a table into entries ([`source`]), and writes only missing values ([`missing`]), so it can be
-//! repeated.
+//! repeated. A large value is known by its [`fingerprint`], and its bytes pass through in [`pieces`].
 //!
 //! Also carries single values of any size into files ([`partial`]), and shows how far they are.
 
@@ -22,9 +22,11 @@ use crate::cluster::explain;
 use crate::failure::Failure;
 use crate::output::{Output, Step, units};
 
+pub(crate) mod fingerprint;
 pub(crate) mod line;
 pub(crate) mod missing;
 pub(crate) mod partial;
+pub(crate) mod pieces;
 pub(crate) mod source;
 
 /// The most keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
@@ -143,13 +145,15 @@ pub(crate) struct Course {
     /// The number of keys, if it is known.
     total: Option<u64>,
     done: u64,
+    /// Bytes of large values so far.
+    carried: u64,
 }
 
 impl Course {
     /// Begins with `total` keys.
     pub(crate) fn begin(output: Output, title: &str, total: Option<u64>) -> Course {
         let step = Step::measured(output, title, total.unwrap_or(0));
-        Course { step, begun: Instant::now(), total, done: 0 }
+        Course { step, begun: Instant::now(), total, done: 0, carried: 0 }
     }
 
     /// One more key is done.
@@ -160,6 +164,13 @@ impl Course {
             let said = said(self.done, self.total, self.begun.elapsed());
             self.step.reach_saying(self.done, said);
         }
+    }
+
+    /// More bytes of a large value are done, whose key alone may take hours.
+    pub(crate) fn carry(&mut self, bytes: usize) {
+        self.carried += bytes as u64;
+        let bytes = bytes_said(self.carried, self.carried, None, self.begun.elapsed());
+        self.step.reach_saying(self.done, format!("{}, {bytes}", units::plural(self.done, "key")));
     }
 
     /// Ends it, and prints the result and the rate.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Chain, Cursor, Read};
 
+use bytes::Bytes;
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, Key};
 use kvorum_ring::KeyHash;
@@ -10,6 +11,16 @@ use kvorum_ring::KeyHash;
 use crate::output::units;
 use crate::transfer::LINE_BYTES;
 use crate::transfer::line::{self, Held, Said, Shows};
+use crate::transfer::pieces::Announced;
+
+/// What an input consists of.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Item<T = Entry> {
+    /// What a key is to hold.
+    Holds(T),
+    /// The next bytes of the large values of the last key.
+    Piece(Bytes),
+}
 
 /// One value for a key.
 #[derive(Debug, Clone, PartialEq)]
@@ -108,9 +119,9 @@ impl<R: BufRead> Source<R> {
 }
 
 impl<R: BufRead> Iterator for Source<R> {
-    type Item = Result<Entry, Wrong>;
+    type Item = Result<Item, Wrong>;
 
-    fn next(&mut self) -> Option<Result<Entry, Wrong>> {
+    fn next(&mut self) -> Option<Result<Item, Wrong>> {
         match self {
             Source::Export(export) => export.next(),
             Source::Table(table) => table.next(),
@@ -125,8 +136,11 @@ pub(crate) struct Export<R> {
     buckets: Vec<Bucket>,
     /// How many lines were read.
     line: u64,
-    /// How many of them had a value.
+    /// How many of them had a value or a piece.
     said: u64,
+    announced: Announced,
+    /// The key of the line before, of which more siblings may come.
+    last: Option<(BucketName, Key)>,
     /// Whether the last line has yet to come.
     ends: bool,
     is_over: bool,
@@ -135,7 +149,17 @@ pub(crate) struct Export<R> {
 impl<R: BufRead> Export<R> {
     fn open(input: Input<R>, shows: Shows) -> Result<Export<R>, Wrong> {
         let (buckets, is_over) = (Vec::new(), false);
-        let mut export = Export { input, shows, buckets, line: 0, said: 0, ends: false, is_over };
+        let mut export = Export {
+            input,
+            shows,
+            buckets,
+            line: 0,
+            said: 0,
+            announced: Announced::default(),
+            last: None,
+            ends: false,
+            is_over,
+        };
         let (line, head) = export.object()?.unwrap_or_default();
         let read = line::read_head(&head).map_err(|cause| Wrong { line, cause });
         (export.buckets, export.ends) = read?;
@@ -176,7 +200,7 @@ impl<R: BufRead> Export<R> {
         }
     }
 
-    fn next(&mut self) -> Option<Result<Entry, Wrong>> {
+    fn next(&mut self) -> Option<Result<Item, Wrong>> {
         while !self.is_over {
             let (line, text) = match self.object() {
                 Ok(Some(object)) => object,
@@ -187,7 +211,19 @@ impl<R: BufRead> Export<R> {
             match line::read(&text, &self.buckets, self.shows) {
                 Ok(Said::Holds(bucket, key, held)) => {
                     self.said += 1;
-                    return Some(Ok(Entry { line, bucket, key, held }));
+                    let this = Some((bucket.clone(), key.clone()));
+                    let before = if self.last == this { Ok(()) } else { self.announced.end() };
+                    self.last = this;
+                    if let Some(large) = held.large {
+                        self.announced.add(line, large);
+                    }
+                    let entry = Entry { line, bucket, key, held };
+                    return before.map_or_else(wrong, |()| Some(Ok(Item::Holds(entry))));
+                }
+                Ok(Said::Piece(piece)) => {
+                    (self.said, self.last) = (self.said + 1, None);
+                    let taken = self.announced.take(&piece);
+                    return taken.map_or_else(wrong, |()| Some(Ok(Item::Piece(piece))));
                 }
                 Ok(Said::End(lines)) => {
                     self.is_over = true;
@@ -209,7 +245,7 @@ impl<R: BufRead> Export<R> {
                 "the last line is missing: the export was broken off, or the file cut".to_owned();
             return Some(Err(Wrong { line: self.line, cause }));
         }
-        None
+        self.announced.end().err().map(|cause| Err(Wrong { line: self.line, cause }))
     }
 }
 
@@ -260,7 +296,7 @@ impl<R: BufRead> Table<R> {
         Ok(Table { rows, bucket, separator, columns, key, value, seen, is_over: false })
     }
 
-    fn next(&mut self) -> Option<Result<Entry, Wrong>> {
+    fn next(&mut self) -> Option<Result<Item, Wrong>> {
         while !self.is_over {
             let (line, text) = match next_text(&mut self.rows)? {
                 Ok(row) => row,
@@ -272,7 +308,7 @@ impl<R: BufRead> Table<R> {
             };
             let entry = self.entry(line, &text).map_err(|cause| Wrong { line, cause });
             if let Some(entry) = entry.transpose() {
-                return Some(entry);
+                return Some(entry.map(Item::Holds));
             }
         }
         None
@@ -480,7 +516,8 @@ fn quoted_cell(text: &str) -> Result<(String, &str), &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Entry, Rows, SEPARATORS, Source, TableOptions, cells};
+    use super::{Item, Rows, SEPARATORS, Source, TableOptions, cells};
+    use crate::transfer::fingerprint::Fingerprint;
 
     fn options() -> TableOptions {
         let bucket = "shop".parse().expect("a name");
@@ -493,9 +530,12 @@ mod tests {
             Ok(source) => source,
             Err(wrong) => return vec![wrong.to_string()],
         };
-        let said = |entry: Entry| {
-            let value = entry.held.stored.escape_ascii();
-            format!("{} {} {}={value}", entry.line, entry.bucket, entry.key)
+        let said = |item: Item| match item {
+            Item::Piece(piece) => piece.escape_ascii().to_string(),
+            Item::Holds(entry) => {
+                let value = entry.held.stored.escape_ascii();
+                format!("{} {} {}={value}", entry.line, entry.bucket, entry.key)
+            }
         };
         source.map(|entry| entry.map_or_else(|wrong| wrong.to_string(), said)).collect()
     }
@@ -597,6 +637,27 @@ mod tests {
         assert!(read(b"{\"version\":2}")[0].contains("does not name the format"));
         let later = HEAD.replace("\"version\":1", "\"version\":3");
         assert!(read(later.as_bytes())[0].contains("later version"));
+    }
+
+    #[test]
+    fn the_last_piece_of_a_large_value_comes_only_if_all_of_it_is_right() {
+        let hash = Fingerprint::of(b"abcdef").hash;
+        let large = &format!(r#"{{"key":"a","large":{{"bytes":6,"hash":"{hash:032x}"}}}}"#);
+        let (abc, def) = (r#"{"piece":"YWJj"}"#, r#"{"piece":"ZGVm"}"#);
+        let (sibling, other) = (r#"{"key":"a","value":"1"}"#, r#"{"key":"z","value":"1"}"#);
+        let read = |lines: &[&str]| read(format!("{HEAD}\n{}", lines.join("\n")).as_bytes());
+        assert_eq!(read(&[large, sibling, abc, def]), ["2 b a=", "3 b a=1", "abc", "def"]);
+        for (lines, cause) in [
+            (&[large, abc, abc][..], "hash differs"),
+            (&[large, abc, r#"{"piece":"ZGVmZw=="}"#], "hash differs"),
+            (&[large, abc], "line 2 are missing"),
+            (&[large, other], "line 2 are missing"),
+            (&[large, abc, sibling], "line 2 are missing"),
+            (&[other, abc], "belongs to no value"),
+            (&[r#"{"key":"a","piece":"YWJj"}"#], "alone in its line"),
+        ] {
+            assert!(read(lines).last().expect("a line").contains(cause), "{lines:?}");
+        }
     }
 
     fn rows(text: &str) -> Vec<(u64, String)> {

@@ -11,7 +11,7 @@ use kvorum_client::bucket::Reply;
 use kvorum_protocol::explain::{Explanation, Sibling, explain};
 use kvorum_protocol::limits::LIST_PAGE_ITEMS;
 use kvorum_protocol::message::{GetDone, GetValue, ListItem, WriteMode};
-use kvorum_protocol::{BucketName, Context, MergeRule};
+use kvorum_protocol::{About, BucketName, Context, MergeRule};
 use serde_json::{Value, json};
 
 use crate::args::{ConnectionArguments, KeyArguments, WriteArguments};
@@ -412,7 +412,9 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
     let context = options.context.clone().or_else(|| shown.read.context.clone());
     let context = context.unwrap_or(Context::EMPTY);
     let key = &options.key.key;
-    let mut request = put::store(&bucket, key, content, bytes, output).context(context);
+    let description = chosen.and_then(|chosen| chosen.about.description.clone());
+    let request = put::store(&bucket, key, content, bytes, output).context(context);
+    let mut request = request.about(About { written_ms: None, description });
     if let Some(at_ms) = chosen.and_then(|chosen| chosen.expires_at_ms) {
         request = request.expires_at_ms(at_ms);
     }

@@ -6,11 +6,12 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::Client;
-use kvorum_protocol::message::Bucket;
+use kvorum_client::{Client, OperationError};
+use kvorum_protocol::message::{Bucket, GetValue, RequestError};
 use kvorum_protocol::{BucketName, Key, MergeRule};
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -18,11 +19,11 @@ use tokio::sync::mpsc;
 
 use crate::args::ConnectionArguments;
 use crate::cluster::connect::connect;
-use crate::cluster::explain;
 use crate::encoding::key_text;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, units};
+use crate::transfer::fingerprint::Fingerprint;
 use crate::transfer::line::{self, Held};
 use crate::transfer::{Course, Pages, UnderWay, deadline, failed};
 use crate::verb::merged;
@@ -61,9 +62,6 @@ impl ExportArguments {
     }
 }
 
-/// Large keys that are named. All are counted.
-const LARGE_NAMED: u64 = 100;
-
 /// Lines that wait for a slow reader.
 const LINES_WAITING: usize = 64;
 
@@ -82,12 +80,12 @@ pub(super) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
         sink,
         lines: 0,
         keys: 0,
-        large: 0,
-        output,
+        values: 0,
+        deadline: deadline(&options.connection),
         course: Course::begin(output, "Exporting", total),
     };
     let written = export.write(&buckets, options).await;
-    let Export { sink, lines, keys, large, course, .. } = export;
+    let Export { sink, values, keys, course, .. } = export;
     // The writer reports why it does not take lines any more.
     let (is_written, closed) = (written.is_ok(), sink.close(written.is_ok()));
     if !is_written && closed.is_ok() {
@@ -99,20 +97,10 @@ pub(super) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     })?;
     course.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if let Some(path) = file.filter(|_| output.is_json()) {
-        let counts = json!({ "file": path, "keys": keys, "values": lines, "bytes": bytes, "large_keys": large });
+        let counts = json!({ "file": path, "keys": keys, "values": values, "bytes": bytes });
         output.json(&counts)?;
     }
-    match large {
-        0 => Ok(ExitCode::Success),
-        _ => Err(left_out(large)),
-    }
-}
-
-/// The failure when keys are not in the export, which has all others.
-fn left_out(large: u64) -> Failure {
-    let keys = units::plural(large, "key");
-    let what = format!("{keys} left out: an export holds values up to 1 MiB");
-    Failure::new(ExitCode::LargeLeftOut, what).advise("kv get KEY --file FILE copies a larger one.")
+    Ok(ExitCode::Success)
 }
 
 /// The buckets of these names, or all, ascending.
@@ -153,66 +141,33 @@ struct Export {
     /// Written behind the first one.
     lines: u64,
     keys: u64,
-    /// Keys with a large value, which no line can hold.
-    large: u64,
-    output: Output,
+    values: u64,
+    deadline: Duration,
     course: Course,
 }
 
-/// A key with what it holds; nothing is said of a large value.
-type Read = (Key, Outcome<Option<Vec<Held>>>);
+/// A key with what it holds.
+type Read = (Key, Outcome<Vec<GetValue>>);
 
 impl Export {
     async fn write(&mut self, buckets: &[Bucket], options: &ExportArguments) -> Outcome<()> {
         self.sink.line(line::head(buckets)).await?;
         for bucket in buckets {
-            self.write_bucket(bucket, &options.prefix(), options).await?;
+            self.write_bucket(bucket, &options.prefix()).await?;
         }
         self.sink.line(line::end(self.lines)).await
     }
 
-    async fn write_bucket(
-        &mut self,
-        described: &Bucket,
-        prefix: &Bytes,
-        options: &ExportArguments,
-    ) -> Outcome<()> {
-        let deadline = deadline(&options.connection);
+    async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
         let bucket = self.client.bucket_named(described.name.clone());
-        let mut pages = Pages::new(&bucket, prefix, deadline);
+        let mut pages = Pages::new(&bucket, prefix, self.deadline);
         let mut reads: UnderWay<Read> = UnderWay::new();
         loop {
             let page = pages.next().await;
             let page = page.map_err(|error| failed("list keys", &error, &self.client))?;
             let Some(page) = page else { break };
             for item in page {
-                let (client, bucket, rule) =
-                    (self.client.clone(), bucket.clone(), described.settings.rule);
-                let read = async move {
-                    let read =
-                        bucket.get_stored(item.key.to_bytes()).deadline(deadline).send().await;
-                    let doing = || format!("read {}", key_text(&item.key));
-                    if read.as_ref().is_err_and(explain::is_large) {
-                        return (item.key, Ok(None));
-                    }
-                    let read = read.map_err(|error| failed(&doing(), &error, &client));
-                    let held = read.map(|read| {
-                        let plain = rule == MergeRule::Siblings;
-                        let values = read.answer.values.into_iter();
-                        let mut held: Vec<Held> = values
-                            .map(|value| Held {
-                                stored: value.value,
-                                expires_at_ms: value.expires_at_ms,
-                                plain,
-                                about: value.about,
-                            })
-                            .collect();
-                        // Their dots differ from cluster to cluster.
-                        held.sort();
-                        Some(held)
-                    });
-                    (item.key, held)
-                };
+                let read = self.read(&bucket, item.key);
                 for read in reads.begin(item.value_bytes, read).await {
                     self.write_key(described, read).await?;
                 }
@@ -224,29 +179,88 @@ impl Export {
         Ok(())
     }
 
+    fn read(&self, bucket: &kvorum_client::Bucket, key: Key) -> impl Future<Output = Read> + use<> {
+        let client = self.client.clone();
+        let request = bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
+        async move {
+            let values = request.send().await.map(|read| read.answer.values);
+            let values = values.map_err(|error| unread(&key, &error, &client));
+            (key, values)
+        }
+    }
+
     /// Writes the lines of a key. One that was deleted since it was listed, or has expired, has none.
-    async fn write_key(&mut self, bucket: &Bucket, (key, held): Read) -> Outcome<()> {
-        let Some(held) = held? else {
-            self.large += 1;
-            // Many would hide what else is said.
-            if self.large <= LARGE_NAMED {
-                let (key, bucket) = (key_text(&key), &bucket.name);
-                self.output.remark(&format!("kv: {key} in {bucket} is large, and left out"));
-            }
-            return Ok(());
-        };
-        self.keys += u64::from(!held.is_empty());
-        for held in held {
-            let line = line::holds(bucket, &key, &held, merged::shown);
+    async fn write_key(&mut self, described: &Bucket, (key, values): Read) -> Outcome<()> {
+        let bucket = self.client.bucket_named(described.name.clone());
+        let mut values = values?;
+        // The keys before it may have taken long, and the bytes of a value do not outlast it.
+        if values.iter().any(|value| value.large.is_some()) {
+            values = self.read(&bucket, key.clone()).await.1?;
+        }
+        let mut siblings = Vec::new();
+        for value in values {
+            let large = match value.large.is_some() && value.size() > 0 {
+                true => Some(Fingerprint::of_value(&bucket, &key, &value).await),
+                false => None,
+            };
+            let held = Held {
+                stored: value.value.clone(),
+                large: large.transpose().map_err(|error| unread(&key, &error, &self.client))?,
+                expires_at_ms: value.expires_at_ms,
+                plain: described.settings.rule == MergeRule::Siblings,
+                about: value.about.clone(),
+            };
+            siblings.push((held, value));
+        }
+        // Their dots differ from cluster to cluster.
+        siblings.sort_by(|one, other| one.0.cmp(&other.0));
+        for (held, _) in &siblings {
+            let line = line::holds(described, &key, held, merged::shown);
             let line = line.map_err(|cause| {
                 Failure::new(ExitCode::Damaged, format!("{}: {cause}", key_text(&key)))
             })?;
-            self.sink.line(line).await?;
-            self.lines += 1;
+            self.line(line).await?;
         }
+        for (_, value) in siblings.iter().filter(|(held, _)| held.large.is_some()) {
+            self.write_pieces(&bucket, &key, value).await?;
+        }
+        self.keys += u64::from(!siblings.is_empty());
+        self.values += siblings.len() as u64;
         self.course.advance();
         Ok(())
     }
+
+    async fn write_pieces(
+        &mut self,
+        bucket: &kvorum_client::Bucket,
+        key: &Key,
+        value: &GetValue,
+    ) -> Outcome<()> {
+        let client = self.client.clone();
+        let unread = |error| unread(key, &error, &client);
+        let open = bucket.open(key.to_bytes(), value).deadline(self.deadline);
+        let mut reader = open.send().await.map_err(unread)?;
+        if reader.value().dot != value.dot {
+            let what = format!("cannot read {}: {}", key_text(key), RequestError::Replaced);
+            return Err(Failure::new(ExitCode::Conflict, what));
+        }
+        while let Some(bytes) = reader.next().await.map_err(unread)? {
+            for piece in bytes.chunks(line::PIECE_BYTES) {
+                self.line(line::piece(piece)).await?;
+                self.course.carry(piece.len());
+            }
+        }
+        Ok(())
+    }
+
+    async fn line(&mut self, line: String) -> Outcome<()> {
+        self.lines += 1;
+        self.sink.line(line).await
+    }
+}
+
+fn unread(key: &Key, error: &OperationError, client: &Client) -> Failure {
+    failed(&format!("read {}", key_text(key)), error, client)
 }
 
 /// Writes the lines, in a thread: requests must not wait for a slow reader.

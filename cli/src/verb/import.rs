@@ -12,7 +12,8 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use kvorum_client::{Client, ErrorKind, OperationError};
+use kvorum_client::{Client, ErrorKind, OperationError, PutError};
+use kvorum_protocol::limits::{PART_BYTES, PIECE_BYTES};
 use kvorum_protocol::message::{ArgumentKind, Bucket};
 use kvorum_protocol::{BucketName, Key, RequestError};
 use serde_json::json;
@@ -26,7 +27,8 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{Output, units};
 use crate::transfer::line::Held;
 use crate::transfer::missing::{Done, Existing, Manner, make_hold};
-use crate::transfer::source::{Entry, Source, TableOptions, Wrong};
+use crate::transfer::pieces::Feed;
+use crate::transfer::source::{Entry, Item, Source, TableOptions, Wrong};
 use crate::transfer::{Course, UnderWay, deadline, failed};
 use crate::verb::merged;
 
@@ -115,7 +117,7 @@ impl ImportArguments {
     }
 }
 
-/// Keys that wait to be written.
+/// Keys or pieces that wait to be written.
 const KEYS_WAITING: usize = 16;
 
 /// The most wrong lines that are printed, and the most keys that may fail before the import ends.
@@ -173,7 +175,9 @@ struct Keys {
     buckets: Vec<BucketName>,
     prefix: Bytes,
     /// Read, and behind the key that was given last.
-    next: Option<Result<Entry, Wrong>>,
+    next: Option<Result<Item, Wrong>>,
+    /// The last key is not to be imported, nor are its pieces.
+    skips: bool,
 }
 
 impl Keys {
@@ -182,7 +186,13 @@ impl Keys {
         let file = file.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
         let source = Source::open(BufReader::new(file), &options.table(), merged::shown);
         let source = source.map_err(|wrong| Failure::usage(format!("{name}: {wrong}")))?;
-        Ok(Keys { source, buckets: options.buckets.clone(), prefix: options.prefix(), next: None })
+        Ok(Keys {
+            source,
+            buckets: options.buckets.clone(),
+            prefix: options.prefix(),
+            next: None,
+            skips: false,
+        })
     }
 
     fn is_chosen(&self, entry: &Entry) -> bool {
@@ -192,21 +202,26 @@ impl Keys {
 }
 
 impl Iterator for Keys {
-    type Item = Result<Wanted, Wrong>;
+    type Item = Result<Item<Wanted>, Wrong>;
 
-    fn next(&mut self) -> Option<Result<Wanted, Wrong>> {
+    fn next(&mut self) -> Option<Result<Item<Wanted>, Wrong>> {
         let mut wanted: Option<Wanted> = None;
         loop {
             let entry = match self.next.take().or_else(|| self.source.next()) {
-                Some(Ok(entry)) if !self.is_chosen(&entry) => continue,
-                Some(Ok(entry)) => entry,
+                Some(Ok(Item::Holds(entry))) => entry,
+                Some(Ok(Item::Piece(_))) if self.skips => continue,
+                Some(Ok(Item::Piece(piece))) if wanted.is_none() => {
+                    return Some(Ok(Item::Piece(piece)));
+                }
                 Some(Err(wrong)) if wanted.is_none() => return Some(Err(wrong)),
-                wrong => {
-                    self.next = wrong;
-                    return wanted.map(Ok);
+                other => {
+                    self.next = other;
+                    return wanted.map(Item::Holds).map(Ok);
                 }
             };
+            self.skips = !self.is_chosen(&entry);
             match &mut wanted {
+                _ if self.skips => {}
                 None => {
                     let Entry { line, bucket, key, held } = entry;
                     wanted = Some(Wanted { line, bucket, key, held: vec![held] });
@@ -219,8 +234,8 @@ impl Iterator for Keys {
                     same.held.push(entry.held);
                 }
                 Some(_) => {
-                    self.next = Some(Ok(entry));
-                    return wanted.map(Ok);
+                    self.next = Some(Ok(Item::Holds(entry)));
+                    return wanted.map(Item::Holds).map(Ok);
                 }
             }
         }
@@ -235,7 +250,8 @@ fn check(keys: Keys, name: &str) -> Outcome<u64> {
     let (mut good, mut wrong) = (0, Vec::new());
     for read in keys {
         match read {
-            Ok(_) => good += 1,
+            Ok(Item::Holds(_)) => good += 1,
+            Ok(Item::Piece(_)) => {}
             Err(line) => wrong.push(line),
         }
     }
@@ -335,13 +351,17 @@ impl Import {
             }
         });
         let mut writes: UnderWay<Ended> = UnderWay::new();
-        let mut wrong = None;
+        let (mut wrong, mut feed) = (None, Feed::default());
         while let Some(next) = wanted.recv().await {
             match next {
                 Err(line) => wrong = Some(line),
-                Ok(wanted) => {
-                    let bytes = wanted.held.iter().map(|held| held.stored.len() as u64).sum();
-                    let write = self.key(wanted);
+                Ok(Item::Piece(piece)) => {
+                    self.course.carry(piece.len());
+                    feed.give(piece).await;
+                }
+                Ok(Item::Holds(wanted)) => {
+                    let bytes = wanted.held.iter().map(memory).sum();
+                    let write = self.key(wanted, &mut feed);
                     writes.begin(bytes, write).await.into_iter().for_each(|ended| self.note(ended));
                 }
             }
@@ -349,28 +369,39 @@ impl Import {
                 break;
             }
         }
+        drop(feed);
         while let Some(ended) = writes.next().await {
             self.note(ended);
         }
         wrong
     }
 
-    fn key(&self, wanted: Wanted) -> impl Future<Output = Ended> + Send + 'static {
+    fn key(&self, wanted: Wanted, feed: &mut Feed) -> impl Future<Output = Ended> + Send + use<> {
         let client = self.client.clone();
         let named = self.buckets.iter().find(|(name, _)| *name == wanted.bucket);
         let manner = named.expect("a line of another bucket is wrong, or not chosen").1;
+        let Wanted { line, bucket, key, held } = wanted;
+        let now_ms = units::now_ms();
+        let (mut incoming, held): (Vec<_>, Vec<_>) = held
+            .into_iter()
+            .map(|held| (held.large.map(|large| feed.open(large.bytes)), held))
+            .filter(|(_, held)| held.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms))
+            .unzip();
         async move {
-            let Wanted { line, bucket, key, mut held } = wanted;
-            let now_ms = units::now_ms();
-            held.retain(|held| held.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
             if held.is_empty() {
                 return (line, Ok(None));
             }
-            let done = make_hold(&client.bucket_named(bucket), &key, &held, manner).await;
+            let done =
+                make_hold(&client.bucket_named(bucket), &key, &held, &mut incoming, manner).await;
             let doing = || format!("import {} (line {line})", key_text(&key));
             let done = match done {
-                Err(error) if has_expired(&error) => Ok(None),
-                done => done.map(Some).map_err(|error| failed(&doing(), &error, &client)),
+                Ok(done) => Ok(Some(done)),
+                Err(PutError::Operation(error)) if has_expired(&error) => Ok(None),
+                Err(PutError::Operation(error)) => Err(failed(&doing(), &error, &client)),
+                // Siblings of it may have been written.
+                Err(error) => {
+                    Err(Failure::new(ExitCode::Unknown, format!("cannot {}: {error}", doing())))
+                }
             };
             (line, done)
         }
@@ -389,10 +420,17 @@ impl Import {
     }
 }
 
+/// Bytes of memory that it takes to write a value, about.
+fn memory(held: &Held) -> u64 {
+    held.large.map_or(held.stored.len() as u64, |large| {
+        large.bytes.clamp(PIECE_BYTES.into(), PART_BYTES.into())
+    })
+}
+
 /// Whether a value expired on its way.
 fn has_expired(error: &OperationError) -> bool {
     let expired = RequestError::InvalidArgument { argument: ArgumentKind::Expired };
-    matches!(&error.kind, ErrorKind::Answered { error, .. } if *error == expired)
+    matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
 }
 
 /// What became of the keys.
@@ -452,6 +490,8 @@ impl Tally {
             format!("{count} could not be imported, and the import ended there"),
         );
         let failure = failure.detail("done", counts);
+        let failure =
+            wrong.iter().fold(failure, |failure, wrong| failure.advise(format!("{name}: {wrong}")));
         let failure = failures.iter().fold(failure, |failure, one| {
             one.advice().iter().fold(failure.advise(one.message()), |failure, advice| {
                 failure.advise(format!("  {advice}"))

@@ -115,7 +115,7 @@ impl Bucket {
     /// [`Operation::Restore`]: kvorum_protocol::mergeable::Operation::Restore
     pub fn get_stored(&self, key: impl Into<Bytes>) -> StoredRequest {
         let settings = Settings::new(&self.client);
-        StoredRequest { bucket: self.clone(), key: key.into(), settings }
+        StoredRequest { bucket: self.clone(), key: key.into(), any_size: false, settings }
     }
 
     /// Collects what each owner and fallback of a key knows about it;
@@ -606,10 +606,17 @@ impl ListRequest {
 pub struct StoredRequest {
     bucket: Bucket,
     key: Bytes,
+    any_size: bool,
     settings: Settings,
 }
 
 impl StoredRequest {
+    /// As [`GetRequest::any_size`].
+    pub fn any_size(mut self) -> StoredRequest {
+        self.any_size = true;
+        self
+    }
+
     /// Sends it. No value is a success: see [`GetDone::complete`].
     ///
     /// # Errors
@@ -622,6 +629,7 @@ impl StoredRequest {
             Response::Stored(done) => Some(get_done(done)),
             _ => None,
         };
-        self.settings.read(&self.bucket, Request::GetStored(get), accept).send().await
+        let ready = self.settings.read(&self.bucket, Request::GetStored(get), accept);
+        Ready { call: Call { any_size: self.any_size, ..ready.call }, ..ready }.send().await
     }
 }
