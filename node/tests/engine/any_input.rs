@@ -225,7 +225,16 @@ impl World {
             1 => Request::AbortUpload(UploadRequest { bucket, key, upload, options }),
             2 => {
                 let (prefix, after) = (Bytes::new(), None);
-                let list = List { bucket, prefix, after, limit: 3, partial: false, options };
+                let list = List {
+                    bucket,
+                    prefix,
+                    after,
+                    limit: 3,
+                    partial: false,
+                    options,
+                    delimiter: Bytes::new(),
+                    quorum: false,
+                };
                 Request::Uploads(list)
             }
             _ => {
@@ -265,6 +274,8 @@ impl World {
                 limit: self.dice.pick(&[0, 3]),
                 partial: self.dice.one_in(2),
                 options,
+                delimiter: Bytes::new(),
+                quorum: false,
             }),
             10 => Request::Why(Why { bucket, key, options }),
             0..=2 => {
@@ -285,6 +296,8 @@ impl World {
                     limit,
                     partial,
                     options,
+                    delimiter: Bytes::new(),
+                    quorum: false,
                 })
             }
             7 => {
@@ -350,7 +363,7 @@ impl World {
                 (true, 0) => (actor, Change::Begin { begun_ms: self.now.wall_ms }),
                 _ => (actor, change),
             };
-            if let Ok(minted) = set.mint(actor, replaces, change, operation, About::default()) {
+            if let Ok(minted) = set.mint(actor, replaces, change, operation) {
                 set = minted.set;
             }
         }
@@ -447,18 +460,18 @@ impl World {
                 PeerMessage::Forwarded { response: Box::new(response), stamp: 0 }
             }
             9 => {
-                let partitions = vec![self.record().partition];
-                let (bucket, prefix) = (bucket(), Bytes::new());
                 let range = PeerScan {
                     class: ClassId(0),
-                    partitions,
-                    bucket,
-                    prefix,
+                    partitions: vec![self.record().partition],
+                    bucket: bucket(),
+                    prefix: Bytes::new(),
                     after: None,
                     limit: 9,
                     siblings_only: false,
                     unexpired_only: false,
                     uploads_only: false,
+                    delimiter: Bytes::new(),
+                    digests: false,
                 };
                 PeerMessage::Scan { scan: 0, range: Box::new(range), deadline_ms }
             }
@@ -468,6 +481,7 @@ impl World {
                     siblings: 1,
                     value_bytes: 1,
                     uploads: Vec::new(),
+                    digest: None,
                 }];
                 let page = ScanOutcome::Page(PeerPage {
                     entries,
@@ -749,7 +763,7 @@ impl World {
             }
             StoreWrite::Update { replaces, change, operation, about } => {
                 let actor = if matches!(change, Change::Begin { .. }) { 10 } else { 9 };
-                match held.mint(Actor(actor), replaces, change, operation, about) {
+                match held.mint_about(Actor(actor), replaces, change, operation, about) {
                     Ok(minted) => {
                         let set = EncodedSet::new(&minted.set);
                         let minted = Some(MintedDot { dot: minted.dot, replaced: minted.replaced });
