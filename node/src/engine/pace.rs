@@ -40,6 +40,19 @@ struct Lane {
     next_ns: u64,
     /// When it last asked for one.
     asked_ns: u64,
+    /// While it waits because of a large step: the nanoseconds for each step by which that wait was reckoned.
+    charged_ns: Option<u64>,
+}
+
+impl Lane {
+    /// Reckons what is left of that wait by the present pace. A part of a large value is thousands of steps, and the pace may be many times
+    /// higher or lower before they are paid off.
+    fn reckon(&mut self, now: Now, interval_ns: u64) {
+        let left_ns = self.next_ns.saturating_sub(now.mono_ns);
+        let Some(charged_ns) = self.charged_ns.take().filter(|_| left_ns > 0) else { return };
+        let left_ns = left_ns.saturating_mul(interval_ns) / charged_ns.max(1);
+        (self.next_ns, self.charged_ns) = (now.mono_ns.saturating_add(left_ns), Some(interval_ns));
+    }
 }
 
 /// Decides when each step of background work may start.
@@ -102,6 +115,7 @@ impl Scheduler {
         let interval_ns = self.interval_ns(now);
         let lane = self.lanes.entry(kind).or_default();
         lane.asked_ns = now.mono_ns;
+        lane.reckon(now, interval_ns);
         let due_ns = lane.next_ns.max(now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS));
         if due_ns > now.mono_ns {
             self.pace.fall_short();
@@ -126,6 +140,8 @@ impl Scheduler {
         let more = bytes as u64 / limits::STEP_BYTES;
         let interval_ns = self.interval_ns(now);
         if let Some(lane) = self.lanes.get_mut(&kind).filter(|_| more > 0) {
+            lane.reckon(now, interval_ns);
+            lane.charged_ns = Some(interval_ns);
             lane.next_ns = lane.next_ns.saturating_add(interval_ns.saturating_mul(more));
         }
     }
@@ -606,6 +622,7 @@ impl Engine {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_protocol::message::TaskKind;
     use kvorum_store::Now;
     use kvorum_store::clock::NS_PER_MS;
 
@@ -705,6 +722,23 @@ mod tests {
         assert_eq!(tasks.upkeep(node.now).scrub_percent, 25);
         node.now.mono_ns = tasks.pace.yields_until_ns().expect("it fell");
         assert_eq!(tasks.upkeep(node.now).scrub_percent, 100);
+    }
+
+    #[test]
+    fn a_large_step_is_paid_off_as_fast_as_the_pace_rises() {
+        let took_ms = |most_per_s| {
+            let options = PaceOptions { most_per_s, ..PaceOptions::default() };
+            let (mut tasks, mut now) = (Scheduler::new(options, false), Now::default());
+            for _ in 0..9 {
+                while let Err(at_ns) = tasks.begin(now, (TaskKind::Mendings, None)) {
+                    now = Now { mono_ns: at_ns, wall_ms: at_ns / NS_PER_MS };
+                }
+                tasks.charge(now, TaskKind::Mendings, 64 << 20);
+            }
+            now.mono_ns / NS_PER_MS
+        };
+        let (rising_ms, steady_ms) = (took_ms(limits::STEPS_MOST_PER_S), took_ms(1_000));
+        assert!(rising_ms < 7_000 && steady_ms > 65_000, "{rising_ms} and {steady_ms} ms");
     }
 
     #[test]
