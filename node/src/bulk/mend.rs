@@ -1,10 +1,10 @@
 //! Mending a part: fragments that are missing are computed from the others, and given to nodes that have few.
 //!
 //! The pieces are read like those of any reader, cut again, and written at their new holders. They are sealed there only if all of them together
-//! have the hash of the part.
+//! have the hash of the part. The task answers only if a fragment was sealed.
 
 use bytes::Bytes;
-use kvorum_protocol::message::{GetRange, Request, RequestOptions, Response, TaskKind};
+use kvorum_protocol::message::{GetRange, Nothing, Request, RequestOptions, Response, TaskKind};
 use kvorum_protocol::{Actor, ContentHash, OperationId, Part, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::{FragmentHead, FragmentName};
@@ -22,8 +22,6 @@ pub(super) struct Mend {
     number: u32,
     part: Part,
     moves: Vec<Move>,
-    /// Different fragments that are left.
-    left: usize,
     /// The hashes of the pieces that were written.
     pieces: Vec<ContentHash>,
     is_sealing: bool,
@@ -34,13 +32,8 @@ impl Mend {
         (key, upload): (RecordKey, Actor),
         (number, part): (u32, Part),
         moves: Vec<Move>,
-        left: usize,
     ) -> Mend {
-        Mend { key, upload, number, part, moves, left, pieces: Vec::new(), is_sealing: false }
-    }
-
-    pub(super) fn left(&self) -> usize {
-        self.left
+        Mend { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
     }
 
     /// Reads the next piece, or seals after the last one.
@@ -138,7 +131,10 @@ impl Task for Mend {
             true if self.is_sealing || self.moves.is_empty() => {
                 let (key, upload) = (self.key.key_hash(), self.upload);
                 turn.located.forget(UploadName { key, upload });
-                Progress::Done
+                match self.moves.is_empty() {
+                    true => Progress::Done,
+                    false => turn.answer(Response::Done(Nothing {})),
+                }
             }
             true => self.go_on(turn),
         }

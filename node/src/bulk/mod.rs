@@ -357,8 +357,8 @@ impl Bulk {
             self.alarms.remove(&(at_ns, task));
             self.turn(now, task, Event::Deadline);
         }
-        if let Some(upload) = self.round.next(now, self.options.round_ms, &self.holder) {
-            self.start(now, Origin::Round, 0, Box::new(Tend::new(upload)), 0);
+        if let Some(visit) = self.round.next(now, self.options.round_ms, &self.holder) {
+            self.start(now, Origin::Round, 0, Box::new(Tend::new(visit)), 0);
         }
         let scrubbed = self.holder.look_after(now, &self.options);
         for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
@@ -620,6 +620,7 @@ fn turn_of<'a>(
         located: &mut bulk.located,
         draws: &mut bulk.draws,
         holder: &mut bulk.holder,
+        round: &mut bulk.round,
         alarm_ns,
         open,
         questions: VecDeque::new(),

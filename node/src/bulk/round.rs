@@ -1,6 +1,13 @@
-//! The rounds in which a node looks after all uploads that it holds fragments of, one after the other. What somebody orders comes first.
+//! The rounds in which a node looks after all uploads that it holds fragments of, one after the other.
+//!
+//! A round mends nothing: it notes what is to be mended, by its [`Margin`]. That is done between rounds, the smallest margin first. So the most
+//! endangered parts of all values come first, and while much is being mended, rounds go on giving space back and finding what is more urgent.
+//! What somebody orders comes before both.
+//!
+//! Of each margin only the first and the last upload are noted, and all between them are looked at again. That takes the same memory for any
+//! number of values, and a look costs little beside mending a part. What could not be mended waits until a round notes it again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use kvorum_store::Now;
 
@@ -8,48 +15,93 @@ use super::holder::Holder;
 use super::message::UploadName;
 use crate::limits;
 
+/// How far a part that needs mending is from being lost. The smaller, the more urgent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Margin {
+    /// It lacks fragments, and can lose so many more.
+    Fragments(usize),
+    /// It has them all, and they lie unevenly.
+    Whole,
+}
+
+/// An upload to look after.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Visit {
+    pub(super) upload: UploadName,
+    /// Parts up to this margin are mended, and the others put off.
+    pub(super) mends: Option<Margin>,
+}
+
 /// See the module's page.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Round {
-    /// The upload that was looked after last.
+    /// The upload that was looked at last, while a round is under way.
     last: Option<UploadName>,
     /// One is being looked after.
     is_busy: bool,
     began_ns: u64,
     next_ns: u64,
+    /// Somebody has come back since the last round began.
+    is_hurried: bool,
     /// Uploads to look after before the others, whether a round is due or not.
     ordered: VecDeque<UploadName>,
+    /// For each margin the next upload to visit, and the last one.
+    put_off: BTreeMap<Margin, (UploadName, UploadName)>,
 }
 
 impl Round {
-    /// When the next one is due, in monotonic nanoseconds, if none is at work.
+    /// When the next visit is due, in monotonic nanoseconds, if none is under way.
     pub(super) fn next_ns(&self) -> Option<u64> {
-        (!self.is_busy).then_some(if self.ordered.is_empty() { self.next_ns } else { 0 })
+        let is_idle = self.ordered.is_empty() && self.put_off.is_empty();
+        (!self.is_busy).then_some(if is_idle { self.next_ns } else { 0 })
     }
 
-    /// The upload to look after now.
-    pub(super) fn next(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<UploadName> {
+    /// The visit to make now.
+    pub(super) fn next(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
         if self.is_busy || holder.len() == 0 {
             return None;
         }
-        if let Some(upload) = self.ordered.pop_front() {
-            self.is_busy = true;
-            return Some(upload);
-        }
+        let mends = Some(Margin::Fragments(usize::MAX));
+        let ordered = self.ordered.pop_front().map(|upload| Visit { upload, mends });
+        let visit = ordered
+            .or_else(|| self.next_of_round(now, every_ms, holder))
+            .or_else(|| self.next_put_off(holder));
+        self.is_busy = visit.is_some();
+        visit
+    }
+
+    fn next_of_round(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
         if now.mono_ns < self.next_ns {
             return None;
         }
         if self.last.is_none() {
-            self.began_ns = now.mono_ns;
+            (self.began_ns, self.is_hurried) = (now.mono_ns, false);
         }
         self.last = holder.next_upload(self.last);
-        self.is_busy = self.last.is_some();
-        if !self.is_busy {
+        if self.last.is_none() {
             let took_ns = now.mono_ns.saturating_sub(self.began_ns);
             let rest_ns = took_ns.saturating_mul(limits::ROUND_SHARE);
             self.next_ns = now.after_ms(every_ms).max(now.mono_ns.saturating_add(rest_ns));
+            if self.is_hurried {
+                self.hurry(now);
+            }
         }
-        self.last
+        self.last.map(|upload| Visit { upload, mends: None })
+    }
+
+    fn next_put_off(&mut self, holder: &Holder) -> Option<Visit> {
+        let (margin, (upload, last)) = self.put_off.pop_first()?;
+        if let Some(next) = holder.next_upload(Some(upload)).filter(|next| *next <= last) {
+            self.put_off.insert(margin, (next, last));
+        }
+        Some(Visit { upload, mends: Some(margin) })
+    }
+
+    /// A part of this upload is to be mended when its turn has come. Visits never turn back, or parts that fail again and again would keep
+    /// them from those behind.
+    pub(super) fn put_off(&mut self, upload: UploadName, margin: Margin) {
+        let (_, last) = self.put_off.entry(margin).or_insert((upload, upload));
+        *last = upload.max(*last);
     }
 
     /// An upload was looked after.
@@ -64,8 +116,57 @@ impl Round {
         }
     }
 
-    /// Somebody has come back, and may lack something: the next round begins at once.
+    /// Somebody has come back, and may lack something: the next round begins soon, also after one that is under way.
     pub(super) fn hurry(&mut self, now: Now) {
+        self.is_hurried = true;
         self.next_ns = self.next_ns.min(now.after_ms(limits::HURRY_MS));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::{Actor, PartId};
+    use kvorum_ring::KeyHash;
+    use kvorum_store::clock::NS_PER_MS;
+    use kvorum_store::{FragmentName, Now};
+
+    use super::{Holder, Margin, Round};
+    use crate::limits::{HURRY_MS, ROUND_MS};
+
+    /// Makes so many visits at one moment, or all that are due, to uploads with these margins. Says which were to be mended.
+    fn visit(round: &mut Round, at_ms: u64, margins: &[usize], most: usize) -> Vec<u64> {
+        let (key, part) = (KeyHash(0), PartId(0));
+        let name = |upload| FragmentName { key, upload: Actor(upload), part, index: 0 };
+        let holder = Holder::new((0..margins.len() as u64).map(name).collect(), key);
+        let (now, mut mended) = (Now { mono_ns: at_ms * NS_PER_MS, wall_ms: 0 }, Vec::new());
+        for _ in 0..most {
+            let Some(visit) = round.next(now, ROUND_MS, &holder) else { break };
+            let number = visit.upload.upload.0;
+            let margin = Margin::Fragments(margins[number as usize]);
+            match Some(margin) <= visit.mends {
+                true => mended.push(number),
+                false => round.put_off(visit.upload, margin),
+            }
+            round.go_on();
+        }
+        mended
+    }
+
+    #[test]
+    fn what_becomes_urgent_overtakes_and_what_has_failed_holds_nothing_up() {
+        let mut round = Round::default();
+        assert_eq!(visit(&mut round, 0, &[1, 1, 1, 1], 6), [0, 1]);
+        assert_eq!(visit(&mut round, ROUND_MS, &[1, 1, 1, 1, 0], 99), [4, 2, 3]);
+    }
+
+    #[test]
+    fn who_comes_back_during_a_round_does_not_wait_for_the_usual_next_one() {
+        let mut round = Round::default();
+        visit(&mut round, 0, &[1, 1], 1);
+        round.hurry(Now::default());
+        visit(&mut round, 0, &[1, 1], 99);
+        assert_eq!(round.next_ns(), Some(HURRY_MS * NS_PER_MS));
+        visit(&mut round, HURRY_MS, &[1, 1], 99);
+        assert_eq!(round.next_ns(), Some((HURRY_MS + ROUND_MS) * NS_PER_MS));
     }
 }

@@ -15,6 +15,7 @@ use kvorum_store::{FragmentName, Now};
 use super::holder::Holder;
 use super::located::Located;
 use super::message::{BulkMessage, Refusal, UploadName};
+use super::round::Round;
 use super::{BulkOptions, Draws};
 use crate::engine::{ClusterView, Verdict};
 use crate::limits;
@@ -92,6 +93,7 @@ pub(super) struct Turn<'a> {
     pub(super) open: &'a mut BTreeMap<u32, NodeId>,
     pub(super) questions: VecDeque<(NodeId, u32, BulkMessage)>,
     pub(super) holder: &'a mut Holder,
+    pub(super) round: &'a mut Round,
     /// A request for this node's engine.
     pub(super) to_engine: Option<Request>,
     /// A request for this machine itself.

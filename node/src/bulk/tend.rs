@@ -13,11 +13,11 @@
 //! ```
 //!
 //! Of the holders of a part one mends it, so the work is spread over all; the others see that it was done. A node that is away keeps what it has:
-//! only after a while is its share computed anew for the others.
+//! only after a while is its share computed anew for the others. Parts whose turn has not come are put off (`round.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvorum_protocol::message::TaskKind;
+use kvorum_protocol::message::{Response, TaskKind};
 use kvorum_protocol::{Manifest, Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::FragmentName;
@@ -26,6 +26,7 @@ use super::located::Places;
 use super::mend::Mend;
 use super::message::{BulkMessage, HeldPart, UploadName};
 use super::place::row;
+use super::round::{Margin, Visit};
 use super::task::{Progress, Question, Task, Turn};
 use crate::engine::Verdict;
 use crate::engine::planted::Planted;
@@ -41,23 +42,38 @@ enum Phase {
     /// Everybody is asked what they hold.
     Finding(Manifest),
     /// Parts are mended, one after the other.
-    Mending(Vec<Mend>),
+    Mending(Vec<Due>),
+}
+
+/// A part that this node is to mend now.
+struct Due {
+    margin: Margin,
+    mend: Mend,
+    /// The node from which a fragment moves away.
+    source: Option<NodeId>,
 }
 
 /// See the module's page.
 pub(super) struct Tend {
     upload: UploadName,
+    /// As in [`Visit`].
+    mends: Option<Margin>,
     key: Option<RecordKey>,
     /// The parts of which this node holds something.
     held: BTreeSet<PartId>,
     phase: Phase,
     places: Places,
+    /// That of the part which is being mended.
+    source: Option<NodeId>,
+    /// Nodes from which a fragment has moved away.
+    relieved: BTreeSet<NodeId>,
 }
 
 impl Tend {
-    pub(super) fn new(upload: UploadName) -> Tend {
+    pub(super) fn new(Visit { upload, mends }: Visit) -> Tend {
         let (held, places) = (BTreeSet::new(), Places::new());
-        Tend { upload, key: None, held, phase: Phase::Describing, places }
+        let (source, relieved) = (None, BTreeSet::new());
+        Tend { upload, mends, key: None, held, phase: Phase::Describing, places, source, relieved }
     }
 
     fn judge(&mut self, turn: &mut Turn<'_>, thoroughly: bool) -> Progress {
@@ -93,14 +109,23 @@ impl Tend {
                 turn.drop_fragments(self.upload, is_it);
             }
             let moves = state.moves();
-            if !moves.is_empty() && state.mender(part.id) == Some(turn.me) {
-                let Some(key) = self.key.clone() else { continue };
-                let left = state.left();
-                mending.push(Mend::new((key, self.upload.upload), (number, *part), moves, left));
+            if moves.is_empty() || state.mender(part.id) != Some(turn.me) {
+                continue;
             }
+            let (Some(key), Some(margin)) = (self.key.clone(), state.margin(part)) else {
+                continue;
+            };
+            if Some(margin) > self.mends && !Planted::MendedUnasked.is_armed(turn.options.planted) {
+                turn.round.put_off(self.upload, margin);
+                continue;
+            }
+            let source =
+                moves.iter().find_map(|(index, _)| state.holders.get(index)?.first().copied());
+            let mend = Mend::new((key, self.upload.upload), (number, *part), moves);
+            mending.push(Due { margin, mend, source });
         }
         // Those of which fewest are left come first, and so last in the list.
-        mending.sort_by_key(|mend| std::cmp::Reverse(mend.left()));
+        mending.sort_by_key(|due| std::cmp::Reverse(due.margin));
         self.phase = Phase::Mending(mending);
         self.mend(turn)
     }
@@ -111,8 +136,15 @@ impl Tend {
             None if Planted::MendedUnasked.is_armed(turn.options.planted) => {
                 self.judge(turn, false)
             }
-            None => Progress::Done,
-            Some(mend) => {
+            None => {
+                // They see for themselves what they can drop. Whoever does not hear it does so in its next round.
+                for (number, node) in (0..).zip(&self.relieved) {
+                    turn.ask(*node, number, BulkMessage::Tend(self.upload));
+                }
+                Progress::Done
+            }
+            Some(Due { mend, source, .. }) => {
+                self.source = source;
                 turn.start = Some(Box::new(mend));
                 turn.wait_long();
                 Progress::Waiting
@@ -182,7 +214,13 @@ impl Task for Tend {
         }
     }
 
-    /// A part is mended, or was left for the next time.
+    /// A part is mended.
+    fn on_response(&mut self, turn: &mut Turn<'_>, _response: Response) -> Progress {
+        self.relieved.extend(self.source);
+        self.mend(turn)
+    }
+
+    /// A part was left for the next time.
     fn on_child(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.mend(turn)
     }
@@ -236,6 +274,14 @@ impl PartState {
     /// Different fragments that are left.
     fn left(&self) -> usize {
         self.holders.len()
+    }
+
+    /// `None` if too few fragments are left to compute the others.
+    fn margin(&self, part: &Part) -> Option<Margin> {
+        match self.left() < usize::from(self.fragments) {
+            true => self.left().checked_sub(part.coding.data.into()).map(Margin::Fragments),
+            false => Some(Margin::Whole),
+        }
     }
 
     /// The node that mends the part: one of its holders, another one for each part.

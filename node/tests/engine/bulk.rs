@@ -1,5 +1,7 @@
 //! Machines of large values wired by hand, over real fragment files on simulated disks: the test decides who is up and what is lost.
 
+mod mending;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -9,7 +11,7 @@ use kvorum_node::engine::{ClientId, ClusterView, Now, Verdict};
 use kvorum_protocol::message::{
     FinishUpload, GetDone, GetRange, GetValue, PlacePart, PutPiece, Repair, RepairDone,
     RepairTarget, RepairedValue, Request, RequestError, RequestOptions, Response, SealPart,
-    TakeParts, UploadRequest, UploadedPart,
+    TakeParts, TaskKind, UploadRequest, UploadedPart,
 };
 use kvorum_protocol::{
     About, Actor, ContentHash, Dot, Manifest, OperationId, Part, PartPlace, Replaces,
@@ -51,6 +53,10 @@ struct Nodes {
     held: Vec<GetValue>,
     /// What it says of uploads that the key does not hold.
     verdict: Verdict,
+    /// The upload whose parts are stored.
+    upload: Actor,
+    /// Which node began to mend a part of which upload, in this order.
+    mended: Vec<(usize, Actor)>,
     next: u64,
 }
 
@@ -85,6 +91,8 @@ impl Nodes {
             passed: Vec::new(),
             held: Vec::new(),
             verdict: Verdict::Open,
+            upload: UPLOAD,
+            mended: Vec::new(),
             next: 0,
         };
         for (one, other) in pairs(count) {
@@ -108,8 +116,12 @@ impl Nodes {
                     self.tell(node, BulkInput::Answered { task, response });
                 }
                 BulkEffect::Judge(judged) => {
-                    let verdict = match &self.held[..] {
-                        [GetValue { large: Some(manifest), .. }, ..] => Verdict::Value {
+                    if judged.work.0 == TaskKind::Mendings {
+                        self.mended.push((node, judged.upload));
+                    }
+                    let held = self.held.iter().find(|value| value.dot.actor == judged.upload);
+                    let verdict = match held {
+                        Some(GetValue { large: Some(manifest), .. }) => Verdict::Value {
                             manifest: manifest.clone(),
                             is_agreed: judged.thoroughly,
                         },
@@ -230,7 +242,7 @@ impl Nodes {
 
     fn place(&mut self, node: usize, number: u32) -> Result<PartPlace, RequestError> {
         let (bucket, key, options) = (bucket(), key("k"), request_options());
-        let place = PlacePart { bucket, key, upload: UPLOAD, number, options };
+        let place = PlacePart { bucket, key, upload: self.upload, number, options };
         match self.ask(node, Request::PlacePart(place))? {
             Response::Placed(placed) => Ok(placed.place),
             other => panic!("{other:?}"),
@@ -247,7 +259,7 @@ impl Nodes {
         let (bucket, key, options) = (bucket(), key("k"), request_options());
         let hash = ContentHash::of_piece(&bytes);
         let place = place.clone();
-        let piece = PutPiece { bucket, key, upload: UPLOAD, place, piece, bytes, options };
+        let piece = PutPiece { bucket, key, upload: self.upload, place, piece, bytes, options };
         match self.ask(node, Request::PutPiece(piece))? {
             Response::Piece(done) => assert_eq!(done.hash, hash),
             other => panic!("{other:?}"),
@@ -258,7 +270,7 @@ impl Nodes {
     fn seal(&mut self, node: usize, place: &PartPlace, length: u32) -> Result<Part, RequestError> {
         let (bucket, key, options) = (bucket(), key("k"), request_options());
         let place = place.clone();
-        let seal = SealPart { bucket, key, upload: UPLOAD, place, length, options };
+        let seal = SealPart { bucket, key, upload: self.upload, place, length, options };
         match self.ask(node, Request::SealPart(seal))? {
             Response::Sealed(sealed) => Ok(sealed.part),
             other => panic!("{other:?}"),

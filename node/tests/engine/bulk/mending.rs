@@ -1,0 +1,70 @@
+//! In which order, and how soon, what is missing of large values comes back.
+
+use bytes::Bytes;
+use kvorum_protocol::message::GetValue;
+use kvorum_protocol::{Actor, Dot, Manifest, Part};
+use kvorum_store::{FragmentJob, open_fragments};
+
+use super::{MINUTES, Nodes, PIECE, value};
+
+/// Stores so many values of one part each. Their uploads are numbered from 0.
+fn store_values(nodes: &mut Nodes, count: u64) -> Vec<Part> {
+    let store = |number| {
+        nodes.upload = Actor(number);
+        let part = nodes.store(0, &value(PIECE)).unwrap();
+        let (dot, large) = (Dot::new(nodes.upload, 2), Some(Manifest { parts: vec![part] }));
+        nodes.held.push(GetValue { large, ..GetValue::new(dot, Bytes::new()) });
+        part
+    };
+    (0..count).map(store).collect()
+}
+
+/// A node comes back without its fragments of some uploads.
+fn lose(nodes: &mut Nodes, node: usize, is_lost: impl Fn(Actor) -> bool) {
+    nodes.kill(node);
+    nodes.start(node);
+    let mut names = open_fragments(&*nodes.nodes[node].files).unwrap();
+    names.retain(|name| is_lost(name.upload));
+    nodes.nodes[node].worker.run(FragmentJob::Remove { names });
+}
+
+#[test]
+fn of_all_values_those_with_the_fewest_fragments_left_are_mended_first() {
+    let mut nodes = Nodes::new(6);
+    let parts = store_values(&mut nodes, 60);
+    nodes.pass(MINUTES / 10, None);
+    let lost = |upload: Actor| upload.0 % 3;
+    lose(&mut nodes, 4, |upload| lost(upload) >= 1);
+    lose(&mut nodes, 5, |upload| lost(upload) == 2);
+    nodes.pass(MINUTES / 10, None);
+    assert!(parts.iter().all(|part| nodes.spread(part) == [1; 6]));
+    assert_eq!(nodes.mended.len(), 40, "each once");
+    for node in 0..6 {
+        let own = nodes.mended.iter().filter(|(mender, _)| *mender == node);
+        let order: Vec<u64> = own.map(|(_, upload)| lost(*upload)).collect();
+        assert!(order.iter().rev().is_sorted(), "node {node}: {order:?}");
+    }
+}
+
+#[test]
+fn a_fragment_that_has_moved_leaves_its_old_place_at_once() {
+    let mut nodes = Nodes::new(6);
+    nodes.kill(5);
+    let parts = store_values(&mut nodes, 10);
+    nodes.pass(MINUTES / 10, None);
+    nodes.start(5);
+    nodes.pass(MINUTES / 10, None);
+    parts.iter().for_each(|part| assert_eq!(nodes.spread(part), [1; 6]));
+}
+
+#[test]
+fn what_cannot_be_mended_is_tried_once_in_a_round() {
+    let mut nodes = Nodes::new(6);
+    nodes.kill(5);
+    store_values(&mut nodes, 10);
+    nodes.pass(MINUTES / 10, None);
+    nodes.start(5);
+    nodes.nodes[5].files.set_capacity(Some(0));
+    nodes.pass(MINUTES / 2, None);
+    assert_eq!(nodes.mended.len(), 10);
+}
