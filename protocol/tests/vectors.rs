@@ -138,7 +138,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 
 /// Messages that were appended to since a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
-    ("status-response", 2),
+    ("status-response", 3),
     ("why-response", 3),
     ("get-response", 2),
     ("batch-get-response", 2),
@@ -385,6 +385,8 @@ fn said_earlier<M: Tagged>(name: &str) -> M {
 #[test]
 fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     let mut status = samples::status();
+    status.tasks.iter_mut().for_each(|task| task.waits_for = None);
+    assert_eq!(said_earlier::<Response>("status-response-2"), Response::Status(status.clone()));
     let node = &mut status.node;
     (node.disk_free_bytes, node.disk) = (0, DiskRoom::Unknown(0));
     (node.clock_ahead_ms, node.clock_behind_ms) = (0, 0);

@@ -132,6 +132,35 @@ fn what_an_interrupted_put_has_stored_can_be_given_up() {
 }
 
 #[test]
+fn the_status_tells_for_whom_the_space_of_an_aborted_upload_waits() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let mut command = dev.command(&["put", "film", "-"]);
+    let mut child = command.stdin(Stdio::piped()).spawn().expect("kv starts");
+    child.stdin.as_mut().expect("a pipe").write_all(&large(70)).expect("it reads");
+    until("a part is stored", || {
+        let listed = dev.kv(&["uploads", "ls", "--json"]).expect(0).json();
+        listed["uploads"][0]["bytes"].as_u64().filter(|bytes| *bytes > 0)
+    });
+    child.kill().and_then(|()| child.wait()).expect("it ends");
+    dev.kv(&["uploads", "abort", "film"]).expect(0);
+    let names = dev.node_names();
+    // Nodes look after their fragments when they start.
+    dev.stop();
+    let dev = Dev::reopen(home.path(), Some(&names[0]));
+    let task = until("a task waits", || {
+        let status = dev.kv(&["status", "--json"]).json();
+        let nodes = status["nodes"].as_array()?.iter();
+        let mut tasks = nodes.filter_map(|node| node["figures"]["tasks"].as_array()).flatten();
+        tasks.find(|task| task["waits_for"] == *names[2]).cloned()
+    });
+    assert_eq!((task["name"].as_str(), task["total"].as_u64()), (Some("collections"), Some(1)));
+    let said = String::from_utf8(dev.kv(&["status"]).stdout).expect("UTF-8");
+    let remark = format!("collection of 1 large value waits for {}", names[2]);
+    assert!(said.contains(&remark), "{said}");
+}
+
+#[test]
 fn siblings_may_be_large_and_a_large_one_can_be_kept() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kvorum_client::{ConnectError, ErrorKind, OperationError, Topology};
-use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskStatus};
+use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
 use serde_json::{Value, json};
 
 use crate::args::ConnectionArguments;
@@ -168,20 +168,24 @@ fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
             let keys = units::plural(status.node.hinted_keys, "key");
             remarks.push(format!("holds {keys} for others"));
         }
-        let task = |task: &TaskStatus| {
-            let (done, total) = (units::count(task.done), units::count(task.total));
-            match task.paused {
-                true => format!("{} paused", task.name),
-                false => format!("{}: {done} of {total}", task.name),
-            }
-        };
-        remarks.extend(status.tasks.iter().map(task));
+        remarks.extend(status.tasks.iter().map(task_remark));
         remarks.extend(certificate_remark(status.node.certificate_expires_at_ms, now_ms));
     }
     if let Err(OperationError { kind: ErrorKind::NoNode(causes), .. }) = &node.status {
         remarks.extend(causes.iter().find_map(|(_, cause)| certificate_fault(cause)));
     }
     remarks
+}
+
+fn task_remark(task: &TaskStatus) -> String {
+    let (name, done, total) = (&task.name, units::count(task.done), units::count(task.total));
+    match &task.waits_for {
+        _ if task.paused => format!("{name} paused"),
+        Some(node) if name == TaskKind::Collections.name() => {
+            format!("collection of {} waits for {node}", units::plural(task.total, "large value"))
+        }
+        _ => format!("{name}: {done} of {total}"),
+    }
 }
 
 /// That a node cannot be asked because of a certificate.
@@ -200,11 +204,7 @@ fn certificate_fault(cause: &ConnectError) -> Option<String> {
 fn node_json(node: &NodeHealth) -> Value {
     let figures = node.status.as_ref().ok().map(|status| {
         let figures = &status.node;
-        let tasks: Vec<Value> = status
-            .tasks
-            .iter()
-            .map(|task| json!({ "name": task.name, "done": task.done, "total": task.total, "paused": task.paused }))
-            .collect();
+        let tasks: Vec<Value> = status.tasks.iter().map(task_json).collect();
         json!({
             "version": figures.version, "run": figures.run, "uptime_ms": figures.uptime_ms, "keys": figures.keys,
             "log_bytes": figures.log_bytes, "live_bytes": figures.live_bytes,
@@ -221,6 +221,13 @@ fn node_json(node: &NodeHealth) -> Value {
         "name": node.name, "id": node.id.to_string(), "up": node.status.is_ok(), "error": error,
         "believed_down_by": node.doubted_by, "figures": figures,
         "troubles": node.troubles.iter().map(trouble_json).collect::<Vec<_>>(),
+    })
+}
+
+fn task_json(task: &TaskStatus) -> Value {
+    json!({
+        "name": task.name, "done": task.done, "total": task.total, "paused": task.paused,
+        "waits_for": task.waits_for,
     })
 }
 

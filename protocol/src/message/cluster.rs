@@ -128,6 +128,8 @@ crate::wire_struct! {
         pub total: u64,
         /// Whether it is paused.
         pub paused: bool,
+        /// The name of the node without which it cannot go on, if that is away.
+        pub waits_for: Option<String> = None,
     }
 }
 

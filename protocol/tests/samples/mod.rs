@@ -583,7 +583,13 @@ pub(crate) fn status() -> StatusDone {
         may_lack: true,
         uncompared: true,
     };
-    let task = TaskStatus { name: "compaction".to_owned(), done: 1, total: 4, paused: true };
+    let task = TaskStatus {
+        name: "compaction".to_owned(),
+        done: 1,
+        total: 4,
+        paused: true,
+        waits_for: Some("n2".to_owned()),
+    };
     StatusDone { node, peers: vec![peer], tasks: vec![task], below_quorum: 1, degraded: 70_000 }
 }
 

@@ -952,6 +952,7 @@ class TaskStatus:
     done: int
     total: int
     paused: bool
+    waits_for: str | None = None
 
 
 @dataclass(frozen=True)

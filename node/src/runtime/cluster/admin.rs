@@ -356,7 +356,7 @@ impl Cluster {
         })
     }
 
-    /// What is worth a remark beside a node's figures: what is paused, and how far long work is.
+    /// What is worth a remark beside a node's figures: what is paused, what waits for whom, and how far long work is.
     pub(super) fn task_remarks(&self, figures: &Figures) -> Vec<TaskStatus> {
         let remark = |task: &TaskFigures| {
             let Reading { done, total, .. } = whole(task, figures);
@@ -373,7 +373,9 @@ impl Cluster {
                 }
                 (kind, _) => kind.name().to_owned(),
             };
-            (paused || total > 0).then_some(TaskStatus { name, done, total, paused })
+            let away = task.peer.filter(|_| task.state == TaskState::Waiting);
+            let waits_for = away.map(|peer| self.name_of(peer));
+            (paused || total > 0).then_some(TaskStatus { name, done, total, paused, waits_for })
         };
         figures.tasks.iter().filter_map(remark).collect()
     }
