@@ -278,6 +278,11 @@ impl World {
         if !self.holders.may_rot(number, nodes, key, oracle) {
             return;
         }
+        // Owners remove a tombstone each by itself, so any copy may become the last one. That would stay damaged until the key is written.
+        let lives = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one));
+        if self.plan.reclaim.is_some() && !lives {
+            return;
+        }
         let record = self.record_of(self.keys[usize::from(key)].clone());
         assert!(record.space == Space::Owned, "what an owner holds");
         let node = &self.nodes[usize::from(number)];
