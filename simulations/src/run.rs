@@ -122,10 +122,7 @@ pub const fn planted_bugs() -> Vec<&'static str> {
 #[cfg(feature = "planted")]
 pub fn planted_bugs() -> Vec<&'static str> {
     use kvorum_node::engine::planted::Planted;
-    // `RefillingCounts` needs an owner that is the last one to know of an upload and loses its disk, which the fault budget forbids;
-    // `node/tests/engine/planted.rs` has one.
-    let is_shown = |planted: &Planted| *planted != Planted::RefillingCounts;
-    let in_engine = Planted::ALL.into_iter().filter(is_shown).map(|planted| planted.name());
+    let in_engine = Planted::ALL.map(|planted| planted.name());
     // `TreeHidesLoss` needs a disk that loses only its log, which `store/tests/planted.rs` has and no plan does.
     let is_found =
         |planted: &kvorum_store::Planted| *planted != kvorum_store::Planted::TreeHidesLoss;

@@ -42,11 +42,19 @@ pub enum Planted {
     SpentMarkKept,
     /// Bug 47: when there is no room for a hint, the first one is dropped, also a bearing one.
     BearingDropped,
+    /// Bug 86: the end of an upload that is repeated gets a new dot.
+    SecondDot,
+    /// Bug 87: an abort wins against an end with a value that it has not seen.
+    AbortCoversFinish,
+    /// Bug 88: an upload is ended with a value whether it is open or not.
+    FinishBlind,
+    /// Bug 89: a write that replaces the latest ends the open uploads, too.
+    PutsCoverUploads,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 19] = [
+    pub const ALL: [Planted; 23] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -66,6 +74,10 @@ impl Planted {
         Planted::UnreadableGivenUp,
         Planted::BearingDropped,
         Planted::SpentMarkKept,
+        Planted::SecondDot,
+        Planted::AbortCoversFinish,
+        Planted::FinishBlind,
+        Planted::PutsCoverUploads,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -90,6 +102,10 @@ impl Planted {
             Planted::CheckpointForgetsOne => "49-checkpoint-forgets-one",
             Planted::OverflowLosesOne => "49-overflow-loses-one",
             Planted::RebuildResurrects => "50-rebuild-resurrects",
+            Planted::SecondDot => "86-second-dot",
+            Planted::AbortCoversFinish => "87-abort-covers-finish",
+            Planted::FinishBlind => "88-finish-blind",
+            Planted::PutsCoverUploads => "89-puts-cover-uploads",
         }
     }
 

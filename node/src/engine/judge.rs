@@ -266,7 +266,9 @@ impl Judge {
         let verdict = match self.phase {
             Phase::Owners => self.verdict(turn),
             Phase::Fallbacks => match self.all_say(|word| *word == Word::Nothing) {
-                true if turn.has_planted(Planted::OwnersFirst) => Some(Verdict::Unknown),
+                true if turn.has_planted(Planted::OwnersFirst) && !self.judged.thoroughly => {
+                    Some(Verdict::Unknown)
+                }
                 true => return self.ask(turn, Phase::OwnersAgain),
                 false => Some(Verdict::Unsure),
             },

@@ -135,17 +135,26 @@ impl Machines {
     pub(crate) fn carrier_before(&self, before: u64, slot: usize) -> Option<usize> {
         let (first, _) = self.numbers();
         let is_older = |token: Token| since(first, number_of(token)) < since(first, before);
-        let carries =
-            |slot: &Slot| slot.running.as_ref().is_some_and(|one| one.machine.carries_records());
         let rest = self.slots.iter().skip(slot);
         let found = rest.into_iter().position(|slot| is_older(slot.token) && carries(slot));
         found.map(|further| slot + further)
+    }
+
+    /// The number of the oldest machine that carries records.
+    pub(crate) fn oldest_carrier(&self) -> Option<u64> {
+        let (first, _) = self.numbers();
+        let carriers = self.slots.iter().filter(|slot| carries(slot));
+        carriers.map(|slot| number_of(slot.token)).min_by_key(|number| since(first, *number))
     }
 
     /// The tokens of all machines in the order of their slots.
     pub(crate) fn tokens(&self) -> Vec<Token> {
         self.slots.iter().filter(|slot| slot.running.is_some()).map(|slot| slot.token).collect()
     }
+}
+
+fn carries(slot: &Slot) -> bool {
+    slot.running.as_ref().is_some_and(|one| one.machine.carries_records())
 }
 
 fn slot_of(token: Token) -> usize {

@@ -33,7 +33,8 @@
 //! | 83 | `83-restarts-ignored` | a word counts although whoever gave it has gone since | here |
 //! | 84 | `84-memory-counts` | owners' words count before they are durable | here |
 //! | 85 | `85-mended-unasked` | fragments are computed anew without asking whether anybody needs them | here |
-//! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59 | | what a shard can do wrong by itself | `kvorum_store::planted` |
+//! | 90 | `90-no-settling` | a reclaim round does not wait for what is under way | here |
+//! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
 
@@ -105,11 +106,13 @@ pub enum Planted {
     MemoryCounts,
     /// Bug 85: whoever looks after fragments brings back what others have just dropped.
     MendedUnasked,
+    /// Bug 90: a record is forgotten while a write or repair still carries an older one.
+    NoSettling,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 28] = [
+    pub const ALL: [Planted; 29] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -138,6 +141,7 @@ impl Planted {
         Planted::RestartsIgnored,
         Planted::MemoryCounts,
         Planted::MendedUnasked,
+        Planted::NoSettling,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -171,6 +175,7 @@ impl Planted {
             Planted::RestartsIgnored => "83-restarts-ignored",
             Planted::MemoryCounts => "84-memory-counts",
             Planted::MendedUnasked => "85-mended-unasked",
+            Planted::NoSettling => "90-no-settling",
         }
     }
 

@@ -5,6 +5,9 @@
 //!
 //! A value that was replaced may lose its fragments once a majority of the key's owners know it durably, because the only one that has heard of
 //! the later write might lose it with its disk. That is judged when a node comes to know that its value was replaced.
+//!
+//! That nobody knows an upload must not rest on the word of an owner that is being refilled. This is judged as a rule, not by a loss: within the
+//! fault budget another node knows what that owner has lost, and all are asked.
 
 use crate::fragments::Fragment;
 use crate::violation::{Property, Violation};
@@ -47,6 +50,14 @@ pub fn check_replaced(upload: u64, known_by: usize, owners: usize) -> Result<(),
     Err(Violation::new(Property::P17, what))
 }
 
+/// Judges a node that has found out that nobody knows an upload: `refilling` is an owner that could not tell, all the while.
+pub fn check_unknown(upload: u64, refilling: Option<u16>) -> Result<(), Violation> {
+    let Some(owner) = refilling else { return Ok(()) };
+    let what =
+        format!("upload {upload:x} is taken for unknown while owner {owner} is being refilled");
+    Err(Violation::new(Property::P17, what))
+}
+
 /// Judges a start: `lost` is a fragment that was durable and is not there.
 pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
     match lost {
@@ -61,7 +72,7 @@ pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Need, check, check_kept, check_replaced};
+    use super::{Need, check, check_kept, check_replaced, check_unknown};
     use crate::fragments::Fragment;
 
     #[test]
@@ -72,6 +83,7 @@ mod tests {
         assert!(check(fragment, Need::Value).is_err());
         assert!(check(fragment, Need::Spare).is_ok() && check(fragment, Need::Replaced).is_ok());
         assert!(check_replaced(1, 2, 3).is_ok() && check_replaced(1, 1, 3).is_err());
+        assert!(check_unknown(1, None).is_ok() && check_unknown(1, Some(0)).is_err());
         assert!(check_kept(0, None).is_ok() && check_kept(0, Some(fragment)).is_err());
     }
 }

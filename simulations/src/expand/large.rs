@@ -3,9 +3,11 @@
 //! Pieces and parts of a few bytes, and rounds of a few milliseconds, let a short run meet every boundary. Such seeds have one or two keys, so that
 //! values meet, and reclaim tombstones, because nobody can tell before that an upload was aborted.
 
+mod episodes;
+
 use crate::plan::{
-    Action, ContextChoice, Fault, LargePlan, Operation, OperationKind, Plan, PlanEvent,
-    ReclaimPlan, Rule, UploadEnd,
+    Action, Fault, LargePlan, Operation, OperationKind, Plan, PlanEvent, ReclaimPlan, Rule,
+    UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
 
@@ -52,46 +54,7 @@ pub(super) fn store(plan: &mut Plan) {
         }
     }
     damage_fragments(&mut own, plan);
-    if own.below(8) == 0 {
-        lose_a_witness(&mut own, plan);
-    }
-}
-
-/// Plays an episode instead: a node asks two owners whether a value was replaced. One of them has said so, and loses its disk before the other,
-/// whose links are slow, has answered. The third has missed the later write.
-fn lose_a_witness(own: &mut Stream, plan: &mut Plan) {
-    super::episodes::calm(plan);
-    plan.topology.nodes = 3;
-    plan.disk.commit_us = 500;
-    plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
-    plan.large = Some(LargePlan { piece_bytes: 40, part_pieces: 1, round_ms: 50, away_ms: 5_000 });
-    let misses = own.below(3) as u16;
-    let (lost, slow) = ((misses + 1) % 3, (misses + 2) % 3);
-    let (mut at_us, mut events, replaces) = (0, Vec::new(), ContextChoice::Latest);
-    let mut after = |ms: u64, action| {
-        at_us += 1_000 * ms;
-        events.push(PlanEvent { at_us, action });
-    };
-    let ask = |id, node, kind| {
-        let (client, quorum, strict, timeout_us, retries) = (0, 2, false, 500_000, 1);
-        Action::Operation(Operation { id, client, node, kind, quorum, strict, timeout_us, retries })
-    };
-    for turn in 0..3 {
-        let (key, size, end) = (0, 40, UploadEnd::Finished);
-        let upload =
-            OperationKind::Upload { key, replaces, size, end, resumes: false, doubled: false };
-        let put = OperationKind::Put { key, replaces, size: 64, ttl_ms: None };
-        after(200, ask(2 * turn + 1, misses, upload));
-        let (both, for_us) = (true, 60_000);
-        after(300, Action::Fault(Fault::Cut { from: misses, to: lost, both, for_us }));
-        after(0, Action::Fault(Fault::Cut { from: misses, to: slow, both, for_us }));
-        after(5, ask(2 * turn + 2, lost, put));
-        after(40, Action::Fault(Fault::Clog { from: slow, to: misses, for_us: 200_000 }));
-        after(own.between(20, 120), Action::Fault(Fault::Wipe { node: lost, down_us: 600_000 }));
-        after(1_500, ask(2 * turn + 20, misses, OperationKind::Read { key, range: None }));
-    }
-    plan.events = events;
-    plan.heal_at_us = at_us + 1_000_000;
+    episodes::relive(&mut own, plan);
 }
 
 /// Turns most operations into uploads and readings of large values.

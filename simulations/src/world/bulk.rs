@@ -21,6 +21,7 @@ use kvorum_store::{
     FileError, FragmentDone, FragmentJob, FragmentOptions, FragmentWorker, open_fragments,
 };
 
+use super::fragments::Refilling;
 use super::{Happening, World};
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Plan};
@@ -44,8 +45,8 @@ pub(super) struct BulkLife {
     free_ns: [u64; 2],
     /// When the next tick is scheduled.
     tick_ns: Option<u64>,
-    /// The uploads that tasks have asked the engine about.
-    asked: BTreeMap<u64, Actor>,
+    /// The uploads that tasks have asked the engine about, each with the owners that were being refilled then.
+    asked: BTreeMap<u64, (Actor, Refilling)>,
 }
 
 impl BulkLife {
@@ -171,8 +172,10 @@ impl World {
     pub(super) fn hear_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
         self.log(Some(number), None, || format!("task {task:x} hears {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
-        if let (Some(upload), Verdict::Replaced) = (asked, &verdict) {
-            self.judge_replaced(number, upload.0);
+        match (asked, &verdict) {
+            (Some((upload, _)), Verdict::Replaced) => self.judge_replaced(number, upload.0),
+            (Some((upload, then)), Verdict::Unknown) => self.judge_unknown(number, upload, &then),
+            _ => {}
         }
         self.hand_bulk(number, BulkInput::Judged { task, verdict });
     }
@@ -209,8 +212,9 @@ impl World {
             }
             BulkEffect::Judge(judged) => {
                 let (upload, task) = (judged.upload, judged.number);
+                let refilling = self.refilling_owners(upload);
                 if let Some(bulk) = self.bulk(number) {
-                    bulk.asked.insert(task, upload);
+                    bulk.asked.insert(task, (upload, refilling));
                 }
                 self.log(Some(number), None, || format!("task {task:x} asks about {upload}"));
                 self.hand(number, Input::Judge(judged));

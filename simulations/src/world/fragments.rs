@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use kvorum_protocol::{Actor, PartId};
+use kvorum_protocol::{Actor, PartId, Run};
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName};
 
 use super::World;
@@ -17,6 +17,9 @@ use crate::reached::Rare;
 
 /// The event of an upload's actor that ends it with a value.
 pub(super) const FINISHED: u64 = 2;
+
+/// Owners that are being refilled, each with the run of its store, which every loss begins anew.
+pub(super) type Refilling = BTreeSet<(u16, Run)>;
 
 /// A fragment's name in plain numbers.
 pub(super) const fn plain(name: &FragmentName) -> Fragment {
@@ -132,6 +135,24 @@ impl World {
         let known_by = owners.iter().filter(|owner| self.has_heard(number, **owner, key, version));
         let judgement = p17_dropping::check_replaced(upload, known_by.count(), owners.len());
         self.report(judgement, Some(number), Some(key));
+    }
+
+    /// The owners of an upload's key that are being refilled.
+    pub(super) fn refilling_owners(&self, upload: Actor) -> Refilling {
+        let known = self.transfers.known.get(&upload).into_iter();
+        let owners = known.flat_map(|known| &self.owners[usize::from(known.key)]);
+        let refilling = |owner: &u16| {
+            let shard = &self.nodes[usize::from(*owner)].life.as_ref()?.shard;
+            shard.is_refilling().then(|| (*owner, shard.run()))
+        };
+        owners.filter_map(refilling).collect()
+    }
+
+    /// Judges a node that has found out that nobody knows an upload. `then` is of the moment when it asked.
+    pub(super) fn judge_unknown(&mut self, number: u16, upload: Actor, then: &Refilling) {
+        let now = self.refilling_owners(upload);
+        let throughout = now.intersection(then).next().map(|(owner, _)| *owner);
+        self.report(p17_dropping::check_unknown(upload.0, throughout), Some(number), None);
     }
 
     /// Whether an owner durably holds something that replaced a version. What it held before its connection to `observer` broke counts until

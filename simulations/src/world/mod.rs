@@ -599,6 +599,17 @@ fn preference<'a>(view: &'a ClusterView, bucket: &BucketName, key: &Key) -> Opti
     view.layout.preference(record.class, record.partition)
 }
 
+/// The owners of the first key, then its fallbacks, then the other nodes.
+pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
+    let view = view(topology, Rule::Siblings)?;
+    let row = preference(&view, &bucket(), &key(0))?;
+    let row: Vec<NodeId> = row.owners().chain(row.fallbacks()).collect();
+    let place = |node: &u16| row.iter().position(|id| *id == view.members[usize::from(*node)].id);
+    let mut nodes: Vec<u16> = (0..topology.nodes).collect();
+    nodes.sort_by_key(|node| place(node).unwrap_or(usize::MAX));
+    Some(nodes)
+}
+
 /// The view that all nodes have of the cluster. Node ids ascend with the nodes' numbers.
 fn view(topology: &Topology, rule: Rule) -> Option<ClusterView> {
     let ids: Vec<NodeId> =

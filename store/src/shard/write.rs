@@ -10,6 +10,9 @@
 //! Invariants: one batch is with the committer at a time, so what is synced is a prefix of the sequences. A paced batch has a
 //! deadline in [`Shard::next_deadline`], so it is delayed and never lost.
 
+#[cfg(feature = "planted")]
+mod planted;
+
 use std::collections::VecDeque;
 
 use kvorum_protocol::codec::Surplus;
@@ -140,13 +143,21 @@ impl Shard {
             // A longer list could not be read back.
             return self.refuse(token, StoreRefusal::Oversized);
         }
+        #[cfg(feature = "planted")]
+        let bug = planted::UploadBug::of(self.options.planted, current, &write);
         let applied = match write {
             StoreWrite::Update { replaces, change, operation, about } => {
+                #[cfg(feature = "planted")]
+                let shown = bug.and_then(|bug| bug.shown(&key, current));
+                #[cfg(feature = "planted")]
+                let current = shown.as_ref().or(current);
                 self.mint(slot, current, (replaces, change), operation, about)
             }
             StoreWrite::Merge { set } => self.merge(slot, &key, current, &set, false),
             StoreWrite::Heal { set } => self.merge(slot, &key, current, &set, true),
         };
+        #[cfg(feature = "planted")]
+        let applied = applied.map(|applied| planted::stored(bug, current, applied));
         let Applied { set, mark, in_doubt, minted, changed } = match applied {
             Ok(applied) => applied,
             Err(reason) => return self.refuse(token, reason),

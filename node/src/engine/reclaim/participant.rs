@@ -37,6 +37,13 @@ impl Engine {
                 let step = DropStep { round, partition, tombstones, in_flight: 0, dropped: 0 };
                 (partition, Box::new(step))
             }
+            ReclaimStep::Settle if Planted::NoSettling.is_armed(self.options.planted) => {
+                // Only what has ended is fenced off.
+                let (first, next) = self.machines.numbers();
+                let before = self.machines.oldest_carrier().unwrap_or(next);
+                let settled = Settled { node: self.me, first, before };
+                return self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
+            }
             ReclaimStep::Settle => {
                 if !self.settle_queue.add(&self.machines, round) {
                     let retry_after_ms = limits::RETRY_AFTER_MS;

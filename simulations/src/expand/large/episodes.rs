@@ -1,0 +1,166 @@
+//! Episodes with large values: courses of events that random faults hardly ever take. A seed chooses who plays which part, and when.
+
+use crate::expand::episodes::calm;
+use crate::plan::{
+    Action, ContextChoice, Fault, LargePlan, Operation, OperationKind, Plan, PlanEvent,
+    ReclaimPlan, UploadEnd,
+};
+use crate::streams::Stream;
+use crate::world::nodes_by_preference;
+
+const KEY: u16 = 0;
+const LATEST: ContextChoice = ContextChoice::Latest;
+const PUT: OperationKind =
+    OperationKind::Put { key: KEY, replaces: LATEST, size: 64, ttl_ms: None };
+const DELETE: OperationKind = OperationKind::Delete { key: KEY, replaces: LATEST };
+const READ: OperationKind = OperationKind::Read { key: KEY, range: None };
+
+const LARGE: LargePlan =
+    LargePlan { piece_bytes: 40, part_pieces: 1, round_ms: 50, away_ms: 5_000 };
+
+/// Requests after which an upload has stored its one part.
+const SEALED: u16 = 4;
+
+const fn upload(end: UploadEnd, doubled: bool) -> OperationKind {
+    OperationKind::Upload { key: KEY, replaces: LATEST, size: 40, end, resumes: false, doubled }
+}
+
+/// All messages of a link are lost, and nobody notices.
+const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
+    Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
+}
+
+/// Replaces one plan with large values in four by an episode.
+pub(super) fn relive(own: &mut Stream, plan: &mut Plan) {
+    let episode = own.below(8);
+    if episode > 1 {
+        return;
+    }
+    calm(plan);
+    (plan.disk.commit_us, plan.large) = (500, Some(LARGE));
+    plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+    plan.events.clear();
+    let mut story = Story { own, plan, at_us: 0, timeout_us: 500_000 };
+    match (episode > 0).then(|| story.own.below(5)) {
+        None => story.loses_a_witness(),
+        Some(0 | 1) => story.ends_too_late(),
+        Some(2) => story.hands_over_between_two_questions(),
+        Some(3) => story.asks_an_owner_that_is_refilled(),
+        Some(_) => story.deletes_what_is_still_being_written(),
+    }
+    plan.heal_at_us = story.at_us + 1_000_000;
+}
+
+/// An episode so far.
+struct Story<'a> {
+    own: &'a mut Stream,
+    plan: &'a mut Plan,
+    at_us: u64,
+    /// How long clients wait.
+    timeout_us: u64,
+}
+
+impl Story<'_> {
+    fn after(&mut self, ms: u64, action: Action) {
+        self.at_us += 1_000 * ms;
+        self.plan.events.push(PlanEvent { at_us: self.at_us, action });
+    }
+
+    fn fault(&mut self, ms: u64, fault: Fault) {
+        self.after(ms, Action::Fault(fault));
+    }
+
+    fn ask(&mut self, ms: u64, node: u16, kind: OperationKind) {
+        let (id, timeout_us) = (self.plan.events.len() as u32 + 1, self.timeout_us);
+        let (client, quorum, strict, retries) = (0, 2, false, 1);
+        let operation = Operation { id, client, node, kind, quorum, strict, timeout_us, retries };
+        self.after(ms, Action::Operation(operation));
+    }
+
+    /// Makes it a cluster of so many nodes: the key's three owners in some order, then its fallbacks, then the others.
+    fn cast<const NODES: usize>(&mut self) -> [u16; NODES] {
+        self.plan.topology.nodes = NODES as u16;
+        let mut nodes = nodes_by_preference(&self.plan.topology).expect("a calm plan has a layout");
+        nodes[..3].rotate_left(self.own.below(3) as usize);
+        std::array::from_fn(|place| nodes[place])
+    }
+
+    /// A node asks two owners whether a value was replaced. One of them has said so, and loses its disk before the other, whose links are slow,
+    /// has answered. The third has missed the later write.
+    fn loses_a_witness(&mut self) {
+        self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
+        let [misses, lost, slow] = self.cast();
+        for _ in 0..3 {
+            self.ask(200, misses, upload(UploadEnd::Finished, false));
+            let (both, for_us) = (true, 60_000);
+            self.fault(300, Fault::Cut { from: misses, to: lost, both, for_us });
+            self.fault(0, Fault::Cut { from: misses, to: slow, both, for_us });
+            self.ask(5, lost, PUT);
+            self.fault(40, Fault::Clog { from: slow, to: misses, for_us: 200_000 });
+            let ms = self.own.between(20, 120);
+            self.fault(ms, Fault::Wipe { node: lost, down_us: 600_000 });
+            self.ask(1_500, misses, READ);
+        }
+    }
+
+    /// The end of an upload has found its parts, and waits for a node that has nothing to do with them. Meanwhile the upload is aborted, or
+    /// ended elsewhere and replaced, and its parts go.
+    fn ends_too_late(&mut self) {
+        let [waits, other, .., outsider] = self.cast::<7>();
+        self.timeout_us = 4_000_000;
+        let for_us = self.own.between(300_000, 1_500_000);
+        self.fault(300, Fault::Clog { from: outsider, to: waits, for_us });
+        if self.own.below(2) == 0 {
+            self.ask(1, waits, upload(UploadEnd::Contested, false));
+        } else {
+            // The key still knows of the first end when the second one comes.
+            self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
+            self.ask(1, waits, upload(UploadEnd::Finished, true));
+            self.ask(100, other, PUT);
+        }
+        self.ask(1_600, other, READ);
+    }
+
+    /// Only two fallbacks know of an upload. A third one has fragments of it and asks the owners. Before its question gets to the two, they
+    /// have handed the record over.
+    fn hands_over_between_two_questions(&mut self) {
+        let [owners @ .., first, second, asks] = self.cast::<6>();
+        self.timeout_us = 4_000_000;
+        for from in [first, second] {
+            for to in owners {
+                self.fault(0, Fault::Cut { from, to, both: true, for_us: 600_000 });
+            }
+        }
+        // The beginning does not get to the third, and takes so long that the fragments do.
+        self.fault(300, lossy(first, asks, 10_000));
+        self.fault(0, Fault::Clog { from: second, to: first, for_us: 10_000 });
+        self.ask(0, first, upload(UploadEnd::Broken(SEALED), false));
+        self.fault(100, Fault::Clog { from: asks, to: first, for_us: 1_500_000 });
+        self.fault(0, Fault::Clog { from: asks, to: second, for_us: 1_500_000 });
+        self.ask(2_000, asks, READ);
+    }
+
+    /// An upload is aborted and forgotten before its holders ask about it. By then an owner has lost its disk, and cannot reach all others.
+    fn asks_an_owner_that_is_refilled(&mut self) {
+        self.plan.large = Some(LargePlan { round_ms: 1_000, ..LARGE });
+        let [asks, lost, cut] = self.cast();
+        self.ask(200, asks, upload(UploadEnd::Aborted(SEALED), false));
+        let ms = self.own.between(200, 800);
+        self.fault(ms, Fault::Cut { from: lost, to: cut, both: true, for_us: 2_000_000 });
+        self.fault(0, Fault::Wipe { node: lost, down_us: 50_000 });
+        self.ask(2_000, asks, READ);
+    }
+
+    /// The end of an upload does not get to one owner, and is given to a fallback when its time is up. The value was deleted long before.
+    fn deletes_what_is_still_being_written(&mut self) {
+        let [from, to, other, _fallback] = self.cast();
+        self.timeout_us = 1_000_000;
+        for _ in 0..4 {
+            self.ask(200, from, upload(UploadEnd::Finished, false));
+            let ms = self.own.between(4, 14);
+            self.fault(ms, lossy(from, to, 10_000));
+            self.ask(600, other, DELETE);
+            self.ask(1_200, other, READ);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Planted bugs about uploads. They change the record that minting is shown, or the one that it has made, so minting reads as it runs.
+
+use kvorum_protocol::codec::Surplus;
+use kvorum_protocol::{
+    About, Actor, Change, Clock, Dot, EncodedSet, Large, OperationId, Record, RecordKey, Replaces,
+    SupersededIds, Version, VersionSet,
+};
+
+use super::Applied;
+use crate::Planted;
+use crate::request::StoreWrite;
+
+/// What goes wrong with one write.
+#[derive(Clone, Copy)]
+pub(super) enum UploadBug {
+    /// An upload that has its value is ended once more, with this dot.
+    EndedAgain(Dot),
+    /// One that was aborted, or is not known, is ended with a value.
+    EndedBlindly(Actor),
+    /// The abort of this one covers its end.
+    EndCovered(Actor),
+    /// All that are open are replaced.
+    OpenReplaced,
+}
+
+impl UploadBug {
+    /// What the armed bug does to a write, if anything.
+    pub(super) fn of(
+        armed: Option<Planted>,
+        current: Option<&Record>,
+        write: &StoreWrite,
+    ) -> Option<UploadBug> {
+        let StoreWrite::Update { replaces, change, .. } = write else { return None };
+        let events = |upload| current.map_or(0, |record| record.set.clock().get(upload));
+        match (armed?, change) {
+            (Planted::SecondDot, Change::Finish(end)) if events(end.upload) >= 2 => {
+                Some(UploadBug::EndedAgain(Dot::new(end.upload, events(end.upload) + 1)))
+            }
+            (Planted::FinishBlind, Change::Finish(end)) if events(end.upload) < 2 => {
+                Some(UploadBug::EndedBlindly(end.upload))
+            }
+            (Planted::AbortCoversFinish, Change::Abort { upload }) => {
+                Some(UploadBug::EndCovered(*upload))
+            }
+            (Planted::PutsCoverUploads, Change::Value { .. } | Change::Delete) => {
+                (*replaces == Replaces::Latest).then_some(UploadBug::OpenReplaced)
+            }
+            _ => None,
+        }
+    }
+
+    /// What minting is shown instead of the record: one in which the upload is open.
+    pub(super) fn shown(self, key: &RecordKey, current: Option<&Record>) -> Option<Record> {
+        let (UploadBug::EndedAgain(Dot { actor: upload, .. }) | UploadBug::EndedBlindly(upload)) =
+            self
+        else {
+            return None;
+        };
+        let set = current.map_or_else(VersionSet::empty, |record| record.set.set().clone());
+        if set.uploads().any(|open| open.id == upload) {
+            return None;
+        }
+        let open = Version {
+            operation: OperationId(0),
+            superseded: SupersededIds::NONE,
+            value: bytes::Bytes::new(),
+            expires_at_ms: None,
+            large: Some(Box::new(Large::Open { begun_ms: 0 })),
+            about: About::default(),
+            surplus: Surplus::NONE,
+        };
+        let begun = Dot::new(upload, 1);
+        Some(Record {
+            key: key.clone(),
+            set: with_upload(&set, begun, [(begun, open)]),
+            mark: current.and_then(|record| record.mark),
+            hinted_for: Vec::new(),
+            spare: false,
+            in_doubt: false,
+            surplus: Surplus::NONE,
+        })
+    }
+}
+
+/// What is stored instead of what was minted.
+pub(super) fn stored(
+    bug: Option<UploadBug>,
+    current: Option<&Record>,
+    mut applied: Applied,
+) -> Applied {
+    let (Some(bug), Some(minted)) = (bug, &mut applied.minted) else { return applied };
+    let set = &applied.set;
+    applied.set = match bug {
+        UploadBug::EndedAgain(dot) => {
+            // The first version stays beside the second, as those of a retried put do.
+            let before = current.iter().flat_map(|record| record.set.versions());
+            let first = before.filter(|(other, _)| other.actor == dot.actor).cloned();
+            let second = set.version(minted.dot).map(|version| (dot, version.clone()));
+            minted.dot = dot;
+            with_upload(set, dot, first.chain(second))
+        }
+        UploadBug::EndedBlindly(_) => set.clone(),
+        UploadBug::EndCovered(upload) => with_upload(set, Dot::new(upload, 2), []),
+        UploadBug::OpenReplaced => {
+            set.uploads().fold(set.clone(), |set, open| with_upload(&set, Dot::new(open.id, 1), []))
+        }
+    };
+    applied
+}
+
+/// The set with another last event of an upload, and other live versions of it.
+fn with_upload(
+    set: &VersionSet,
+    last: Dot,
+    live: impl IntoIterator<Item = (Dot, Version)>,
+) -> EncodedSet {
+    let mut clock = Clock::of(set.clock().iter().filter(|(actor, _)| *actor != last.actor));
+    clock.raise(last);
+    let others = set.versions().iter().filter(|(dot, _)| dot.actor != last.actor);
+    let mut versions: Vec<(Dot, Version)> = others.cloned().chain(live).collect();
+    versions.sort_by_key(|(dot, _)| *dot);
+    let set = VersionSet::from_parts(clock, versions, set.deletions().to_vec(), Surplus::NONE);
+    EncodedSet::new(&set.expect("the last event covers the others"))
+}
