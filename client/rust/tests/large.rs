@@ -299,6 +299,16 @@ async fn a_part_whose_holders_are_not_told_is_read_through_a_node() {
     assert_eq!(ranges.count(), PART / PIECE);
 }
 
+#[tokio::test]
+async fn a_small_value_whose_bytes_were_left_out_can_be_opened() {
+    let stage = Stage::open(1).await;
+    stage.bucket.put("k", "small").send().await.expect("stored");
+    let mut value = stage.bucket.get("k").send().await.expect("read").answer.values.remove(0);
+    value.leave_out();
+    let mut reader = stage.bucket.open("k", &value).send().await.expect("opened");
+    assert_eq!(reader.next().await.expect("read"), Some("small".into()));
+}
+
 /// What a node says when a holder has lost its share of the part.
 const MISFIT: RequestError =
     RequestError::InvalidArgument { argument: kvorum_protocol::message::ArgumentKind::Part };

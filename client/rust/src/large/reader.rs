@@ -68,6 +68,15 @@ impl OpenRequest {
     pub async fn send(self) -> Result<Reader, OperationError> {
         let OpenRequest { bucket, key, mut value, range, settings } = self;
         let key = settings.key(&key)?;
+        if value.left_out.is_some() && value.large.is_none() {
+            // Only what is known about it was read, and its bytes are in its record.
+            let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
+            let Reply { answer, node, attempts, operation } = get.send().await?;
+            let is_only = answer.values.len() == 1;
+            let found = answer.values.into_iter().find(|found| is_only || found.dot == value.dot);
+            let kind = ErrorKind::Answered { node, error: RequestError::Replaced };
+            value = found.ok_or(OperationError { operation, attempts, retried: false, kind })?;
+        }
         for attempt in 1.. {
             let mut reader = Reader::new(&bucket, &key, value, range, settings.deadline);
             let replaced = match reader.next().await {
