@@ -455,9 +455,7 @@ impl Bulk {
         let (task, bytes): (Box<dyn Task>, usize) = match request {
             Request::PlacePart(place) => {
                 self.view.record_key(&place.bucket, &place.key)?;
-                if place.number as usize >= bounds::PARTS {
-                    return Err(too_many_parts(place.number as usize + 1));
-                }
+                check_parts(place.number as usize + 1)?;
                 return self.place_part(now, from, place.number);
             }
             Request::PutPiece(piece) => {
@@ -468,7 +466,8 @@ impl Bulk {
             }
             Request::PutFragment(fragment) => {
                 let key = self.view.record_key(&fragment.bucket, &fragment.key)?;
-                self.check_piece(&fragment.place, fragment.piece, fragment.piece_length as usize)?;
+                let length = fragment.piece_length as usize;
+                self.check_piece(&fragment.place, fragment.piece, length)?;
                 let bytes = fragment.bytes.len();
                 (Box::new(StoreFragment::new(key, fragment).ok_or(INVALID)?), bytes)
             }
@@ -478,10 +477,7 @@ impl Bulk {
             }
             Request::SealPart(seal) => {
                 let key = self.view.record_key(&seal.bucket, &seal.key)?;
-                let is_length = (1..=bounds::PART_BYTES).contains(&seal.length);
-                if !is_length || !place::is_valid(&seal.place, &self.view) {
-                    return Err(INVALID);
-                }
+                self.check_seal(&seal.place, seal.length)?;
                 (Box::new(SealAll::new(key, seal)), 0)
             }
             Request::UploadedParts(upload) => {
@@ -496,11 +492,7 @@ impl Bulk {
             }
             Request::FinishUpload(finish) => {
                 let key = self.view.record_key(&finish.bucket, &finish.key)?.key_hash();
-                match finish.parts.len() {
-                    0 => return Err(INVALID),
-                    parts if parts > bounds::PARTS => return Err(too_many_parts(parts)),
-                    _ => {}
-                }
+                check_parts(finish.parts.len())?;
                 let name = UploadName { key, upload: finish.upload };
                 (Box::new(FindParts::new(name, Wanted::Finish(finish))), 0)
             }
@@ -531,6 +523,11 @@ impl Bulk {
         let place = place::place(&mut turn, number)?;
         self.answer_to(now, origin, Outcome::Answer(Response::Placed(Placed { place })));
         Ok(())
+    }
+
+    fn check_seal(&self, place: &PartPlace, length: u32) -> Result<(), RequestError> {
+        let fits = (1..=bounds::PART_BYTES).contains(&length) && place::is_valid(place, &self.view);
+        if fits { Ok(()) } else { Err(INVALID) }
     }
 
     fn check_piece(
@@ -652,11 +649,13 @@ fn turn_of<'a>(
 
 const INVALID: RequestError = RequestError::InvalidArgument { argument: ArgumentKind::Part };
 
-fn too_many_parts(parts: usize) -> RequestError {
-    RequestError::TooLarge {
-        what: LimitKind::Parts,
-        size: parts as u64,
-        limit: bounds::PARTS as u64,
+/// Whether a value can have so many parts.
+fn check_parts(parts: usize) -> Result<(), RequestError> {
+    let (size, limit) = (parts as u64, bounds::PARTS as u64);
+    match parts {
+        0 => Err(INVALID),
+        1..=bounds::PARTS => Ok(()),
+        _ => Err(RequestError::TooLarge { what: LimitKind::Parts, size, limit }),
     }
 }
 
