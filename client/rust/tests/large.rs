@@ -609,7 +609,7 @@ async fn no_more_is_read_ahead_than_a_few_pieces() {
     let read = Arc::new(AtomicU64::new(0));
     let put = bucket.put_from("k", Source::stream(Endless(Arc::clone(&read)))).send();
     let watching = async {
-        while node.asked().len() < 2 + 3 {
+        while node.asked().len() < 2 + 3 * HOLDERS.len() {
             tokio::task::yield_now().await;
         }
         for _ in 0..1_000 {
@@ -622,7 +622,7 @@ async fn no_more_is_read_ahead_than_a_few_pieces() {
     }
     let head = INLINE_VALUE_BYTES as u64 + 1;
     assert!(read.load(Ordering::Relaxed) <= head + 5 * 64 * 1024);
-    assert_eq!(node.asked().len(), 2 + 3, "no fourth piece is under way");
+    assert_eq!(node.asked().len(), 2 + 3 * HOLDERS.len(), "no fourth piece is under way");
 }
 
 #[tokio::test]
