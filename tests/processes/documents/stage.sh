@@ -53,7 +53,7 @@ dev() {
 cargo() {
   case "$*" in
     "run --release -- demo" | "test --workspace" | "install --path cli --locked") ;;
-    "run --release --features planted -- sim swarm --seconds 60 --bug "*) ;;
+    "run --release --features planted -- sim swarm --seconds 60 --planted "*) ;;
     *) echo "cargo $*: unknown" >&2 && return 1 ;;
   esac
 }
