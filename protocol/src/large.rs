@@ -258,32 +258,32 @@ impl Coding {
         fragments
     }
 
-    /// The bytes that one of the first k fragments has where `found` have theirs: the same range of at least k others, by their indices. The
-    /// range begins at a multiple of [`limits::CELL_BYTES`], and ends at one or at the fragment's end. `None` if fewer than k were found or
-    /// their lengths differ.
-    pub fn restore(&self, wanted: u8, found: &[(u8, Bytes)]) -> Option<Bytes> {
+    /// The bytes that the first k fragments have where `found` have theirs: the same range of at least k, by their indices. The range begins at
+    /// a multiple of [`limits::CELL_BYTES`], and ends at one or at the fragment's end. `None` if fewer than k were found or their lengths differ.
+    ///
+    /// To set up a decoding takes longer than to decode a cell. The code works on each 64 bytes by themselves, so one serves all cells.
+    pub fn restore(&self, found: &[(u8, Bytes)]) -> Option<Vec<Bytes>> {
         let (data, parity) = (usize::from(self.data), usize::from(self.parity));
-        if let Some((_, bytes)) = found.iter().find(|(index, _)| *index == wanted) {
-            return Some(bytes.clone());
-        }
         let length = found.first()?.1.len();
         if found.len() < data || found.iter().any(|(_, bytes)| bytes.len() != length) {
             return None;
         }
-        let mut restored = BytesMut::with_capacity(length);
-        for from in (0..length).step_by(limits::CELL_BYTES) {
-            let to = length.min(from + limits::CELL_BYTES);
-            let mut decoder = ReedSolomonDecoder::new(data, parity, to - from).ok()?;
-            for (index, bytes) in found.iter().take(data) {
-                let (index, cell) = (usize::from(*index), &bytes[from..to]);
-                match index < data {
-                    true => decoder.add_original_shard(index, cell).ok()?,
-                    false => decoder.add_recovery_shard(index - data, cell).ok()?,
-                }
-            }
-            let decoded = decoder.decode().ok()?;
-            restored.extend_from_slice(decoded.restored_original(usize::from(wanted))?);
+        let own = |wanted: u8| {
+            found.iter().find(|(index, _)| *index == wanted).map(|(_, bytes)| bytes.clone())
+        };
+        if let all @ Some(_) = (0..self.data).map(own).collect() {
+            return all;
         }
-        Some(restored.freeze())
+        let mut decoder = ReedSolomonDecoder::new(data, parity, length).ok()?;
+        for (index, bytes) in found {
+            match usize::from(*index) {
+                index if index < data => decoder.add_original_shard(index, bytes).ok()?,
+                index => decoder.add_recovery_shard(index - data, bytes).ok()?,
+            }
+        }
+        let decoded = decoder.decode().ok()?;
+        let computed =
+            |index: u8| decoded.restored_original(index.into()).map(Bytes::copy_from_slice);
+        (0..self.data).map(|index| own(index).or_else(|| computed(index))).collect()
     }
 }

@@ -39,13 +39,9 @@ fn any_k_fragments_give_a_piece_back_whatever_its_length() {
                     .filter(|index| chosen & 1 << index != 0)
                     .map(|index| (index, fragments[usize::from(index)].clone()))
                     .collect();
-                let restored: Vec<Bytes> =
-                    (0..coding.data).map(|index| coding.restore(index, &found).unwrap()).collect();
+                let restored = coding.restore(&found).unwrap();
                 assert_eq!(joined(coding, length, &restored), piece, "{coding:?} {chosen:b}");
-                assert_eq!(
-                    coding.restore(0, &found[1..]).is_some(),
-                    found.get(1).is_some_and(|one| one.0 == 0)
-                );
+                assert_eq!(coding.restore(&found[1..]), None);
             }
         }
     }
@@ -61,8 +57,8 @@ fn a_range_of_cells_is_restored_from_the_same_range_of_others() {
         let found: Vec<(u8, Bytes)> = [1, 3, 4, 5]
             .map(|index: u8| (index, fragments[usize::from(index)].slice(from..to)))
             .into();
-        assert_eq!(coding.restore(0, &found).unwrap(), fragments[0].slice(from..to));
-        assert_eq!(coding.restore(2, &found).unwrap(), fragments[2].slice(from..to));
+        let own = fragments[..4].iter().map(|fragment| fragment.slice(from..to));
+        assert_eq!(coding.restore(&found), Some(own.collect()));
     }
 }
 

@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_protocol::Part;
 use kvorum_protocol::large::Slice;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::message::{
     Get, GetRange, RangeDone, Request, RequestError, RequestOptions, Response,
 };
+use kvorum_protocol::{Coding, Part};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::FragmentName;
 
@@ -187,6 +187,9 @@ impl ReadRange {
 
     fn succeed(&mut self, turn: &mut Turn<'_>) -> Progress {
         let GetRange { part, offset, length, .. } = &self.range;
+        if !self.gathered.values_mut().all(|gathering| gathering.compute(part.coding)) {
+            return turn.fail(RequestError::Damaged);
+        }
         let mut slices = Vec::new();
         for slice in part.slices(*offset, *length) {
             let holds = |cells: &Cells| {
@@ -197,9 +200,7 @@ impl ReadRange {
                 .iter()
                 .find(|(cells, gathering)| holds(cells) && gathering.wanted.contains(&slice.index))
                 .expect("every slice lies in cells that were read");
-            let Some(found) = part.coding.restore(slice.index, &gathering.found) else {
-                return turn.fail(RequestError::Damaged);
-            };
+            let found = gathering.bytes_of(slice.index).expect("it was found or computed");
             let (from, to) = ((slice.from - cells.from) as usize, (slice.to - cells.from) as usize);
             slices.push(found.slice(from..to));
         }
@@ -232,9 +233,24 @@ fn is_away((_, refusal): &(NodeId, Refusal)) -> bool {
 }
 
 impl Gathering {
+    fn bytes_of(&self, index: u8) -> Option<&Bytes> {
+        self.found.iter().find(|(found, _)| *found == index).map(|(_, bytes)| bytes)
+    }
+
+    fn has_wanted(&self) -> bool {
+        self.wanted.iter().all(|index| self.bytes_of(*index).is_some())
+    }
+
     fn is_complete(&self, data: usize) -> bool {
-        let has = |index: &u8| self.found.iter().any(|(found, _)| found == index);
-        self.found.len() >= data || self.wanted.iter().all(has)
+        self.found.len() >= data || self.has_wanted()
+    }
+
+    /// Computes what is wanted and was not found; false if that cannot be done.
+    fn compute(&mut self, coding: Coding) -> bool {
+        if !self.has_wanted() {
+            self.found = (0..).zip(coding.restore(&self.found).unwrap_or_default()).collect();
+        }
+        self.has_wanted()
     }
 
     /// The holders to ask beside those that are expected to answer: of what is wanted, or, where that cannot be had, of so many others that
@@ -312,7 +328,7 @@ impl Task for ReadRange {
             }
             (Phase::Reading(_), BulkMessage::Range { bytes }, Some((cells, index))) => {
                 let gathering = self.gathered.get_mut(&cells).expect("it was asked for");
-                let is_new = gathering.found.iter().all(|(found, _)| *found != index);
+                let is_new = gathering.bytes_of(index).is_none();
                 if is_new && bytes.len() == (cells.to - cells.from) as usize {
                     gathering.found.push((index, bytes));
                 }

@@ -264,8 +264,7 @@ impl State {
         if came.len() == coding.fragments() {
             let last: Vec<_> =
                 std::mem::take(came).into_iter().skip(coding.parity.into()).collect();
-            let own = (0..coding.data).map(|index| coding.restore(index, &last).expect("enough"));
-            let mut bytes = own.collect::<Vec<Bytes>>().concat();
+            let mut bytes = coding.restore(&last).expect("enough").concat();
             bytes.truncate(fragment.piece_length as usize);
             assert_eq!(ContentHash::of_piece(&bytes), fragment.piece_hash);
             self.pieces.get_mut(&id).ok_or(RequestError::NoSuchUpload)?.insert(piece, bytes.into());
