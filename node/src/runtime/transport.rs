@@ -17,8 +17,9 @@ use tokio::net::TcpListener;
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::limits;
 
-/// Ethernet's 1,500 bytes less the headers of IPv6 and UDP. Larger ones together with segmentation offload stall.
-const MTU: u16 = 1_452;
+/// The largest packet between nodes. Each connection probes how much of it its path carries: with jumbo frames a large value costs half the
+/// processor time. Ten packets are handed to the system at once and must stay below 64 KiB together, or the connection stalls.
+const PEER_PACKET_BYTES: u16 = 6_500;
 
 /// TCP connections that the kernel keeps until they are accepted.
 const BACKLOG: i32 = 1_024;
@@ -41,7 +42,7 @@ pub(crate) fn peer_transport() -> Arc<TransportConfig> {
     acknowledgements.max_ack_delay(Some(Duration::from_millis(5)));
     transport.ack_frequency_config(Some(acknowledgements));
     let mut discovery = quinn::MtuDiscoveryConfig::default();
-    discovery.upper_bound(MTU);
+    discovery.upper_bound(PEER_PACKET_BYTES);
     transport.mtu_discovery_config(Some(discovery));
     Arc::new(transport)
 }
@@ -104,7 +105,11 @@ pub(crate) fn endpoint(
 ) -> Result<Endpoint, RunError> {
     let failed = |error| RunError::listen(listener, address, error);
     let socket = bind(address, udp_socket).map_err(failed)?.into();
-    Endpoint::new(EndpointConfig::default(), config, socket, Arc::new(TokioRuntime)).map_err(failed)
+    let mut packets = EndpointConfig::default();
+    if listener == Listener::Peers {
+        packets.max_udp_payload_size(PEER_PACKET_BYTES).expect("a size that QUIC allows");
+    }
+    Endpoint::new(packets, config, socket, Arc::new(TokioRuntime)).map_err(failed)
 }
 
 /// Opens a TCP port.
