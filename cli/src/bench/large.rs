@@ -72,9 +72,7 @@ pub(crate) async fn run(
     let name = name.map_err(|error| Failure::usage(format!("--bucket: {error}")))?;
     let (bucket, through_node) =
         (client.bucket_named(name.clone()), through_node.bucket_named(name));
-    let mut value = vec![0; usize::try_from(work.value_mib * MIB).unwrap_or(usize::MAX)];
-    SmallRng::seed_from_u64(1).fill_bytes(&mut value);
-    let run = Run { client: &client, work, value: value.into(), output };
+    let run = Run { client: &client, work, value: random_value(work.value_mib), output };
 
     let put_plain = run.copy(plain.as_ref(), "storing a plain copy", PlainCopy::put).await?;
     let (put, get) = run.put_and_get(&through_node, 0, "through a node").await?;
@@ -176,7 +174,14 @@ impl Run<'_> {
     }
 }
 
-fn key(number: u64) -> String {
+/// So many MiB that nothing can compress.
+pub(super) fn random_value(mib: u64) -> Bytes {
+    let mut value = vec![0; usize::try_from(mib * MIB).unwrap_or(usize::MAX)];
+    SmallRng::seed_from_u64(1).fill_bytes(&mut value);
+    value.into()
+}
+
+pub(super) fn key(number: u64) -> String {
     format!("bench/large/{number}")
 }
 
@@ -200,7 +205,7 @@ async fn get(bucket: Bucket, number: u64, value: Bytes) -> Outcome<()> {
     if left.is_empty() { Ok(()) } else { Err(another(number)) }
 }
 
-fn failed(verb: &str, number: u64, error: &dyn Error) -> Failure {
+pub(super) fn failed(verb: &str, number: u64, error: &dyn Error) -> Failure {
     Failure::unavailable(format!("cannot {verb} {}: {error}", key(number)))
 }
 

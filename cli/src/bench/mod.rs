@@ -7,7 +7,7 @@
 //! **Invariant:** every measured put replaces exactly the last known version, by its context.
 //!
 //! [`overload`] offers more than the nodes can do, and judges the result. [`failover`] kills a node under load.
-//! [`large`] stores and reads large values, beside a [`plain_copy`].
+//! [`large`] stores and reads large values, beside a [`plain_copy`]. [`beside`] measures what they cost small requests.
 //!
 //! One thread generates all load, so that many requests share a packet. The report says when it was the bottleneck.
 
@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, ErrorKind, OperationError};
@@ -24,12 +25,13 @@ use kvorum_protocol::{BucketName, Key, RequestError};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
+use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout};
 
 use crate::bench::recorder::{OVERLOADED, Recorder};
 use crate::bench::report::{Costs, Report, Settings, follow};
-use crate::bench::worker::{Bound, FINE, Pace, Work, put_request};
+use crate::bench::worker::{Bound, FINE, Load, Pace, Phase, Running, Work, put_request};
 use crate::bench::workload::{Keys, Known, Workload};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
@@ -37,6 +39,7 @@ use crate::metrics::Moment;
 use crate::output::{Output, Step, units};
 use crate::verb::bench::RunArguments;
 
+pub(crate) mod beside;
 pub(crate) mod failover;
 pub(crate) mod large;
 pub(crate) mod overload;
@@ -192,6 +195,32 @@ async fn drain(workers: &mut JoinSet<()>, work: &Work) -> u64 {
     // The others end by their deadlines.
     while workers.join_next().await.is_some() {}
     unbegun
+}
+
+/// A phase with nothing before and nothing after it.
+pub(crate) async fn alone(
+    name: &str,
+    bench: &Bench,
+    load: Load,
+    warmup: Duration,
+    time: Duration,
+    output: Output,
+) -> Outcome<Phase> {
+    let step = Step::begin(output, name, (warmup + time).as_secs());
+    let running = Running::begin(bench, load, load.earliest(), warmup, time);
+    running.wait(&step, Duration::ZERO).await;
+    let phase = running.finish().await;
+    step.end(&format!("{}/s", units::count(phase.good_per_second() as u64)));
+    phase.with_successes(name)
+}
+
+/// Starts a thread for tasks that must not delay the load. It ends with the process.
+fn own_thread(name: &str) -> io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    let thread = thread::Builder::new().name(name.to_owned());
+    thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(handle)
 }
 
 /// Processor seconds that this process has used.

@@ -6,7 +6,6 @@ use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 
 use bytes::{Bytes, BytesMut};
 use kvorum_client::Transport;
@@ -18,9 +17,10 @@ use rustls::pki_types::ServerName;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use crate::bench::own_thread;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 
@@ -63,10 +63,7 @@ impl PlainCopy {
         let started = async {
             let credentials = Credentials::load(certificates)?;
             std::fs::create_dir_all(&directory)?;
-            let runtime = Builder::new_current_thread().enable_all().build()?;
-            let keeper = Keeper { thread: runtime.handle().clone(), node, credentials, directory };
-            let thread = thread::Builder::new().name("plain-copy".to_owned());
-            thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+            let keeper = Keeper { thread: own_thread("plain-copy")?, node, credentials, directory };
             if transport == Transport::Quic { keeper.quic().await } else { keeper.tls().await }
         };
         started.await.map_err(|error| failed("cannot be started", &*error))

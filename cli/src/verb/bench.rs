@@ -17,8 +17,10 @@ use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Align, Output, Table, units};
 
+pub(crate) mod beside;
 pub(crate) mod large;
 
+pub(crate) use beside::BesideArguments;
 pub(crate) use large::LargeArguments;
 
 /// The verbs of `kv bench`.
@@ -33,6 +35,9 @@ pub(crate) enum BenchVerb {
     /// Store and read values of many megabytes, say how fast it went beside a plain copy
     #[command(after_help = large::EXAMPLES)]
     Large(LargeArguments),
+    /// Store a large value beside small requests, say how much longer these take
+    #[command(after_help = beside::EXAMPLES)]
+    Beside(BesideArguments),
     /// Kill a node under load, say what its users saw and when it had everything again
     #[command(after_help = FAILOVER_EXAMPLES)]
     Failover(FailoverArguments),

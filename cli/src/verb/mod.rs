@@ -302,6 +302,9 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Bench(bench::BenchVerb::Run(options)) => wait(bench::run(&options, output)),
         Verb::Bench(bench::BenchVerb::Overload(options)) => wait(bench::overload(&options, output)),
         Verb::Bench(bench::BenchVerb::Large(options)) => wait(bench::large::run(&options, output)),
+        Verb::Bench(bench::BenchVerb::Beside(options)) => {
+            wait(bench::beside::run(&options, output))
+        }
         Verb::Bench(bench::BenchVerb::Failover(options)) => wait(bench::failover(&options, output)),
         Verb::Diag(options) => wait(diag::run(&options, output)),
     }

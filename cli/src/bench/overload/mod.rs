@@ -26,7 +26,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::bench::overload::verdict::{Course, flaw, judge};
 use crate::bench::site::Site;
 use crate::bench::worker::{Load, Phase, Running};
-use crate::bench::{Bench, PATIENCE, check, load};
+use crate::bench::{Bench, PATIENCE, alone, check, load};
 use crate::failure::Outcome;
 use crate::metrics::Moment;
 use crate::output::{Output, Step, units};
@@ -129,23 +129,6 @@ async fn peaks(bench: &Arc<Bench>, push: &PushArguments, output: Output) -> Outc
         peaks.push(alone(&name, bench, load, warmup, time, output).await?);
     }
     Ok(peaks)
-}
-
-/// A phase with nothing before and nothing after it.
-async fn alone(
-    name: &str,
-    bench: &Arc<Bench>,
-    load: Load,
-    warmup: Duration,
-    time: Duration,
-    output: Output,
-) -> Outcome<Phase> {
-    let step = Step::begin(output, name, (warmup + time).as_secs());
-    let running = Running::begin(bench, load, load.earliest(), warmup, time);
-    running.wait(&step, Duration::ZERO).await;
-    let phase = running.finish().await;
-    step.end(&format!("{}/s", units::count(phase.good_per_second() as u64)));
-    phase.with_successes(name)
 }
 
 /// Divides the processors between this process and the nodes. Errors are ignored: if the generator is too slow, the verdict says so.

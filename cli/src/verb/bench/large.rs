@@ -16,7 +16,7 @@ Examples:
   kv bench large --nodes 6 --value-mib 1000 --count 2 --in-flight 1
   kv bench large --endpoint 127.0.0.1:7401 --json
 
-Each value goes through a node, and then directly to and from its holders.
+Each value goes through a node, and then directly to and from its holders: over TCP, as clients prefer it for large values.
 With --nodes and certificates, the same bytes also go over the same transport into plain files on the same disk, and back:
 so fast could it be on this machine without any copies. Every byte that is read is compared with what was written.
 Keys are named bench/large/.. and are deleted at the end.
@@ -24,6 +24,7 @@ Keys are named bench/large/.. and are deleted at the end.
 
 /// Arguments of `kv bench large`.
 #[derive(Debug, Clone, Args)]
+#[command(mut_arg("transport", |transport| transport.default_value("tls")))]
 pub(crate) struct LargeArguments {
     #[command(flatten)]
     pub(crate) work: WorkArguments,
