@@ -47,6 +47,19 @@ fn parts_of_any_length_come_back_however_their_pieces_arrived() {
 }
 
 #[test]
+fn pieces_wait_for_one_sync_unless_each_is_to_be_synced_at_once() {
+    let (files, part) = (SimFiles::new(), Part::new(0, SMALL, 4_000));
+    let mut holder =
+        Holder::start(files.clone(), FragmentOptions { unsynced_bytes: 1 << 20, ..NARROW });
+    for (piece, at_once) in (0..).zip([false, true, true, false]) {
+        holder.worker.sync_at_once(at_once);
+        let before = files.counts().syncs;
+        assert_eq!(holder.run(part.write(piece)), FragmentDone::Written);
+        assert_eq!(files.counts().syncs - before, u64::from(at_once));
+    }
+}
+
+#[test]
 fn a_real_disk_holds_fragments_too() {
     let directory = tempfile::tempdir().unwrap();
     let files = DiskFiles::new(&directory.path().join("fragments")).unwrap();

@@ -32,7 +32,7 @@ mod list;
 mod machine;
 mod machines;
 mod options;
-mod pace;
+pub(crate) mod pace;
 mod peers;
 pub mod planted;
 mod put;

@@ -12,11 +12,9 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
-use kvorum_protocol::{PartId, Request, Response, codec};
+use kvorum_protocol::{Request, Response, codec};
 use kvorum_ring::NodeId;
-use kvorum_store::{
-    Files, FragmentDone, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
-};
+use kvorum_store::{Files, FragmentDone, FragmentName, FragmentOptions};
 use quinn::SendStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, mpsc, watch};
@@ -26,10 +24,11 @@ use tokio::time::sleep_until;
 use crate::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, Refusal};
 use crate::engine::{ClientId, ClusterView, Judged, Verdict};
 use crate::runtime::clock::Clock;
+use crate::runtime::fragment_lanes::{Lanes, Numbered, SmallRequests};
 use crate::runtime::limits;
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkDoor, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
-use crate::runtime::workers::{Lane, WorkerReport};
+use crate::runtime::workers::WorkerReport;
 
 /// What the driver hands over.
 enum Order {
@@ -66,6 +65,7 @@ pub(crate) enum BulkReport {
 pub(crate) struct BulkThread {
     orders: Option<mpsc::Sender<Order>>,
     seen: watch::Sender<Seen>,
+    small: SmallRequests,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -95,10 +95,16 @@ impl BulkThread {
         let view = Arc::clone(&parts.view);
         let (seen, sights) = watch::channel(Seen { view, dead: BTreeSet::new() });
         let door = BulkDoor { runtime: runtime.handle().clone(), links };
-        let thread = thread::Builder::new().name("kv-bulk".to_owned()).spawn(move || {
-            run(runtime, parts, Inbox { orders: inbox, links: new_links, sights })
-        })?;
-        Ok((BulkThread { orders: Some(orders), seen, thread: Some(thread) }, door))
+        let small = SmallRequests::default();
+        let inbox = Inbox { orders: inbox, links: new_links, sights, small: small.clone() };
+        let thread = thread::Builder::new().name("kv-bulk".to_owned());
+        let thread = thread.spawn(move || run(runtime, parts, inbox))?;
+        Ok((BulkThread { orders: Some(orders), seen, small, thread: Some(thread) }, door))
+    }
+
+    /// A small request has come, for which transfers are to make way.
+    pub(crate) fn make_way(&self) {
+        self.small.count_one();
     }
 
     /// Hands a client's request over; false when too many wait.
@@ -145,6 +151,7 @@ struct Inbox {
     orders: mpsc::Receiver<Order>,
     links: mpsc::Receiver<BulkLink>,
     sights: watch::Receiver<Seen>,
+    small: SmallRequests,
 }
 
 /// Lets this thread, and those that it starts, have only what the node's others leave of the processors, if they want them.
@@ -160,7 +167,7 @@ fn run<F: Files>(runtime: Runtime, parts: BulkParts<F>, inbox: Inbox) {
     let obituary = Obituary(parts.reports.clone());
     yield_to_small_requests();
     LocalSet::new().block_on(&runtime, async {
-        match Hall::open(parts) {
+        match Hall::open(parts, &inbox.small) {
             Ok(hall) => hall.serve(inbox).await,
             Err(error) => {
                 tracing::error!(%error, "no threads for the files of large values");
@@ -179,88 +186,6 @@ impl Drop for Obituary {
         if thread::panicking() {
             // Without a driver nobody needs to know.
             let _ = self.0.blocking_send(BulkReport::Died("bulk"));
-        }
-    }
-}
-
-/// A job and its number.
-type Numbered<T> = (u64, T);
-
-/// The threads that look after the files.
-struct Lanes {
-    /// Writing, sealing and removing: all such jobs of a part go to the same one.
-    writers: Vec<Lane<Numbered<FragmentJob>>>,
-    readers: Vec<Lane<Numbered<FragmentJob>>>,
-    next_reader: usize,
-    threads: Vec<JoinHandle<()>>,
-}
-
-impl Lanes {
-    fn start<F: Files>(
-        files: &Arc<F>,
-        options: FragmentOptions,
-        reports: &mpsc::Sender<WorkerReport<Numbered<FragmentDone>>>,
-    ) -> io::Result<Lanes> {
-        let mut threads = Vec::new();
-        let mut lanes = |name, count| {
-            let lane = |_| {
-                let mut worker = FragmentWorker::new(Arc::clone(files), options);
-                let run = move |(number, job)| (number, worker.run(job));
-                Lane::start(name, run, reports, &mut threads)
-            };
-            (0..count).map(lane).collect::<io::Result<Vec<_>>>()
-        };
-        let writers = lanes("fragments", limits::FRAGMENT_WRITERS)?;
-        let readers = lanes("fragments", limits::READERS)?;
-        Ok(Lanes { writers, readers, next_reader: 0, threads })
-    }
-
-    fn hand_out(&mut self, number: u64, job: FragmentJob) {
-        let part = match job {
-            FragmentJob::Remove { names } => return self.remove(number, names),
-            FragmentJob::Write { ref head, .. } => Some(head.part),
-            FragmentJob::Seal { name, .. } => Some(name.part),
-            _ => None,
-        };
-        let lane = match part {
-            Some(part) => {
-                let writer = self.writer_of(part);
-                &mut self.writers[writer]
-            }
-            None => {
-                self.next_reader = (self.next_reader + 1) % self.readers.len();
-                &mut self.readers[self.next_reader]
-            }
-        };
-        lane.push((number, job));
-    }
-
-    fn writer_of(&self, PartId(part): PartId) -> usize {
-        part as usize % self.writers.len()
-    }
-
-    /// Lets each writer remove what it may have open.
-    fn remove(&mut self, number: u64, names: Vec<FragmentName>) {
-        let mut shares = vec![Vec::new(); self.writers.len()];
-        for name in names {
-            shares[self.writer_of(name.part)].push(name);
-        }
-        for (lane, names) in self.writers.iter_mut().zip(shares) {
-            if !names.is_empty() {
-                lane.push((number, FragmentJob::Remove { names }));
-            }
-        }
-    }
-
-    fn retry(&mut self) {
-        self.writers.iter_mut().chain(&mut self.readers).for_each(Lane::flush);
-    }
-
-    fn stop(self) {
-        let Lanes { writers, readers, threads, .. } = self;
-        drop((writers, readers));
-        for thread in threads {
-            let _ = thread.join();
         }
     }
 }
@@ -329,7 +254,7 @@ struct Hall {
 }
 
 impl Hall {
-    fn open<F: Files>(parts: BulkParts<F>) -> io::Result<Hall> {
+    fn open<F: Files>(parts: BulkParts<F>, small: &SmallRequests) -> io::Result<Hall> {
         let BulkParts { me, clock, view, files, options, fragment_options, held, reports, counts } =
             parts;
         let (done, disk) = mpsc::channel(limits::DONE_JOBS);
@@ -337,7 +262,7 @@ impl Hall {
         Ok(Hall {
             clock,
             machine: Bulk::new(me, options, rand::random(), view, held),
-            lanes: Lanes::start(&files, fragment_options, &done)?,
+            lanes: Lanes::start(&files, fragment_options, small, &done)?,
             disk,
             peers: BTreeMap::new(),
             dead: BTreeSet::new(),

@@ -254,3 +254,13 @@ pub const FRAGMENT_WRITERS: usize = 2;
 
 /// How far the threads of large values stand back behind the others, from 0 to 19.
 pub(crate) const BULK_NICENESS: i32 = 15;
+
+/// How long a writer of large values rests for each small request that came during its last job. From a thousand a second on it rests as long
+/// as it works, and no longer: transfers go on under any load.
+pub(crate) const REST_FOR_A_REQUEST: Duration = Duration::from_millis(1);
+
+/// Its longest rest. A disk that has hung for seconds must not cost a piece its deadline on top of that.
+pub(crate) const REST_LONGEST: Duration = Duration::from_millis(100);
+
+/// Bytes of a client's large frame that are read or written before all others get their turn: a tenth of a millisecond of TLS.
+pub(crate) const BYTES_PER_TURN: usize = 128 << 10;

@@ -4,7 +4,8 @@
 //! single driver turns events into inputs of the pure machines. Each worker of the store has a thread of its own.
 //! [`run`] is the whole life of a node's process.
 //!
-//! - `driver`: the loop. `bulk`: the thread of large values. `peers`: connections to other nodes. `listener`: clients. `workers`: the store's threads.
+//! - `driver`: the loop. `bulk`: the thread of large values. `fragment_lanes`: those of their files.
+//! - `peers`: connections to other nodes. `listener`: clients. `workers`: the store's threads.
 //! - `access`: who may do what. `cluster`: members, buckets, layout and access tokens as facts. `directory`: the node's directory and its lock.
 //! - `security`: certificates as the doors use them. `renewal`: takes renewed ones.
 //!
@@ -23,6 +24,7 @@ mod disks;
 mod driver;
 mod error;
 mod faults;
+mod fragment_lanes;
 mod gate;
 pub mod limits;
 mod listener;

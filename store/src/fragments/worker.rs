@@ -27,12 +27,19 @@ pub struct FragmentWorker<F: Files> {
     /// Files that failed and could not be removed either. Until they are gone nothing is written: the next sync of such a file would
     /// succeed and save nothing.
     spoilt: Vec<String>,
+    syncs_at_once: bool,
 }
 
 impl<F: Files> FragmentWorker<F> {
     /// A worker on a directory that [`open_fragments`](super::open_fragments) has tidied up.
     pub fn new(files: Arc<F>, options: FragmentOptions) -> FragmentWorker<F> {
-        FragmentWorker { files, options, open: BTreeMap::new(), used: 0, spoilt: Vec::new() }
+        let (open, spoilt) = (BTreeMap::new(), Vec::new());
+        FragmentWorker { files, options, open, used: 0, spoilt, syncs_at_once: false }
+    }
+
+    /// Whether each piece is synced as it is written from now on. That is slower, and a sync of the log never waits behind megabytes.
+    pub fn sync_at_once(&mut self, at_once: bool) {
+        self.syncs_at_once = at_once;
     }
 
     /// Runs one job.
@@ -101,6 +108,7 @@ impl<F: Files> FragmentWorker<F> {
         bytes: &Bytes,
     ) -> Result<(), FragmentError> {
         let (name, files, options) = (head.name(), Arc::clone(&self.files), self.options);
+        let unsynced_bytes = if self.syncs_at_once { 0 } else { options.unsynced_bytes };
         if self.unsealed(&name)?.is_none() {
             let Piece { number, length, hash } = piece;
             match self.of_sealed(&name, |sealed| Ok(sealed.has(number, length, hash))) {
@@ -122,7 +130,7 @@ impl<F: Files> FragmentWorker<F> {
         if files.free_bytes()? < options.kept_free_bytes.saturating_add(bytes.len() as u64) {
             return Err(FragmentError::Full);
         }
-        Ok(unsealed.write(piece, bytes, options.unsynced_bytes)?)
+        Ok(unsealed.write(piece, bytes, unsynced_bytes)?)
     }
 
     fn seal(&mut self, name: &FragmentName, length: u32) -> Result<SealedFragment, FragmentError> {

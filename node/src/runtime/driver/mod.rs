@@ -41,6 +41,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::bulk::Bulk;
+use crate::engine::pace::Foreground;
 use crate::engine::{ClientId, Effect, Engine, Input, MemberView, Now};
 use crate::limits::RETRY_AFTER_MS;
 use crate::peer_message::{PeerFrame, PeerMessage};
@@ -262,6 +263,7 @@ impl Driver {
                 self.clients.answer(now, client, request_id, &response);
             }
         } else if request.options().is_some() {
+            self.parts.bulk.make_way();
             self.parts
                 .engine
                 .handle(now, Input::Client { client: ClientId(client.0), request_id, request });
@@ -337,6 +339,9 @@ impl Driver {
                 let partitions = self.parts.cluster.view().layout.partitions();
                 let _span = telemetry::peer_span(peer, &frame.message, partitions).entered();
                 tracing::trace!("heard");
+                if Foreground::of_message(&frame.message).is_some() {
+                    self.parts.bulk.make_way();
+                }
                 self.parts.engine.handle(now, Input::Peer { from: peer, frame });
             }
             // Of a later version, or damaged: whoever waits for an answer has a deadline.

@@ -6,7 +6,8 @@
 //!
 //! **Large frames** are counted before they are taken in: the length is in the first four bytes. If there is no room, the bytes are thrown
 //! away as they arrive, and the request id near the beginning of the frame gets an answer that says so. A frame that has begun must
-//! arrive in time, so that nobody holds memory by sending a byte now and then.
+//! arrive in time, so that nobody holds memory by sending a byte now and then. Megabytes are read and written in turns with everything
+//! else that the thread does.
 //!
 //! **Accounts.** Small requests are bounded by their number. Large ones are counted by their bytes against a quota of all clients together,
 //! from the moment their length is known until they are answered; large replies until they have been written.
@@ -281,7 +282,12 @@ async fn write<W: AsyncWrite + Unpin>(mut writer: W, outgoing: Rc<Outgoing>, acc
     {
         let _owed = account.take_owed();
         let writing = async {
-            writer.write_all(&batch).await?;
+            for (turn, bytes) in batch.chunks(limits::BYTES_PER_TURN).enumerate() {
+                if turn > 0 {
+                    yield_now().await;
+                }
+                writer.write_all(bytes).await?;
+            }
             writer.flush().await
         };
         written = timeout(limits::READ_WITHIN, writing).await.unwrap_or_else(|_| {
@@ -442,12 +448,19 @@ impl<R: AsyncRead + Unpin> Intake<R> {
 
     /// The next thing that comes. Not to be cancelled: what has begun to arrive may be lost.
     pub(super) async fn next(&mut self) -> Result<Arrived, ConversationError> {
+        let mut in_a_row = 0;
         loop {
             if let Some(arrived) = self.take()? {
                 self.deadline = None;
                 return Ok(arrived);
             }
-            if !self.fill().await? {
+            if in_a_row >= limits::BYTES_PER_TURN {
+                in_a_row = 0;
+                yield_now().await;
+            }
+            let count = self.fill().await?;
+            in_a_row += count;
+            if count == 0 {
                 let is_whole = self.decoder.is_between_frames() && self.skipped == 0;
                 return if is_whole { Ok(Arrived::End) } else { Err(ConversationError::Frame) };
             }
@@ -485,8 +498,8 @@ impl<R: AsyncRead + Unpin> Intake<R> {
         Some(Arrived::NoRoom(request_id))
     }
 
-    /// Reads some bytes; false at the end of the stream.
-    async fn fill(&mut self) -> Result<bool, ConversationError> {
+    /// Reads some bytes and says how many; none at the end of the stream.
+    async fn fill(&mut self) -> Result<usize, ConversationError> {
         let is_between_frames = self.decoder.is_between_frames() && self.skipped == 0;
         let counted = self.room.as_ref().map(|_| self.decoder.missing());
         let buffer = self.decoder.buffer();
@@ -507,7 +520,7 @@ impl<R: AsyncRead + Unpin> Intake<R> {
             timeout_at(deadline, read).await.map_err(|_| ConversationError::SlowFrame)??
         };
         self.read_ns = self.clock.now().mono_ns;
-        Ok(count > 0)
+        Ok(count)
     }
 }
 
