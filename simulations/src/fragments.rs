@@ -39,8 +39,10 @@ pub struct Fragments {
 impl Fragments {
     /// Notes that a node has sealed a fragment of a part of which so many give it back.
     pub fn hold(&mut self, node: u16, fragment: Fragment, needed: u8) {
-        self.held.entry(node).or_default().insert(fragment);
-        self.rotten.remove(&(node, fragment));
+        // To seal once more what is there writes nothing, so it mends no rot.
+        if self.held.entry(node).or_default().insert(fragment) {
+            self.rotten.remove(&(node, fragment));
+        }
         self.needed.insert(fragment.part, needed.into());
     }
 
