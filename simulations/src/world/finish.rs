@@ -162,8 +162,10 @@ pub(super) enum Comparison {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reclaiming {
     stretches: u32,
-    /// The number of last stretches in which no node knew of a tombstone.
+    /// The number of last stretches in which nothing was reclaimed, and at whose end no node knew of a tombstone.
     quiet: u32,
+    /// What all nodes had reclaimed at the end of the last stretch.
+    reclaimed: u64,
 }
 
 impl World {
@@ -582,7 +584,8 @@ impl World {
         if self.plan.reclaim.is_none() {
             return false;
         }
-        self.phase = Phase::Reclaiming(Reclaiming::default());
+        let reclaimed = self.sum_of(|stats| stats.reclaimed);
+        self.phase = Phase::Reclaiming(Reclaiming { reclaimed, ..Reclaiming::default() });
         self.pause_reclaims(false);
         self.after(self.reclaim_stretch_ns(), Happening::Reclaimed);
         true
@@ -598,9 +601,13 @@ impl World {
     pub(super) fn go_on_reclaiming(&mut self) {
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
         let waiting: usize = lives.map(|life| life.engine.stats().tombstones).sum();
+        let reclaimed = self.sum_of(|stats| stats.reclaimed);
         let Phase::Reclaiming(state) = &mut self.phase else { return };
         state.stretches += 1;
-        state.quiet = if waiting == 0 { state.quiet + 1 } else { 0 };
+        // What one round has just dropped, another one that confirms it may bring back, and nobody knows until the next search.
+        let is_quiet = waiting == 0 && reclaimed == state.reclaimed;
+        state.quiet = if is_quiet { state.quiet + 1 } else { 0 };
+        state.reclaimed = reclaimed;
         if state.quiet >= 2 || state.stretches >= STRETCHES {
             return self.pause_reclaims(true);
         }
