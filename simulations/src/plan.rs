@@ -334,6 +334,9 @@ pub enum OperationKind {
         /// Whether each request is also sent to another node.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         doubled: bool,
+        /// Whether its client cuts the pieces, and sends their fragments to the holders. Otherwise a node does.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        direct: bool,
     },
     /// Reads a key, and then all bytes of its large values, or a range of them.
     Read {
@@ -342,6 +345,9 @@ pub enum OperationKind {
         /// Where the range begins and ends, in thousandths of a value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         range: Option<(u32, u32)>,
+        /// Whether its client asks the holders of the bytes. Otherwise a node does.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        direct: bool,
     },
 }
 

@@ -200,11 +200,21 @@ pub enum Rare {
     FragmentRotted,
     /// A disk had no room for fragments.
     FragmentRefused,
+    /// Holders took all fragments of a piece from the client that had cut it.
+    PieceSentDirectly,
+    /// A client gave a fragment to another node than its holder, which took it from that one.
+    FragmentPassedOn,
+    /// A client gave a piece to a node, because a fragment of it was not taken.
+    PieceFellBack,
+    /// A part was sealed of which holders had taken fragments from the client, before the rest went through a node.
+    FellBackInMidPart,
+    /// A client read a range from the holders of its bytes.
+    RangeReadDirectly,
 }
 
 impl Rare {
     /// All states in the order of their numbers.
-    pub const ALL: [Self; 93] = [
+    pub const ALL: [Self; 98] = [
         Self::CrashBetweenMintAndSync,
         Self::DotOutlivedItsMinter,
         Self::CrashWithinDiskOperation,
@@ -298,6 +308,11 @@ impl Rare {
         Self::DroppedByMajority,
         Self::FragmentRotted,
         Self::FragmentRefused,
+        Self::PieceSentDirectly,
+        Self::FragmentPassedOn,
+        Self::PieceFellBack,
+        Self::FellBackInMidPart,
+        Self::RangeReadDirectly,
     ];
 
     /// At least one run in this many reaches the state. Measured over some ten thousand seeds, and rounded up. A
@@ -309,6 +324,8 @@ impl Rare {
             Self::ReplacedWhileRead | Self::PartsTaken | Self::FragmentRefused => 1_000,
             Self::UploadEndedTwice | Self::DroppedByMajority | Self::FragmentRotted => 150,
             Self::RangeRead | Self::RangeDecoded | Self::UploadBroken => 40,
+            Self::PieceSentDirectly | Self::PieceFellBack | Self::RangeReadDirectly => 64,
+            Self::FragmentPassedOn | Self::FellBackInMidPart => 400,
             Self::HintDropped | Self::HintRefused | Self::HintReadable => 400,
             Self::HintHeld
             | Self::FallbackCounted
@@ -347,31 +364,8 @@ impl Rare {
             | Self::SessionUnmet
             | Self::WrongClockKnown
             | Self::PassedOver => 20,
-            Self::CrashBetweenMintAndSync
-            | Self::CrashWithinDiskOperation
-            | Self::CrashLoop
-            | Self::IndexRebuilt
-            | Self::Relogged
-            | Self::FreshActorForOldKey
-            | Self::Siblings
-            | Self::ThreeSiblings
-            | Self::StrictReadOwed
-            | Self::StaleContext
-            | Self::NothingForCertain
-            | Self::PartlyApplied
-            | Self::OutcomeUnknown
-            | Self::DefiniteFailure
-            | Self::DigestAgreed
-            | Self::DigestDiffered
-            | Self::ReadRepair
-            | Self::DuplicateDelivered
-            | Self::ExchangeRepaired
-            | Self::TreeCounted
-            | Self::DifferenceExplained
-            | Self::ExplainedByWriter
-            | Self::WriterForgot
-            | Self::SessionRemembers
-            | Self::Overloaded => 5,
+            // All others are common. A rarer one that is not named above makes a swarm fail.
+            _ => 5,
         }
     }
 

@@ -34,7 +34,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("82-owners-first", 34),
     ("83-restarts-ignored", 198),
     ("84-memory-counts", 342),
-    ("85-mended-unasked", 94),
+    ("85-mended-unasked", 69),
     ("86-second-dot", 386),
     ("87-abort-covers-finish", 128),
     ("88-finish-blind", 195),

@@ -54,7 +54,54 @@ pub(super) fn store(plan: &mut Plan) {
         }
     }
     damage_fragments(&mut own, plan);
-    episodes::relive(&mut own, plan);
+    let is_episode = episodes::relive(&mut own, plan);
+    go_directly(&mut own, plan);
+    if !is_episode && has_faults(plan) {
+        disturb_holders(&mut own, plan);
+    }
+}
+
+/// Lets none, half or all of the uploads and readings take the direct path.
+fn go_directly(own: &mut Stream, plan: &mut Plan) {
+    let halves = own.below(3);
+    for event in &mut plan.events {
+        if let Action::Operation(operation) = &mut event.action
+            && let OperationKind::Upload { direct, .. } | OperationKind::Read { direct, .. } =
+                &mut operation.kind
+        {
+            *direct = own.below(2) < halves;
+        }
+    }
+}
+
+/// In one direct upload of three a node fails at about the time of the first pieces. Random faults seldom come between the placing of a part
+/// and its sealing.
+fn disturb_holders(own: &mut Stream, plan: &mut Plan) {
+    let begun_us = plan.disk.commit_us + 2 * (plan.network.minimum_us + plan.network.mean_us);
+    let is_direct = |event: &&PlanEvent| match &event.action {
+        Action::Operation(one) => matches!(one.kind, OperationKind::Upload { direct: true, .. }),
+        Action::Fault(_) => false,
+    };
+    let times: Vec<u64> = plan.events.iter().filter(is_direct).map(|event| event.at_us).collect();
+    for at_us in times {
+        if own.below(3) > 0 {
+            continue;
+        }
+        let node = own.below(plan.topology.nodes.into()) as u16;
+        let for_us = own.exponential(1_000, 100_000);
+        let fault = match own.below(3) {
+            0 => Fault::FullDisk { node, for_us },
+            1 => Fault::Pause { node, for_us },
+            _ => Fault::restart(node, for_us),
+        };
+        let at_us = at_us + own.exponential(begun_us, 2_000 + plan.disk.load_us);
+        plan.events.push(PlanEvent { at_us, action: Action::Fault(fault) });
+    }
+    plan.events.sort_by_key(|event| event.at_us);
+}
+
+fn has_faults(plan: &Plan) -> bool {
+    plan.events.iter().any(|event| matches!(event.action, Action::Fault(_)))
 }
 
 /// Turns most operations into uploads and readings of large values.
@@ -69,11 +116,12 @@ fn enlarge(own: &mut Stream, operation: &mut Operation, large: LargePlan, keys: 
             end: end(own),
             resumes: own.below(4) == 0,
             doubled: own.below(4) == 0,
+            direct: false,
         },
         OperationKind::Get { .. } if drawn < 6 => {
             let (from, to) = (own.below(1_000) as u32, own.below(1_000) as u32);
             let range = (own.below(3) == 0).then_some((from.min(to), from.max(to)));
-            OperationKind::Read { key, range }
+            OperationKind::Read { key, range, direct: false }
         }
         OperationKind::Put { replaces, size, .. } => {
             OperationKind::Put { key, replaces: *replaces, size: *size, ttl_ms: None }
@@ -105,8 +153,7 @@ fn end(own: &mut Stream) -> UploadEnd {
 /// Half of these seeds have fragments that rot and disks without room for them.
 fn damage_fragments(own: &mut Stream, plan: &mut Plan) {
     let last_us = plan.events.last().map_or(0, |event| event.at_us);
-    let has_faults = plan.events.iter().any(|event| matches!(event.action, Action::Fault(_)));
-    if own.below(2) == 0 || !has_faults {
+    if own.below(2) == 0 || !has_faults(plan) {
         return;
     }
     for _ in 0..own.between(1, 4) {

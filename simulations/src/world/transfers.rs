@@ -5,15 +5,17 @@
 //! A reader asks for the key and then for the bytes of each large value, and compares them.
 //!
 //! A plan has clients that send everything to two nodes, go away in the middle, end their upload without a value, have somebody else end it at
-//! the same time, or go on with what a broken upload has stored.
+//! the same time, or go on with what a broken upload has stored. Some ask the holders of fragments themselves (`direct`).
+
+mod direct;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_node::engine::ClientId;
 use kvorum_protocol::message::{
-    BeginUpload, FinishUpload, Get, GetDone, GetRange, PlacePart, Put, PutDone, PutPiece, Request,
-    RequestOptions, Response, SealPart, TakeParts, UploadRequest, UploadedParts,
+    BeginUpload, FinishUpload, Get, GetDone, GetRange, LocatePart, PlacePart, Put, PutDone,
+    PutPiece, Request, RequestOptions, Response, SealPart, TakeParts, UploadRequest, UploadedParts,
 };
 use kvorum_protocol::{
     Actor, ContentHash, Context, Dot, Manifest, OperationId, Part, PartId, PartPlace, Replaces,
@@ -30,6 +32,7 @@ use crate::plan::{ContextChoice, LargePlan, Operation, OperationKind, UploadEnd}
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
+use direct::Route;
 
 /// The client as which all transfers ask.
 pub(super) const TRANSFERS: ClientId = ClientId(u64::MAX - 16);
@@ -53,6 +56,8 @@ enum Step {
     Abort,
     /// The key is read.
     Look,
+    /// The holders of a range's part are asked for.
+    Locate(Range),
     Range(Range),
     Over,
 }
@@ -89,6 +94,7 @@ pub(super) struct Transfer {
     parts: Vec<Part>,
     /// What is still to be read, the next one last.
     ranges: Vec<Range>,
+    route: Route,
 }
 
 impl Transfer {
@@ -106,6 +112,25 @@ impl Transfer {
             value,
             parts: Vec::new(),
             ranges: Vec::new(),
+            route: Route::default(),
+        }
+    }
+
+    /// The options of the present step's request.
+    fn options(&self) -> RequestOptions {
+        let Operation { id, quorum, strict, timeout_us, .. } = self.operation;
+        let is_write = matches!(self.step, Step::Finish);
+        let operation = match is_write {
+            true => operation_of(id),
+            false => OperationId(operation_of(id).0 | u128::from(self.request) << 32),
+        };
+        RequestOptions {
+            deadline_ms: (timeout_us / 1_000).max(1) as u32,
+            strict: strict && matches!(self.step, Step::Finish | Step::Look),
+            r: matches!(self.step, Step::Look).then_some(quorum),
+            w: is_write.then_some(quorum),
+            retry: is_write && self.uncertain,
+            ..RequestOptions::new(operation)
         }
     }
 
@@ -207,6 +232,9 @@ impl World {
         }
         let is_finish = matches!(step, Step::Finish);
         self.transfer(slot).step = step;
+        if let Some(legs) = self.legs_of(slot) {
+            return legs.into_iter().for_each(|leg| self.send_leg(slot, leg, wait_ns));
+        }
         self.send_step(slot, 0, wait_ns);
         if doubled {
             // Its second copy may take effect whatever comes of the first.
@@ -257,22 +285,9 @@ impl World {
 
     fn request_of(&self, slot: u32) -> Request {
         let transfer = &self.transfers.all[slot as usize];
-        let Operation { id, quorum, strict, timeout_us, .. } = transfer.operation;
-        let number = transfer.operation.keys()[0];
+        let (id, number) = (transfer.operation.id, transfer.operation.keys()[0]);
         let (bucket, key) = (self.bucket.clone(), self.keys[usize::from(number)].clone());
-        let is_write = matches!(transfer.step, Step::Finish);
-        let operation = match is_write {
-            true => operation_of(id),
-            false => OperationId(operation_of(id).0 | u128::from(transfer.request) << 32),
-        };
-        let options = RequestOptions {
-            deadline_ms: (timeout_us / 1_000).max(1) as u32,
-            strict: strict && matches!(transfer.step, Step::Finish | Step::Look),
-            r: matches!(transfer.step, Step::Look).then_some(quorum),
-            w: is_write.then_some(quorum),
-            retry: is_write && transfer.uncertain,
-            ..RequestOptions::new(operation)
-        };
+        let options = transfer.options();
         let upload = transfer.upload.unwrap_or(Actor(0));
         let (expires_at_ms, ttl_ms, replaces) = (None, None, transfer.replaces.clone());
         match transfer.step.clone() {
@@ -318,6 +333,9 @@ impl World {
             }),
             Step::Abort => Request::AbortUpload(UploadRequest { bucket, key, upload, options }),
             Step::Look | Step::Over => Request::Get(Get::new(bucket, key, options)),
+            Step::Locate(Range { upload, part, .. }) => {
+                Request::LocatePart(LocatePart { bucket, key, upload, part, options })
+            }
             Step::Range(Range { upload, part, offset, length, .. }) => {
                 Request::GetRange(GetRange { bucket, key, upload, part, offset, length, options })
             }
@@ -367,6 +385,9 @@ impl World {
 
     /// Nobody has answered a request in time.
     pub(super) fn miss_answer(&mut self, slot: u32, request: u32) {
+        if self.transfer(slot).route.awaits(request) {
+            return self.lose_leg(slot, request, None);
+        }
         if self.transfer(slot).request == request && !matches!(self.transfer(slot).step, Step::Over)
         {
             let transfer = self.transfer(slot);
@@ -377,6 +398,9 @@ impl World {
 
     /// An answer reaches its client.
     pub(super) fn receive_answer(&mut self, slot: u32, request: u32, response: Response) {
+        if self.transfer(slot).route.awaits(request) {
+            return self.receive_leg(slot, request, &response);
+        }
         if self.transfer(slot).request != request || matches!(self.transfer(slot).step, Step::Over)
         {
             return;
@@ -390,21 +414,21 @@ impl World {
             (Step::Begin, Response::Put(done)) => self.begun(slot, &done),
             (Step::Take(_), Response::UploadedParts(taken)) => self.taken(slot, &taken),
             (Step::Place, Response::Placed(placed)) => {
+                self.transfer(slot).route = Route::default();
                 self.take_step(slot, Step::Piece(placed.place, 0), 0);
             }
             (Step::Piece(place, piece), Response::Piece(done)) => {
                 let pieces = self.pieces_of(&self.transfers.all[slot as usize]);
                 let sent = ContentHash::of_piece(&pieces[piece as usize]);
                 self.report(p15_large_values::check_hash(sent.0, done.hash.0), None, None);
-                let next = match piece as usize + 1 < pieces.len() {
-                    true => Step::Piece(place, piece + 1),
-                    false => Step::Seal(place),
-                };
-                self.take_step(slot, next, 0);
+                self.next_piece(slot, place, piece);
             }
             (Step::Seal(_), Response::Sealed(sealed)) => {
                 let sent = hash_of(&self.part_of(&self.transfers.all[slot as usize]), self.large());
                 self.report(p15_large_values::check_hash(sent.0, sealed.part.hash.0), None, None);
+                if self.transfer(slot).route.is_mixed() {
+                    self.reached.mark(Rare::FellBackInMidPart);
+                }
                 self.transfer(slot).parts.push(sealed.part);
                 self.next_part(slot);
             }
@@ -419,6 +443,9 @@ impl World {
             (Step::Look, Response::Get(done)) => {
                 self.receive_read(id, &done);
                 self.open_values(slot, &done);
+            }
+            (Step::Locate(range), Response::PartHolders(told)) => {
+                self.located(slot, range, told.holders);
             }
             (Step::Range(range), Response::Range(done)) => {
                 self.judge_range(range, &done.bytes);
@@ -453,6 +480,16 @@ impl World {
             self.reached.mark(Rare::PartsTaken);
         }
         self.next_part(slot);
+    }
+
+    /// Goes on behind a piece that was stored.
+    fn next_piece(&mut self, slot: u32, place: PartPlace, piece: u32) {
+        let pieces = self.pieces_of(&self.transfers.all[slot as usize]).len();
+        let next = match piece as usize + 1 < pieces {
+            true => Step::Piece(place, piece + 1),
+            false => Step::Seal(place),
+        };
+        self.take_step(slot, next, 0);
     }
 
     fn next_part(&mut self, slot: u32) {
@@ -492,6 +529,9 @@ impl World {
     fn try_again(&mut self, slot: u32) {
         let (nodes, plan) = (self.plan.topology.nodes, self.large());
         let transfer = self.transfer(slot);
+        if let Step::Locate(range) = transfer.step {
+            return self.located(slot, range, Vec::new());
+        }
         if transfer.tries == 0 {
             let outcome = transfer.outcome();
             return self.end_transfer(slot, outcome);
@@ -524,8 +564,8 @@ impl World {
     pub(super) fn abort_upload(&mut self, upload: Actor, key: u16) {
         let slot = self.transfers.all.len() as u32;
         let (replaces, end) = (ContextChoice::Nothing, UploadEnd::Aborted(0));
-        let (size, resumes, doubled) = (0, false, false);
-        let kind = OperationKind::Upload { key, replaces, size, end, resumes, doubled };
+        let (size, resumes, doubled, direct) = (0, false, false, false);
+        let kind = OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct };
         let node = self.owners[usize::from(key)][0];
         let (client, quorum, strict, timeout_us, retries) = (0, 2, false, 10_000_000, 3);
         // No write has this number.
@@ -565,7 +605,9 @@ impl World {
 
     /// A reader begins to ask for the bytes of the large values that a key has.
     fn open_values(&mut self, slot: u32, done: &GetDone) {
-        let OperationKind::Read { key, range } = self.transfer(slot).operation.kind else { return };
+        let OperationKind::Read { key, range, .. } = self.transfer(slot).operation.kind else {
+            return;
+        };
         let mut ranges = Vec::new();
         for value in &done.values {
             let Some(manifest) = &value.large else { continue };
@@ -595,7 +637,7 @@ impl World {
 
     fn read_on(&mut self, slot: u32) {
         match self.transfer(slot).ranges.pop() {
-            Some(range) => self.take_step(slot, Step::Range(range), 0),
+            Some(range) => self.take_step(slot, self.step_for(slot, range), 0),
             None => self.end_transfer(slot, Outcome::Ok),
         }
     }

@@ -13,7 +13,7 @@ const LATEST: ContextChoice = ContextChoice::Latest;
 const PUT: OperationKind =
     OperationKind::Put { key: KEY, replaces: LATEST, size: 64, ttl_ms: None };
 const DELETE: OperationKind = OperationKind::Delete { key: KEY, replaces: LATEST };
-const READ: OperationKind = OperationKind::Read { key: KEY, range: None };
+const READ: OperationKind = OperationKind::Read { key: KEY, range: None, direct: false };
 
 const LARGE: LargePlan =
     LargePlan { piece_bytes: 40, part_pieces: 1, round_ms: 50, away_ms: 5_000 };
@@ -22,7 +22,8 @@ const LARGE: LargePlan =
 const SEALED: u16 = 4;
 
 const fn upload(end: UploadEnd, doubled: bool) -> OperationKind {
-    OperationKind::Upload { key: KEY, replaces: LATEST, size: 40, end, resumes: false, doubled }
+    let (resumes, direct) = (false, false);
+    OperationKind::Upload { key: KEY, replaces: LATEST, size: 40, end, resumes, doubled, direct }
 }
 
 /// All messages of a link are lost, and nobody notices.
@@ -30,11 +31,11 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
     Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
 }
 
-/// Replaces one plan with large values in four by an episode.
-pub(super) fn relive(own: &mut Stream, plan: &mut Plan) {
+/// Replaces one plan with large values in four by an episode, and says whether it did.
+pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     if episode > 1 {
-        return;
+        return false;
     }
     calm(plan);
     (plan.disk.commit_us, plan.large) = (500, Some(LARGE));
@@ -49,6 +50,7 @@ pub(super) fn relive(own: &mut Stream, plan: &mut Plan) {
         Some(_) => story.deletes_what_is_still_being_written(),
     }
     plan.heal_at_us = story.at_us + 1_000_000;
+    true
 }
 
 /// An episode so far.
