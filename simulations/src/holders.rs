@@ -160,13 +160,16 @@ impl Holders {
 
     /// Whether the disk of `node` may be lost: no write loses its last durable copy that is acknowledged or may still
     /// be. A copy counts towards an acknowledgement as soon as it is durable, even if its disk is wiped before the
-    /// other owners reply.
+    /// other owners reply. What was reclaimed needs no copy.
     pub fn may_lose(&self, node: u16, nodes: u16, keys: &[KeyOracle]) -> bool {
         keys.iter().zip(0..).all(|(oracle, key)| {
             let held = self.durable.get(&(node, key));
             let here = held.into_iter().flat_map(Bits::iter);
+            let here = here.filter(|version| !oracle.reclaimed().contains(*version));
             let here = here.map(|version| oracle.versions()[version].write);
             let acknowledged = oracle.acknowledged().iter().map(|write| write as WriteId);
+            let acknowledged =
+                acknowledged.filter(|write| !oracle.write_is_in(*write, oracle.reclaimed()));
             acknowledged.chain(here).all(|write| {
                 oracle.failed().contains(write as usize)
                     || self.copies(key, oracle, write, nodes, Some(node)) > 0
@@ -196,6 +199,23 @@ mod tests {
         assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)));
         holders.wipe(0);
         assert!(!holders.may_lose(2, 3, std::slice::from_ref(&key)));
+    }
+
+    #[test]
+    fn a_write_that_was_reclaimed_keeps_no_disk_from_being_lost() {
+        let mut key = KeyOracle::default();
+        let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, true, Bits::new());
+        let copy: Bits = [version].into_iter().collect();
+        let mut holders = Holders::default();
+        holders.hold(0, 0, &copy);
+        key.acknowledge(1);
+        key.reclaim(&copy);
+        assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)), "the others have removed it");
+        holders.let_go(0, 0);
+        assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)), "all have");
+        let twin = key.register(1, ShadowDot { actor: 8, counter: 1 }, true, Bits::new());
+        holders.hold(0, 0, &[twin].into_iter().collect());
+        assert!(!holders.may_lose(0, 3, std::slice::from_ref(&key)), "a late retry may count");
     }
 
     #[test]

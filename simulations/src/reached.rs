@@ -210,11 +210,13 @@ pub enum Rare {
     FellBackInMidPart,
     /// A client read a range from the holders of its bytes.
     RangeReadDirectly,
+    /// A disk was wiped after something had been reclaimed.
+    WipedAfterReclaim,
 }
 
 impl Rare {
     /// All states in the order of their numbers.
-    pub const ALL: [Self; 98] = [
+    pub const ALL: [Self; 99] = [
         Self::CrashBetweenMintAndSync,
         Self::DotOutlivedItsMinter,
         Self::CrashWithinDiskOperation,
@@ -313,6 +315,7 @@ impl Rare {
         Self::PieceFellBack,
         Self::FellBackInMidPart,
         Self::RangeReadDirectly,
+        Self::WipedAfterReclaim,
     ];
 
     /// At least one run in this many reaches the state. Measured over some ten thousand seeds, and rounded up. A
@@ -320,6 +323,7 @@ impl Rare {
     pub const fn one_in(self) -> u64 {
         match self {
             Self::LastCopyDestroyed | Self::ClockPruned => 400,
+            Self::WipedAfterReclaim => 150,
             Self::ListingPartial | Self::TornTail | Self::ClockRefused => 100,
             Self::ReplacedWhileRead | Self::PartsTaken | Self::FragmentRefused => 1_000,
             Self::UploadEndedTwice | Self::DroppedByMajority | Self::FragmentRotted => 150,

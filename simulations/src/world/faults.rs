@@ -237,6 +237,9 @@ impl World {
         self.recovered.retain(|(holder, _), _| *holder != node);
         self.excuse_lost(node);
         self.reached.mark(Rare::Wiped);
+        if self.oracle.iter().any(|oracle| !oracle.reclaimed().is_empty()) {
+            self.reached.mark(Rare::WipedAfterReclaim);
+        }
     }
 
     fn pause(&mut self, node: u16, for_ns: u64) {
