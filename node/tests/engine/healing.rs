@@ -4,7 +4,7 @@ use kvorum_node::engine::Input;
 use kvorum_protocol::message::{Request, RequestError, Response, TaskKind};
 use kvorum_protocol::{Key, Replaces};
 
-use crate::cluster::{Cluster, key, values};
+use crate::cluster::{Cluster, error, get_done, key, put_done, values};
 
 fn pass(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 50 {
@@ -143,4 +143,40 @@ fn a_record_that_nobody_else_holds_stays_damaged_and_is_not_called_absent() {
     assert_eq!(held(&mut cluster, 0, &key).as_deref(), Some("anew"));
     pass(&mut cluster, 3_000);
     assert_eq!(cluster.nodes[0].disk.stats().records_in_doubt, 0, "the others hold something now");
+}
+
+#[test]
+fn a_last_tombstone_that_rots_is_got_rid_of_by_a_put_and_then_a_delete() {
+    let key = key("key");
+    // One owner alone has the tombstone, as when the others have reclaimed theirs.
+    let mut cluster = rested(|cluster| {
+        cluster.cuts = vec![(0, 1), (0, 2), (1, 0), (2, 0)];
+        let mut put = cluster.put_request(&key, "old", Replaces::Latest);
+        let mut delete = cluster.delete_request(&key, Replaces::Latest);
+        (put.options.w, delete.options.w) = (Some(1), Some(1));
+        for request in [Request::Put(put), Request::Delete(delete)] {
+            put_done(cluster.call(0, request));
+        }
+    });
+    rot(&mut cluster, 0, &key);
+    cluster.cuts.clear();
+    cluster.nodes[0].disk.scrub();
+    pass(&mut cluster, 3_000);
+    let ask_all = |cluster: &mut Cluster| {
+        let mut get = cluster.get_request(&key);
+        (get.options.strict, get.options.r) = (true, Some(3));
+        cluster.call(1, Request::Get(get))
+    };
+    for node in 0..3 {
+        let delete = cluster.delete_request(&key, Replaces::Latest);
+        let refusal = error(cluster.call(node, Request::Delete(delete)));
+        assert!(matches!(refusal, RequestError::Unavailable { .. }), "{refusal:?}");
+    }
+    assert!(matches!(error(ask_all(&mut cluster)), RequestError::Unavailable { .. }));
+    cluster.put(1, &key, "anything", Replaces::Latest);
+    cluster.delete(1, &key, Replaces::Latest);
+    pass(&mut cluster, 3_000);
+    assert_eq!(cluster.nodes[0].disk.stats().records_in_doubt, 0);
+    let done = get_done(ask_all(&mut cluster));
+    assert!(values(&done).is_empty() && done.complete, "{done:?}");
 }

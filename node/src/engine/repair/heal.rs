@@ -7,7 +7,7 @@
 //! asked again when it is back.
 //!
 //! A record that no owner holds stays damaged. Its writes were acknowledged here, perhaps by this owner alone, so it must not count as
-//! absent. The next write or delete of the key ends that.
+//! absent. That holds of a tombstone which the others have reclaimed, too. The next write of the key ends it; a delete finds nothing to delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
