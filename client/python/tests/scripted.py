@@ -35,6 +35,7 @@ class Node:
         """Which of them, from 1 on, brought the last request for data."""
         self.mute = 0
         """So many questions about the cluster get no answer."""
+        self.features = 0
         self.endpoint = ""
         self._answer = answer
         self._refusal = refusal
@@ -58,7 +59,7 @@ class Node:
                 body = await reader.readexactly(wire.frame_length(await reader.readexactly(4)))
                 tag, request_id, fields = wire.read_head(body)
                 if request_id == 0:
-                    greeting: Any = messages.Welcome(1, 0, self.id, "test")
+                    greeting: Any = messages.Welcome(1, self.features, self.id, "test")
                     greeting = messages.Refused(self._refusal) if self._refusal else greeting
                     writer.write(wire.write_frame(messages.GREETING, 0, greeting))
                     continue
@@ -85,7 +86,7 @@ class Node:
             return messages.Buckets((BUCKET,))
         if isinstance(request, messages.GetTopology):
             nodes = tuple(
-                messages.TopologyNode(node.id, node.id.hex(), "default", 100, "", node.endpoint, "", True)
+                messages.TopologyNode(node.id, f"n{node.id[-1]}", "default", 100, "", node.endpoint, "", True)
                 for node in self.members
             )
             name = messages.LayoutName(1, 1, bytes(32))

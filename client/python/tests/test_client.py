@@ -260,3 +260,9 @@ def test_a_node_that_would_give_a_plain_listing_instead_is_not_asked() -> None:
     assert isinstance(play([page], lambda bucket: bucket.page(delimiter=b"/"))[1], errors.OldNode)
     assert isinstance(play([page], lambda bucket: bucket.page(quorum=True))[1], errors.OldNode)
     assert play([page], lambda bucket: bucket.page())[1] == page
+
+
+def test_a_coordinator_that_does_not_know_large_values_is_not_asked_and_is_named() -> None:
+    node, outcome = play([], lambda bucket: bucket.put(b"k", bytes(2 << 20)))
+    assert isinstance(outcome, errors.OldNode)
+    assert (outcome.node, node.asked) == ("n1", [])

@@ -143,7 +143,9 @@ def play(store: Store, work: Callable[[aio.Bucket], Awaitable[Any]]) -> Any:
     """What came of a client's work with a node that stores, an error included."""
 
     async def main() -> Any:
-        async with Node(store.answer).running() as node, await aio.connect(node.endpoint) as client:
+        node = Node(store.answer)
+        node.features = messages.LARGE_VALUES
+        async with node.running(), await aio.connect(node.endpoint) as client:
             try:
                 return await work(client.bucket())
             except errors.KvorumError as error:

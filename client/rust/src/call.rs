@@ -170,7 +170,7 @@ impl Shared {
             };
             let node = ended.connection.node();
             let outcome = match ended.answer {
-                Ok(Response::Error { error }) => Outcome::Answered(node, error),
+                Ok(Response::Error { error }) => Outcome::Answered(node, self.named(node, error)),
                 Ok(response) if !state.call.any_size && holds_large(&response) => {
                     Outcome::Answered(node, RequestError::LargeValue)
                 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use kvorum_protocol::codec::Invalid;
 use kvorum_protocol::limits::DEADLINE_DEFAULT_MS;
 use kvorum_protocol::message::{
-    Bucket as BucketDescription, BucketSettings, Nothing, Request, Response, TopologyDone,
-    TopologyNode,
+    Bucket as BucketDescription, BucketSettings, Nothing, Request, RequestError, Response,
+    TopologyDone, TopologyNode,
 };
 use kvorum_protocol::{AccessToken, Actor, BucketName, Key, OperationId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -259,6 +259,16 @@ impl Shared {
             });
         }
         known.topology
+    }
+
+    /// A connection that finds its node too old knows it by its id alone.
+    pub(crate) fn named(&self, id: NodeId, error: RequestError) -> RequestError {
+        match error {
+            RequestError::OldNode { node } if node == id.to_string() => {
+                RequestError::OldNode { node: self.known().topology.name_of(id) }
+            }
+            error => error,
+        }
     }
 
     pub(crate) fn next_spread(&self) -> usize {

@@ -653,3 +653,16 @@ async fn open_uploads_are_listed_with_their_parts_and_can_be_ended() {
     let error = stage.bucket.uploaded_parts("k", open.upload).await.expect_err("it has ended");
     assert_eq!(error.class(), ErrorClass::NotFound);
 }
+
+#[tokio::test]
+async fn a_coordinator_of_an_older_release_is_not_asked_and_is_named() {
+    let cluster = Cluster::start(1).await;
+    cluster.nodes[0].is_old.store(true, Ordering::Relaxed);
+    let client = cluster.client().await;
+    let bucket = client.bucket("default").expect("a name");
+    let old = RequestError::OldNode { node: client.topology().nodes[0].name.clone() };
+    let put = bucket.put("k", bytes(INLINE_VALUE_BYTES + 1)).send().await.expect_err("refused");
+    let listing = bucket.uploads("", None, 1, false).await.expect_err("refused");
+    assert_eq!([answered(&put), answered(&listing)], [Some(&old); 2]);
+    assert!(put.is_not_applied() && cluster.nodes[0].asked().is_empty());
+}

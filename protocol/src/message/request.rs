@@ -444,9 +444,10 @@ impl Request {
         )
     }
 
-    /// What a node has to know to carry it out whole. Any other would leave something out without a word.
+    /// What a node has to know to carry it out whole. Any other would leave something out without a word, or refuse it without saying who is old.
     pub fn needs(&self) -> Features {
         let says_something = match self.bare() {
+            Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::List(list) if !list.is_plain() => return Features::LISTINGS,
             Request::Put(put) => !put.about.is_empty(),
             Request::BatchPut(batch) => batch.about.iter().any(|about| !about.is_empty()),

@@ -26,6 +26,7 @@ from kvorum.errors import (
     KvorumError,
     NoAnswer,
     NoSuchBucket,
+    OldNode,
     OutcomeUnknown,
     Overloaded,
     ProtocolError,
@@ -505,7 +506,7 @@ class _Operation:
             answer = ended.result()
             if self._session is not None and isinstance(answer, messages.SessionDone):
                 self._session.token, answer = answer.session, answer.response
-            return answer
+            return self._named(answer, node)
         except NotSent:
             return self._attempts.silent(node, sent=False, timed_out=False)
         except Lost:
@@ -514,6 +515,17 @@ class _Operation:
             if isinstance(error, Silent):
                 self._cluster.abandon(connection)
             return self._attempts.silent(node, sent=True, timed_out=True)
+
+    def _named(self, answer: messages.Response, node: bytes) -> messages.Response:
+        """A connection that finds its node too old knows it by its id alone."""
+        if (
+            isinstance(answer, messages.Failed)
+            and isinstance(answer.error, OldNode)
+            and answer.error.node == node.hex()
+        ):
+            known = self._cluster.topology.nodes.get(node)
+            return answer if known is None else messages.Failed(OldNode(known.name))
+        return answer
 
     def _next(self, answer: messages.Response | Again | None, node: bytes) -> Again | None:
         if answer is None or isinstance(answer, Again):

@@ -1334,13 +1334,16 @@ def with_options(request: DataRequest, deadline_ms: int, retry: bool) -> DataReq
 
 
 def needs(request: Request) -> int:
-    """The features that a node must have to carry a request out whole. Any other would leave something out without a word."""
+    """The features that a node must have to carry a request out whole. Any other would leave something out without a word, or
+    refuse it without saying who is old."""
     if isinstance(request, InSession):
         return needs(request.request)
     if isinstance(request, Put | Update | FinishUpload) and request.about != UNTOLD:
         return ABOUT
     if isinstance(request, BatchPut) and any(about != UNTOLD for about in request.about):
         return ABOUT
+    if isinstance(request, BeginUpload | ListUploads):
+        return LARGE_VALUES
     if isinstance(request, List) and (request.delimiter or request.quorum):
         return LISTINGS
     return 0

@@ -12,7 +12,7 @@ pub(crate) mod model;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -61,6 +61,8 @@ pub(crate) struct Node {
     last_on: AtomicUsize,
     /// So many questions about the cluster get no answer.
     mute: AtomicUsize,
+    /// It greets as a release without optional features.
+    pub(crate) is_old: AtomicBool,
     serving: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -172,8 +174,8 @@ impl Shape {
 impl Node {
     pub(crate) fn new(id: NodeId, address: SocketAddr) -> Node {
         let (script, asked, serving) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (connections, last_on, mute) = Default::default();
-        Node { id, address, script, asked, connections, last_on, mute, serving }
+        let (connections, last_on, mute, is_old) = Default::default();
+        Node { id, address, script, asked, connections, last_on, mute, is_old, serving }
     }
 
     /// What the node will do with its next requests.
@@ -247,7 +249,11 @@ pub(crate) async fn speak(
     assert!(matches!(greeting, Greeting::Hello(_)));
     let welcome = Welcome {
         protocol: 1,
-        features: Features::KNOWN,
+        features: if node.is_old.load(Ordering::Relaxed) {
+            Features::NONE
+        } else {
+            Features::KNOWN
+        },
         node: node.id,
         cluster_name: shape.cluster.clone(),
     };
