@@ -146,6 +146,12 @@ impl File for DiskFile {
         Ok(metadata.len())
     }
 
+    #[cfg(target_os = "linux")]
+    fn read_no_further(&self) {
+        // Only advice.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+    }
+
     fn truncate(&self, len: u64) -> Result<(), FileError> {
         self.file.set_len(len).map_err(|error| FileError::from_io(FileOperation::Truncate, &error))
     }

@@ -194,6 +194,9 @@ pub trait File: Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
+    /// Advises the system to read no more of this file than it is asked for.
+    fn read_no_further(&self) {}
+
     /// Shortens the file to `len` bytes.
     ///
     /// # Errors

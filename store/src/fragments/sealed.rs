@@ -21,6 +21,8 @@ pub(super) struct Sealed<F: Files> {
 impl<F: Files> Sealed<F> {
     pub(super) fn open(files: &F, name: &FragmentName) -> Result<Sealed<F>, FragmentError> {
         let file = Checked::new(files.open(&name.to_string())?, name);
+        // What lies behind a range belongs to another piece, and ranges are large enough by themselves.
+        file.file.read_no_further();
         let end = file.file.len()?;
         let head: Option<FragmentHead> = file.read_block(0, HEAD_BYTES)?;
         let head = head.filter(is_storable).ok_or(FragmentError::Damaged)?;
