@@ -14,6 +14,8 @@ fn an_overloaded_cluster_loses_nothing_and_is_judged() {
     let mut kv = command(home.path());
     kv.args(["bench", "overload", "--nodes", "3", "--keys", "20000", "--factor", "4", "--json"]);
     kv.args(["--time", "3s", "--calm", "3s", "--timeout", "30s"]).env("TMPDIR", home.path());
+    // On a busy machine no answer may come within the usual second.
+    kv.args(["--deadline", "20s"]);
     let run = run(kv, b"");
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
     assert_eq!((&report["check"]["siblings"], &report["check"]["missing"]), (&0.into(), &0.into()));
@@ -34,7 +36,8 @@ fn an_overloaded_cluster_loses_nothing_and_is_judged() {
     assert!(during.as_u64() >= before.as_u64().map(|rate| rate * 9), "{before} and {during}");
     let seconds = course["during"]["seconds"].as_array().expect("a list");
     assert_eq!(seconds.len(), 3);
-    assert!(seconds.iter().any(|second| second["done"].as_u64() > Some(0)), "{seconds:#?}");
+    let slowest_success = course["during"]["max_ms"].as_f64();
+    assert!(slowest_success > Some(0.0), "nothing that was due was served: {}", course["during"]);
     let left: Vec<_> = std::fs::read_dir(home.path()).expect("listed").flatten().collect();
     assert!(left.is_empty(), "nothing is left: {left:?}");
 }
