@@ -144,3 +144,21 @@ fn large_values_are_measured_beside_a_plain_copy_and_removed() {
         }
     }
 }
+
+#[test]
+fn small_requests_are_measured_without_and_with_an_upload() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let mut kv = command(home.path());
+    kv.env("TMPDIR", home.path());
+    kv.args(["bench", "beside", "--nodes", "3", "--keys", "200", "--in-flight", "8", "--json"]);
+    kv.args(["--time", "3s", "--turns", "1", "--value-mib", "2", "--timeout", "30s"]);
+    let run = run(kv, b"");
+    assert_eq!(run.code, Some(0), "{run:?}");
+    let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
+    let [turn] = &report["turns"].as_array().expect("a list")[..] else { panic!("{report}") };
+    for phase in [&turn["alone"], &turn["beside"]] {
+        assert_eq!(phase["load"]["rate"], report["offered_per_s"]);
+        assert!(phase["p99_ms"].as_f64() > Some(0.0), "{report}");
+    }
+    assert!(turn["upload_mb_per_s"].is_f64() && report["check"]["missing"] == 0, "{report}");
+}
