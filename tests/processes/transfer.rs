@@ -246,11 +246,28 @@ fn a_large_value_that_is_cut_or_damaged_in_the_input_is_not_shown() {
     for (input, cause) in
         [(cut, "the file cut"), (whole.replacen("AAAA", "AAAB", 1), "hash differs")]
     {
-        let refused = dev.kv_with_input(&["import"], input.as_bytes()).expect(6);
+        let refused = dev.kv_with_input(&["import"], input.as_bytes()).expect(2);
         assert!(refused.stderr.contains(cause), "{}", refused.stderr);
         std::fs::write(&file, input).expect("written");
         dev.kv(&["import", file.to_str().expect("UTF-8")]).expect(2);
         dev.kv(&["stat", "film"]).expect(1);
         assert!(!dev.kv(&["uploads", "ls"]).expect(0).text().contains("film"));
+    }
+}
+
+#[test]
+fn an_export_has_the_keys_that_a_node_has_missed() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    dev.kv(&["tasks", "pause", "exchanges"]).expect(0);
+    dev.kv(&["tasks", "pause", "hints"]).expect(0);
+    dev.kill_node(0);
+    let rows: Vec<String> = (0..1_000).map(|number| format!("k{number},v\n")).collect();
+    dev.kv_with_input(&["import"], format!("key,value\n{}", rows.concat()).as_bytes()).expect(0);
+    let behind = Dev::reopen(home.path(), Some(&dev.node_names()[0]));
+    // Any node may be asked for the keys.
+    for _ in 0..4 {
+        let exported = behind.kv(&["export"]).expect(0).text();
+        assert_eq!(exported.lines().last(), Some(r#"{"end":1000}"#));
     }
 }

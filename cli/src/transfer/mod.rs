@@ -48,7 +48,7 @@ pub(crate) fn failed(doing: &str, error: &OperationError, client: &Client) -> Fa
     explain::operation(doing, error, &client.topology())
 }
 
-/// Pages of a listing.
+/// Pages of a listing from a quorum. One owner alone may be behind, and its keys would pass for all.
 pub(crate) struct Pages {
     bucket: Bucket,
     prefix: Bytes,
@@ -66,7 +66,7 @@ impl Pages {
     }
 
     fn ask(&mut self, after: Option<Key>) {
-        let request = self.bucket.list(self.prefix.clone()).deadline(self.deadline);
+        let request = self.bucket.list(self.prefix.clone()).quorum().deadline(self.deadline);
         let request = after.into_iter().fold(request, |request, after| request.after(after));
         self.next = Some(tokio::spawn(async move { Ok(request.send().await?.answer) }));
     }

@@ -53,7 +53,7 @@ pub(super) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
         json!({ "bucket": bucket.as_str(), "found": found, "deleted": deleted, "gone": gone });
     if let Some(first) = failures.first() {
         let is_untouched =
-            deleted == 0 && failures.iter().all(|other| other.code() == first.code());
+            deleted == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);
         let code = if is_untouched { first.code() } else { ExitCode::Unknown };
         let left = units::plural(found - deleted - gone, "key");
         let failure = Failure::new(

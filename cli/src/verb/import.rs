@@ -398,9 +398,10 @@ impl Import {
                 Ok(done) => Ok(Some(done)),
                 Err(PutError::Operation(error)) if has_expired(&error) => Ok(None),
                 Err(PutError::Operation(error)) => Err(failed(&doing(), &error, &client)),
-                // Siblings of it may have been written.
                 Err(error) => {
-                    Err(Failure::new(ExitCode::Unknown, format!("cannot {}: {error}", doing())))
+                    // Siblings of it may have been written.
+                    let code = if held.len() > 1 { ExitCode::Unknown } else { ExitCode::Usage };
+                    Err(Failure::new(code, format!("cannot {}: {error}", doing())))
                 }
             };
             (line, done)
@@ -482,7 +483,7 @@ impl Tally {
                 )));
         };
         let is_untouched =
-            written == 0 && failures.iter().all(|other| other.code() == first.code());
+            written == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);
         let code = if is_untouched { first.code() } else { ExitCode::Unknown };
         let count = units::plural(failures.len() as u64, "key");
         let failure = Failure::new(
@@ -497,6 +498,7 @@ impl Tally {
                 failure.advise(format!("  {advice}"))
             })
         });
-        Err(failure.advise(format!("Done: {done}. Run this again: what is there stays.")))
+        let next = if wrong.is_some() { "Mend it and run" } else { "Run" };
+        Err(failure.advise(format!("Done: {done}. {next} this again: what is there stays.")))
     }
 }
