@@ -1,7 +1,8 @@
 //! Values larger than a request: through files, pipes and ranges, with nodes that die and commands that are interrupted.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io::Write;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Stdio;
 
@@ -211,4 +212,21 @@ fn a_put_takes_little_memory_whatever_the_size() {
     assert_eq!(child.wait().expect("it ends").code(), Some(0));
     assert!(peak < 128 * 1024, "{peak} KiB for 256 MiB");
     assert!(kv::is_running(dev.pid()));
+}
+
+#[test]
+fn a_link_to_a_pipe_is_written_through_and_a_private_file_stays_private() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    dev.kv(&["put", "k", "secret"]).expect(0);
+    let (link, private) = (home.path().join("link"), home.path().join("private"));
+    symlink("/dev/fd/1", &link).expect("linked");
+    assert_eq!(dev.kv(&["get", "k", "--file", text(&link)]).expect(0).stdout, b"secret");
+    assert!(dev.kv(&["export", text(&link)]).expect(0).text().contains("secret"));
+    assert!(link.is_symlink());
+
+    fs::write(&private, "old").expect("written");
+    fs::set_permissions(&private, Permissions::from_mode(0o600)).expect("set");
+    dev.kv(&["get", "k", "--file", text(&private)]).expect(0);
+    assert_eq!(fs::metadata(&private).expect("there").permissions().mode() & 0o777, 0o600);
 }

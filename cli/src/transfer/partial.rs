@@ -1,12 +1,34 @@
 //! A file that is written beside its place, and takes it when it is whole. What an interrupted command has written is found again.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{ContentHash, Part};
+
+/// What a path names that is to be written.
+pub(crate) enum Target {
+    /// A device or pipe, open. It is written as it is.
+    Stream(File),
+    /// A file that may be there, with links resolved. Another one can take its place.
+    File(PathBuf),
+}
+
+impl Target {
+    /// Looks what is there.
+    ///
+    /// # Errors
+    /// It is no file, and cannot be opened.
+    pub(crate) fn of(path: &Path) -> io::Result<Target> {
+        // A link to a pipe, such as /dev/stdout, resolves to no path.
+        match fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+            true => File::options().write(true).open(path).map(Target::Stream),
+            false => Ok(Target::File(fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()))),
+        }
+    }
+}
 
 /// The file under way.
 pub(crate) struct Partial {
@@ -17,18 +39,14 @@ pub(crate) struct Partial {
 }
 
 impl Partial {
-    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole.
+    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole, which no others may read than that.
     ///
     /// # Errors
     /// It cannot be written, or another command writes it now.
     pub(crate) fn open(path: &Path) -> io::Result<Partial> {
-        let path = match fs::canonicalize(path) {
-            Ok(found) if !found.is_file() => {
-                let file = File::options().write(true).open(found)?;
-                return Ok(Partial { file, written: 0, paths: None });
-            }
-            Ok(found) => found,
-            Err(_) => path.to_owned(),
+        let path = match Target::of(path)? {
+            Target::Stream(file) => return Ok(Partial { file, written: 0, paths: None }),
+            Target::File(path) => path,
         };
         let Some(name) = path.file_name() else { return Err(io::ErrorKind::IsADirectory.into()) };
         let beside = path.with_file_name(format!(".{}.part", name.to_string_lossy()));
@@ -44,6 +62,10 @@ impl Partial {
             }
             // The other command may have moved it into its place a moment ago.
             if fs::metadata(&beside).is_ok_and(|there| Some(there.ino()) == inode(&file)) {
+                if let Ok(old) = fs::metadata(&path) {
+                    // Writable, or an interrupted command could not go on.
+                    file.set_permissions(Permissions::from_mode(old.mode() & 0o777 | 0o600))?;
+                }
                 return Ok(Partial { file, written: 0, paths: Some((beside, path)) });
             }
         }

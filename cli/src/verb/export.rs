@@ -1,7 +1,7 @@
 //! `kv export`: prints keys with all their siblings, as lines of JSON.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
@@ -25,6 +25,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{Output, units};
 use crate::transfer::fingerprint::Fingerprint;
 use crate::transfer::line::{self, Held};
+use crate::transfer::partial::Target;
 use crate::transfer::{Course, Pages, UnderWay, deadline, failed};
 use crate::verb::merged;
 
@@ -322,12 +323,9 @@ impl Sink {
 
 impl Destination {
     fn open(path: &Path) -> io::Result<Destination> {
-        let path = match fs::canonicalize(path) {
-            Ok(found) if !found.is_file() => {
-                return File::options().write(true).open(found).map(Destination::Stream);
-            }
-            Ok(found) => found,
-            Err(_) => path.to_owned(),
+        let path = match Target::of(path)? {
+            Target::Stream(file) => return Ok(Destination::Stream(file)),
+            Target::File(path) => path,
         };
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;

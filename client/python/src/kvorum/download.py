@@ -99,12 +99,13 @@ def opened(target: Target) -> Iterator[IO[bytes]]:
     if not isinstance(target, str | os.PathLike):
         yield target
         return
-    path = Path(target).resolve()
+    path = Path(target)
     if path.exists() and not path.is_file():
-        # A device or a pipe.
+        # A device or a pipe. A link to one may resolve to no path.
         with path.open("wb") as file:
             yield file
         return
+    path = path.resolve()
     beside = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
     try:
         with beside.open("xb") as file:
