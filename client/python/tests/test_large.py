@@ -337,6 +337,24 @@ def test_what_fails_while_it_is_read_is_not_stored() -> None:
     assert (store.versions, store.open) == ({}, {})
 
 
+def test_a_file_that_changes_while_it_is_read_is_not_stored(tmp_path: Path) -> None:
+    film = tmp_path / "film"
+    film.write_bytes(content(3 * PART))
+
+    class Shortening(Store):
+        async def answer(self, request: Any) -> Any:
+            film.write_bytes(content(PART + 1))
+            return await super().answer(request)
+
+    async def work(bucket: aio.Bucket) -> None:
+        with pytest.raises(OSError, match="changed while it was read"):
+            await bucket.put_from(b"k", film)
+
+    store = Shortening()
+    play(store, work)
+    assert (store.versions, store.open) == ({}, {})
+
+
 def test_a_put_that_is_cancelled_is_given_up() -> None:
     async def work(bucket: aio.Bucket) -> None:
         async def endless() -> AsyncIterator[bytes]:

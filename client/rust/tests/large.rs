@@ -666,3 +666,16 @@ async fn a_coordinator_of_an_older_release_is_not_asked_and_is_named() {
     assert_eq!([answered(&put), answered(&listing)], [Some(&old); 2]);
     assert!(put.is_not_applied() && cluster.nodes[0].asked().is_empty());
 }
+
+#[tokio::test]
+async fn a_file_that_changes_while_it_is_read_is_not_stored() {
+    let stage = Stage::open(1).await;
+    let path = std::env::temp_dir().join(format!("{:032x}", rand::random::<u128>()));
+    let mut written = File::create_new(&path).expect("created");
+    written.write_all(&bytes(3 * PART)).expect("written");
+    let put = stage.bucket.put_from("k", File::open(&path).expect("there"));
+    std::fs::remove_file(&path).expect("there");
+    let put = put.watch(move |_| written.set_len(PART as u64 + 1).expect("shortened"));
+    assert!(matches!(put.send().await, Err(PutError::Source(_))));
+    assert!(stage.bucket.get("k").any_size().send().await.expect("read").values.is_empty());
+}

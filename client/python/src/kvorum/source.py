@@ -38,6 +38,8 @@ class Source:
         self._begin = self._end = 0
         """What is kept of the stream."""
         file = self._opened(given)
+        is_named_file = isinstance(given, str | os.PathLike) and file.seekable()
+        self._stamp = _stamp(file) if is_named_file else None
         if hasattr(file, "seekable") and file.seekable():
             self._file: IO[bytes] = file
             self._offset: int = file.tell()
@@ -65,6 +67,14 @@ class Source:
     def has(self, at: int) -> bool:
         """Whether it can still be read from there on."""
         return at >= self._begin
+
+    async def check_unchanged(self) -> None:
+        """What was read of a file that has changed meanwhile may be a mixture that it never held.
+
+        :raises OSError: it was given by its path, and was written to since.
+        """
+        if self._stamp is not None and await asyncio.to_thread(_stamp, self._file) != self._stamp:
+            raise OSError("the file changed while it was read, and was not stored")
 
     def forget(self, before: int) -> None:
         """Keeps nothing of a stream that has been read up to there."""
@@ -115,6 +125,12 @@ class Source:
         while not self._rest and (piece := await anext(self._stream, None)) is not None:
             self._rest = memoryview(piece)
         return self._rest
+
+
+def _stamp(file: IO[bytes]) -> tuple[int, int]:
+    """The length of a file, and when it was written to last."""
+    status = os.fstat(file.fileno())
+    return status.st_size, status.st_mtime_ns
 
 
 async def _stream(given: Any) -> AsyncIterator[bytes]:

@@ -189,6 +189,7 @@ class _Upload:
                 raise TooLarge(Limit.PARTS, PARTS + 1, PARTS)
             self._source.forget(len(parts) * PART_BYTES)
             parts.append(found.get(len(parts)) or await self._part(len(parts)))
+        await self._source.check_unchanged()
         return parts
 
     async def _part(self, number: int, attempts: int = PART_ATTEMPTS) -> messages.Part:
@@ -260,7 +261,8 @@ class _Upload:
                 return False
             try:
                 parts[number] = await self._part(number)
-            except KvorumError:
+                await self._source.check_unchanged()
+            except (KvorumError, OSError):
                 # It would say that nothing was applied.
                 return False
         return True

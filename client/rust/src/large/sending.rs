@@ -79,6 +79,7 @@ impl<'a> Sending<'a> {
             };
             parts.push(part);
         }
+        self.put.source.check_unchanged().await?;
         Ok(parts)
     }
 
@@ -212,6 +213,9 @@ impl<'a> Sending<'a> {
             for number in missing {
                 // Its own failure would say that nothing was applied.
                 let Ok(part) = self.part(number).await else { return Err(error.into()) };
+                if self.put.source.check_unchanged().await.is_err() {
+                    return Err(error.into());
+                }
                 parts[number as usize] = part;
             }
             settings.options.retry |= !error.is_not_applied();

@@ -4,12 +4,13 @@
 //! temporary file without a name, because in memory it would take 64 MiB.
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Cursor};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::SystemTime;
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, ReadBuf};
@@ -20,8 +21,15 @@ pub struct Source(Kind);
 
 enum Kind {
     Bytes(Bytes),
-    File(Arc<File>),
+    File(Arc<File>, Stamp),
     Stream(Stream),
+}
+
+/// What shows that a file was written to: its length, and when that was last.
+type Stamp = (u64, Option<SystemTime>);
+
+fn stamp(metadata: &Metadata) -> Stamp {
+    (metadata.len(), metadata.modified().ok())
 }
 
 /// A stream, and the part of it that is under way.
@@ -46,11 +54,13 @@ impl From<Vec<u8>> for Source {
     }
 }
 
-/// All of a file, wherever its cursor stands. A pipe or device is read as a stream.
+/// All of a file, wherever its cursor stands. A large one must not change until it is stored. A pipe or device is read as a stream.
 impl From<File> for Source {
     fn from(file: File) -> Source {
         match file.metadata() {
-            Ok(metadata) if metadata.is_file() => Source(Kind::File(Arc::new(file))),
+            Ok(metadata) if metadata.is_file() => {
+                Source(Kind::File(Arc::new(file), stamp(&metadata)))
+            }
             _ => Source::stream(tokio::fs::File::from_std(file)),
         }
     }
@@ -60,7 +70,7 @@ impl fmt::Debug for Source {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match &self.0 {
             Kind::Bytes(_) => "bytes",
-            Kind::File(_) => "a file",
+            Kind::File(..) => "a file",
             Kind::Stream(_) => "a stream",
         })
     }
@@ -105,6 +115,16 @@ impl Source {
         !matches!(&self.0, Kind::Stream(stream) if part < stream.part)
     }
 
+    /// An error if it is a file that was written to since it was given: what was read may be a mixture that the file never held.
+    pub(crate) async fn check_unchanged(&mut self) -> io::Result<()> {
+        let Kind::File(file, given) = &self.0 else { return Ok(()) };
+        let file = Arc::clone(file);
+        match stamp(&off_the_runtime(move || file.metadata()).await?) == *given {
+            true => Ok(()),
+            false => Err(io::Error::other("it changed while it was read, and was not stored")),
+        }
+    }
+
     /// Whether all of it can be read again.
     pub(crate) fn is_repeatable(&self) -> bool {
         !matches!(self.0, Kind::Stream(_))
@@ -125,7 +145,7 @@ impl Source {
                 let to = (from + length as u64).min(all);
                 Ok(bytes.slice(from as usize..to as usize))
             }
-            Kind::File(file) => read_at(file, part + offset, length).await,
+            Kind::File(file, _) => read_at(file, part + offset, length).await,
             Kind::Stream(stream) => stream.read(part, offset, length).await,
         }
     }
