@@ -114,7 +114,7 @@ fn advice(error: &OperationError) -> Option<&'static str> {
     };
     match error.of_attempt() {
         RequestError::InvalidArgument { argument: ArgumentKind::Rule } => Some(
-            "kv bucket show BUCKET tells its rule: kv put is for siblings and lossy-lww, and there is kv counter, set, register, map.",
+            "kv bucket show BUCKET tells its rule: kv put is for siblings, and up to 1 MiB for lossy-lww; and there is kv counter, set, register, map.",
         ),
         RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest } => {
             Some("That node is of an older version, which cannot do this yet: update all nodes.")

@@ -464,7 +464,7 @@ crate::wire_enum! {
         #[error("a piece, part or range that does not fit")]
         20 = Part,
         /// What is said about the value is too long, names a tag twice or not at all, or holds control characters.
-        #[error("a description over 4 KiB, with a tag twice or without a name, or with control characters")]
+        #[error("a description over 4 KiB, with an empty type, a tag twice or without a name, or control characters")]
         21 = About,
     } else {
         /// A kind that a later version added.
