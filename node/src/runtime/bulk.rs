@@ -15,7 +15,7 @@ use bytes::Bytes;
 use kvorum_protocol::{Request, Response, codec};
 use kvorum_ring::NodeId;
 use kvorum_store::{Files, FragmentDone, FragmentName, FragmentOptions};
-use quinn::SendStream;
+use quinn::{Connection, SendStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{LocalSet, spawn_local};
@@ -24,8 +24,9 @@ use tokio::time::sleep_until;
 use crate::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, Refusal};
 use crate::engine::{ClientId, ClusterView, Judged, Verdict};
 use crate::runtime::clock::Clock;
-use crate::runtime::fragment_lanes::{Lanes, Numbered, SmallRequests};
+use crate::runtime::fragment_lanes::{Lanes, Numbered};
 use crate::runtime::limits;
+use crate::runtime::making_way::{SmallRequests, Span};
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkDoor, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
 use crate::runtime::workers::WorkerReport;
@@ -193,6 +194,7 @@ impl Drop for Obituary {
 /// An open connection.
 struct Peer {
     id: LinkId,
+    connection: Connection,
     outgoing: Rc<Chunks>,
 }
 
@@ -244,6 +246,8 @@ struct Hall {
     clock: Clock,
     machine: Bulk,
     lanes: Lanes,
+    /// Since the peers' windows were set.
+    small: Span,
     disk: mpsc::Receiver<WorkerReport<Numbered<FragmentDone>>>,
     peers: BTreeMap<NodeId, Peer>,
     dead: BTreeSet<NodeId>,
@@ -263,6 +267,7 @@ impl Hall {
             clock,
             machine: Bulk::new(me, options, rand::random(), view, held),
             lanes: Lanes::start(&files, fragment_options, small, &done)?,
+            small: small.from_now(),
             disk,
             peers: BTreeMap::new(),
             dead: BTreeSet::new(),
@@ -346,12 +351,13 @@ impl Hall {
         let events = self.to_frames.clone();
         let told = (self.clock, events.clone());
         spawn_local(read(peer, Channel::Bulk, main.receive, connection.clone(), told));
+        let open = Peer { id, connection: connection.clone(), outgoing };
         spawn_local(async move {
             connection.closed().await;
             let purpose = Purpose::Bulk;
             let _ = events.send(PeerEvent::Down { peer, purpose, id }).await;
         });
-        if let Some(earlier) = self.peers.insert(peer, Peer { id, outgoing }) {
+        if let Some(earlier) = self.peers.insert(peer, open) {
             earlier.outgoing.close();
             self.handle(BulkInput::PeerDown(peer));
         }
@@ -407,6 +413,9 @@ impl Hall {
 
     /// What a connection does not take is refused in the peer's place.
     fn send(&mut self, to: NodeId, frame: BulkFrame) {
+        if let Some(window) = self.small.window() {
+            self.peers.values().for_each(|peer| peer.connection.set_send_window(window));
+        }
         let (task, number, is_answer) = (frame.task, frame.number, frame.message.is_answer());
         let is_sent = frame
             .into_chunks()

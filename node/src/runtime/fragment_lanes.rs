@@ -1,14 +1,8 @@
-//! The threads that look after the files of large values, and how they make way for small requests.
-//!
-//! A low priority keeps them from the processors, but not from the disk: a sync of the log waits for all that is being written. So a writer
-//! *rests* after each job, for longer the more small requests came during it, and meanwhile lets no bytes gather for one long sync. Its answer
-//! waits as long, which slows the whole transfer down to the client. A node without small requests never rests.
+//! The threads that look after the files of large values: a few that write, and rest in between for small requests, and a few that read.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
 
 use kvorum_protocol::PartId;
 use kvorum_store::{
@@ -17,6 +11,7 @@ use kvorum_store::{
 use tokio::sync::mpsc;
 
 use crate::runtime::limits;
+use crate::runtime::making_way::SmallRequests;
 use crate::runtime::workers::{Lane, WorkerReport};
 
 /// A job and its number.
@@ -104,53 +99,15 @@ impl Lanes {
     }
 }
 
-/// Counts the small requests that a node takes part in.
-#[derive(Clone, Default)]
-pub(super) struct SmallRequests(Arc<AtomicU32>);
-
-impl SmallRequests {
-    pub(super) fn count_one(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// It wraps around.
-    fn so_far(&self) -> u32 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
 fn write_and_rest<F: Files>(
     worker: &mut FragmentWorker<F>,
     job: FragmentJob,
     small: &SmallRequests,
 ) -> FragmentDone {
-    let (begun, before) = (Instant::now(), small.so_far());
+    let span = small.from_now();
     let done = worker.run(job);
-    let took = begun.elapsed();
-    let rest = rest_after(took, small.so_far().wrapping_sub(before));
+    let rest = span.rest();
     worker.sync_at_once(!rest.is_zero());
     thread::sleep(rest);
     done
-}
-
-/// The rest after a job during which so many small requests came.
-fn rest_after(took: Duration, small: u32) -> Duration {
-    (limits::REST_FOR_A_REQUEST * small).min(took).min(limits::REST_LONGEST)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::rest_after;
-    use crate::runtime::limits::{REST_FOR_A_REQUEST, REST_LONGEST};
-
-    #[test]
-    fn a_writer_rests_only_for_small_requests_and_is_never_kept_from_its_work() {
-        let took = Duration::from_millis(10);
-        assert_eq!(rest_after(took, 0), Duration::ZERO);
-        assert_eq!(rest_after(took, 2), 2 * REST_FOR_A_REQUEST);
-        assert_eq!(rest_after(took, u32::MAX), took);
-        assert_eq!(rest_after(1_000 * took, u32::MAX), REST_LONGEST);
-    }
 }

@@ -255,12 +255,21 @@ pub const FRAGMENT_WRITERS: usize = 2;
 /// How far the threads of large values stand back behind the others, from 0 to 19.
 pub(crate) const BULK_NICENESS: i32 = 15;
 
-/// How long a writer of large values rests for each small request that came during its last job. From a thousand a second on it rests as long
-/// as it works, and no longer: transfers go on under any load.
-pub(crate) const REST_FOR_A_REQUEST: Duration = Duration::from_millis(1);
+/// For how long transfers make way for each small request. From a thousand a second on they do all that they can, and no more: they go on under
+/// any load.
+pub(crate) const WAY_FOR_A_REQUEST: Duration = Duration::from_millis(1);
 
-/// Its longest rest. A disk that has hung for seconds must not cost a piece its deadline on top of that.
+/// The longest rest of a writer of fragments. A disk that has hung for seconds must not cost a piece its deadline on top of that.
 pub(crate) const REST_LONGEST: Duration = Duration::from_millis(100);
+
+/// Bytes that a connection to a peer may have under way: what the fastest network has in flight, many times over.
+pub(crate) const PEER_WINDOW_BYTES: u64 = 32 << 20;
+
+/// The same for large values while they make way: a peer reads it in a fraction of a millisecond, and it carries 128 MB/s where an answer takes one.
+pub(crate) const NARROW_WINDOW_BYTES: u64 = 128 << 10;
+
+/// How often is decided which of the two holds: enough requests to tell, and few pieces.
+pub(crate) const WINDOW_SET_EVERY: Duration = Duration::from_millis(100);
 
 /// Bytes of a client's large frame that are read or written before all others get their turn: a tenth of a millisecond of TLS.
 pub(crate) const BYTES_PER_TURN: usize = 128 << 10;

@@ -4,7 +4,7 @@
 //! single driver turns events into inputs of the pure machines. Each worker of the store has a thread of its own.
 //! [`run`] is the whole life of a node's process.
 //!
-//! - `driver`: the loop. `bulk`: the thread of large values. `fragment_lanes`: those of their files.
+//! - `driver`: the loop. `bulk`: the thread of large values. `fragment_lanes`: those of their files. `making_way`: how both yield.
 //! - `peers`: connections to other nodes. `listener`: clients. `workers`: the store's threads.
 //! - `access`: who may do what. `cluster`: members, buckets, layout and access tokens as facts. `directory`: the node's directory and its lock.
 //! - `security`: certificates as the doors use them. `renewal`: takes renewed ones.
@@ -28,6 +28,7 @@ mod fragment_lanes;
 mod gate;
 pub mod limits;
 mod listener;
+mod making_way;
 mod metrics;
 mod open_files;
 mod outgoing;

@@ -34,7 +34,7 @@ pub(crate) fn peer_transport() -> Arc<TransportConfig> {
     transport.max_concurrent_bidi_streams(VarInt::from_u32(8));
     transport.max_concurrent_uni_streams(VarInt::from_u32(0));
     transport.stream_receive_window(VarInt::from_u32(16 << 20));
-    transport.send_window(32 << 20);
+    transport.send_window(limits::PEER_WINDOW_BYTES);
     // One stream carries nearly everything, so turns between streams only cost.
     transport.send_fairness(false);
     let mut acknowledgements = AckFrequencyConfig::default();
