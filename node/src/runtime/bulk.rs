@@ -267,7 +267,7 @@ impl Hall {
             clock,
             machine: Bulk::new(me, options, rand::random(), view, held),
             lanes: Lanes::start(&files, fragment_options, small, &done)?,
-            small: small.from_now(),
+            small: small.span(),
             disk,
             peers: BTreeMap::new(),
             dead: BTreeSet::new(),

@@ -104,7 +104,7 @@ fn write_and_rest<F: Files>(
     job: FragmentJob,
     small: &SmallRequests,
 ) -> FragmentDone {
-    let span = small.from_now();
+    let span = small.span();
     let done = worker.run(job);
     let rest = span.rest();
     worker.sync_at_once(!rest.is_zero());

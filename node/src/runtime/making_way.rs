@@ -22,7 +22,7 @@ impl SmallRequests {
     }
 
     /// Begins to count anew.
-    pub(super) fn from_now(&self) -> Span {
+    pub(super) fn span(&self) -> Span {
         Span { small: self.clone(), begun: Instant::now(), before: self.0.load(Ordering::Relaxed) }
     }
 }
@@ -49,7 +49,7 @@ impl Span {
         let took = self.begun.elapsed();
         (took >= limits::WINDOW_SET_EVERY).then(|| {
             let window = window(took, self.count());
-            *self = self.small.from_now();
+            *self = self.small.span();
             window
         })
     }
