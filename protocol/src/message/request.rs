@@ -352,9 +352,9 @@ crate::wire_enum! {
         /// Give an upload the parts of a broken one. Answered by `UploadedParts` with all that it has.
         59 = TakeParts(take: TakeParts),
         /// Store a fragment of a piece. Answered by `Done`.
-        60 = PutFragment(fragment: PutFragment),
+        80 = PutFragment(fragment: PutFragment),
         /// Ask who holds the fragments of a part. Answered by `PartHolders`.
-        61 = LocatePart(locate: LocatePart),
+        81 = LocatePart(locate: LocatePart),
     }
 }
 

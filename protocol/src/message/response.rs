@@ -332,7 +332,7 @@ crate::wire_enum! {
         /// Open uploads.
         58 = Uploads(done: Uploads),
         /// Who holds the fragments of a part.
-        61 = PartHolders(done: PartHolders),
+        81 = PartHolders(done: PartHolders),
     }
 }
 

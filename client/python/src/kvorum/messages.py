@@ -682,8 +682,8 @@ REQUEST = Choice(
         57: GetRange,
         58: ListUploads,
         59: TakeParts,
-        60: PutFragment,
-        61: LocatePart,
+        80: PutFragment,
+        81: LocatePart,
     }
 )
 
@@ -1307,7 +1307,7 @@ RESPONSE = Choice(
         54: UploadedParts,
         57: RangeDone,
         58: UploadsDone,
-        61: PartHolders,
+        81: PartHolders,
     }
 )
 
