@@ -83,6 +83,12 @@ impl Second {
     }
 }
 
+/// The median; 0 when there is none.
+pub(crate) fn median(mut of: Vec<f64>) -> f64 {
+    of.sort_by(f64::total_cmp);
+    of.get(of.len() / 2).copied().unwrap_or(0.0)
+}
+
 /// Milliseconds of a latency.
 pub(crate) fn ms(us: u64) -> f64 {
     us as f64 / 1_000.0

@@ -39,7 +39,7 @@ pub(crate) struct Partial {
 }
 
 impl Partial {
-    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole, which no others may read than that.
+    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole, and gives it its permissions.
     ///
     /// # Errors
     /// It cannot be written, or another command writes it now.

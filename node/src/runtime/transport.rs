@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::limits;
 
-/// The largest packet between nodes. Each connection probes how much of it its path carries: with jumbo frames a large value costs half the
+/// The largest packet between nodes. Each connection probes how much of it its path carries: with jumbo frames a large value costs a third less
 /// processor time. Ten packets are handed to the system at once and must stay below 64 KiB together, or the connection stalls.
 const PEER_PACKET_BYTES: u16 = 6_500;
 

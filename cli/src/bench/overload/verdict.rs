@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::bench::Check;
 use crate::bench::overload::Held;
-use crate::bench::recorder::Second;
+use crate::bench::recorder::{Second, median};
 use crate::bench::worker::Phase;
 use crate::bench::workload::Workload;
 use crate::exit_code::ExitCode;
@@ -201,12 +201,6 @@ impl Usual {
             && second.p99_ms <= self.p99_ms
             && second.lost() <= self.lost
     }
-}
-
-/// The median; 0 when there is none.
-fn median(mut of: Vec<f64>) -> f64 {
-    of.sort_by(f64::total_cmp);
-    of.get(of.len() / 2).copied().unwrap_or(0.0)
 }
 
 /// The version of what `--json` prints.

@@ -7,6 +7,7 @@ use clap::Args;
 use super::{ClusterArguments, KeyArguments, LoadArguments, RunArguments, SECONDS_MIN};
 use crate::args::{ConnectionArguments, duration};
 use crate::bench::beside::{self, BesideReport, Turn};
+use crate::bench::recorder::median;
 use crate::bench::site::at_site;
 use crate::bench::worker::Phase;
 use crate::bench::workload::Workload;
@@ -140,10 +141,4 @@ fn turns(turns: &[Turn]) -> Table {
 /// One stall decides the p99 of a whole turn, and would hide what the upload does in all other seconds.
 fn usual_p99_ms(phase: &Phase) -> f64 {
     median(phase.seconds.iter().map(|second| second.p99_ms).collect())
-}
-
-/// Of an even number the higher one.
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
 }
