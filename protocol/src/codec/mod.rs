@@ -166,6 +166,15 @@ impl<T: Wire> Wire for Box<T> {
     }
 }
 
+impl<T: Wire> Wire for std::sync::Arc<T> {
+    fn write(&self, writer: &mut Writer<'_>) {
+        T::write(self, writer);
+    }
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        T::read(reader).map(Self::new)
+    }
+}
+
 impl<T: Wire> Wire for Vec<T> {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.array(self.len() as u32);

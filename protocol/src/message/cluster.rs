@@ -217,6 +217,8 @@ crate::wire_enum! {
         10 = Collections,
         /// Fragments of large values that nobody holds any more are computed from the others.
         11 = Mendings,
+        /// Data goes to where a new layout wants it.
+        12 = Moves,
     } else {
         /// A kind that a later version added.
         Other
@@ -225,7 +227,7 @@ crate::wire_enum! {
 
 impl TaskKind {
     /// All that this version knows.
-    pub const ALL: [TaskKind; 11] = [
+    pub const ALL: [TaskKind; 12] = [
         TaskKind::Hints,
         TaskKind::Exchanges,
         TaskKind::Repairs,
@@ -237,6 +239,7 @@ impl TaskKind {
         TaskKind::Rebuilds,
         TaskKind::Collections,
         TaskKind::Mendings,
+        TaskKind::Moves,
     ];
 
     /// Its name, as it is typed and shown.
@@ -253,6 +256,7 @@ impl TaskKind {
             TaskKind::Rebuilds => "rebuilds",
             TaskKind::Collections => "collections",
             TaskKind::Mendings => "mendings",
+            TaskKind::Moves => "moves",
             TaskKind::Other(_) => "other",
         }
     }

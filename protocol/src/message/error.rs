@@ -8,6 +8,7 @@ use crate::access::{AccessRefusal, Needed};
 use crate::context::ContextError;
 use crate::limits;
 use crate::mergeable::OperationRefusal;
+use crate::message::change::ChangeRefusal;
 use crate::version::{MintRefusal, OperationId};
 
 crate::wire_enum! {
@@ -179,6 +180,12 @@ crate::wire_enum! {
             /// The node's name.
             node: String,
         },
+        /// The members or the layout cannot be changed like this now. Nothing was applied.
+        #[error("not changed: {reason}")]
+        31 = ChangeRefused {
+            /// Why.
+            reason: ChangeRefusal,
+        },
     } else {
         /// An error that a later version added.
         #[error("error {0} of a later version")]
@@ -241,6 +248,10 @@ impl RequestError {
             | RequestError::ClockSkew { .. }
             | RequestError::SessionUnmet { .. }
             | RequestError::Stopping => ErrorClass::Unavailable,
+            RequestError::ChangeRefused { reason: ChangeRefusal::NoMajority { .. } } => {
+                ErrorClass::Unavailable
+            }
+            RequestError::ChangeRefused { .. } => ErrorClass::Conflict,
             RequestError::BadContext { .. } | RequestError::BucketExists => ErrorClass::Conflict,
             RequestError::TooManySiblings
             | RequestError::PartsMissing { .. }

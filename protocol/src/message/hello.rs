@@ -39,8 +39,11 @@ impl Features {
     /// The node lists with a delimiter, and from a quorum. Any other would give a plain listing instead.
     pub const LISTINGS: Features = Features(4);
 
+    /// The node takes part in changes of the layout. Any other would go on by the first one.
+    pub const EPOCHS: Features = Features(8);
+
     /// All that this version knows.
-    pub const KNOWN: Features = Features(1 | 2 | 4);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8);
 
     /// Whether all of `other`'s features are in.
     pub fn contains(self, other: Features) -> bool {

@@ -3,6 +3,7 @@
 //! A connection begins with one [`Greeting`] in each direction. After that every client frame is a [`Request`], and every answer a
 //! [`Response`] with the request's id. Tags are never reused, and fields are only appended.
 
+pub mod change;
 pub mod cluster;
 pub mod error;
 pub mod hello;
@@ -16,6 +17,10 @@ use crate::version::Replaces;
 
 pub use crate::access::{
     AccessRefusal, ListedToken, Needed, Revocation, TokenCreate, TokenRevoke, TokenTerms, Tokens,
+};
+pub use change::{
+    ChangeAsk, ChangePhase, ChangeRefusal, ChangeStep, ClusterAsk, ClusterDone, ClusterMember,
+    Duty, FragmentsLeft, MemberState,
 };
 pub use cluster::{
     DiskRoom, HintsAsk, HintsDone, LayoutHash, LayoutLabel, NodeStatus, PeerStatus, ReclaimState,

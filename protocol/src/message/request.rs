@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvorum_ring::ClassId;
 
+use super::change::{ChangeAsk, ClusterAsk};
 use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
 use super::error::RequestError;
 use super::hello::Features;
@@ -325,6 +326,10 @@ crate::wire_enum! {
         32 = BucketShow(bucket: BucketRequest),
         /// All buckets. Answered by `Buckets`.
         33 = BucketList(nothing: Nothing),
+        /// The members, and where a change of the layout stands. Answered by `Cluster`. The operator's.
+        34 = Cluster(ask: ClusterAsk),
+        /// Change the layout or the members. Answered by `Done` when they have agreed on it. The operator's.
+        35 = Change(ask: ChangeAsk),
         /// Make an access token known. Answered by `Tokens` with it. The operator's.
         40 = TokenCreate(create: TokenCreate),
         /// All access tokens. Answered by `Tokens`. The operator's.
@@ -380,6 +385,8 @@ impl Request {
             Request::Update(update) => Some(&update.options),
             Request::Repair(repair) => Some(&repair.options),
             Request::Why(why) => Some(&why.options),
+            Request::Cluster(ask) => Some(&ask.options),
+            Request::Change(ask) => Some(&ask.options),
             Request::Conflicts(list) | Request::Uploads(list) => Some(&list.options),
             Request::BeginUpload(begin) => Some(&begin.options),
             Request::PlacePart(place) => Some(&place.options),
@@ -413,6 +420,8 @@ impl Request {
             Request::Update(update) => Some(&mut update.options),
             Request::Repair(repair) => Some(&mut repair.options),
             Request::Why(why) => Some(&mut why.options),
+            Request::Cluster(ask) => Some(&mut ask.options),
+            Request::Change(ask) => Some(&mut ask.options),
             Request::Conflicts(list) | Request::Uploads(list) => Some(&mut list.options),
             Request::BeginUpload(begin) => Some(&mut begin.options),
             Request::PlacePart(place) => Some(&mut place.options),
@@ -448,6 +457,7 @@ impl Request {
     pub fn needs(&self) -> Features {
         let says_something = match self.bare() {
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
+            Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
             Request::List(list) if !list.is_plain() => return Features::LISTINGS,
             Request::Put(put) => !put.about.is_empty(),
             Request::BatchPut(batch) => batch.about.iter().any(|about| !about.is_empty()),

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvorum_ring::PartitionId;
 
+use super::change::ClusterDone;
 use super::cluster::{HintsDone, RepairDone, StatusDone, TasksDone, TombstonesDone, TopologyDone};
 use super::error::RequestError;
 use super::request::{Bucket, Nothing};
@@ -317,6 +318,8 @@ crate::wire_enum! {
         29 = Conflicts(done: ListDone),
         /// One bucket or all.
         30 = Buckets(done: Buckets),
+        /// The members, and where a change of the layout stands.
+        34 = Cluster(done: ClusterDone),
         /// One access token or all.
         40 = Tokens(done: Tokens),
         /// Where to store a part of a large value.

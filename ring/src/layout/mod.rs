@@ -118,6 +118,24 @@ impl Layout {
         plan::plan(input, previous)
     }
 
+    /// The same layout with a table for one more class, under another `(lineage, version)`. No owner of the other classes changes.
+    ///
+    /// # Errors
+    /// [`LayoutError::DuplicateClass`] when it has a class of that id, [`LayoutError::TooManyClasses`].
+    pub fn with_class(
+        &self,
+        class: ReplicationClass,
+        name: (u64, u64),
+    ) -> Result<Layout, LayoutError> {
+        plan::add_class(self, class, name)
+    }
+
+    /// Whether every class of an earlier layout has the same owners and fallbacks here.
+    pub fn keeps_owners_of(&self, earlier: &Layout) -> bool {
+        self.members == earlier.members
+            && earlier.tables.iter().all(|table| self.table(table.class.id()) == Some(table))
+    }
+
     /// The layout's name; its hash is computed from the contents, never taken from outside.
     pub fn name(&self) -> LayoutName {
         self.name
@@ -229,6 +247,14 @@ impl ReplicationClass {
         } else {
             Err(ValueError::Replicas(n))
         }
+    }
+
+    /// The class that buckets with `n` copies name: class 0 for the default number, and otherwise class `n`.
+    ///
+    /// # Errors
+    /// As [`ReplicationClass::new`].
+    pub fn with_copies(n: u8) -> Result<ReplicationClass, ValueError> {
+        ReplicationClass::new(ClassId(if n == limits::DEFAULT_REPLICAS { 0 } else { n }), n)
     }
 
     /// The class's number.

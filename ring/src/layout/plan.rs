@@ -60,6 +60,22 @@ pub(super) fn plan(input: LayoutInput, previous: Option<&Layout>) -> Result<Layo
     Ok(Layout { name, partitions, members, tables })
 }
 
+/// See [`Layout::with_class`].
+pub(super) fn add_class(
+    layout: &Layout,
+    class: ReplicationClass,
+    name: (u64, u64),
+) -> Result<Layout, LayoutError> {
+    let Layout { partitions, members, mut tables, .. } = layout.clone();
+    body::check_sizes(members.len(), tables.len() + 1)?;
+    match tables.binary_search_by_key(&class.id(), |table| table.class.id()) {
+        Ok(_) => return Err(LayoutError::DuplicateClass(class.id())),
+        Err(place) => tables.insert(place, plan_table(class, &members, partitions, None)),
+    }
+    let name = body::name_of(name, partitions, &members, &tables);
+    Ok(Layout { name, partitions, members, tables })
+}
+
 fn plan_table(
     class: ReplicationClass,
     members: &[Member],
