@@ -38,7 +38,8 @@ pub enum StoreEvent {
         result: Result<Option<EncodedSet>, ReadError>,
         /// Whether the record is on disk.
         synced: bool,
-        /// The shard is refilling, so absence does not count, or the record is in doubt and may lack a write.
+        /// The shard is refilling, so absence does not count; or the record may lack a write, because it is in doubt, or its key is
+        /// hinted here as well.
         refilling: bool,
     },
     /// The answer to [`crate::StoreRequest::Inspect`].
@@ -163,6 +164,17 @@ pub enum StoreEvent {
         /// What failed.
         reason: PoisonReason,
     },
+    /// The answer to [`crate::StoreRequest::AllHints`].
+    AllHints {
+        /// The request's.
+        token: Token,
+        /// Ascending, each with the owners that it is for; with none if its record was not read yet, or cannot be.
+        hints: Vec<(RecordKey, Vec<NodeId>)>,
+        /// Whether there are more behind them.
+        more: bool,
+        /// Records of either space that are about to be written, and that no list shows yet.
+        awaited: Vec<RecordKey>,
+    },
     /// Damage was found, and handled as the notice says.
     Damage(DamageNotice),
     /// After [`crate::Shard::begin_close`]: everything is on disk and in the index. The last event.
@@ -188,6 +200,7 @@ impl StoreEvent {
             | StoreEvent::Tombstones { token, .. }
             | StoreEvent::Reclaiming { token, .. }
             | StoreEvent::HintTargets { token, .. }
+            | StoreEvent::AllHints { token, .. }
             | StoreEvent::Refused { token, .. } => Some(*token),
             StoreEvent::Refilling { .. }
             | StoreEvent::HintDropped { .. }

@@ -149,6 +149,35 @@ pub enum StoreRequest {
         /// The partition.
         partition: PartitionId,
     },
+    /// List the hinted records of all owners: answered by `AllHints`, or by `Refused`.
+    AllHints {
+        /// Comes back in the event.
+        token: Token,
+        /// Only keys behind this one.
+        after: Option<RecordKey>,
+        /// Most keys to return.
+        limit: usize,
+    },
+    /// Remove a record that those who own it hold durably, if it has not changed: answered by `Durable`, or by `Refused`, as
+    /// [`Changed`](crate::StoreRefusal::Changed) if it has.
+    Release {
+        /// Comes back in the event.
+        token: Token,
+        /// Which record.
+        key: RecordKey,
+        /// Of what they hold.
+        digest: SetDigest,
+    },
+    /// Wait for everything that was applied so far: answered by `Durable`, or by `Refused`.
+    Sync {
+        /// Comes back in the event.
+        token: Token,
+    },
+    /// This node lacks records, as if it had lost them: followed by `Refilling`, or answered by `Refused`.
+    BeginRefilling {
+        /// Comes back in a refusal.
+        token: Token,
+    },
 }
 
 impl StoreRequest {
@@ -170,6 +199,10 @@ impl StoreRequest {
             | StoreRequest::Remove { token, .. }
             | StoreRequest::Tombstones { token, .. }
             | StoreRequest::Reclaim { token, .. }
+            | StoreRequest::AllHints { token, .. }
+            | StoreRequest::Release { token, .. }
+            | StoreRequest::Sync { token }
+            | StoreRequest::BeginRefilling { token }
             | StoreRequest::HintTargets { token, .. } => *token,
         }
     }
@@ -181,6 +214,7 @@ impl StoreRequest {
             | StoreRequest::Read { key, .. }
             | StoreRequest::Inspect { key, .. }
             | StoreRequest::Remove { key, .. }
+            | StoreRequest::Release { key, .. }
             | StoreRequest::Reclaim { key, .. } => Some(key),
             _ => None,
         }

@@ -230,7 +230,15 @@ impl Shard {
             StoreRequest::HintTargets { token, class, partition } => {
                 self.answer_hint_targets(token, class, partition);
             }
-            StoreRequest::Read { token, .. } => self.read(token, slot),
+            StoreRequest::AllHints { token, after, limit } => {
+                self.list_all_hints(token, after.as_ref(), limit);
+            }
+            StoreRequest::Release { token, key, digest } => {
+                self.release(token, slot, (&key, digest));
+            }
+            StoreRequest::Sync { token } => self.sync(token),
+            StoreRequest::BeginRefilling { .. } => self.begin_new_run(),
+            StoreRequest::Read { token, key } => self.read(token, slot, key),
             StoreRequest::Inspect { token, key } => self.inspect(token, slot, &key, true),
             StoreRequest::Remove { token, key } => self.remove(Some(token), slot, &key),
             StoreRequest::Reclaim { token, key, what } => self.reclaim(token, slot, &key, &what),

@@ -195,6 +195,19 @@ impl Shard {
         self.events.push_back(StoreEvent::Hints { token, keys, more, unread });
     }
 
+    /// Answers with a page of the hints of all owners.
+    pub(super) fn list_all_hints(&mut self, token: Token, after: Option<&RecordKey>, limit: usize) {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut all = self.hints.keys.range::<RecordKey, _>((from, Bound::Unbounded));
+        let listed = |(key, hinted): (&RecordKey, &Hinted)| match hinted {
+            Hinted::Listed(known) => (key.clone(), known.targets.to_vec()),
+            Hinted::Unread(_) | Hinted::Unreadable(_) => (key.clone(), Vec::new()),
+        };
+        let hints = all.by_ref().take(limit).map(listed).collect();
+        let (more, awaited) = (all.next().is_some(), self.loads.to_be_written());
+        self.events.push_back(StoreEvent::AllHints { token, hints, more, awaited });
+    }
+
     /// An owner has durably stored a hinted record. A record that has changed since stays, because the owner lacks the change.
     pub(super) fn end_hint(
         &mut self,

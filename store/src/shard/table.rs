@@ -505,6 +505,18 @@ impl Loads {
         self.keys.is_empty() && self.jobs.is_empty()
     }
 
+    /// The keys for which a write waits, ascending.
+    pub(super) fn to_be_written(&self) -> Vec<RecordKey> {
+        let writes = |queue: &Queue| {
+            let mut operations = queue.operations.iter();
+            operations.any(|one| matches!(one, Operation::Serve(StoreRequest::Write { .. })))
+        };
+        let waiting = self.keys.iter().filter(|(_, queue)| writes(queue));
+        let mut keys: Vec<RecordKey> = waiting.map(|(key, _)| key.clone()).collect();
+        keys.sort_unstable();
+        keys
+    }
+
     /// Whether every job below `number` has come back.
     pub(crate) fn all_back_before(&self, number: u64) -> bool {
         self.jobs.first().is_none_or(|first| *first >= number)
@@ -735,8 +747,10 @@ impl Shard {
     }
 
     /// Answers a read with the newest version, synced or not.
-    pub(super) fn read(&mut self, token: Token, slot: Option<Slot>) {
-        let mut refilling = self.refilling;
+    pub(super) fn read(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
+        // A fallback that has become an owner has yet to take its hints over.
+        let is_hinted = key.space == Space::Owned && self.holds_hint(&key.in_space(Space::Hinted));
+        let mut refilling = self.refilling || is_hinted;
         let result = match slot.map(|slot| &self.table.entry(slot).body) {
             Some(Body::Record(record)) => {
                 refilling |= record.in_doubt;

@@ -19,7 +19,7 @@ use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::version::{choose_actor, mark_after_merge};
 use kvorum_protocol::{
     About, Actor, Change, EncodedSet, Mark, MintRefusal, OperationId, Record, RecordKey, Replaces,
-    Space, VersionSet, limits as bounds, mergeable,
+    SetDigest, Space, VersionSet, limits as bounds, mergeable,
 };
 use kvorum_ring::NodeId;
 
@@ -42,8 +42,11 @@ impl Shard {
         if self.life != Life::Open {
             return Err(StoreRefusal::Closing);
         }
-        if let StoreRequest::Scrub { .. } | StoreRequest::EndRefilling { .. } = request {
-            // Neither takes a place in a queue.
+        if let StoreRequest::Scrub { .. }
+        | StoreRequest::BeginRefilling { .. }
+        | StoreRequest::EndRefilling { .. } = request
+        {
+            // None takes a place in a queue.
             return Ok(());
         }
         let most = self.options.queued_operations;
@@ -54,6 +57,7 @@ impl Shard {
                 return self.admit_write(hint.as_ref(), write);
             }
             StoreRequest::Remove { .. }
+            | StoreRequest::Release { .. }
             | StoreRequest::Reclaim { .. }
             | StoreRequest::EndHint { .. } => self.lacks_credit(0),
             StoreRequest::Leaves { .. } => !self.takes_questions(),
@@ -75,6 +79,9 @@ impl Shard {
             | StoreRequest::Read { .. }
             | StoreRequest::Inspect { .. }
             | StoreRequest::Hints { .. }
+            | StoreRequest::AllHints { .. }
+            | StoreRequest::Sync { .. }
+            | StoreRequest::BeginRefilling { .. }
             | StoreRequest::HintTargets { .. } => false,
         };
         if is_overloaded { Err(OVERLOADED) } else { Ok(()) }
@@ -316,6 +323,32 @@ impl Shard {
             slot = Some(self.append(slot, EntryBody::removal(key)));
         }
         token.into_iter().for_each(|token| self.await_sync(token, slot));
+    }
+
+    /// Removes a record if it is still what its owners hold.
+    pub(super) fn release(
+        &mut self,
+        token: Token,
+        slot: Option<Slot>,
+        (key, digest): (&RecordKey, SetDigest),
+    ) {
+        let is_same = match slot.map(|slot| &self.table.entry(slot).body) {
+            Some(Body::Record(record)) => record.set.digest() == digest,
+            Some(Body::Damaged) => false,
+            Some(Body::Removed { .. } | Body::Gone) | None => true,
+        };
+        match is_same {
+            true => self.remove(Some(token), slot, key),
+            false => self.refuse(token, StoreRefusal::Changed),
+        }
+    }
+
+    /// Answers when everything is synced that was applied so far.
+    pub(super) fn sync(&mut self, token: Token) {
+        match self.commits.newest <= self.commits.synced {
+            true => self.events.push_back(StoreEvent::Durable { token }),
+            false => self.commits.waiting.push_back((self.commits.newest, token)),
+        }
     }
 
     /// Gives a key its newest version: visible to reads at once, and a part of the next batch.

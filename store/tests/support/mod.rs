@@ -22,6 +22,9 @@ use kvorum_store::{
     Token, open,
 };
 
+/// Hints with their owners, whether there are more, and what is about to be written.
+pub(crate) type AllHints = (Vec<(RecordKey, Vec<kvorum_ring::NodeId>)>, bool, Vec<RecordKey>);
+
 /// The events of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outcome {
@@ -40,6 +43,7 @@ pub(crate) struct Outcome {
     pub(crate) records: Option<Result<RecordsPage, ReadError>>,
     /// Whether refilling is over.
     pub(crate) refilled: Option<bool>,
+    pub(crate) all_hints: Option<AllHints>,
     pub(crate) scrubbing: Option<ScrubProgress>,
     pub(crate) refused: Option<StoreRefusal>,
     /// Keys of a page of hints, and whether some are unread.
@@ -188,6 +192,10 @@ impl Store {
                 }
                 StoreEvent::Refilled { token, is_over } => {
                     self.outcomes.entry(token).or_default().refilled = Some(is_over);
+                }
+                StoreEvent::AllHints { token, hints, more, awaited } => {
+                    self.outcomes.entry(token).or_default().all_hints =
+                        Some((hints, more, awaited));
                 }
                 StoreEvent::Refilling { run } => self.refilling = Some(run),
                 StoreEvent::Scrubbing { token, progress } => {
