@@ -336,3 +336,39 @@ pub const ABANDONED_EVERY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// When a node looks for them first after its start, in milliseconds. Sooner than a day, because some run for hours only.
 pub const ABANDONED_FIRST_MS: u64 = 60 * 60 * 1_000;
+
+/// Milliseconds between two times that a peer of another epoch is spoken to about it. An epoch holds whole layouts, and the peer needs a
+/// sync of its disk to adopt it.
+pub const TELL_EPOCH_MS: u64 = 100;
+
+/// Questions of a later epoch that wait until it is adopted: those of a few milliseconds. Further ones are dropped.
+pub const PARKED_FRAMES: usize = 4_096;
+
+/// Answers to proposers that wait for the disk. Each proposer has one question under way, and asks again.
+pub const OWED_VOTES: usize = 256;
+
+/// How long a proposer or a survey waits before it asks again, in milliseconds.
+pub const ASK_AGAIN_MS: u64 = 300;
+
+/// How long a survey waits for members that are silent, in milliseconds.
+pub const SURVEY_MS: u64 = 1_000;
+
+/// How long a node tries to have an epoch chosen that no operator waits for, in milliseconds. A voter leaves a proposer alone for as long.
+pub const PROPOSAL_MS: u64 = 2_000;
+
+/// Milliseconds between two surveys of the steward, and those that each voter adds, so that a large cluster costs it no more.
+pub const STEWARD_MS: u64 = 200;
+/// See [`STEWARD_MS`].
+pub const STEWARD_MEMBER_MS: u64 = 2;
+
+/// Milliseconds between two greetings of the steward during a change. They only make up for messages that were lost.
+pub const GREET_STEWARD_MS: u64 = 1_000;
+
+/// Records that a node hands over or removes at a time: enough for the disk to sync many at once.
+pub const HANDED_RECORDS: usize = 256;
+
+/// Milliseconds until a node looks again whether the machines of an earlier epoch have ended, and at hints for an owner that is gone.
+pub const STRAYS_SOON_MS: u64 = 50;
+
+/// Milliseconds until a node tries again to hand over what it could not.
+pub const STRAYS_REST_MS: u64 = 1_000;

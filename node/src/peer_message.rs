@@ -5,42 +5,62 @@
 //! fields are only ever appended (see [`kvorum_protocol::codec`]), because nodes of two releases talk to each other during
 //! every upgrade.
 //!
+//! Once an epoch was chosen, frames are stamped with the sender's (`engine/epochs/`). A release that knows no epochs cannot read them, and so
+//! takes no part in a cluster whose layout has changed.
+//!
 //! `deadline_ms` is what is left of the request's time when the message is sent. A replica does not begin what is past it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use kvorum_antientropy::walk::Named;
 use kvorum_antientropy::{Answer, Question};
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
 use kvorum_protocol::message::request::Request;
 use kvorum_protocol::message::response::Response;
-use kvorum_protocol::message::{Testimony, Way};
+use kvorum_protocol::message::{Duty, Testimony, Way};
 use kvorum_protocol::{
     BucketName, Dot, EncodedSet, Key, RecordKey, SetDigest, Upload, wire_enum, wire_struct,
 };
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
+use crate::epoch::{Ballot, Epoch, Vote};
 use crate::limits::DELIVERY_CREDIT;
 
-/// A message on its way: `[tag, token, field, ...]`.
+/// The tag of a stamped frame. No message has it.
+const STAMPED: u32 = 100;
+
+/// A message on its way: `[tag, token, field, ...]` in epoch 0, and later `[100, token, epoch, [tag, field, ...]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFrame {
     /// Names the machine that asked.
     pub token: u64,
+    /// The number of its sender's epoch.
+    pub epoch: u64,
     /// The question, or its answer.
     pub message: PeerMessage,
 }
 
 impl Wire for PeerFrame {
     fn write(&self, writer: &mut Writer<'_>) {
-        self.message.write_tagged(Some(self.token), writer);
+        if self.epoch == 0 {
+            return self.message.write_tagged(Some(self.token), writer);
+        }
+        writer.array(4);
+        [STAMPED.into(), self.token, self.epoch].into_iter().for_each(|number| writer.uint(number));
+        self.message.write(writer);
     }
 
     fn read(reader: &mut Reader) -> Result<PeerFrame, DecodeError> {
         let mut fields = reader.open()?;
         let tag = reader.field(&mut fields)?;
         let token = reader.field(&mut fields)?;
-        let message = PeerMessage::read_tagged(tag, reader, &mut fields)?;
+        let (epoch, message) = match tag {
+            STAMPED => (reader.field(&mut fields)?, reader.field(&mut fields)?),
+            tag => (0, PeerMessage::read_tagged(tag, reader, &mut fields)?),
+        };
         reader.close(fields)?;
-        Ok(PeerFrame { token, message })
+        Ok(PeerFrame { token, epoch, message })
     }
 }
 
@@ -206,6 +226,68 @@ wire_enum! {
             /// The record, as owners hold it.
             key: RecordKey,
         },
+        /// Nothing but the stamp. Not answered, unless that is of another epoch.
+        60 = Hello,
+        /// This epoch was chosen. Not answered.
+        61 = Epoch {
+            /// The epoch.
+            epoch: Arc<Epoch>,
+        },
+        /// Vote on the epoch behind that of the stamp. Answered by [`PeerMessage::Voted`].
+        62 = Propose {
+            /// The attempt.
+            ballot: Box<Ballot>,
+            /// Take this; without it, promise to take nothing under a lower ballot.
+            epoch: Option<Arc<Epoch>>,
+        },
+        /// A vote, as it is on the voter's disk.
+        63 = Voted {
+            /// That disk.
+            store: u128,
+            /// What it has promised, and what it has taken under another ballot.
+            vote: Box<Vote>,
+            /// It has taken the proposal of the ballot that was asked with.
+            has_taken: bool,
+        },
+        /// How far are you with your duty?
+        64 = AskDuty,
+        /// The answer to [`PeerMessage::AskDuty`].
+        65 = Duty {
+            /// As in [`PeerMessage::Voted`].
+            store: u128,
+            /// How far.
+            duty: Box<Duty>,
+        },
+        /// I hold these records, and you own them. Which do you lack?
+        66 = Offer {
+            /// Which of the machine's offers this is.
+            number: u32,
+            /// The records.
+            page: Box<OfferedPage>,
+        },
+        /// The answer to [`PeerMessage::Offer`]. All others are durable here.
+        67 = Lacking {
+            /// Which of the machine's offers this is.
+            number: u32,
+            /// Their places in the page; nothing if it cannot be told now.
+            places: Option<Vec<u32>>,
+        },
+    }
+}
+
+wire_struct! {
+    /// The records that a node holds in a range of a partition.
+    pub struct OfferedPage {
+        /// The replication class.
+        pub class: ClassId,
+        /// The partition.
+        pub partition: PartitionId,
+        /// The range begins behind this key.
+        pub after: Option<Named>,
+        /// And ends with this one.
+        pub through: Option<Named>,
+        /// The hash of each key, and its record's state.
+        pub records: Vec<(u128, SetDigest)>,
     }
 }
 
@@ -328,7 +410,45 @@ impl PeerMessage {
             | PeerMessage::NotExplained { .. }
             | PeerMessage::Reclaimed { .. } => false,
             // Its answer may wait for whatever is under way.
-            PeerMessage::Reclaim { .. } => false,
+            PeerMessage::Reclaim { .. } | PeerMessage::Offer { .. } => false,
+            PeerMessage::Hello
+            | PeerMessage::Epoch { .. }
+            | PeerMessage::Propose { .. }
+            | PeerMessage::Voted { .. }
+            | PeerMessage::AskDuty
+            | PeerMessage::Duty { .. }
+            | PeerMessage::Lacking { .. } => false,
+        }
+    }
+
+    /// Whether it counts only between nodes of the same epoch. A request that is passed on is admitted anew, and its outcome holds in any.
+    pub fn is_of_epoch(&self) -> bool {
+        !matches!(
+            self,
+            PeerMessage::Forward { .. }
+                | PeerMessage::Forwarded { .. }
+                | PeerMessage::Stamped { .. }
+                | PeerMessage::AskClock
+                | PeerMessage::Clock { .. }
+                | PeerMessage::Explain { .. }
+                | PeerMessage::Explained { .. }
+                | PeerMessage::NotExplained { .. }
+                | PeerMessage::Epoch { .. }
+        )
+    }
+
+    /// Whether a node of an earlier epoch adopts the sender's before it hears this.
+    pub(crate) fn awaits_epoch(&self) -> bool {
+        self.is_of_epoch() || matches!(self, PeerMessage::Forward { .. })
+    }
+
+    /// Whether it is about a whole page of records, which requests should not have to wait behind.
+    pub fn is_heavy(&self) -> bool {
+        match self {
+            PeerMessage::Ask { question, .. } => matches!(**question, Question::Records { .. }),
+            PeerMessage::Answered { answer, .. } => matches!(**answer, Answer::Records { .. }),
+            PeerMessage::Offer { .. } => true,
+            _ => false,
         }
     }
 }

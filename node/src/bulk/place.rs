@@ -25,7 +25,7 @@ const SPREAD: (u8, u8) = (4, 2);
 
 /// The nodes that hold the fragments of a partition's parts.
 pub(super) fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
-    let preference = view.layout.preference(CLASS, partition);
+    let preference = view.layout().preference(CLASS, partition);
     preference.map_or(Vec::new(), |row| row.owners().chain(row.fallbacks()).collect())
 }
 
@@ -34,7 +34,7 @@ pub(super) fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
 /// # Errors
 /// `Unavailable` when so few nodes can be reached that the loss of one would be the loss of the part.
 pub(super) fn place(turn: &mut Turn<'_>, number: u32) -> Result<PartPlace, RequestError> {
-    let partitions = u64::from(turn.view.layout.partitions().get());
+    let partitions = u64::from(turn.view.layout().partitions().get());
     let mut best: Option<(PartitionId, Vec<NodeId>, usize)> = None;
     for _ in 0..DRAWS {
         let partition = PartitionId((turn.draws.next() % partitions) as u32);

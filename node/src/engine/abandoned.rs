@@ -143,6 +143,10 @@ impl Machine for Search {
         false
     }
 
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.go_on(turn)
     }

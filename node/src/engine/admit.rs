@@ -20,11 +20,13 @@ use kvorum_store::{Now, Wanted};
 
 use crate::engine::batch::Batch;
 use crate::engine::clocks::Clocks;
+use crate::engine::epochs::status::Status;
 use crate::engine::forward::{Forward, Relay};
 use crate::engine::get::{Get, Look, Read};
 use crate::engine::list::{List, Listing};
 use crate::engine::machine::{Machine, small};
 use crate::engine::peers::Peers;
+use crate::engine::planted::Planted;
 use crate::engine::put::{Put, Write};
 use crate::engine::quorum::Owners;
 use crate::engine::repair::RepairKey;
@@ -50,6 +52,7 @@ pub(crate) struct Desk<'a> {
     pub(crate) view: &'a Arc<ClusterView>,
     pub(crate) peers: &'a Peers,
     pub(crate) clocks: &'a Clocks,
+    pub(crate) planted: Option<Planted>,
 }
 
 /// A checked request for one key.
@@ -101,9 +104,11 @@ impl Desk<'_> {
             Request::Repair(repair) => return self.repair(repair, hops, deadline_ns),
             Request::Why(why) => {
                 let place = self.view.place(&why.bucket, &why.key)?;
-                let fallbacks = self.fallbacks(&place);
-                return Ok(Box::new(Why::new(place, fallbacks, deadline_ns)));
+                let holders = self.view.holders(place.key.class, place.key.partition);
+                return Ok(Box::new(Why::new(place, holders, deadline_ns)));
             }
+            Request::Cluster(ask) => return Ok(Box::new(Status::new(ask, deadline_ns))),
+            Request::Change(order) => return self.order(order, deadline_ns),
             // Cluster facts are the runtime's business.
             _ => return Err(invalid(ArgumentKind::UnknownRequest)),
         };
@@ -124,22 +129,22 @@ impl Desk<'_> {
             Task::Write(write) => (&write.place, write.w, write.sloppy),
             Task::Read(read) => (&read.place, read.r, read.sloppy),
         };
-        let is_owner = place.owners.contains(&self.me);
+        let owners = place.coordinators();
+        let is_owner = owners.contains(&self.me);
         let is_last_resort = || {
             let speaks = |node: &NodeId| self.peers.speaks(*node, self.now.mono_ns);
-            let is_alone = hops >= limits::MAX_HOPS || !place.owners.iter().any(speaks);
+            let is_alone = hops >= limits::MAX_HOPS || !owners.iter().any(speaks);
             sloppy && is_alone && self.view.stands_in(self.me, place.key.class, place.key.partition)
         };
         if !is_owner && !is_last_resort() {
             let mut fallbacks = if sloppy { self.fallbacks(place) } else { Owners::new() };
             fallbacks.retain(|node| *node != self.me);
-            return self.pass_on(request, (&place.owners, fallbacks), hops, deadline_ns, needed);
+            return self.pass_on(request, (owners, fallbacks), hops, deadline_ns, needed);
         }
         Ok(match task {
-            Task::Read(read) => Box::new(Get::new(read, deadline_ns, self)),
+            Task::Read(read) => Box::new(Get::new(read, deadline_ns, self, request)),
             Task::Write(write) => {
-                let may_yield = is_owner && hops < limits::MAX_HOPS;
-                let relay = may_yield.then_some(Relay { request, hops: hops + 1 });
+                let relay = Relay { request, hops: hops.saturating_add(1) };
                 Box::new(Put::new(write, deadline_ns, self, relay))
             }
         })
@@ -148,7 +153,7 @@ impl Desk<'_> {
     fn pass_on(
         &self,
         request: Request,
-        (owners, fallbacks): (&Owners, Owners),
+        (owners, fallbacks): (&[NodeId], Owners),
         hops: u8,
         deadline_ns: u64,
         needed: usize,
@@ -195,7 +200,7 @@ impl Desk<'_> {
             }
             Task::Read(read) => {
                 if session.is_strict() {
-                    let meeting = (read.place.owners.len() + 1).saturating_sub(read.bucket_w);
+                    let meeting = (read.place.n() + 1).saturating_sub(read.bucket_w);
                     (read.r, read.strict, read.sloppy) = (read.r.max(meeting), true, false);
                 }
                 read.session = Some(KeySession::new(session, read.place.hash));
@@ -206,7 +211,13 @@ impl Desk<'_> {
     }
 
     fn check_put(&self, put: &PutRequest) -> Result<Write, RequestError> {
-        let place = self.view.place(&put.bucket, &put.key)?;
+        let mut place = self.view.place(&put.bucket, &put.key)?;
+        if let Some(former) = self.view.epoch.former()
+            && Planted::SetsPileUp.is_armed(self.planted)
+            && let Some(row) = former.preference(place.key.class, place.key.partition)
+        {
+            place = place.piled_up(row.owners().collect());
+        }
         check_size(LimitKind::Value, put.value.len(), bounds::INLINE_VALUE_BYTES)?;
         let settings = self.view.bucket(&put.bucket)?;
         let expires_at_ms =
@@ -384,14 +395,25 @@ impl Desk<'_> {
             }
             self.view.knows(Features::LISTINGS)?;
         }
-        let ListRequest { bucket, prefix, delimiter, after, partial, quorum, .. } = list;
+        let ListRequest { bucket, prefix, delimiter, after, partial, quorum, options, .. } = list;
         // Any n - W + 1 owners include one of the W that have a write.
-        let n = self.view.owners(class, PartitionId(0)).len();
+        let n = self.view.rows(class, PartitionId(0)).serving.len();
         let w = w.map_or(n / 2 + 1, usize::from).max(1);
         let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
-        let listing =
-            Listing { class, rule, bucket, prefix, delimiter, after, limit, partial, wanted, r };
-        Ok(Box::new(List::new(listing, deadline_ns)))
+        let listing = Listing {
+            class,
+            rule,
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+            partial,
+            wanted,
+            is_quorum: quorum,
+            r,
+        };
+        Ok(Box::new(List::new(listing, options, deadline_ns)))
     }
 
     fn check_batch_put(&self, batch: &BatchPut) -> Result<(), RequestError> {
@@ -418,7 +440,7 @@ impl Desk<'_> {
                 if !place.owners.contains(&self.me) {
                     let target = RepairTarget::Key { bucket, key };
                     let request = Request::Repair(Repair { target, options });
-                    let (owners, needed) = (&place.owners, place.owners.len());
+                    let (owners, needed) = (&place.owners[..], place.owners.len());
                     let nodes = (owners, Owners::new());
                     return self.pass_on(request, nodes, hops, deadline_ns, needed);
                 }
@@ -469,7 +491,7 @@ fn quorums(
     options: &RequestOptions,
     place: &Place,
 ) -> Result<Quorums, RequestError> {
-    let owners = place.owners.len();
+    let owners = place.n();
     let majority = small(owners / 2 + 1);
     let range = 1..=small(owners);
     if options.r.is_some_and(|r| !range.contains(&r)) {

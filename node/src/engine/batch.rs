@@ -116,6 +116,10 @@ impl Machine for Batch {
         Progress::Done
     }
 
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
         // It sets no alarm: its items share its deadline, and each answers by then.
         Progress::Waiting

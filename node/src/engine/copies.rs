@@ -7,6 +7,8 @@
 //! A fallback counts only for owners for whom it has said that it holds the write. What it said before it was asked to hold the write for one
 //! more owner says nothing about that one. So each request names all owners that it stands in for, and the answer says for how many it does.
 //!
+//! While two layouts serve, a fallback counts in the rows of the one owner that it stands in for, and never for a second one.
+//!
 //! The caller decides which owners are missing. An owner that answers after all counts as well: the write then has one copy more.
 
 use kvorum_protocol::message::{OwnerCause, OwnerFailure};
@@ -72,12 +74,14 @@ pub(crate) struct Copies {
     sloppy: bool,
     /// None until one is needed.
     fallbacks: Option<Box<Fallbacks>>,
+    /// A planted bug: a fallback counts for every owner that it holds the write for.
+    pub(crate) counts_twice: bool,
 }
 
 impl Copies {
     /// No copies yet, of a write that this node coordinates as an owner.
     pub(crate) fn new(owners: Quorum, sloppy: bool) -> Copies {
-        Copies { owners, sloppy, fallbacks: None }
+        Copies { owners, sloppy, fallbacks: None, counts_twice: false }
     }
 
     /// The same for a coordinator that is one of the `fallbacks`.
@@ -107,23 +111,34 @@ impl Copies {
     /// Fallbacks that have it, each in the place of an owner that has not. One that stood in for an owner which has it by now
     /// is no copy more: it forgets its own as soon as it hears of that.
     pub(crate) fn at_fallbacks(&self) -> usize {
-        let Some(fallbacks) = &self.fallbacks else { return 0 };
+        self.stood_in_for().len()
+    }
+
+    /// The owners in whose places those are.
+    fn stood_in_for(&self) -> Owners {
+        let mut taken = Owners::new();
+        let Some(fallbacks) = &self.fallbacks else { return taken };
         let mut missing = self.owners.missing();
-        let mut stands = |one: &StandIn| {
-            let held = &one.targets[..one.held];
-            let place = missing.iter().position(|owner| held.contains(owner));
-            place.map(|place| missing.remove(place)).is_some()
-        };
+        missing.sort_by_key(|owner| std::cmp::Reverse(self.owners.sets_of(*owner)));
         // Who holds it for few is counted for those first, and leaves the others to who holds it for more.
         let mut called: SmallVec<[&StandIn; 3]> = fallbacks.called.iter().collect();
         called.sort_by_key(|one| one.held);
-        let called = called.iter().filter(|one| stands(one)).count();
-        called + usize::from(fallbacks.own == Some(Some(Ok(()))) && !missing.is_empty())
+        let own = (fallbacks.own == Some(Some(Ok(())))).then_some(&missing[..]);
+        for held in called.iter().map(|one| &one.targets[..one.held]).chain(own) {
+            let free = missing.iter().filter(|it| held.contains(it) && !taken.contains(it));
+            let most = if self.counts_twice { usize::MAX } else { 1 };
+            let free: Owners = free.take(most).copied().collect();
+            taken.extend(free);
+        }
+        taken
     }
 
     /// Copies that count.
     pub(crate) fn got(&self) -> usize {
-        self.owners.got() + if self.sloppy { self.at_fallbacks() } else { 0 }
+        match self.sloppy && self.fallbacks.is_some() {
+            true => self.owners.got_with(&self.stood_in_for()),
+            false => self.owners.got(),
+        }
     }
 
     /// Whether the write has the copies that it waits for.

@@ -3,12 +3,15 @@
 //! Effects are carried out in the order in which they are polled. Nothing that has to be durable before it is said depends on that order: such an
 //! effect exists only after the store said that it is durable.
 
+use std::sync::Arc;
+
 use kvorum_protocol::message::Response;
 use kvorum_ring::NodeId;
 use kvorum_store::{StoreRequest, Upkeep};
 
 use crate::engine::input::ClientId;
 use crate::engine::judge::Verdict;
+use crate::epoch::{Epoch, Kept};
 use crate::peer_message::PeerFrame;
 
 /// One thing to do. None of them is waited for.
@@ -43,4 +46,8 @@ pub enum Effect {
     },
     /// Have the store do so much of its own work from now on.
     KeepUp(Upkeep),
+    /// Write this durably in place of what was kept, then say [`Input::Kept`](crate::engine::Input::Kept). One at a time.
+    Keep(Arc<Kept>),
+    /// The engine acts by this epoch from now on.
+    Adopted(Arc<Epoch>),
 }

@@ -336,6 +336,10 @@ impl Machine for Forward {
         }
     }
 
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         let now_ns = turn.now.mono_ns;
         if now_ns >= self.deadline_ns {

@@ -104,7 +104,7 @@ enum Phase {
 enum Handover {
     None,
     Possible,
-    /// The owners were read again, and not all of them answered.
+    /// A record may have been missed, and reading the owners again did not rule that out, or could not.
     Unknown,
 }
 
@@ -149,16 +149,18 @@ pub(crate) struct Get {
     is_volatile: bool,
     /// What is made durable before the reply, and who has it.
     confirmed: Option<(EncodedSet, Quorum)>,
+    /// The client's request, to be begun again in another epoch.
+    request: Request,
 }
 
 impl Get {
     /// A get that has not begun, at one of the key's owners or fallbacks.
-    pub(crate) fn new(read: Read, deadline_ns: u64, desk: &Desk<'_>) -> Get {
+    pub(crate) fn new(read: Read, deadline_ns: u64, desk: &Desk<'_>, request: Request) -> Get {
         Get {
             deadline_ns,
             phase: Phase::Reading,
             asked_ns: 0,
-            owners: Quorum::new(read.r, &[&read.place.owners], |node| desk.reaches(node)),
+            owners: read.place.quorum(read.r, |node| desk.reaches(node)),
             fallbacks: None,
             handover: Handover::None,
             holdings: Holdings::default(),
@@ -169,6 +171,7 @@ impl Get {
             is_volatile: false,
             confirmed: None,
             read,
+            request,
         }
     }
 
@@ -207,6 +210,9 @@ impl Get {
             true => self.owners.fail(node, OwnerCause::Refilling),
             false => self.owners.count(node),
         }
+        if refilling && self.handover == Handover::None {
+            self.handover = Handover::Unknown;
+        }
     }
 
     /// Goes on as far as the answers allow.
@@ -242,7 +248,9 @@ impl Get {
     fn is_complete(&self, turn: &Turn<'_>) -> bool {
         match self.read.strict {
             false => self.all_have_answered(turn) && self.handover == Handover::None,
-            true => self.owners.got() + self.read.bucket_w > self.read.place.owners.len(),
+            true => self
+                .owners
+                .would_reach((self.read.place.n() + 1).saturating_sub(self.read.bucket_w)),
         }
     }
 
@@ -337,8 +345,12 @@ impl Get {
 
     fn ask_fallbacks(&mut self, turn: &mut Turn<'_>) {
         let key = self.read.place.key.clone().in_space(Space::Hinted);
-        let all = turn.view.fallbacks(key.class, key.partition);
-        let asked = Quorum::new(0, &[&all], |node| turn.reaches(node));
+        let all = turn.view.holders(key.class, key.partition);
+        if turn.view.has_owned(turn.me, key.class, key.partition) {
+            // Only its hints are read here, and not what it has yet to hand over.
+            self.handover = Handover::Unknown;
+        }
+        let asked = Quorum::new(0, &all, |node| turn.reaches(node));
         turn.stats.fallbacks_asked += u64::from(!all.is_empty());
         let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
         for node in asked.awaited() {
@@ -420,7 +432,7 @@ impl Get {
         self.owners.is_complete()
             && match &self.fallbacks {
                 Some(asked) => asked.is_complete(),
-                None => !turn.view.has_fallbacks(key.class, key.partition),
+                None => turn.view.holders(key.class, key.partition).is_empty(),
             }
     }
 
@@ -517,9 +529,9 @@ impl Get {
     fn lasting(&self, merged: &EncodedSet) -> Lasting {
         let Read { strict, bucket_w, .. } = self.read;
         match &self.read.session {
-            None if strict => {
-                Lasting::AtOwners(self.read.place.owners.len() + 1 - self.owners.needed())
-            }
+            None if strict => Lasting::AtOwners(
+                (self.read.place.n() + 1).saturating_sub(self.owners.needed()).max(1),
+            ),
             None => Lasting::Enough,
             // Every strict read has to meet what the token does not list, whatever its r.
             Some(session)
@@ -539,7 +551,7 @@ impl Get {
 
     fn confirm(&mut self, turn: &mut Turn<'_>, merged: EncodedSet, needed: usize) {
         let place = &self.read.place;
-        let copies = Quorum::new(needed, &[&place.owners], |node| turn.reaches(node));
+        let copies = place.quorum(needed, |node| turn.reaches(node));
         for node in copies.awaited() {
             give(turn, node, &place.key, &merged, self.deadline_ns);
         }
@@ -554,19 +566,18 @@ impl Get {
             give(turn, me, key, &merged, self.deadline_ns);
         } else {
             let (token, key) = (turn.token, key.clone().in_space(Space::Hinted));
-            let hint = Some(Hint { targets: owners.to_vec(), spare: false });
+            let hint = Some(Hint { targets: self.owners.all().to_vec(), spare: false });
             let write = StoreWrite::Merge { set: merged.clone() };
             turn.store(StoreRequest::Write { token, key, hint, write });
         }
-        let copies = Quorum::new(1, &[&[me]], |_| true);
+        let copies = Quorum::new(1, &[me], |_| true);
         (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
     }
 
     /// A hint that this node keeps is handed over like any other.
     fn hand_over_kept(&self, turn: &mut Turn<'_>) {
-        let owners = &self.read.place.owners;
-        if self.confirmed.is_some() && !owners.contains(&turn.me) {
-            turn.hinted(owners);
+        if self.confirmed.is_some() && !self.owners.has(turn.me) {
+            turn.hinted(&self.owners.all());
         }
     }
 
@@ -809,6 +820,14 @@ impl Machine for Get {
     fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         self.hear_again(turn, response);
         self.judge(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.hand_over_kept(turn);
+        match self.is_answered() {
+            true => Progress::Done,
+            false => turn.again(self.request.clone(), self.deadline_ns),
+        }
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {

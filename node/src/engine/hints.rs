@@ -38,6 +38,9 @@ use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
 impl Engine {
     /// Delivers the hints for an owner, if it is up.
     pub(super) fn deliver_hints(&mut self, now: Now, target: NodeId) {
+        if self.view.epoch.gone.contains(&target) {
+            return self.strays.look_soon(now);
+        }
         if self.stopped || self.scheduler.is_paused(TaskKind::Hints) || !self.peers.is_up(target) {
             return;
         }
@@ -239,6 +242,10 @@ impl Machine for OwnerDelivery {
         false
     }
 
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.is_pausing = false;
         if self.list == HintList::Ended && self.is_page_done() {
@@ -275,6 +282,11 @@ impl HintDelivery {
     fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
         if !turn.reaches(self.target) {
             return end(turn, Some(RequestError::Stopping));
+        }
+        if !turn.view.owns(self.target, self.key.class, self.key.partition) {
+            // It goes to the owners of today.
+            turn.strays.look_soon(turn.now);
+            return end(turn, Some(RequestError::WrongLayout));
         }
         turn.charge(TaskKind::Hints, set.encoded().len());
         let deadline_ms = limits::DELIVERY_DEADLINE_MS;

@@ -67,8 +67,19 @@ pub enum Input {
     ExchangeEvery(u64),
     /// What became of an upload? Answered by [`Effect::Judged`](crate::engine::Effect::Judged).
     Judge(Judged),
-    /// Members, layout or buckets changed.
+    /// Members or buckets changed. Once an epoch was chosen, the view's is ignored: the engine knows its own.
     View(Arc<ClusterView>),
+    /// The last [`Effect::Keep`](crate::engine::Effect::Keep) is on disk.
+    Kept,
+    /// What the machine of large values holds.
+    Fragments {
+        /// The [`since`](crate::epoch::Epoch::since) of the epoch by which it has looked.
+        since: u64,
+        /// Fragments that it has yet to hand over, or to compute anew.
+        to_move: u64,
+        /// Those that it holds.
+        held: u64,
+    },
     /// Time passed. Due after [`next_deadline`](crate::engine::Engine::next_deadline); harmless at any time.
     Tick,
 }

@@ -16,15 +16,18 @@ mod pages;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvorum_protocol::message::{Get, MergeRule, Request, RequestError, RequestOptions, Response};
+use kvorum_protocol::message::{
+    Get, List as ListRequest, MergeRule, Request, RequestError, RequestOptions, Response,
+};
 use kvorum_protocol::{BucketName, Key, OperationId, Rollup};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{StoreEvent, StoreRequest, Wanted};
 
 use self::page::{NoCursor, Page};
 use self::pages::Pages;
+use crate::engine::epochs::survey::Survey;
 use crate::engine::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
-use crate::engine::quorum::Owners;
+use crate::engine::quorum::{Owners, Quorum};
 use crate::engine::replica::{scan_outcome, store_range};
 use crate::limits;
 use crate::peer_message::{PeerMessage, PeerPage, PeerScan, ScanOutcome};
@@ -44,6 +47,8 @@ pub(crate) struct Listing {
     pub(crate) partial: bool,
     /// Which keys.
     pub(crate) wanted: Wanted,
+    /// Whether it is to show every write that was acknowledged.
+    pub(crate) is_quorum: bool,
     /// Owners of each partition that are asked.
     pub(crate) r: usize,
 }
@@ -55,7 +60,7 @@ impl Listing {
 
     fn partition_of(&self, turn: &Turn<'_>, key: &Key) -> PartitionId {
         let hash = KeyHash::of(self.bucket.as_bytes(), key.as_bytes());
-        turn.view.layout.partitions().partition_of(hash)
+        turn.view.layout().partitions().partition_of(hash)
     }
 }
 
@@ -71,7 +76,11 @@ struct Scan {
 #[derive(Clone)]
 pub(crate) struct List {
     listing: Listing,
+    /// The client's, to begin again with in another epoch.
+    options: RequestOptions,
     deadline_ns: u64,
+    /// Of a quorum while the data is copied: asks the new owners whether they are still in this epoch, before anything is scanned.
+    survey: Option<Survey>,
     scans: Vec<Scan>,
     pages: Pages,
     /// Nodes that failed a scan; they are not asked again.
@@ -85,21 +94,57 @@ pub(crate) struct List {
 
 impl List {
     /// A listing that has not begun.
-    pub(crate) fn new(mut listing: Listing, deadline_ns: u64) -> List {
+    pub(crate) fn new(mut listing: Listing, options: RequestOptions, deadline_ns: u64) -> List {
         let rollup = listing.rollup();
         if let Some(shown) = listing.after.as_mut().filter(|after| rollup.is_prefix(after)) {
             *shown = Rollup::end_of(shown);
         }
         let pages = Pages::new(listing.limit, listing.wanted, rollup);
         let (scans, failed, uncovered) = (Vec::new(), Vec::new(), BTreeSet::new());
-        List { listing, deadline_ns, scans, pages, failed, uncovered, asked: 0, disputed: None }
+        let (survey, disputed) = (None, None);
+        List {
+            listing,
+            options,
+            deadline_ns,
+            survey,
+            scans,
+            pages,
+            failed,
+            uncovered,
+            asked: 0,
+            disputed,
+        }
+    }
+
+    /// Old owners alone are scanned. They have every write that was acknowledged, unless the new layout serves alone somewhere by now. It does
+    /// not if so many of its owners are still in this epoch that one of them would have each such write.
+    fn await_survey(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(survey) = &self.survey {
+            let lacks = |partition: &PartitionId| {
+                let rows = turn.view.rows(self.listing.class, *partition);
+                let mut quorum = Quorum::of_rows(self.listing.r, &rows, |_| true);
+                let heard = rows.next.iter().filter(|node| survey.duty(**node).is_some());
+                let old = rows.serving.iter().filter(|node| !rows.next.contains(node));
+                heard.chain(old).for_each(|node| quorum.count(*node));
+                !quorum.is_reached()
+            };
+            let mut lacking = turn.view.layout().partitions().partitions().filter(lacks);
+            match survey.is_over() {
+                true => self.uncovered.extend(lacking),
+                false if lacking.next().is_some() => return Progress::Waiting,
+                false => {}
+            }
+        }
+        self.survey = None;
+        turn.wake_at(turn.now.mono_ns.midpoint(self.deadline_ns));
+        self.scan_all(turn)
     }
 
     /// Asks for the keys of all partitions.
     fn scan_all(&mut self, turn: &mut Turn<'_>) -> Progress {
         // Under other rules there are neither siblings nor uploads.
         if self.listing.wanted == Wanted::Keys || self.listing.rule == MergeRule::Siblings {
-            let all = turn.view.layout.partitions().partitions();
+            let all = turn.view.layout().partitions().partitions();
             let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
             self.cover(turn, each.collect(), self.listing.after.clone());
         }
@@ -135,7 +180,7 @@ impl List {
 
     /// The owners of a partition that can be asked, and have not been.
     fn owners(&self, turn: &Turn<'_>, partition: PartitionId) -> Owners {
-        let mut owners = turn.view.owners(self.listing.class, partition);
+        let mut owners = turn.view.rows(self.listing.class, partition).serving;
         let is_asked = |node: NodeId| {
             self.scans
                 .iter()
@@ -334,8 +379,25 @@ impl List {
 
 impl Machine for List {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.wake_at(turn.now.mono_ns.midpoint(self.deadline_ns));
-        self.scan_all(turn)
+        if self.listing.is_quorum && turn.view.epoch.target().is_some() {
+            let until_ns = turn.now.mono_ns.midpoint(self.deadline_ns);
+            self.survey = Some(Survey::start(turn, turn.view.epoch.people(), until_ns));
+        }
+        self.await_survey(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Listing { bucket, prefix, delimiter, after, limit, partial, wanted, is_quorum, .. } =
+            self.listing.clone();
+        let (limit, options, quorum) = (limit as u32, self.options.clone(), is_quorum);
+        let list =
+            ListRequest { bucket, prefix, after, limit, partial, options, delimiter, quorum };
+        let request = match wanted {
+            Wanted::Keys => Request::List(list),
+            Wanted::Siblings => Request::Conflicts(list),
+            Wanted::Uploads => Request::Uploads(list),
+        };
+        turn.again(request, self.deadline_ns)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -355,6 +417,10 @@ impl Machine for List {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        if let Some(survey) = &mut self.survey {
+            survey.hear(from, message);
+            return self.await_survey(turn);
+        }
         match message {
             PeerMessage::Scanned { scan, outcome, .. } => {
                 let scan = scan as usize;
@@ -377,11 +443,19 @@ impl Machine for List {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        if let Some(survey) = &mut self.survey {
+            survey.lose(node);
+            return self.await_survey(turn);
+        }
         self.lose(turn, node);
         self.judge(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(survey) = &mut self.survey {
+            survey.ask(turn);
+            return self.await_survey(turn);
+        }
         if turn.now.mono_ns < self.deadline_ns {
             turn.wake_at(self.deadline_ns);
             return self.replace_silent(turn);

@@ -15,6 +15,7 @@ use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::engine::clocks::Clocks;
 use crate::engine::effect::Effect;
+use crate::engine::epochs::Epochs;
 use crate::engine::events::{Events, Remembered};
 use crate::engine::exchange::Exchanges;
 use crate::engine::judge::Undecided;
@@ -26,6 +27,7 @@ use crate::engine::reclaim::Reclaims;
 use crate::engine::refill::Refill;
 use crate::engine::repair::heal::DamagedRecords;
 use crate::engine::stats::EngineStats;
+use crate::engine::strays::Strays;
 use crate::engine::view::ClusterView;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
@@ -73,6 +75,16 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
+    /// A later epoch than the machine's was adopted. Unless it [moves on](Turn::move_on) it reaches no peer any more, so to most machines
+    /// this is as if all had gone down.
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let mut peers = turn.peers.all_up().into_iter();
+        match peers.any(|node| self.on_peer_down(turn, node) == Progress::Done) {
+            true => Progress::Done,
+            false => Progress::Waiting,
+        }
+    }
+
     /// Whether it may hold a record in memory and write it somewhere later. A reclaim round waits for all machines that may, so one that
     /// lives for long should not.
     fn carries_records(&self) -> bool {
@@ -118,6 +130,10 @@ pub(crate) struct Turn<'a> {
     /// Names the machine to the store and to peers.
     pub(crate) token: Token,
     pub(crate) view: &'a ClusterView,
+    /// The number of the epoch that the machine belongs to.
+    pub(super) epoch: u64,
+    pub(crate) epochs: &'a mut Epochs,
+    pub(crate) strays: &'a mut Strays,
     pub(crate) clocks: &'a Clocks,
     pub(crate) peers: &'a mut Peers,
     pub(super) planted: Option<Planted>,
@@ -138,6 +154,8 @@ pub(crate) struct Turn<'a> {
     pub(super) hinted: Vec<NodeId>,
     /// The machine that takes this one's place.
     pub(super) successor: Option<Box<dyn Machine>>,
+    /// The request that is begun again in this machine's place, with its deadline.
+    pub(super) again: Option<Box<(Request, u64)>>,
     pub(crate) scheduler: &'a mut Scheduler,
     /// Messages to machines of nodes that may be this one.
     pub(super) to_any: Vec<(NodeId, u64, PeerMessage)>,
@@ -146,7 +164,25 @@ pub(crate) struct Turn<'a> {
 impl Turn<'_> {
     /// Whether a node can be asked: this one, or a peer that is believed up.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        node == self.me || self.peers.is_up(node)
+        node == self.me || self.peers.is_up(node) && !self.is_behind()
+    }
+
+    /// Whether a later epoch than the machine's was adopted.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.epoch < self.view.epoch.number
+    }
+
+    /// The machine belongs to the present epoch from now on: nothing that it knows depends on who owns what.
+    pub(crate) fn move_on(&mut self) -> Progress {
+        self.epoch = self.view.epoch.number;
+        Progress::Waiting
+    }
+
+    /// Has a request admitted anew, and answered in this machine's place.
+    pub(crate) fn again(&mut self, request: Request, deadline_ns: u64) -> Progress {
+        self.stats.begun_again += 1;
+        self.again = Some(Box::new((request, deadline_ns)));
+        Progress::Done
     }
 
     /// Whether a node that can be asked should be asked before others: it is not silent, and its breaker is closed.
@@ -195,10 +231,14 @@ impl Turn<'_> {
     /// Answers the machine `token` of a peer.
     pub(crate) fn reply(&mut self, to: NodeId, token: u64, message: PeerMessage) {
         assert!(to != self.me, "a node does not send to itself");
+        if self.is_behind() && message.is_of_epoch() {
+            return;
+        }
         if message.is_question() {
             self.peers.question(to, self.now.mono_ns);
         }
-        self.effects.push_back(Effect::Send { to, frame: PeerFrame { token, message } });
+        let frame = PeerFrame { token, epoch: self.epoch, message };
+        self.effects.push_back(Effect::Send { to, frame });
     }
 
     /// Asks the store, which answers through [`Machine::on_store`].
@@ -254,9 +294,11 @@ impl Turn<'_> {
         self.children.push((index, kind, machine));
     }
 
-    /// Sends a message of a reclaim round to a machine of a node that may be this one: its leader takes part like the others.
+    /// Sends to a node that may be this one: who leads a reclaim round, or proposes an epoch, takes part like the others.
     pub(crate) fn send_to_any(&mut self, to: NodeId, token: u64, message: PeerMessage) {
-        self.to_any.push((to, token, message));
+        if !self.is_behind() {
+            self.to_any.push((to, token, message));
+        }
     }
 
     /// Starts a request on the machine's own behalf, which answers through [`Machine::on_part`].

@@ -25,6 +25,8 @@ pub(crate) struct Running {
     pub(crate) kind: Kind,
     /// If clients wait for it: for what, and since when, in monotonic nanoseconds. Taken with the reply.
     pub(crate) felt: Option<(Foreground, u64)>,
+    /// The number of the epoch that it belongs to.
+    pub(crate) epoch: u64,
 }
 
 /// What a machine works for. Each kind has a bound of its own.
@@ -145,6 +147,12 @@ impl Machines {
         let (first, _) = self.numbers();
         let carriers = self.slots.iter().filter(|slot| carries(slot));
         carriers.map(|slot| number_of(slot.token)).min_by_key(|number| since(first, *number))
+    }
+
+    /// Whether a machine of an earlier epoch than this may still write records.
+    pub(crate) fn has_carrier_behind(&self, epoch: u64) -> bool {
+        let is_behind = |slot: &Slot| slot.running.as_ref().is_some_and(|one| one.epoch < epoch);
+        self.slots.iter().any(|slot| is_behind(slot) && carries(slot))
     }
 
     /// The tokens of all machines in the order of their slots.

@@ -9,7 +9,7 @@
 //! machines, and keeps their alarms. It never waits: a machine that needs the disk or a peer asks, and is called when the answer arrives.
 //!
 //! Membership is not its business (it is told who is up), nor storage (the store decides what a write does to a record), nor changes of
-//! cluster facts (it is told the outcome as a new [`ClusterView`]).
+//! cluster facts (it is told the outcome as a new [`ClusterView`]). Which layout serves is: engines agree on that (`epochs/`).
 
 mod abandoned;
 mod admit;
@@ -19,6 +19,7 @@ mod clock_check;
 mod clocks;
 mod copies;
 mod effect;
+mod epochs;
 mod events;
 mod exchange;
 mod forward;
@@ -45,13 +46,14 @@ mod replica;
 mod session;
 mod shown;
 mod stats;
+mod strays;
 mod view;
 mod why;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use kvorum_protocol::message::{Happened, RequestError, Response};
+use kvorum_protocol::message::{FragmentsLeft, Happened, RequestError, Response};
 use kvorum_ring::NodeId;
 pub use kvorum_store::{Now, Token};
 use kvorum_store::{StoreEvent, Upkeep};
@@ -67,6 +69,7 @@ pub use view::{ClusterView, MemberView};
 use crate::engine::abandoned::Abandoned;
 use crate::engine::admit::{Arrival, Desk};
 use crate::engine::clocks::Clocks;
+use crate::engine::epochs::Epochs;
 use crate::engine::events::Events;
 use crate::engine::exchange::Exchanges;
 use crate::engine::forwarded::{Heard, Stamps};
@@ -81,6 +84,8 @@ use crate::engine::reclaim::participant::SettleQueue;
 use crate::engine::refill::Refill;
 use crate::engine::repair::heal::DamagedRecords;
 use crate::engine::replica::{Refused, Replica};
+use crate::engine::strays::Strays;
+use crate::epoch::Kept;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
@@ -104,7 +109,9 @@ pub struct Engine {
     scheduler: Scheduler,
     exchanges: Exchanges,
     damaged: DamagedRecords,
+    epochs: Epochs,
     refill: Refill,
+    strays: Strays,
     reclaims: Reclaims,
     undecided: Undecided,
     abandoned: Abandoned,
@@ -128,6 +135,8 @@ impl Engine {
             machines: Machines::new(random_number(seed, "tokens")),
             deadlines: Deadlines::default(),
             options,
+            epochs: Epochs::new(Kept::new(0, view.epoch.clone())),
+            strays: Strays::default(),
             view,
             peers: Peers::new(random_number(seed, "breakers")),
             heard: Heard::default(),
@@ -161,6 +170,7 @@ impl Engine {
         let now = self.clocks.time(now);
         self.events.begin(now);
         self.stamps.pass(now);
+        self.begin_duties(now);
         match input {
             Input::Client { client, request_id, request } => {
                 let origin = Origin::Client { client, request_id };
@@ -168,25 +178,8 @@ impl Engine {
             }
             Input::ClientGone { .. } | Input::Tick => {}
             Input::Peer { from, frame } => self.hear_peer(now, from, frame),
-            Input::PeerUp { node } => {
-                self.peers.rise(node);
-                self.clocks.rise(now, node);
-                self.events.rise(now, node);
-                if !Planted::NotResumed.is_armed(self.options.planted) {
-                    self.deliver_hints(now, node);
-                }
-                self.damaged.rise(now);
-                self.refill.rise(now, node);
-                self.exchanges.rise(now, self.me, &self.view, node);
-            }
-            Input::PeerDown { node } => {
-                self.peers.fall(node);
-                self.clocks.fall(node);
-                self.events.fall(now, node);
-                self.refill.fall(node);
-                self.exchanges.fall(node);
-                self.turn_all(now, |machine, turn| machine.on_peer_down(turn, node));
-            }
+            Input::PeerUp { node } => self.rise(now, node),
+            Input::PeerDown { node } => self.fall(now, node),
             Input::Store(event) => {
                 let early = if cfg!(feature = "planted") { self.edge.early(&event) } else { None };
                 self.hear_store(now, event);
@@ -197,21 +190,16 @@ impl Engine {
             Input::ExchangeEvery(every_ms) => {
                 self.exchanges.set_every(now, (self.me, &self.view), every_ms, self.peers.all_up())
             }
-            Input::View(view) => {
-                self.view = view;
-                let members = &self.view.members;
-                self.clocks.keep(|node| members.iter().any(|member| member.id == node));
-                self.exchanges.forget_shared();
-                self.refill.see(now, (self.me, &self.view), &self.peers.all_up());
-                self.reclaims.forget_owned();
+            Input::View(view) => self.see(now, view),
+            Input::Kept => self.hear_kept(now),
+            Input::Fragments { since, to_move, held } => {
+                self.epochs.note_fragments(since, FragmentsLeft { held, to_move });
             }
         }
         while let Some(token) = self.deadlines.take_due(now.mono_ns) {
             self.ring(now, token);
         }
-        while let Some((parent, index, response)) = self.part_answers.pop_front() {
-            self.turn(now, parent, |machine, turn| machine.on_part(turn, index, response));
-        }
+        self.hear_parts(now);
         for (to, token) in self.clocks.take_due(now) {
             self.send(to, token, PeerMessage::AskClock);
         }
@@ -221,9 +209,43 @@ impl Engine {
             self.start_refill(now);
             self.start_reclaiming(now);
             self.start_giving_up(now);
+            self.start_handing_over(now);
+            self.start_stewarding(now);
         }
-        debug_assert!(self.part_answers.is_empty(), "what was started last has to wait first");
+        self.keep(now);
+        self.hear_parts(now);
         self.keep_up(now);
+    }
+
+    fn hear_parts(&mut self, now: Now) {
+        while let Some((parent, index, response)) = self.part_answers.pop_front() {
+            self.turn(now, parent, |machine, turn| machine.on_part(turn, index, response));
+        }
+    }
+
+    fn rise(&mut self, now: Now, node: NodeId) {
+        self.greet(node);
+        if self.view.epoch.gone.contains(&node) {
+            return;
+        }
+        self.peers.rise(node);
+        self.clocks.rise(now, node);
+        self.events.rise(now, node);
+        if !Planted::NotResumed.is_armed(self.options.planted) {
+            self.deliver_hints(now, node);
+        }
+        self.damaged.rise(now);
+        self.refill.rise(now, node);
+        self.exchanges.rise(now, self.me, &self.view, node);
+    }
+
+    fn fall(&mut self, now: Now, node: NodeId) {
+        self.peers.fall(node);
+        self.clocks.fall(node);
+        self.events.fall(now, node);
+        self.refill.fall(node);
+        self.exchanges.fall(node);
+        self.turn_all(now, |machine, turn| machine.on_peer_down(turn, node));
     }
 
     /// The next thing to do, in order.
@@ -240,7 +262,8 @@ impl Engine {
         let upkeep_ns = self.scheduler.upkeep_until_ns(self.upkeep);
         let own = [self.exchanges.next_ns(), self.damaged.next_ns(), self.refill.next_ns()];
         let rare = [self.reclaims.next_ns(), self.abandoned.next_ns(), upkeep_ns];
-        let own = own.into_iter().chain(rare).flatten();
+        let changing = [self.epochs.next_ns(), self.strays.next_ns()];
+        let own = own.into_iter().chain(rare).chain(changing).flatten();
         own.filter(|_| !self.stopped).chain(self.deadlines.next_ns()).min()
     }
 }
@@ -251,7 +274,7 @@ impl Engine {
     fn begin(&mut self, now: Now, origin: Origin, arrival: Arrival) {
         let (felt, retried) = (Foreground::of_request(&arrival.request), arrival.request.retried());
         let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
-        let desk = Desk { now, me, view, peers, clocks };
+        let desk = Desk { now, me, view, peers, clocks, planted: self.options.planted };
         match self.request_room().and_then(|()| desk.admit(arrival)) {
             Ok(machine) => {
                 self.start_felt(now, machine, Some(origin), (Kind::Request, felt));
@@ -286,9 +309,13 @@ impl Engine {
         origin: Option<Origin>,
         (kind, felt): (Kind, Option<Foreground>),
     ) -> Token {
-        let token = self.machines.reserve(kind);
-        let felt = felt.map(|what| (what, now.mono_ns));
-        self.machines.put_back(token, Running { machine, origin, alarm_ns: None, kind, felt });
+        let (felt, epoch) = (felt.map(|what| (what, now.mono_ns)), self.view.epoch.number);
+        self.run(now, Running { machine, origin, alarm_ns: None, kind, felt, epoch })
+    }
+
+    fn run(&mut self, now: Now, running: Running) -> Token {
+        let token = self.machines.reserve(running.kind);
+        self.machines.put_back(token, running);
         self.turn(now, token, |machine, turn| machine.start(turn));
         token
     }
@@ -319,11 +346,65 @@ impl Engine {
         call: impl FnOnce(&mut dyn Machine, &mut Turn<'_>) -> Progress,
     ) {
         let Some(mut running) = self.machines.take(token) else { return };
-        let mut turn = Turn {
+        let mut turn = self.turn_of(now, token, &running);
+        let mut progress = call(running.machine.as_mut(), &mut turn);
+        if let Some(successor) = turn.successor.take() {
+            running.machine = successor;
+            progress = running.machine.start(&mut turn);
+        }
+        let Turn { response, alarm_ns, parts, children, hinted, to_any, again, epoch, .. } = turn;
+        if response.is_some() || progress == Progress::Done {
+            let felt = running.felt.take();
+            felt.inspect(|(what, began_ns)| self.scheduler.pace.note(now, *what, *began_ns));
+        }
+        if let Some(response) = response {
+            let origin = running.origin.take().expect("a machine answers once");
+            self.reply(origin, response);
+        }
+        let again = again.and_then(|again| running.origin.take().zip(Some(*again)));
+        match progress {
+            Progress::Waiting => {
+                self.deadlines.move_to(token, running.alarm_ns, alarm_ns);
+                (running.alarm_ns, running.epoch) = (alarm_ns, epoch);
+                self.machines.put_back(token, running);
+            }
+            Progress::Done => {
+                assert!(running.origin.is_none(), "a machine ends only after its answer");
+                self.deadlines.move_to(token, running.alarm_ns, None);
+                self.machines.release(token, running.kind);
+            }
+        }
+        if let Some((origin, (request, deadline_ns))) = again {
+            self.begin(now, origin, Arrival { request, hops: 0, deadline_ns: Some(deadline_ns) });
+        }
+        for Part { index, request, deadline_ns } in parts {
+            let origin = Origin::Machine { parent: token, index };
+            let deadline_ns = Some(deadline_ns);
+            self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
+        }
+        for (index, kind, machine) in children {
+            let origin = Some(Origin::Machine { parent: token, index });
+            self.run(now, Running { machine, origin, alarm_ns: None, kind, felt: None, epoch });
+        }
+        for target in hinted {
+            self.deliver_hints(now, target);
+        }
+        for (to, token, message) in to_any {
+            self.send_to_any(now, to, token, message);
+        }
+    }
+
+    /// What a machine sees when it is called.
+    #[inline]
+    fn turn_of(&mut self, now: Now, token: Token, running: &Running) -> Turn<'_> {
+        Turn {
             now,
             me: self.me,
             token,
             view: &self.view,
+            epoch: running.epoch,
+            epochs: &mut self.epochs,
+            strays: &mut self.strays,
             clocks: &self.clocks,
             peers: &mut self.peers,
             planted: self.options.planted,
@@ -341,49 +422,9 @@ impl Engine {
             children: Vec::new(),
             hinted: Vec::new(),
             successor: None,
+            again: None,
             scheduler: &mut self.scheduler,
             to_any: Vec::new(),
-        };
-        let mut progress = call(running.machine.as_mut(), &mut turn);
-        if let Some(successor) = turn.successor.take() {
-            running.machine = successor;
-            progress = running.machine.start(&mut turn);
-        }
-        let Turn { response, alarm_ns, parts, children, hinted, to_any, .. } = turn;
-        if response.is_some() || progress == Progress::Done {
-            let felt = running.felt.take();
-            felt.inspect(|(what, began_ns)| self.scheduler.pace.note(now, *what, *began_ns));
-        }
-        if let Some(response) = response {
-            let origin = running.origin.take().expect("a machine answers once");
-            self.reply(origin, response);
-        }
-        match progress {
-            Progress::Waiting => {
-                self.deadlines.move_to(token, running.alarm_ns, alarm_ns);
-                running.alarm_ns = alarm_ns;
-                self.machines.put_back(token, running);
-            }
-            Progress::Done => {
-                assert!(running.origin.is_none(), "a machine ends only after its answer");
-                self.deadlines.move_to(token, running.alarm_ns, None);
-                self.machines.release(token, running.kind);
-            }
-        }
-        for Part { index, request, deadline_ns } in parts {
-            let origin = Origin::Machine { parent: token, index };
-            let deadline_ns = Some(deadline_ns);
-            self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
-        }
-        for (index, kind, machine) in children {
-            let origin = Origin::Machine { parent: token, index };
-            self.start(now, machine, Some(origin), kind);
-        }
-        for target in hinted {
-            self.deliver_hints(now, target);
-        }
-        for (to, token, message) in to_any {
-            self.send_to_any(now, to, token, message);
         }
     }
 
@@ -405,14 +446,15 @@ impl Engine {
 
     /// Sends to a peer. `token` names the machine that asked, here or there.
     fn send(&mut self, to: NodeId, token: u64, message: PeerMessage) {
-        self.effects.push_back(Effect::Send { to, frame: PeerFrame { token, message } });
+        let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
+        self.effects.push_back(Effect::Send { to, frame });
     }
 }
 
 /// What peers and the store say.
 impl Engine {
     fn hear_peer(&mut self, now: Now, from: NodeId, frame: PeerFrame) {
-        let PeerFrame { token, message } = frame;
+        let Some(PeerFrame { token, message, .. }) = self.screen(now, from, frame) else { return };
         self.note_peer(now, from, &message);
         match message {
             PeerMessage::Forward { request, stamp, .. } if !self.stamps.admits(&request, stamp) => {
@@ -434,6 +476,13 @@ impl Engine {
             }
             PeerMessage::Explain { key, .. } => self.explain(now, from, token, key),
             PeerMessage::Reclaim { step } => self.take_part(now, (from, token), *step),
+            PeerMessage::Offer { number, page } => {
+                self.answer_offer(now, (from, token, number), *page);
+            }
+            PeerMessage::Hello
+            | PeerMessage::Epoch { .. }
+            | PeerMessage::Propose { .. }
+            | PeerMessage::AskDuty => self.hear_of_epochs(now, (from, token), message),
             PeerMessage::Prune { key } => self.reclaims.prune(key),
             PeerMessage::AskClock => {
                 let wall_ms = self.clocks.own_wall_ms(now);
@@ -450,6 +499,9 @@ impl Engine {
             | PeerMessage::NotExplained { .. }
             | PeerMessage::Forwarded { .. }
             | PeerMessage::Stamped { .. }
+            | PeerMessage::Voted { .. }
+            | PeerMessage::Duty { .. }
+            | PeerMessage::Lacking { .. }
             | PeerMessage::Scanned { .. } => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, from, message));
             }
@@ -529,7 +581,7 @@ impl Engine {
 /// Room for one more. Clients' requests, peers' requests and deliveries are bounded each by itself.
 impl Engine {
     fn request_room(&self) -> Result<(), RequestError> {
-        if self.stopped {
+        if self.stopped || self.view.epoch.gone.contains(&self.me) {
             return Err(RequestError::Stopping);
         }
         match self.machines.requests() < self.options.max_requests {

@@ -34,6 +34,21 @@
 //! | 84 | `84-memory-counts` | owners' words count before they are durable | here |
 //! | 85 | `85-mended-unasked` | fragments are computed anew without asking whether anybody needs them | here |
 //! | 90 | `90-no-settling` | a reclaim round does not wait for what is under way | here |
+//! | 100 | `100-read-old-epoch` | replicas serve requests of an earlier epoch | here |
+//! | 101 | `101-cancel-late` | a change can be cancelled after the new layout has served alone | here |
+//! | 102 | `102-late-mint` | a write that was admitted in an earlier epoch is minted, and counted by the owners of that one | here |
+//! | 103 | `103-act-before-saving` | a node acts by an epoch that is not on its disk | here |
+//! | 104 | `104-fallback-counts-twice` | one fallback counts for every owner that it holds a write for | here |
+//! | 105 | `105-drop-foreign-hints` | a hint for a former owner is dropped, and not given to the owners of today | here |
+//! | 106 | `106-reclaim-across` | a reclaim round neither waits for a change to end nor notices one | here |
+//! | 107 | `107-wiped-votes` | a voter counts although it has lost its disk | here |
+//! | 108 | `108-done-survives-wipe` | a wiped node takes itself for whole under a layout that it has not copied for | here |
+//! | 109 | `109-sets-pile-up` | the owners of a layout that serves no more are still needed | here |
+//! | 110 | `110-remove-unasked` | former owners remove their copies without handing them over | here |
+//! | 111 | `111-gainers-only` | only new owners copy, also where a row becomes shorter | here |
+//! | 112 | `112-refill-own-row` | a wiped owner refills from the owners alone while others have copies to hand over | here |
+//! | 113 | `113-change-early` | the next change begins before everybody has ended the last one | here |
+//! | 114 | `114-advance-onto-lost` | a layout of which too few owners are left is switched to all the same | here |
 //! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
@@ -108,11 +123,41 @@ pub enum Planted {
     MendedUnasked,
     /// Bug 90: a record is forgotten while a write or repair still carries an older one.
     NoSettling,
+    /// Bug 100: replicas serve requests of an earlier epoch.
+    ReadsOldEpoch,
+    /// Bug 101: a change can be cancelled after the new layout has served alone.
+    CancelsLate,
+    /// Bug 102: a write that was admitted in an earlier epoch is minted, and counted by the owners of that one.
+    MintsLate,
+    /// Bug 103: a node acts by an epoch that is not on its disk.
+    ActsBeforeKeeping,
+    /// Bug 104: one fallback counts for every owner that it holds a write for.
+    FallbackCountsTwice,
+    /// Bug 105: a hint for a former owner is dropped, and not given to the owners of today.
+    DropsForeignHints,
+    /// Bug 106: a reclaim round neither waits for a change to end nor notices one.
+    ReclaimsAcross,
+    /// Bug 107: a voter counts although it has lost its disk.
+    WipedVotes,
+    /// Bug 108: a wiped node takes itself for whole under a layout that it has not copied for.
+    DoneSurvivesWipe,
+    /// Bug 109: the owners of a layout that serves no more are still needed.
+    SetsPileUp,
+    /// Bug 110: former owners remove their copies without handing them over.
+    RemovesUnasked,
+    /// Bug 111: only new owners copy, also where a row becomes shorter.
+    GainersOnly,
+    /// Bug 112: a wiped owner refills from the owners alone while others have copies to hand over.
+    RefillsOwnRow,
+    /// Bug 113: the next change begins before everybody has ended the last one.
+    ChangesEarly,
+    /// Bug 114: a layout of which too few owners are left is switched to all the same.
+    AdvancesOntoLost,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 29] = [
+    pub const ALL: [Planted; 44] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -142,6 +187,21 @@ impl Planted {
         Planted::MemoryCounts,
         Planted::MendedUnasked,
         Planted::NoSettling,
+        Planted::ReadsOldEpoch,
+        Planted::CancelsLate,
+        Planted::MintsLate,
+        Planted::ActsBeforeKeeping,
+        Planted::FallbackCountsTwice,
+        Planted::DropsForeignHints,
+        Planted::ReclaimsAcross,
+        Planted::WipedVotes,
+        Planted::DoneSurvivesWipe,
+        Planted::SetsPileUp,
+        Planted::RemovesUnasked,
+        Planted::GainersOnly,
+        Planted::RefillsOwnRow,
+        Planted::ChangesEarly,
+        Planted::AdvancesOntoLost,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -176,6 +236,21 @@ impl Planted {
             Planted::MemoryCounts => "84-memory-counts",
             Planted::MendedUnasked => "85-mended-unasked",
             Planted::NoSettling => "90-no-settling",
+            Planted::ReadsOldEpoch => "100-read-old-epoch",
+            Planted::CancelsLate => "101-cancel-late",
+            Planted::MintsLate => "102-late-mint",
+            Planted::ActsBeforeKeeping => "103-act-before-saving",
+            Planted::FallbackCountsTwice => "104-fallback-counts-twice",
+            Planted::DropsForeignHints => "105-drop-foreign-hints",
+            Planted::ReclaimsAcross => "106-reclaim-across",
+            Planted::WipedVotes => "107-wiped-votes",
+            Planted::DoneSurvivesWipe => "108-done-survives-wipe",
+            Planted::SetsPileUp => "109-sets-pile-up",
+            Planted::RemovesUnasked => "110-remove-unasked",
+            Planted::GainersOnly => "111-gainers-only",
+            Planted::RefillsOwnRow => "112-refill-own-row",
+            Planted::ChangesEarly => "113-change-early",
+            Planted::AdvancesOntoLost => "114-advance-onto-lost",
         }
     }
 

@@ -24,6 +24,8 @@
 //! "Not applied" is replied only while nothing was handed to the store. After that the reply is "applied", "applied at k of w"
 //! or "unknown". A retry says "not applied" of itself alone: the attempt before it may have been applied.
 //!
+//! When the epoch changes, a write that has no reply yet is begun again: as it came if nothing was handed to the store, else as a retry.
+//!
 //! # Fallbacks
 //! A copy at a fallback has to be moved to its owner later, so fallbacks are called in as late as possible:
 //!
@@ -55,7 +57,8 @@ use crate::engine::clock_check::ClockCheck;
 use crate::engine::copies::Copies;
 use crate::engine::forward::{self, Forward, Relay};
 use crate::engine::machine::{Machine, Part, Progress, Turn, error_of, remaining_ms, small};
-use crate::engine::quorum::{Owners, Quorum};
+use crate::engine::planted::Planted;
+use crate::engine::quorum::Owners;
 use crate::engine::recall::{Recall, Recalled, Sought};
 use crate::engine::replica::cause_of;
 use crate::engine::session::KeySession;
@@ -137,23 +140,19 @@ pub(crate) struct Put {
     /// Others were asked, because this node lacked what is to be deleted or ended.
     has_searched: bool,
     answered: bool,
-    /// The client's request, to be passed on if this owner has to refuse it for a reason of its own.
+    /// The client's request: to be passed on if this owner has to refuse it for a reason of its own, or begun again in another epoch.
     request: Option<Relay>,
 }
 
 impl Put {
     /// A write that has not begun, at one of the key's owners or fallbacks.
-    pub(crate) fn new(
-        write: Write,
-        deadline_ns: u64,
-        desk: &Desk<'_>,
-        request: Option<Relay>,
-    ) -> Put {
-        let owners = Quorum::new(write.w, &[&write.place.owners], |node| desk.reaches(node));
-        let copies = match write.place.owners.contains(&desk.me) {
+    pub(crate) fn new(write: Write, deadline_ns: u64, desk: &Desk<'_>, request: Relay) -> Put {
+        let owners = write.place.quorum(write.w, |node| desk.reaches(node));
+        let mut copies = match write.place.owners.contains(&desk.me) {
             true => Copies::new(owners, write.sloppy),
             false => Copies::at_fallback(owners, desk.me, desk.fallbacks(&write.place)),
         };
+        copies.counts_twice = Planted::FallbackCountsTwice.is_armed(desk.planted);
         Put {
             is_operation: matches!(write.change, Change::Operation(_)),
             write,
@@ -164,7 +163,7 @@ impl Put {
             retry_checked: true,
             has_searched: false,
             answered: false,
-            request,
+            request: Some(request),
         }
     }
 
@@ -430,11 +429,12 @@ impl Put {
 
     /// Ends a write of which this attempt has applied nothing. Another owner may take it, if the reason is this node's own.
     fn fail(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
-        if let Some(request) = self.request.take_if(|_| forward::may_yield(&error)) {
+        let may_yield = self.is_owner(turn) && forward::may_yield(&error);
+        if let Some(request) = self.request.take_if(|it| may_yield && it.hops <= limits::MAX_HOPS) {
             let Write { place, sloppy, .. } = &self.write;
             let mut fallbacks = turn.view.fallbacks(place.key.class, place.key.partition);
             fallbacks.retain(|node| *sloppy && *node != turn.me);
-            let nodes = (place.owners.as_slice(), fallbacks);
+            let nodes = (place.coordinators(), fallbacks);
             let needed = small(self.copies.needed());
             let forward = Forward::new(request, self.deadline_ns, needed, nodes);
             return turn.go_on_as(Box::new(forward.after(turn.me, error)));
@@ -464,11 +464,11 @@ impl Put {
 
     /// The end: owners that lack the write are left to hints.
     fn finish(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let missing = self.copies.owners().missing();
-        turn.stats.writes_left_behind += u64::from(!missing.is_empty());
-        if !missing.is_empty() {
+        if !self.copies.owners().is_complete() {
+            turn.stats.writes_left_behind += 1;
             self.note_left_behind(turn);
-            let away = self.away();
+            let mut away = self.away();
+            away.retain(|node| !turn.view.epoch.gone.contains(node));
             if !away.is_empty() {
                 self.call_in(turn, &away);
             }
@@ -729,6 +729,27 @@ impl Machine for Put {
                 self.follow(turn, recalled)
             }
             _ => self.judge(turn),
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let is_applying = matches!(self.phase, Phase::Applying { .. });
+        if is_applying && turn.has_planted(Planted::MintsLate) {
+            return turn.move_on();
+        }
+        let is_out = is_applying || matches!(self.phase, Phase::Replicating(_));
+        let owed = self.request.take().filter(|_| !self.answered);
+        if let Some(Relay { mut request, .. }) = owed {
+            request.options_mut().into_iter().for_each(|options| options.retry |= is_out);
+            turn.again(request, self.deadline_ns);
+        }
+        self.answered = true;
+        self.copies.expire();
+        match self.phase {
+            // What the store makes of it may have to be handed over.
+            Phase::Applying { .. } => Progress::Waiting,
+            Phase::Replicating(_) => self.finish(turn),
+            Phase::CheckingClock(_) | Phase::Recalling(_) | Phase::Searching => Progress::Done,
         }
     }
 

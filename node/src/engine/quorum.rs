@@ -1,8 +1,11 @@
 //! Counting answers against the owners of a key.
 //!
-//! A quorum is asked of *every* set of owners. There is one set today. While a layout change moves a partition there are two, the old and the
-//! new one, and an answer counts in each set that its node belongs to. A node counts once in a set, however often its answer arrives, so
-//! duplicated messages do no harm.
+//! A quorum is asked of *every* set of owners. While the data is copied for a new layout there are two, the old and the new one, and an
+//! answer counts in each set that its node belongs to. A node counts once in a set, however often its answer arrives, so duplicated
+//! messages do no harm.
+//!
+//! A request says how many of the old owners it needs. Of a longer new row it needs as many more as that is longer, so that it meets
+//! whatever quorum the new layout will ask for alone. Of an old row it needs no more than are not gone: all of those meet each other.
 //!
 //! What is counted is the caller's business: durable copies for a put, usable answers for a get.
 
@@ -13,6 +16,25 @@ use smallvec::SmallVec;
 /// Owners of a key. Three of them need no allocation.
 pub(crate) type Owners = SmallVec<[NodeId; 3]>;
 
+/// The owners of a partition by each layout that serves, in preference order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Rows {
+    /// By the layout of the epoch.
+    pub(crate) serving: Owners,
+    /// By the one that the data is copied for; none in other phases.
+    pub(crate) next: Owners,
+    /// Those of both that are gone.
+    pub(crate) gone: Owners,
+}
+
+impl Rows {
+    /// All that are not gone, each once.
+    pub(crate) fn owners(&self) -> Owners {
+        let new = self.next.iter().filter(|node| !self.serving.contains(node));
+        self.serving.iter().chain(new).filter(|node| !self.gone.contains(node)).copied().collect()
+    }
+}
+
 /// Where one owner stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
@@ -22,12 +44,29 @@ enum Standing {
     Counted,
     /// Will not count, and why.
     Failed(OwnerCause),
+    /// Will never answer again, and holds nothing that counts.
+    Gone,
 }
 
 /// One set of owners with the standing of each, in preference order.
 #[derive(Clone, Debug)]
 struct OwnerSet {
     owners: SmallVec<[(NodeId, Standing); 3]>,
+}
+
+impl OwnerSet {
+    fn new(owners: &[NodeId], gone: &[NodeId], reachable: impl Fn(NodeId) -> bool) -> OwnerSet {
+        let standing = |node: &NodeId| match reachable(*node) {
+            _ if gone.contains(node) => (*node, Standing::Gone),
+            true => (*node, Standing::Awaited),
+            false => (*node, Standing::Failed(OwnerCause::Unreachable)),
+        };
+        OwnerSet { owners: owners.iter().map(standing).collect() }
+    }
+
+    fn count(&self, wanted: impl Fn(NodeId, Standing) -> bool) -> usize {
+        self.owners.iter().filter(|(node, standing)| wanted(*node, *standing)).count()
+    }
 }
 
 /// The answers needed of each set of owners, and those that have come.
@@ -41,19 +80,21 @@ impl Quorum {
     /// Nobody has answered yet. Owners that `reachable` denies fail at once as unreachable.
     pub(crate) fn new(
         needed: usize,
-        sets: &[&[NodeId]],
+        owners: &[NodeId],
         reachable: impl Fn(NodeId) -> bool,
     ) -> Quorum {
-        assert!(!sets.is_empty(), "a key has owners");
-        let standing = |node: NodeId| match reachable(node) {
-            true => (node, Standing::Awaited),
-            false => (node, Standing::Failed(OwnerCause::Unreachable)),
-        };
-        let sets = sets
-            .iter()
-            .map(|owners| OwnerSet { owners: owners.iter().copied().map(standing).collect() })
-            .collect();
-        Quorum { needed, sets }
+        Quorum { needed, sets: SmallVec::from_buf([OwnerSet::new(owners, &[], reachable)]) }
+    }
+
+    /// The same of all rows of a partition.
+    pub(crate) fn of_rows(
+        needed: usize,
+        rows: &Rows,
+        reachable: impl Fn(NodeId) -> bool,
+    ) -> Quorum {
+        let all =
+            std::iter::once(&rows.serving).chain(Some(&rows.next).filter(|it| !it.is_empty()));
+        Quorum { needed, sets: all.map(|row| OwnerSet::new(row, &rows.gone, &reachable)).collect() }
     }
 
     /// Answers needed of each set.
@@ -101,7 +142,22 @@ impl Quorum {
 
     /// Answers that count in the set that has the fewest.
     pub(crate) fn got(&self) -> usize {
-        self.least(|standing| standing == Standing::Counted)
+        self.got_with(&[])
+    }
+
+    /// The same if these owners counted, too.
+    pub(crate) fn got_with(&self, others: &[NodeId]) -> usize {
+        self.least(self.needed, |node, it| it == Standing::Counted || others.contains(&node))
+    }
+
+    /// Whether every set has what a request would need that asked for so many.
+    pub(crate) fn would_reach(&self, needed: usize) -> bool {
+        self.least(needed, |_, standing| standing == Standing::Counted) >= needed
+    }
+
+    /// In how many sets a node is.
+    pub(crate) fn sets_of(&self, node: NodeId) -> usize {
+        self.slots().filter(|(owner, _)| *owner == node).count()
     }
 
     /// Whether every set has what is needed.
@@ -116,7 +172,7 @@ impl Quorum {
 
     /// Answers that count or may come, in the set that has the fewest.
     pub(crate) fn possible(&self) -> usize {
-        self.least(|standing| !matches!(standing, Standing::Failed(_)))
+        self.least(self.needed, |_, it| matches!(it, Standing::Awaited | Standing::Counted))
     }
 
     /// Whether a node is an owner.
@@ -134,9 +190,9 @@ impl Quorum {
         self.slots().all(|(_, standing)| *standing != Standing::Awaited)
     }
 
-    /// Whether every owner of every set counts.
+    /// Whether every owner of every set counts, or is gone.
     pub(crate) fn is_complete(&self) -> bool {
-        self.slots().all(|(_, standing)| *standing == Standing::Counted)
+        self.slots().all(|(_, standing)| matches!(standing, Standing::Counted | Standing::Gone))
     }
 
     /// Time is up: whoever is still awaited is late.
@@ -151,9 +207,12 @@ impl Quorum {
         let mut failures: Vec<OwnerFailure> = Vec::new();
         for (node, standing) in self.slots() {
             let is_new = failures.iter().all(|failure| failure.node != *node);
-            if let Standing::Failed(cause) = *standing
-                && is_new
-            {
+            let cause = match *standing {
+                Standing::Failed(cause) => cause,
+                Standing::Gone => OwnerCause::Unreachable,
+                Standing::Awaited | Standing::Counted => continue,
+            };
+            if is_new {
                 failures.push(OwnerFailure { node: *node, cause });
             }
         }
@@ -170,10 +229,14 @@ impl Quorum {
         nodes
     }
 
-    fn least(&self, wanted: impl Fn(Standing) -> bool) -> usize {
-        let count =
-            |set: &OwnerSet| set.owners.iter().filter(|(_, standing)| wanted(*standing)).count();
-        self.sets.iter().map(count).min().unwrap_or(0)
+    /// Nodes of some kind in the set that is furthest from having `needed` of them, as if that set needed exactly so many.
+    fn least(&self, needed: usize, wanted: impl Fn(NodeId, Standing) -> bool) -> usize {
+        let [old, new] = &self.sets[..] else { return self.sets[0].count(wanted) };
+        let longer = if needed > 0 { new.owners.len().saturating_sub(old.owners.len()) } else { 0 };
+        let of_old = needed.min(old.count(|_, standing| standing != Standing::Gone));
+        let of_new = (needed + longer).min(new.owners.len());
+        let got = |set: &OwnerSet, its: usize| (set.count(&wanted) + needed).saturating_sub(its);
+        got(old, of_old).min(got(new, of_new))
     }
 
     fn slots(&self) -> impl Iterator<Item = &(NodeId, Standing)> {
@@ -190,7 +253,7 @@ mod tests {
     use kvorum_protocol::message::OwnerCause;
     use kvorum_ring::NodeId;
 
-    use super::Quorum;
+    use super::{Quorum, Rows};
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
@@ -199,7 +262,7 @@ mod tests {
 
     #[test]
     fn an_answer_counts_once_however_often_it_comes() {
-        let mut quorum = Quorum::new(2, &[&[A, B, C]], |_| true);
+        let mut quorum = Quorum::new(2, &[A, B, C], |_| true);
         quorum.count(A);
         quorum.count(A);
         assert!(!quorum.is_reached());
@@ -211,7 +274,7 @@ mod tests {
 
     #[test]
     fn every_owner_that_does_not_count_has_its_cause() {
-        let mut quorum = Quorum::new(2, &[&[A, B, C]], |node| node != C);
+        let mut quorum = Quorum::new(2, &[A, B, C], |node| node != C);
         assert_eq!(quorum.awaited()[..], [A, B]);
         quorum.fail(B, OwnerCause::Overloaded);
         quorum.fail(B, OwnerCause::Unreachable);
@@ -227,16 +290,49 @@ mod tests {
 
     #[test]
     fn an_answer_of_a_node_given_up_still_counts_and_stays_counted() {
-        let mut quorum = Quorum::new(1, &[&[A, B, C]], |_| true);
+        let mut quorum = Quorum::new(1, &[A, B, C], |_| true);
         quorum.fail(B, OwnerCause::Unreachable);
         quorum.count(B);
         quorum.fail(B, OwnerCause::Unreachable);
         assert!(quorum.is_reached());
     }
 
+    fn of_rows(needed: usize, [serving, next, gone]: [&[NodeId]; 3]) -> Quorum {
+        let rows = Rows { serving: serving.into(), next: next.into(), gone: gone.into() };
+        Quorum::of_rows(needed, &rows, |_| true)
+    }
+
+    #[test]
+    fn a_longer_new_row_needs_as_many_more_and_a_shorter_one_no_more_than_it_has() {
+        let mut growing = of_rows(1, [&[A], &[A, B, C], &[]]);
+        growing.count(A);
+        growing.count(B);
+        assert!(!growing.is_reached());
+        growing.count(C);
+        assert!(growing.is_reached());
+        let mut shrinking = of_rows(2, [&[A, B, C], &[A], &[]]);
+        shrinking.count(B);
+        shrinking.count(C);
+        assert!(!shrinking.is_reached());
+        shrinking.count(A);
+        assert!(shrinking.is_reached());
+    }
+
+    #[test]
+    fn owners_that_are_gone_are_done_without_only_while_new_ones_take_their_place() {
+        let mut alone = of_rows(2, [&[A, B, C], &[], &[B, C]]);
+        alone.count(A);
+        assert!(!alone.is_reachable() && alone.is_complete());
+        let mut copying = of_rows(2, [&[A, B, C], &[A, D], &[B, C]]);
+        copying.count(A);
+        assert!(!copying.is_reached());
+        copying.count(D);
+        assert!(copying.is_reached());
+    }
+
     #[test]
     fn two_sets_need_their_quorum_each() {
-        let mut quorum = Quorum::new(2, &[&[A, B, C], &[A, D, C]], |_| true);
+        let mut quorum = of_rows(2, [&[A, B, C], &[A, D, C], &[]]);
         quorum.count(A);
         quorum.count(B);
         assert!(!quorum.is_reached(), "only one owner of the second set holds it");

@@ -98,18 +98,20 @@ impl Recall {
     ) -> Recall {
         let key = place.key.clone();
         let mut all = place.owners.clone();
-        all.extend(turn.view.fallbacks(key.class, key.partition));
+        all.extend(turn.view.holders(key.class, key.partition));
         let now_ns = turn.now.mono_ns;
         let until_ns = now_ns + deadline_ns.saturating_sub(now_ns) / 2;
+        // What this node has yet to hand over is not read.
+        let may_hide = turn.view.has_owned(turn.me, key.class, key.partition);
         let recall = Recall {
             key,
             sought,
             deadline_ns,
             owners: place.owners.clone(),
-            answers: Quorum::new(all.len(), &[&all], |node| turn.reaches(node)),
+            answers: Quorum::new(all.len(), &all, |node| turn.reaches(node)),
             heard: VersionSet::empty(),
             has_full_list: false,
-            may_hide: false,
+            may_hide,
             is_own_read: false,
             asked_ns: now_ns,
             until_ns,

@@ -99,6 +99,10 @@ pub(crate) struct Replica {
     targets: Vec<NodeId>,
     /// Of a request for one key: its hash, and why the record comes.
     key: Option<(KeyHash, Way)>,
+    /// Of a former owner that is asked for a hint: the record that it has yet to hand over. It is read after the hint.
+    stray: Option<RecordKey>,
+    /// The hint, meanwhile.
+    hinted: Option<EncodedSet>,
 }
 
 /// A request that is refused: the reply, and what is remembered of it.
@@ -129,7 +133,41 @@ impl Replica {
             return Err(Box::new(Refused { reply: reply.refused(reason), noted }));
         }
         let (message, targets) = (Some(message), Vec::new());
-        Ok(Box::new(Replica { from, token, reply, message, targets, key }))
+        Ok(Box::new(Replica {
+            from,
+            token,
+            reply,
+            message,
+            targets,
+            key,
+            stray: None,
+            hinted: None,
+        }))
+    }
+
+    /// What was read is answered with, merged with what was read before; unless there is more to read.
+    fn gather(
+        &mut self,
+        turn: &mut Turn<'_>,
+        result: Result<Option<EncodedSet>, ReadError>,
+    ) -> Option<FetchOutcome> {
+        let Ok(set) = result else { return Some(FetchOutcome::Damaged) };
+        if let Some(key) = self.stray.take() {
+            self.hinted = set;
+            turn.store(StoreRequest::Read { token: turn.token, key });
+            return None;
+        }
+        Some(match (self.hinted.take(), set) {
+            (Some(hinted), Some(stray)) => {
+                let mut merged = hinted.set().clone();
+                merged.merge_into(&stray);
+                match EncodedSet::bounded(&merged) {
+                    Ok(set) => FetchOutcome::Held { set },
+                    Err(_) => FetchOutcome::Refused { reason: ReplicaRefusal::Oversized },
+                }
+            }
+            (hinted, set) => fetch_outcome(Ok(hinted.or(set))),
+        })
     }
 
     /// Remembers what became of a key's record.
@@ -194,6 +232,13 @@ fn refusal(
             let wrong_place = misplaced(me, view, (&held.key, hash), &[Space::Hinted]);
             (deadline_ms, wrong_place.or_else(|| wrong_targets(view, held)))
         }
+        PeerMessage::Fetch { key, deadline_ms, .. }
+            if key.space == Space::Hinted
+                && view.epoch.former().is_some()
+                && view.holders(key.class, key.partition).contains(&me) =>
+        {
+            (deadline_ms, None)
+        }
         PeerMessage::Fetch { key, deadline_ms, .. } => {
             (deadline_ms, misplaced(me, view, (key, hash), &[Space::Owned, Space::Hinted]))
         }
@@ -228,7 +273,7 @@ fn misplaced(
         return Some(ReplicaRefusal::NotAnOwner);
     }
     let hash = hash.unwrap_or_else(|| key.key_hash());
-    let is_at_home = view.layout.partitions().partition_of(hash) == key.partition;
+    let is_at_home = view.layout().partitions().partition_of(hash) == key.partition;
     (!is_at_home).then_some(ReplicaRefusal::Misplaced)
 }
 
@@ -265,7 +310,11 @@ impl Machine for Replica {
                 let (hint, write) = (Some(Hint { targets, spare }), StoreWrite::Merge { set });
                 StoreRequest::Write { token, key, hint, write }
             }
-            PeerMessage::Fetch { key, .. } => StoreRequest::Read { token, key },
+            PeerMessage::Fetch { key, .. } => {
+                let has_owned = turn.view.has_owned(turn.me, key.class, key.partition);
+                self.stray = has_owned.then(|| key.clone().in_space(Space::Owned));
+                StoreRequest::Read { token, key }
+            }
             PeerMessage::Scan { range, .. } => {
                 StoreRequest::Scan { token, range: store_range(*range) }
             }
@@ -286,7 +335,8 @@ impl Machine for Replica {
                 Reply::Fetched { digest_only, hinted },
                 StoreEvent::Read { result, refilling, synced, .. },
             ) => {
-                let outcome = match fetch_outcome(result) {
+                let Some(outcome) = self.gather(turn, result) else { return Progress::Waiting };
+                let outcome = match outcome {
                     FetchOutcome::Held { set } if digest_only => {
                         FetchOutcome::Digest { digest: set.digest() }
                     }

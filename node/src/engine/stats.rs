@@ -101,6 +101,20 @@ pub struct EngineStats {
     pub reclaim_rounds: u64,
     /// Reclaim rounds that this node led and that were broken off.
     pub reclaim_rounds_broken: u64,
+    /// Epochs that were adopted.
+    pub epochs: u64,
+    /// Requests that were begun again, because the epoch changed under them.
+    pub begun_again: u64,
+    /// Ballots of this node that gave way to a higher one.
+    pub ballots_outbid: u64,
+    /// Ballots of this node that found another proposal than their own, and went on with that.
+    pub proposals_found: u64,
+    /// Records that were copied here for a new layout.
+    pub copied: u64,
+    /// Records that were removed here, because other nodes own them and have them.
+    pub handed_over: u64,
+    /// The same of hints that this node was no fallback for any more, or that were for a former owner.
+    pub hints_readdressed: u64,
 }
 
 /// What an engine has learned of a peer.
@@ -152,7 +166,7 @@ impl Engine {
     /// The tasks of background work, by kind and peer; a kind that has nothing to do stands there once.
     pub fn tasks(&self, now: Now) -> Vec<TaskFigures> {
         let waiting = self.refill.away().map(|(node, done, total)| {
-            ((TaskKind::Refills, Some(node)), done as u64, total as u64)
+            ((self.refill.kind(), Some(node)), done as u64, total as u64)
         });
         let undecided = self
             .undecided

@@ -41,7 +41,7 @@ pub(crate) struct Why {
 
 impl Why {
     pub(crate) fn new(place: Place, fallbacks: Owners, deadline_ns: u64) -> Why {
-        let Place { key, hash, owners } = place;
+        let Place { key, hash, owners, .. } = place;
         Why {
             own: OwnTestimony::new(key.clone(), hash),
             key,
@@ -138,6 +138,10 @@ impl Machine for Why {
         self.judge(turn)
     }
 
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         for node in self.awaited.clone() {
             self.fail(node, OwnerCause::TimedOut);
@@ -189,7 +193,7 @@ impl Machine for Explain {
             return Progress::Waiting;
         }
         let mut others = turn.view.owners(self.key.class, self.key.partition);
-        others.extend(turn.view.fallbacks(self.key.class, self.key.partition));
+        others.extend(turn.view.holders(self.key.class, self.key.partition));
         let testimony = Box::new(self.witness.testimony(turn, &others));
         turn.reply(self.from, self.token, PeerMessage::Explained { testimony });
         Progress::Done
@@ -265,7 +269,7 @@ impl OwnTestimony {
     fn testimony(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
         let Remembered { events, remembers_ms, up_ms } = turn.remembered(self.hash);
         let others = others.iter().filter(|node| **node != turn.me);
-        let name = turn.view.layout.name();
+        let name = turn.view.layout().name();
         Testimony {
             node: turn.me,
             now_ms: turn.now.wall_ms,

@@ -20,7 +20,7 @@ use super::{
 };
 
 fn frame(token: u64, message: PeerMessage) -> PeerFrame {
-    PeerFrame { token, message }
+    PeerFrame { token, epoch: 0, message }
 }
 
 fn record_key() -> RecordKey {

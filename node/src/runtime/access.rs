@@ -251,7 +251,7 @@ fn need(request: &Request) -> Need<'_> {
         }
         Request::Repair(_) => Need::Operator,
         Request::Diag(_) | Request::Hints(_) | Request::Tasks(_) => Need::Operator,
-        Request::Tombstones(_) => Need::Operator,
+        Request::Tombstones(_) | Request::Cluster(_) | Request::Change(_) => Need::Operator,
         Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => Need::Operator,
     }
 }

@@ -72,7 +72,15 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
             tracing::trace_span!("prune", %peer, bucket = %key.bucket, partition = key.partition.0)
         }
         PeerMessage::AskClock => tracing::trace_span!("clock", %peer),
-        PeerMessage::Replicated { .. }
+        PeerMessage::Offer { .. } => tracing::trace_span!("offer", %peer),
+        PeerMessage::Propose { ballot, .. } => tracing::debug_span!("propose", %peer, ?ballot),
+        PeerMessage::Hello
+        | PeerMessage::Epoch { .. }
+        | PeerMessage::Voted { .. }
+        | PeerMessage::AskDuty
+        | PeerMessage::Duty { .. }
+        | PeerMessage::Lacking { .. }
+        | PeerMessage::Replicated { .. }
         | PeerMessage::Clock { .. }
         | PeerMessage::Delivered { .. }
         | PeerMessage::Fetched { .. }
@@ -127,6 +135,8 @@ fn kind(request: &Request) -> &'static str {
         Request::Tasks(_) => "tasks",
         Request::Tombstones(_) => "tombstones",
         Request::Why(_) => "why",
+        Request::Cluster(_) => "cluster",
+        Request::Change(_) => "change",
         Request::Conflicts(_) => "conflicts",
         Request::BeginUpload(_) => "begin upload",
         Request::PlacePart(_) => "place part",

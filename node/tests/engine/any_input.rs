@@ -134,12 +134,13 @@ impl World {
                     assert!(request_id <= self.requests, "an answer to nobody");
                     assert!(self.answered.insert(request_id), "a second answer to {request_id}");
                 }
-                Effect::Send { to, frame: PeerFrame { token, message } } => {
+                Effect::Send { to, frame: PeerFrame { token, message, .. } } => {
                     assert!(to != node_id(0), "a node does not send to itself");
                     self.tokens.extend(is_question(&message).then_some(token));
                 }
                 Effect::Store(request) => self.store.push_back(request),
                 Effect::KeepUp(_) | Effect::Judged { .. } => {}
+                Effect::Keep(_) | Effect::Adopted(_) => unreachable!("nobody speaks of epochs"),
             }
         }
     }
@@ -197,7 +198,7 @@ impl World {
 
     fn record(&mut self) -> RecordKey {
         let key = self.key();
-        RecordKey::new(ClassId(0), view_of(NODES as usize, 8).layout.partitions(), bucket(), key)
+        RecordKey::new(ClassId(0), view_of(NODES as usize, 8).layout().partitions(), bucket(), key)
     }
 
     fn options(&mut self) -> RequestOptions {
@@ -410,8 +411,10 @@ impl World {
         let token = self.dice.pick(&tokens);
         match self.message(token) {
             // A second copy of a request that was heard has no effect.
-            message @ PeerMessage::Forward { .. } => PeerFrame { token: self.dice.next(), message },
-            message => PeerFrame { token, message },
+            message @ PeerMessage::Forward { .. } => {
+                PeerFrame { token: self.dice.next(), epoch: 0, message }
+            }
+            message => PeerFrame { token, epoch: 0, message },
         }
     }
 
@@ -710,6 +713,12 @@ impl World {
             StoreRequest::Reclaim { .. } => return self.unsynced.push_back(token),
             StoreRequest::Tombstones { .. } => self.tombstones(token),
             StoreRequest::HintTargets { .. } => self.held_for(token),
+            StoreRequest::AllHints { .. }
+            | StoreRequest::Release { .. }
+            | StoreRequest::Sync { .. }
+            | StoreRequest::BeginRefilling { .. } => {
+                StoreEvent::Refused { token, reason: StoreRefusal::Closing }
+            }
             StoreRequest::Scrub { .. } | StoreRequest::Remove { .. } => {
                 unreachable!("an engine asks for neither")
             }

@@ -8,6 +8,7 @@ use kvorum_node::engine::{
     ClientId, ClusterView, Effect, Engine, EngineOptions, Input, MemberView, Now, PaceOptions,
     Verdict,
 };
+use kvorum_node::epoch::{Epoch, Kept};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::message::{
     BucketSettings, Delete, Features, Get, GetDone, MergeRule, Put, PutDone, Request, RequestError,
@@ -50,6 +51,7 @@ pub(crate) struct Flight {
     pub(crate) from: usize,
     pub(crate) to: usize,
     pub(crate) token: u64,
+    pub(crate) epoch: u64,
     pub(crate) message: PeerMessage,
 }
 
@@ -63,6 +65,9 @@ pub(crate) struct Node {
     pub(crate) holds_syncs: bool,
     /// How far its wall clock is ahead.
     pub(crate) ahead_ms: i64,
+    /// What is on its disk about epochs, and what is written with the next sync.
+    pub(crate) kept: Kept,
+    pub(crate) keeping: Option<Arc<Kept>>,
     run: u64,
 }
 
@@ -119,10 +124,15 @@ fn view_with(nodes: usize, partitions: u32, class: ReplicationClass) -> ClusterV
         client_addr: String::new(),
         admin_addr: String::new(),
     };
+    let stores = ids.iter().map(|id| (*id, 0)).collect();
     ClusterView {
         cluster_name: "test".into(),
         members: ids.iter().map(member).collect(),
-        layout: Arc::new(Layout::plan(input, None).unwrap()),
+        gone: Vec::new(),
+        epoch: Arc::new(Epoch {
+            stores,
+            ..Epoch::first(Arc::new(Layout::plan(input, None).unwrap()))
+        }),
         buckets: [(bucket(), BucketSettings::default())].into(),
         context_keys: ContextKeys { current: [7; 32], previous: None },
     }
@@ -163,6 +173,8 @@ impl Cluster {
                 up: true,
                 holds_syncs: false,
                 ahead_ms: 0,
+                kept: Kept::new(0, view.epoch.clone()),
+                keeping: None,
                 run: 1,
             });
         }
@@ -188,20 +200,20 @@ impl Cluster {
 
     /// The record of a key.
     pub(crate) fn record(&self, key: &Key) -> RecordKey {
-        RecordKey::new(ClassId::default(), self.view.layout.partitions(), bucket(), key.clone())
+        RecordKey::new(ClassId::default(), self.view.layout().partitions(), bucket(), key.clone())
     }
 
     /// The owners of a key in preference order.
     pub(crate) fn owners(&self, key: &Key) -> Vec<usize> {
         let record = self.record(key);
-        let preference = self.view.layout.preference(record.class, record.partition).unwrap();
+        let preference = self.view.layout().preference(record.class, record.partition).unwrap();
         preference.owners().map(|id| self.index_of(id)).collect()
     }
 
     /// The fallbacks of a key in preference order.
     pub(crate) fn fallbacks(&self, key: &Key) -> Vec<usize> {
         let record = self.record(key);
-        let preference = self.view.layout.preference(record.class, record.partition).unwrap();
+        let preference = self.view.layout().preference(record.class, record.partition).unwrap();
         preference.fallbacks().map(|id| self.index_of(id)).collect()
     }
 
@@ -248,14 +260,16 @@ impl Cluster {
                         let earlier = self.replies.insert(request_id, response);
                         assert!(earlier.is_none(), "a request is answered once");
                     }
-                    Effect::Send { to, frame: PeerFrame { token, message } } => {
+                    Effect::Send { to, frame: PeerFrame { token, epoch, message } } => {
                         let to = self.index_of(to);
-                        self.in_flight.push(Flight { from: index, to, token, message });
+                        self.in_flight.push(Flight { from: index, to, token, epoch, message });
                     }
                     Effect::Store(request) => node.disk.submit(node.engine.time(now), request),
                     Effect::Judged { number, verdict } => {
                         self.verdicts.insert(number, verdict);
                     }
+                    Effect::Keep(kept) => assert!(node.keeping.replace(kept).is_none()),
+                    Effect::Adopted(epoch) => assert_eq!(epoch.number, node.kept.epoch.number),
                     Effect::KeepUp(upkeep) => node.disk.keep_up(node.engine.time(now), upkeep),
                 }
                 continue;
@@ -287,16 +301,20 @@ impl Cluster {
 
     /// Delivers one message in flight, or loses it on a cut link or to a dead node.
     pub(crate) fn deliver(&mut self, index: usize) {
-        let Flight { from, to, token, message } = self.in_flight.remove(index);
+        let Flight { from, to, token, epoch, message } = self.in_flight.remove(index);
         if self.nodes[to].up && !self.cuts.contains(&(from, to)) {
             let from = self.nodes[from].id;
-            self.tell(to, Input::Peer { from, frame: PeerFrame { token, message } });
+            self.tell(to, Input::Peer { from, frame: PeerFrame { token, epoch, message } });
         }
     }
 
     pub(crate) fn sync(&mut self, node: usize) {
         self.nodes[node].disk.sync();
         self.carry_out(node);
+        while let Some(kept) = self.nodes[node].keeping.take() {
+            self.nodes[node].kept = Kept::clone(&kept);
+            self.tell(node, Input::Kept);
+        }
     }
 
     /// Has every node sync that does so by itself.
@@ -355,8 +373,9 @@ impl Cluster {
         restarted.up = true;
         restarted.disk.crash();
         let seed = seed(node, restarted.run);
-        restarted.engine =
-            Engine::new(restarted.id, self.settings.engine, seed, Arc::clone(&self.view));
+        restarted.keeping = None;
+        let engine = Engine::new(restarted.id, self.settings.engine, seed, Arc::clone(&self.view));
+        restarted.engine = engine.resume(restarted.kept.clone());
     }
 
     /// A dead node starts again with what was durable.

@@ -136,7 +136,7 @@ fn a_late_error_of_an_owner_given_up_does_not_end_a_read_that_another_has_in_han
         |error| PeerMessage::Forwarded { response: Box::new(Response::Error { error }), stamp: 0 };
     for error in [RequestError::Damaged, RequestError::Stopping] {
         let message = late(error);
-        cluster.in_flight.push(Flight { from: owners[0], to: stranger, token, message });
+        cluster.in_flight.push(Flight { from: owners[0], to: stranger, token, epoch: 0, message });
         cluster.settle();
         assert_eq!(cluster.reply(request), None);
         assert_eq!(cluster.nodes[stranger].engine.stats().forwarded, 3, "the second has it still");
@@ -220,7 +220,7 @@ fn an_error_of_one_hedged_owner_is_told_only_when_the_other_fails_too() {
     cluster.pass_ms(2);
     let response = Box::new(Response::Error { error: RequestError::Damaged });
     let message = PeerMessage::Forwarded { response, stamp: 0 };
-    cluster.in_flight.push(Flight { from: owners[0], to: stranger, token, message });
+    cluster.in_flight.push(Flight { from: owners[0], to: stranger, token, epoch: 0, message });
     cluster.settle();
     assert_eq!(cluster.reply(request), None);
     for _ in 0..3 {

@@ -249,6 +249,7 @@ impl Orders {
         let mut content = vec![flight.from as u8, flight.to as u8];
         content.extend_from_slice(&encode(&PeerFrame {
             token: flight.token,
+            epoch: flight.epoch,
             message: flight.message.clone(),
         }));
         let number = self.number("flight", &content, self.flights.len());
@@ -386,7 +387,7 @@ impl Orders {
                     let own = names.iter().find(|(_, name)| **name == token);
                     token = own.map_or(token, |(own, _)| *own);
                 }
-                let frame = PeerFrame { token, message };
+                let frame = PeerFrame { token, epoch: 0, message };
                 self.bench.tell(node, Input::Peer { from: node_id(from), frame });
             }
             Act::Sync { for_good } => {

@@ -136,7 +136,7 @@ fn replicate(cluster: &Cluster, from: usize, to: usize, deadline_ms: u32) -> Fli
     let set = EncodedSet::new(&VersionSet::empty());
     let key = cluster.record(&key("k"));
     let message = PeerMessage::Replicate { key, set, deadline_ms, way: Way::Write };
-    Flight { from, to, token: 77, message }
+    Flight { from, to, token: 77, epoch: 0, message }
 }
 
 fn replicated(cluster: &mut Cluster, flight: Flight) -> ReplicateOutcome {
@@ -164,7 +164,7 @@ fn a_replica_refuses_what_is_late_not_its_own_or_too_much() {
     let mut cluster = Cluster::with(4, Settings { engine, ..Settings::default() });
     let key = cluster.record(&key("k"));
     let message = PeerMessage::Fetch { key, digest_only: false, deadline_ms: 1_000 };
-    cluster.in_flight.push(Flight { from: owners[0], to: owners[1], token: 5, message });
+    cluster.in_flight.push(Flight { from: owners[0], to: owners[1], token: 5, epoch: 0, message });
     cluster.deliver(0);
     match cluster.in_flight.pop().unwrap().message {
         PeerMessage::Fetched { outcome: FetchOutcome::Refused { reason }, .. } => {
@@ -189,7 +189,7 @@ fn a_replica_refuses_a_key_under_a_partition_that_is_not_its_own() {
     assert_eq!(replicated(&mut cluster, sibling), refused);
     assert_eq!(cluster.state_hash(), before);
     let message = PeerMessage::Fetch { key: record, digest_only: false, deadline_ms: 9 };
-    cluster.in_flight.push(Flight { from: 0, to: 1, token: 5, message });
+    cluster.in_flight.push(Flight { from: 0, to: 1, token: 5, epoch: 0, message });
     cluster.deliver(0);
     let answer = cluster.in_flight.pop().unwrap().message;
     let reason = ReplicaRefusal::Misplaced;
@@ -218,7 +218,7 @@ fn a_replica_scans_no_partition_twice_for_one_question() {
             digests: false,
         });
         let message = PeerMessage::Scan { scan: 0, range, deadline_ms: 1_000 };
-        cluster.in_flight.push(Flight { from: 0, to: 1, token: 5, message });
+        cluster.in_flight.push(Flight { from: 0, to: 1, token: 5, epoch: 0, message });
         cluster.deliver(0);
         match cluster.in_flight.pop().expect("an answer").message {
             PeerMessage::Scanned { outcome, .. } => outcome,
@@ -252,7 +252,7 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
     let even = message(largest_clock((0..entries).map(|number| 2 * number)));
     let (from, to) = (owners[0], owners[1]);
     let before = cluster.holdings(&key);
-    let outcome = replicated(&mut cluster, Flight { from, to, token: 77, message: even });
+    let outcome = replicated(&mut cluster, Flight { from, to, token: 77, epoch: 0, message: even });
     assert_eq!(outcome, ReplicateOutcome::Refused { reason: ReplicaRefusal::Oversized });
     assert_eq!(cluster.holdings(&key), before);
 
@@ -309,7 +309,13 @@ fn a_peers_page_that_is_no_page_is_not_listed() {
         let PeerMessage::Scan { scan, .. } = asked.message else { panic!("{asked:?}") };
         let outcome = ScanOutcome::Page(PeerPage { entries, more: false, through: None });
         let message = PeerMessage::Scanned { scan, outcome };
-        cluster.in_flight.push(Flight { from: asked.to, to: 0, token: asked.token, message });
+        cluster.in_flight.push(Flight {
+            from: asked.to,
+            to: 0,
+            token: asked.token,
+            epoch: 0,
+            message,
+        });
         cluster.settle();
         match cluster.reply(request).expect("other owners are asked") {
             Response::List(done) => assert_eq!(done.items, []),

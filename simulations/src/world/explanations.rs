@@ -183,7 +183,7 @@ impl World {
             }
             Input::Peer {
                 from,
-                frame: PeerFrame { token, message: PeerMessage::Replicated { outcome, .. } },
+                frame: PeerFrame { token, message: PeerMessage::Replicated { outcome, .. }, .. },
             } => {
                 let of = (number, *token, self.number_of(*from));
                 match outcome {

@@ -352,7 +352,7 @@ impl World {
 
     /// Pairs of nodes that own a partition together.
     fn pairs(&self) -> u64 {
-        let layout = &self.view.layout;
+        let layout = self.view.layout();
         let owners = layout.partitions().partitions().filter_map(|partition| {
             let preference = layout.preference(self.class(), partition)?;
             Some(preference.owners().map(|owner| self.number_of(owner)).collect::<Vec<u16>>())
@@ -384,7 +384,7 @@ impl World {
         if self.nodes.iter().filter_map(|node| node.life.as_ref()).any(counted) {
             self.reached.mark(Rare::TreeCounted);
         }
-        let layout = self.view.layout.clone();
+        let layout = self.view.layout().clone();
         let class = self.class();
         for number in 0..self.plan.topology.nodes {
             let id = self.nodes[usize::from(number)].id;
@@ -702,7 +702,7 @@ impl World {
     /// The record of a key.
     pub(super) fn record_of(&self, key: Key) -> RecordKey {
         let class = self.view.buckets[&self.bucket].class;
-        RecordKey::new(class, self.view.layout.partitions(), self.bucket.clone(), key)
+        RecordKey::new(class, self.view.layout().partitions(), self.bucket.clone(), key)
     }
 
     /// Submits a request to a node's store without its engine.

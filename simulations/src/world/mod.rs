@@ -509,6 +509,8 @@ impl World {
             Input::View(_) => self.digest_place(number, 7),
             Input::Tick => self.digest_place(number, 8),
             Input::TaskPaused { .. } => self.digest_place(number, 19),
+            Input::Kept => self.digest_place(number, 35),
+            Input::Fragments { .. } => self.digest_place(number, 36),
             Input::Judge(_) => self.digest_place(number, 28),
         }
     }
@@ -564,6 +566,7 @@ impl World {
             StoreEvent::Refused { token, .. } => (14, token.0),
             StoreEvent::Poisoned { .. } | StoreEvent::Damage(_) | StoreEvent::Closed => (15, 0),
             StoreEvent::Hints { token, .. } => (17, token.0),
+            StoreEvent::AllHints { token, .. } => (37, token.0),
             StoreEvent::HintDropped { .. } => (18, 0),
             StoreEvent::HintReadable { .. } => (19, 0),
         };
@@ -595,8 +598,8 @@ fn owners(view: &ClusterView, bucket: &BucketName, key: &Key, ids: &[NodeId]) ->
 
 fn preference<'a>(view: &'a ClusterView, bucket: &BucketName, key: &Key) -> Option<Preference<'a>> {
     let record =
-        RecordKey::new(ClassId::default(), view.layout.partitions(), bucket.clone(), key.clone());
-    view.layout.preference(record.class, record.partition)
+        RecordKey::new(ClassId::default(), view.layout().partitions(), bucket.clone(), key.clone());
+    view.layout().preference(record.class, record.partition)
 }
 
 /// The owners of the first key, then its fallbacks, then the other nodes.
@@ -648,7 +651,8 @@ fn view(topology: &Topology, rule: Rule) -> Option<ClusterView> {
     Some(ClusterView {
         cluster_name: "simulated".to_owned(),
         members,
-        layout,
+        gone: Vec::new(),
+        epoch: Arc::new(kvorum_node::epoch::Epoch::first(layout)),
         buckets: BTreeMap::from([(bucket(), settings)]),
         context_keys: ContextKeys { current: [7; 32], previous: None },
     })

@@ -529,6 +529,7 @@ impl World {
                     life.shard.submit(life.time(now), request);
                 }
             }
+            Effect::Keep(_) | Effect::Adopted(_) => {}
             Effect::KeepUp(upkeep) => {
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 if let Some(life) = self.life(number) {

@@ -86,7 +86,7 @@ impl World {
             p18_reclaim::check_left(node, left)?;
         }
         for ((upload, id), part) in &self.live {
-            let row = self.view.layout.preference(kvorum_ring::ClassId(0), part.partition);
+            let row = self.view.layout().preference(kvorum_ring::ClassId(0), part.partition);
             let row = row.into_iter().flat_map(|row| row.owners().chain(row.fallbacks()));
             let row: BTreeSet<u16> = row.map(|node| self.number_of(node)).collect();
             let held = |node: u16| {

@@ -17,7 +17,7 @@ fn fallbacks() -> Owners {
 }
 
 fn copies(up: &[NodeId], sloppy: bool) -> Copies {
-    Copies::new(Quorum::new(2, &[&[A, B, C]], |node| up.contains(&node)), sloppy)
+    Copies::new(Quorum::new(2, &[A, B, C], |node| up.contains(&node)), sloppy)
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_strict_write_counts_owners_only() {
 
 #[test]
 fn a_fallback_that_coordinates_holds_it_for_all_and_calls_the_others() {
-    let owners = Quorum::new(2, &[&[A, B, C]], |_| false);
+    let owners = Quorum::new(2, &[A, B, C], |_| false);
     let mut copies = Copies::at_fallback(owners, D, fallbacks());
     assert!(copies.could_reach(1) && !copies.could_reach(0));
     let calls = copies.call_in(&[A, B, C], || unreachable!("known"), |_| true);
@@ -99,7 +99,7 @@ fn a_fallback_that_coordinates_holds_it_for_all_and_calls_the_others() {
 #[test]
 fn what_a_fallback_said_before_it_was_asked_to_hold_for_one_more_says_nothing_of_that_one() {
     let one = || Owners::from_slice(&[D]);
-    let mut copies = Copies::new(Quorum::new(3, &[&[A, B, C]], |_| true), true);
+    let mut copies = Copies::new(Quorum::new(3, &[A, B, C], |_| true), true);
     assert_eq!(copies.call_in(&[B], one, |_| true), [(D, vec![B])]);
     copies.count(D, 1);
     copies.count(B, 0);

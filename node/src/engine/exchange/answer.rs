@@ -13,7 +13,7 @@ use crate::engine::Engine;
 use crate::engine::exchange::{check_shared, scope};
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
-use crate::engine::refill::RefillPage;
+use crate::engine::refill::page::RefillPage;
 use crate::engine::replica::wrong_place;
 use crate::peer_message::{PeerMessage, ReplicaRefusal};
 

@@ -133,7 +133,7 @@ impl Exchanges {
             return;
         }
         let next_ns = now.after_ms(self.soon_ms());
-        for class in view.layout.classes() {
+        for class in view.layout().classes() {
             self.times.entry((node, class.id())).or_default().next_ns = next_ns;
             self.uncompared.insert((node, class.id()), None);
         }
@@ -279,16 +279,16 @@ fn shared_partitions(
     other: NodeId,
 ) -> Vec<PartitionId> {
     let is_shared = |partition: &PartitionId| {
-        let preference = view.layout.preference(class, *partition);
+        let preference = view.layout().preference(class, *partition);
         preference.is_some_and(|owners| owners.is_owner(one) && owners.is_owner(other))
     };
-    view.layout.partitions().partitions().filter(is_shared).collect()
+    view.layout().partitions().partitions().filter(is_shared).collect()
 }
 
 /// Identifies the hash trees and the layout of a node. Two owners compare their records only if both have the same.
 pub(crate) fn scope(view: &ClusterView) -> u64 {
     let key = LeafKey::derived_from(&view.context_keys.current).id();
-    let layout = view.layout.name();
+    let layout = view.layout().name();
     let mut hasher = blake3::Hasher::new();
     hasher.update(&key.to_be_bytes());
     hasher.update(layout.to_string().as_bytes());
@@ -533,6 +533,14 @@ impl Machine for PeerExchange {
             true => self.end(turn, false),
             false => Progress::Waiting,
         }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match turn.peers.is_up(self.peer) {
+            true => turn.exchanges.end(turn.now, self.peer, self.class, true),
+            false => turn.exchanges.break_off(self.peer, self.class),
+        }
+        Progress::Done
     }
 
     fn carries_records(&self) -> bool {

@@ -29,7 +29,8 @@
 //! A restarted process has lost its watch, and a store that lost records disturbs it. Both end the round. After step 5 each owner drops
 //! on its own. A tombstone that remains somewhere is found by that owner, which then leads a round.
 //!
-//! There is one layout. Rounds would have to ask the fallbacks of earlier layouts, too, if layouts could change.
+//! Rounds run only while no change of the layout is under way: then no other node holds anything of the partition. A new epoch ends them.
+//! Nodes that are gone take no part, because nothing is taken from them any more.
 
 pub(crate) mod participant;
 
@@ -50,7 +51,7 @@ use crate::engine::planted::Planted;
 use crate::engine::quorum::Owners;
 use crate::engine::reclaim::participant::{Promises, ReclaimedClocks};
 use crate::engine::repair::RepairKey;
-use crate::engine::view::{ClassPartition, ClusterView, Place};
+use crate::engine::view::{ClassPartition, ClusterView};
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReclaimAnswer, ReclaimStep, Settled, Tombstone};
 
@@ -68,7 +69,10 @@ impl Engine {
 
     /// Starts the rounds that are due, and answers those that waited for this node to settle.
     pub(super) fn start_reclaiming(&mut self, now: Now) {
-        for (partition, from) in self.reclaims.take_due(now, self.me, &self.view) {
+        let may_begin =
+            self.view.epoch.is_resting() || Planted::ReclaimsAcross.is_armed(self.options.planted);
+        let due = self.reclaims.take_due(now, self.me, &self.view);
+        for (partition, from) in due.into_iter().filter(|_| may_begin) {
             self.start(now, Box::new(ReclaimRound::new(partition, from)), None, Kind::Exchange);
         }
         while let Some((round, settled)) = self.settle_queue.take_settled(&self.machines, self.me) {
@@ -394,12 +398,7 @@ impl Reclaims {
 }
 
 fn owned_by(me: NodeId, view: &ClusterView) -> Vec<ClassPartition> {
-    let classes = view.layout.classes();
-    let all = classes.flat_map(|class| {
-        let partitions = view.layout.partitions().partitions();
-        partitions.map(move |partition| (class.id(), partition))
-    });
-    all.filter(|(class, partition)| view.owns(me, *class, *partition)).collect()
+    view.partitions().filter(|(class, partition)| view.owns(me, *class, *partition)).collect()
 }
 
 /// How far a round is.
@@ -541,7 +540,7 @@ impl ReclaimRound {
         self.leave(turn)
     }
 
-    /// Reclaiming is paused. A later round starts anew with these tombstones.
+    /// Reclaiming is paused, or the epoch has changed. A later round starts anew with these tombstones.
     fn pause(&self, turn: &mut Turn<'_>) -> Progress {
         turn.reclaims.note(self.partition, ReclaimState::Found, 0);
         self.leave(turn)
@@ -624,8 +623,7 @@ impl ReclaimRound {
             }
             let Some(key) = self.to_confirm.pop_front() else { break };
             let expired_by_ms = self.agreed_ms.saturating_sub(turn.reclaims.rest_ms());
-            let owners = turn.view.owners(key.class, key.partition);
-            let place = Place { hash: key.key_hash(), key: key.clone(), owners };
+            let Some(place) = turn.view.place_of(key.clone(), key.key_hash()) else { continue };
             let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
             let confirm = RepairKey::confirming(place, deadline_ns, expired_by_ms);
             turn.start(self.started, Kind::Exchange, Box::new(confirm));
@@ -748,6 +746,13 @@ impl Machine for ReclaimRound {
         match self.awaited.contains(&node) {
             true => self.break_off(turn, ReclaimState::Away { node }),
             false => Progress::Waiting,
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match turn.has_planted(Planted::ReclaimsAcross) {
+            true => turn.move_on(),
+            false => self.pause(turn),
         }
     }
 

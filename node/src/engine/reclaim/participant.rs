@@ -76,11 +76,14 @@ impl Engine {
         );
     }
 
-    /// Sends a message of a round to a machine of a node that may be this one.
+    /// Sends a message of a round, or about epochs, to a node that may be this one.
     pub(crate) fn send_to_any(&mut self, now: Now, to: NodeId, token: u64, message: PeerMessage) {
         match message {
             message if to != self.me => self.send(to, token, message),
             PeerMessage::Reclaim { step } => self.take_part(now, (to, token), *step),
+            PeerMessage::Epoch { .. } | PeerMessage::Propose { .. } | PeerMessage::AskDuty => {
+                self.hear_of_epochs(now, (to, token), message);
+            }
             message => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, to, message));
             }
@@ -311,6 +314,11 @@ impl Promises {
     /// Records may have been lost here, and confirmed tombstones among them.
     pub(crate) fn lose(&mut self) {
         self.watches.values_mut().for_each(|watch| watch.is_disturbed = true);
+    }
+
+    /// The epoch has changed, and all rounds have ended.
+    pub(crate) fn forget_watches(&mut self) {
+        self.watches.clear();
     }
 
     /// Whether a round's watch was not disturbed.

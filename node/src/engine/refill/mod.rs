@@ -1,58 +1,117 @@
-//! Refill: a node that lost records, and cannot tell which, reads everything that the other owners of its partitions hold.
+//! Reading everything that other nodes hold of some partitions. A node does so for two reasons.
 //!
-//! Until that is complete, its "no record" counts for no quorum, or a damaged log would hide acknowledged writes. The store reports the
-//! loss, again at every start until the refill has ended.
+//! - **Refill.** It lost records, and cannot tell which. Until it has read the other owners, its "no record" counts for no quorum, or a
+//!   damaged log would hide acknowledged writes. The store reports the loss, again at every start until the refill has ended.
+//! - **Copying.** A new layout gives it partitions. It reads their old owners, and has done its duty then.
 //!
 //! ```text
-//!   RefillWalk     one for each other owner, through all partitions that both own (its steps are [`kvorum_antientropy::Walk`])
-//!     ├─ RefillPage     at that owner: reads a page of records, and returns those that the asking node lacks
+//!   RefillWalk     one for each other node (`sources.rs`); its steps are [`kvorum_antientropy::Walk`]
+//!     ├─ RefillPage     at that node: reads a page of records, and returns those that the asking node lacks
 //!     └─ RefillRecord   merges one of them here
-//!   RefillEnd      after the last walk: tells the store that its absences count again
+//!   RefillEnd      after the last walk: waits for the disk, and tells the store that its absences count again
 //! ```
 //!
-//! *Every* other owner is read, each at its own pace. The walk with an owner that is away continues from the same place when it is
-//! back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins them
+//! *Every* source is read, tombstones included, each at its own pace. The walk with one that is away continues from the same place when
+//! it is back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins them
 //! anew, too, but transfers only what is still lacking.
 //!
-//! No exchange runs with an owner whose walk has not ended: it would transfer the same records again. Two owners may refill from each
-//! other at the same time. What both have lost comes from the other owners.
+//! During a refill no exchange runs with an owner whose walk has not ended: it would transfer the same records again. Two owners may
+//! refill from each other at the same time. What both have lost comes from the other owners.
+
+pub(crate) mod page;
+mod sources;
+mod walk;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep, walk};
-use kvorum_protocol::message::{Happened, Nothing, Response, TaskKind, Way};
-use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
+use kvorum_antientropy::Walk;
+use kvorum_protocol::Run;
+use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
-use kvorum_store::{Now, RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+use kvorum_store::Now;
 
 use crate::engine::Engine;
-use crate::engine::exchange::answer::Asker;
-use crate::engine::exchange::{check_shared, scope};
-use crate::engine::machine::{Machine, Progress, Turn};
+use crate::engine::exchange::scope;
 use crate::engine::machines::Kind;
 use crate::engine::planted::Planted;
-use crate::engine::replica::wrong_place;
-use crate::engine::view::{ClassPartition, ClusterView};
+use crate::engine::refill::sources::{Reason, sources};
+use crate::engine::refill::walk::{RefillEnd, RefillWalk};
+use crate::engine::view::ClassPartition;
 use crate::limits;
-use crate::peer_message::PeerMessage;
 
 impl Engine {
     /// The store lost records, and cannot tell which.
     pub(super) fn begin_refilling(&mut self, now: Now, run: Run) {
-        self.refill.begin(now, run, (self.me, &self.view), &self.peers.all_up());
+        self.refill.run = Some(run);
+        self.epochs.lose(self.view.epoch.has_owner(self.me));
+        self.plan_walks(now);
+        if self.view.epoch.number > 0 {
+            self.strays.look(now);
+        }
     }
 
-    /// Starts the walks that are due, and ends the refill after the last.
+    /// Begins the walks anew, unless they are still for the same purpose.
+    pub(super) fn plan_walks(&mut self, now: Now) {
+        let (epoch, run) = (&self.view.epoch, self.refill.run);
+        let has_to_copy = epoch.target().is_some() && !self.epochs.kept().is_done();
+        let purpose = (run.is_some() || has_to_copy).then(|| Purpose {
+            run,
+            scope: scope(&self.view),
+            since: epoch.since,
+            is_resting: epoch.is_resting(),
+        });
+        self.refill.is_outdated = false;
+        if purpose == self.refill.purpose {
+            return self.refill.others.retain(|node, _| !epoch.gone.contains(node));
+        }
+        let skips_former = Planted::RefillsOwnRow.is_armed(self.options.planted);
+        let reason = purpose.map(|_| match run {
+            None => Reason::Copying,
+            Some(_) if epoch.former().is_some() && !skips_former => Reason::LostFromFormer,
+            Some(_) => Reason::Lost,
+        });
+        self.refill.purpose = purpose;
+        self.begin_walks(now, reason);
+    }
+
+    fn begin_walks(&mut self, now: Now, reason: Option<Reason>) {
+        let of = |reason| sources(&self.view, self.me, reason, self.options.planted);
+        self.refill.begin(now, reason, reason.map(of).unwrap_or_default(), &self.peers.all_up());
+    }
+
+    /// Starts the walks that are due, and what follows the last.
     pub(super) fn start_refill(&mut self, now: Now) {
-        while let Some(due) = self.refill.take_due(now) {
-            self.start(now, Box::new(RefillWalk::new(due)), None, Kind::Exchange);
+        if self.refill.is_outdated {
+            self.plan_walks(now);
         }
         let is_early = Planted::RefilledByOne.is_armed(self.options.planted);
-        if let Some(run) = self.refill.take_end(is_early) {
-            self.start(now, Box::new(RefillEnd { run }), None, Kind::Exchange);
+        if self.refill.reason == Some(Reason::LostFromFormer) && self.refill.take_end(is_early) {
+            self.begin_walks(now, Some(Reason::Lost));
+        }
+        while let Some(due) = self.refill.take_due(now) {
+            self.start(
+                now,
+                Box::new(RefillWalk::new(due, self.refill.kind())),
+                None,
+                Kind::Exchange,
+            );
+        }
+        if self.refill.take_end(is_early) {
+            let end = RefillEnd { attempt: self.refill.attempt, run: self.refill.run };
+            self.start(now, Box::new(end), None, Kind::Exchange);
         }
     }
+}
+
+/// What walks are made for. When it changes, they begin anew.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Purpose {
+    run: Option<Run>,
+    /// Of the layout by which partitions were assigned.
+    scope: u64,
+    /// Of the epoch.
+    since: u64,
+    is_resting: bool,
 }
 
 /// Where the walk with one owner stands.
@@ -83,26 +142,32 @@ struct DueWalk {
     walk: Walk,
 }
 
-/// The refill of this node, if there is one.
+/// The walks of this node, if there are any.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refill {
-    /// Counts the refills. Walks of an earlier loss or layout end.
+    /// Counts the times that they began. Earlier ones end.
     attempt: u64,
-    /// The run of the store that began with the loss. `None` if there is no refill.
+    /// The run of the store that began with a loss. `None` if it has all its records.
     run: Option<Run>,
-    /// Of the layout by which partitions were assigned.
-    scope: u64,
+    purpose: Option<Purpose>,
+    reason: Option<Reason>,
     others: BTreeMap<NodeId, OwnerRefill>,
-    /// The store is being told that the refill has ended.
+    /// All are complete, and the store is waited for.
     is_ending: bool,
+    /// They have ended, and there may be another purpose.
+    is_outdated: bool,
 }
 
 impl Refill {
-    /// Records were lost.
-    fn begin(&mut self, now: Now, run: Run, (me, view): (NodeId, &ClusterView), up: &[NodeId]) {
-        let (shared, scope) = (with_others(view, me), scope(view));
-        let count = shared.len().max(1);
-        let others = shared.into_iter().enumerate().map(|(number, (node, mut places))| {
+    fn begin(
+        &mut self,
+        now: Now,
+        reason: Option<Reason>,
+        sources: BTreeMap<NodeId, Vec<ClassPartition>>,
+        up: &[NodeId],
+    ) {
+        let (count, scope) = (sources.len(), self.purpose.map_or(0, |purpose| purpose.scope));
+        let others = sources.into_iter().enumerate().map(|(number, (node, mut places))| {
             // Each walk begins elsewhere, so that the owners seldom send the same records.
             let first = places.len() * number / count;
             places.rotate_left(first);
@@ -110,25 +175,34 @@ impl Refill {
                 if up.contains(&node) { WalkState::Due(now.mono_ns) } else { WalkState::Away };
             (node, OwnerRefill { state, walk: Walk::new(scope, places.into()) })
         });
-        let (attempt, others) = (self.attempt + 1, others.collect());
-        *self = Refill { attempt, run: Some(run), scope, others, is_ending: false };
-    }
-
-    /// Starts anew if a new view assigns partitions differently.
-    pub(crate) fn see(&mut self, now: Now, of: (NodeId, &ClusterView), up: &[NodeId]) {
-        if let Some(run) = self.run.filter(|_| scope(of.1) != self.scope) {
-            self.begin(now, run, of, up);
-        }
+        self.others = others.collect();
+        (self.attempt, self.reason, self.is_ending) = (self.attempt + 1, reason, false);
     }
 
     /// Whether a walk of this attempt is to continue.
     fn is_current(&self, attempt: u64) -> bool {
-        self.run.is_some() && self.attempt == attempt
+        self.attempt == attempt
     }
 
-    /// Whether records that this owner holds may be lacking here.
+    /// Whether the store may lack records that it had.
+    pub(crate) fn is_refilling(&self) -> bool {
+        self.run.is_some()
+    }
+
+    /// The same, and it is not being told the opposite.
+    pub(crate) fn will_refill(&self) -> bool {
+        self.is_refilling() && !self.is_ending
+    }
+
+    /// What the walks count as.
+    pub(crate) fn kind(&self) -> TaskKind {
+        if self.is_refilling() { TaskKind::Refills } else { TaskKind::Moves }
+    }
+
+    /// Whether records that this owner holds may have been lost here.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
-        self.others.get(&node).is_some_and(|owner| owner.state != WalkState::Done)
+        let owner = self.others.get(&node).filter(|_| self.is_refilling());
+        owner.is_some_and(|owner| owner.state != WalkState::Done)
     }
 
     /// An owner is up.
@@ -190,20 +264,20 @@ impl Refill {
         }
     }
 
-    /// Returns the run once, when all walks are complete. With `is_early`, a planted bug, one is enough.
-    fn take_end(&mut self, is_early: bool) -> Option<Run> {
-        let mut are_done = self.others.values().map(|owner| owner.state == WalkState::Done);
-        let is_over = if is_early { are_done.any(|it| it) } else { are_done.all(|it| it) };
-        let run = self.run.filter(|_| is_over && !self.is_ending)?;
-        self.is_ending = true;
-        Some(run)
+    /// True once, when all walks are complete. With `is_early`, a planted bug, one is enough.
+    fn take_end(&mut self, is_early: bool) -> bool {
+        if self.reason.is_none() || self.is_ending {
+            return false;
+        }
+        let are_done = || self.others.values().map(|owner| owner.state == WalkState::Done);
+        self.is_ending = are_done().all(|it| it) || is_early && are_done().any(|it| it);
+        self.is_ending
     }
 
-    /// The store has ended the refill.
-    fn end(&mut self, run: Run) {
-        if self.run == Some(run) {
-            *self = Refill { attempt: self.attempt, ..Refill::default() };
-        }
+    /// The store has everything on its disk, and has ended this run's refill.
+    fn end(&mut self, run: Option<Run>) {
+        self.run.take_if(|own| Some(*own) == run);
+        self.is_outdated = true;
     }
 
     /// Owners that are down and still to be read, each with the number of partitions read and of all.
@@ -212,384 +286,18 @@ impl Refill {
         away.map(|(node, owner)| (*node, owner.walk.done(), owner.walk.total()))
     }
 
-    /// Partitions that are still to be read, each counted once for every owner.
+    /// Partitions that were read and all that are to be, each counted once for every source.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        self.others.values().fold((0, 0), |(done, all), OwnerRefill { state, walk }| {
+            let read = if *state == WalkState::Done { walk.total() } else { walk.done() };
+            (done + read as u64, all + walk.total() as u64)
+        })
+    }
+
+    /// Those that a refill has still to read.
     pub(crate) fn left(&self) -> usize {
-        let unfinished = self.others.values().filter(|owner| owner.state != WalkState::Done);
-        unfinished.map(|owner| owner.walk.total() - owner.walk.done()).sum()
-    }
-}
-
-/// The other owners of this node's partitions, ascending, each with the partitions that both own.
-fn with_others(view: &ClusterView, me: NodeId) -> Vec<(NodeId, Vec<ClassPartition>)> {
-    let mut others: BTreeMap<NodeId, Vec<ClassPartition>> = BTreeMap::new();
-    for class in view.layout.classes() {
-        for partition in view.layout.partitions().partitions() {
-            let owners = view.owners(class.id(), partition);
-            if owners.contains(&me) {
-                for other in owners.into_iter().filter(|node| *node != me) {
-                    others.entry(other).or_default().push((class.id(), partition));
-                }
-            }
-        }
-    }
-    others.into_iter().collect()
-}
-
-/// What a walk is doing.
-#[derive(Clone)]
-enum WalkPhase {
-    /// The store or the owner was asked for a page.
-    Reading,
-    /// Until the alarm. Then the page is read again.
-    Pausing,
-    /// Records that the owner sent are being merged.
-    Merging { records: Vec<(RecordKey, EncodedSet)>, in_flight: usize },
-}
-
-/// Reads all partitions that this node and another owner both own, a page at a time.
-#[derive(Clone)]
-struct RefillWalk {
-    attempt: u64,
-    peer: NodeId,
-    walk: Walk,
-    phase: WalkPhase,
-    /// The number of the last question. Answers to earlier ones are ignored.
-    question: u32,
-    /// Bytes read here for which no step was taken yet.
-    read: usize,
-}
-
-impl RefillWalk {
-    pub(crate) fn new(due: DueWalk) -> RefillWalk {
-        let DueWalk { attempt, peer, walk } = due;
-        RefillWalk { attempt, peer, walk, phase: WalkPhase::Reading, question: 0, read: 0 }
-    }
-
-    /// Does the next step of the walk.
-    fn follow(&mut self, turn: &mut Turn<'_>, step: WalkStep) -> Progress {
-        if !turn.refill.is_current(self.attempt) {
-            return Progress::Done;
-        }
-        self.phase = WalkPhase::Reading;
-        let token = turn.token;
-        match step {
-            WalkStep::Own(class, partition, after) => {
-                self.tell_progress(turn);
-                if let Err(at_ns) = self.pay(turn) {
-                    return self.pause_until(turn, at_ns);
-                }
-                let range = RecordsRange { class, partition, after, through: None };
-                turn.store(StoreRequest::Records { token, range });
-                Progress::Waiting
-            }
-            WalkStep::Ask(question) => {
-                self.question += 1;
-                let (number, question) = (self.question, Box::new(question));
-                turn.send(self.peer, PeerMessage::Ask { number, question });
-                turn.wake_at(turn.now.after_ms(limits::REFILL_SILENCE_MS));
-                Progress::Waiting
-            }
-            WalkStep::Take(records) => {
-                self.phase = WalkPhase::Merging { records, in_flight: 0 };
-                self.merge_more(turn)
-            }
-            WalkStep::End => {
-                turn.refill.end_walk(self.peer);
-                Progress::Done
-            }
-        }
-    }
-
-    fn tell_progress(&self, turn: &mut Turn<'_>) {
-        turn.refill.save(self.peer, &self.walk);
-        let (done, total) = (self.walk.done() as u64, self.walk.total() as u64);
-        turn.scheduler.reach(turn.now, (TaskKind::Refills, Some(self.peer)), done, total);
-    }
-
-    /// Takes steps of background work for what was read here, or says when to ask again. Even if two owners hold the same, both read
-    /// all of it.
-    fn pay(&mut self, turn: &mut Turn<'_>) -> Result<(), u64> {
-        let is_little = (self.read as u64) < limits::STEP_BYTES;
-        if is_little && !turn.scheduler.is_paused(TaskKind::Refills) {
-            return Ok(());
-        }
-        turn.begin_step(TaskKind::Refills, Some(self.peer))?;
-        turn.charge(TaskKind::Refills, std::mem::take(&mut self.read));
-        Ok(())
-    }
-
-    /// Merges as many records as may be in flight, and continues after the last.
-    fn merge_more(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let WalkPhase::Merging { records, in_flight } = &mut self.phase else {
-            return Progress::Waiting;
-        };
-        while *in_flight < limits::REFILL_RECORDS && !records.is_empty() {
-            if let Err(at_ns) = turn.begin_step(TaskKind::Refills, Some(self.peer)) {
-                turn.wake_at(at_ns);
-                return Progress::Waiting;
-            }
-            let Some((key, set)) = records.pop() else { break };
-            turn.charge(TaskKind::Refills, set.encoded().len());
-            *in_flight += 1;
-            let record = RefillRecord { from: self.peer, key, set };
-            turn.start(0, Kind::Exchange, Box::new(record));
-        }
-        if *in_flight > 0 {
-            turn.wake_at(turn.now.after_ms(limits::EXCHANGE_PATIENCE_MS));
-            return Progress::Waiting;
-        }
-        let step = self.walk.taken();
-        self.follow(turn, step)
-    }
-
-    fn pause_until(&mut self, turn: &mut Turn<'_>, at_ns: u64) -> Progress {
-        self.phase = WalkPhase::Pausing;
-        turn.wake_at(at_ns);
-        Progress::Waiting
-    }
-
-    /// This node or the owner is overloaded. The page is read again after a pause.
-    fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let at_ns = turn.now.after_ms(limits::REFILL_REST_MS);
-        self.pause_until(turn, at_ns)
-    }
-
-    /// The partition cannot be read completely, here or at the owner. The others come first.
-    fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.walk.postpone();
-        self.pause(turn)
-    }
-
-    fn break_off(&self, turn: &mut Turn<'_>) -> Progress {
-        if turn.refill.is_current(self.attempt) {
-            let is_up = turn.reaches(self.peer);
-            turn.refill.break_off(turn.now, self.peer, is_up);
-        }
-        Progress::Done
-    }
-}
-
-impl Machine for RefillWalk {
-    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let step = self.walk.go_on();
-        self.follow(turn, step)
-    }
-
-    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        match event {
-            StoreEvent::Records { result: Ok(page), .. } => {
-                self.read += effort(&page.records);
-                let step = self.walk.on_own(&page.records, page.through);
-                self.follow(turn, step)
-            }
-            StoreEvent::Records { result: Err(_), .. } => self.postpone(turn),
-            StoreEvent::Refused { .. } => self.pause(turn),
-            StoreEvent::Poisoned { .. } => Progress::Done,
-            _ => Progress::Waiting,
-        }
-    }
-
-    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        let PeerMessage::Answered { number, answer, .. } = message else {
-            return Progress::Waiting;
-        };
-        if from != self.peer || number != self.question {
-            return Progress::Waiting;
-        }
-        // The same answer may arrive twice.
-        self.question += 1;
-        match *answer {
-            Answer::Records { records, through } => {
-                let step = self.walk.on_records(records, through);
-                self.follow(turn, step)
-            }
-            Answer::Refused { reason: Refusal::Damaged } => self.postpone(turn),
-            _ => self.pause(turn),
-        }
-    }
-
-    /// A record has been merged.
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, _response: Response) -> Progress {
-        if let WalkPhase::Merging { in_flight, .. } = &mut self.phase {
-            *in_flight -= 1;
-        }
-        self.merge_more(turn)
-    }
-
-    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        // Records that have arrived are merged all the same.
-        if node == self.peer { self.break_off(turn) } else { Progress::Waiting }
-    }
-
-    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match self.phase {
-            WalkPhase::Reading => self.break_off(turn),
-            WalkPhase::Merging { .. } => self.merge_more(turn),
-            WalkPhase::Pausing => {
-                let step = self.walk.go_on();
-                self.follow(turn, step)
-            }
-        }
-    }
-}
-
-/// A page of records for a node that refills.
-///
-/// That node takes its steps with its own clients in view, but not those of this one. So the page counts as background work here, too,
-/// and is sent when the scheduler allows it. The next page is asked for only after that.
-#[derive(Clone)]
-pub(crate) struct RefillPage {
-    asker: Asker,
-    range: RecordsRange,
-    /// The scope of the asking node.
-    scope: u64,
-    /// Its list of the records that it holds.
-    held: Bytes,
-    /// What was read, and how many bytes of work that was.
-    page: Option<(Answer, usize)>,
-}
-
-/// The work of reading records, as bytes of a step.
-fn effort(records: &[(RecordKey, EncodedSet)]) -> usize {
-    records.iter().map(|(_, set)| set.encoded().len() + limits::LOOKUP_BYTES).sum()
-}
-
-impl RefillPage {
-    pub(crate) fn new(asker: Asker, range: RecordsRange, scope: u64, held: Bytes) -> RefillPage {
-        RefillPage { asker, range, scope, held, page: None }
-    }
-
-    /// Sends the page. A large one needs a step of background work.
-    fn send_page(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let Some((answer, bytes)) = self.page.take() else { return Progress::Waiting };
-        if bytes as u64 >= limits::STEP_BYTES {
-            if let Err(at_ns) = turn.begin_step(TaskKind::Refills, Some(self.asker.node)) {
-                self.page = Some((answer, bytes));
-                turn.wake_at(at_ns);
-                return Progress::Waiting;
-            }
-            turn.charge(TaskKind::Refills, bytes);
-        }
-        self.asker.answer(turn, answer)
-    }
-}
-
-impl Machine for RefillPage {
-    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let partition = (self.range.class, self.range.partition);
-        let both = (turn.me, self.asker.node);
-        if let Err(reason) = check_shared(turn.view, both, partition, self.scope) {
-            return self.asker.refuse(turn, reason);
-        }
-        if turn.scheduler.is_paused(TaskKind::Refills) {
-            return self.asker.refuse(turn, Refusal::Busy);
-        }
-        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone() });
-        Progress::Waiting
-    }
-
-    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        let reason = match event {
-            StoreEvent::Records { result: Ok(page), .. } => {
-                let bytes = effort(&page.records);
-                if let Some(records) = walk::lacking(page.records, &self.held) {
-                    self.page = Some((Answer::Records { records, through: page.through }, bytes));
-                    return self.send_page(turn);
-                }
-                Refusal::Damaged
-            }
-            StoreEvent::Records { result: Err(_), .. } => Refusal::Damaged,
-            StoreEvent::Refused { reason: StoreRefusal::Closing, .. } => Refusal::Stopping,
-            StoreEvent::Refused { .. } => Refusal::Overloaded,
-            StoreEvent::Poisoned { .. } => return Progress::Done,
-            _ => return Progress::Waiting,
-        };
-        self.asker.refuse(turn, reason)
-    }
-
-    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.send_page(turn)
-    }
-}
-
-/// Merges one record that another owner holds.
-#[derive(Clone)]
-struct RefillRecord {
-    from: NodeId,
-    key: RecordKey,
-    set: EncodedSet,
-}
-
-impl RefillRecord {
-    fn merge(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.merge(self.key.clone(), self.set.clone());
-        Progress::Waiting
-    }
-
-    fn end(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.answer(Response::Done(Nothing {}));
-        Progress::Done
-    }
-}
-
-impl Machine for RefillRecord {
-    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // The owner may have listed a key under a partition that it does not belong to.
-        match wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]) {
-            Some(_) => self.end(turn),
-            None => self.merge(turn),
-        }
-    }
-
-    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        match event {
-            StoreEvent::Applied { set, changed: true, .. } => {
-                turn.stats.refilled += 1;
-                let live = set.live();
-                let (from, way) = (self.from, Way::Exchange);
-                turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
-                Progress::Waiting
-            }
-            StoreEvent::Durable { .. } => self.end(turn),
-            // The merge would be too large. There is a record here, so the key does not count as absent.
-            StoreEvent::Refused { reason: StoreRefusal::Oversized, .. } => self.end(turn),
-            StoreEvent::Refused { .. } => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
-                Progress::Waiting
-            }
-            StoreEvent::Poisoned { .. } => self.end(turn),
-            _ => Progress::Waiting,
-        }
-    }
-
-    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.merge(turn)
-    }
-}
-
-/// Tells the store that everything has arrived.
-#[derive(Clone)]
-struct RefillEnd {
-    run: Run,
-}
-
-impl Machine for RefillEnd {
-    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.store(StoreRequest::EndRefilling { token: turn.token, run: self.run });
-        Progress::Waiting
-    }
-
-    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        if let StoreEvent::Refilled { is_over: true, .. } = event {
-            turn.refill.end(self.run);
-            turn.stats.refills += 1;
-        }
-        // If more was lost meanwhile, the store has reported it, and a new refill has begun.
-        Progress::Done
-    }
-
-    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        Progress::Waiting
+        let (done, all) = self.progress();
+        if self.is_refilling() { (all - done) as usize } else { 0 }
     }
 }
 
@@ -600,7 +308,7 @@ mod tests {
     use kvorum_ring::{ClassId, NodeId, PartitionId};
     use kvorum_store::Now;
 
-    use super::{OwnerRefill, Refill, WalkState};
+    use super::{OwnerRefill, Reason, Refill, WalkState};
     use crate::limits;
 
     const RUN: Run = Run(7);
@@ -612,7 +320,8 @@ mod tests {
         let places = (0..4).map(|number| (ClassId(0), PartitionId(number)));
         let owner = |state| OwnerRefill { state, walk: Walk::new(7, places.clone().collect()) };
         let others = [(ONE, owner(WalkState::Due(0))), (OTHER, owner(WalkState::Away))];
-        Refill { attempt: 1, run: Some(RUN), others: others.into(), ..Refill::default() }
+        let (run, reason) = (Some(RUN), Some(Reason::Lost));
+        Refill { attempt: 1, run, reason, others: others.into(), ..Refill::default() }
     }
 
     #[test]
@@ -622,16 +331,16 @@ mod tests {
         assert_eq!((due.peer, due.walk.done(), refill.next_ns()), (ONE, 0, None));
         refill.end_walk(ONE);
         assert_eq!((refill.awaits(ONE), refill.awaits(OTHER), refill.left()), (false, true, 4));
-        assert_eq!(refill.take_end(false), None);
+        assert!(!refill.take_end(false));
         assert_eq!(refill.away().collect::<Vec<_>>(), [(OTHER, 0, 4)]);
         refill.rise(now, OTHER);
         assert_eq!(refill.take_due(now).unwrap().peer, OTHER);
         refill.end_walk(OTHER);
-        assert_eq!((refill.take_end(false), refill.take_end(false)), (Some(RUN), None), "once");
-        refill.end(Run(8));
-        assert!(refill.is_current(1), "that was another loss");
-        refill.end(RUN);
-        assert!(!refill.is_current(1) && !refill.awaits(OTHER));
+        assert_eq!((refill.take_end(false), refill.take_end(false)), (true, false), "once");
+        refill.end(Some(Run(8)));
+        assert!(refill.is_refilling(), "that was another loss");
+        refill.end(Some(RUN));
+        assert!(!refill.is_refilling() && !refill.awaits(OTHER));
     }
 
     #[test]

@@ -86,7 +86,7 @@ impl HealRecord {
     fn ask(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (me, key) = (turn.me, &self.key);
         let mut owners = turn.view.owners(key.class, key.partition);
-        if !owners.contains(&me) {
+        if !owners.contains(&me) && !turn.view.has_owned(me, key.class, key.partition) {
             return self.end(turn, HealOutcome::Hopeless);
         }
         if let Err(at_ns) = turn.begin_step(TaskKind::Healings, None) {
@@ -96,7 +96,7 @@ impl HealRecord {
         let deadline_ms = limits::HEAL_DEADLINE_MS;
         turn.wake_at(turn.now.after_ms(deadline_ms.into()));
         owners.retain(|node| *node != me);
-        let owners = Quorum::new(owners.len(), &[&owners], |node| turn.reaches(node));
+        let owners = Quorum::new(owners.len(), &owners, |node| turn.reaches(node));
         for node in owners.awaited() {
             let key = key.clone();
             turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });

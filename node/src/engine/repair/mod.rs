@@ -64,8 +64,8 @@ pub(crate) struct RepairKey {
 impl RepairKey {
     pub(crate) fn new(place: Place, fallbacks: &[NodeId], deadline_ns: u64) -> RepairKey {
         RepairKey {
-            owners: Quorum::new(place.owners.len(), &[&place.owners], |_| true),
-            fallbacks: Quorum::new(0, &[fallbacks], |_| true),
+            owners: Quorum::new(place.owners.len(), &place.owners, |_| true),
+            fallbacks: Quorum::new(0, fallbacks, |_| true),
             place,
             deadline_ns,
             phase: KeyPhase::Asking,
@@ -147,7 +147,7 @@ impl RepairKey {
 
     /// Writes the merge to the owners that answered.
     fn write(&mut self, turn: &mut Turn<'_>) {
-        let mut copies = Quorum::new(0, &[&self.place.owners], |_| true);
+        let mut copies = Quorum::new(0, &self.place.owners, |_| true);
         for failure in self.owners.failures() {
             copies.fail(failure.node, failure.cause);
         }

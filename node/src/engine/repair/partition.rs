@@ -95,7 +95,7 @@ impl RepairPartition {
             compare_until_ns: 0,
             start_until_ns: 0,
             phase: RepairPhase::Listing,
-            compared: Quorum::new(0, &[&others], |_| true),
+            compared: Quorum::new(0, &others, |_| true),
             asked: BTreeMap::new(),
             questions: 0,
             differing: BTreeMap::new(),
@@ -141,7 +141,7 @@ impl RepairPartition {
     }
 
     fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: Answer) -> Progress {
-        let partitions = turn.view.layout.partitions();
+        let partitions = turn.view.layout().partitions();
         let RepairPhase::Comparing(page) = &mut self.phase else { return Progress::Waiting };
         match page.take(answer, self.range.partition, partitions) {
             Comparison::Compared => self.compared.count(node),

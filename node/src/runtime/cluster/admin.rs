@@ -113,7 +113,7 @@ impl Cluster {
 
     fn check_settings(&self, settings: &BucketSettings) -> Result<(), RequestError> {
         let invalid = |argument| RequestError::InvalidArgument { argument };
-        let class = self.view.layout.classes().find(|class| class.id() == settings.class);
+        let class = self.view.layout().classes().find(|class| class.id() == settings.class);
         let n = class.ok_or(invalid(ArgumentKind::Class))?.n();
         let fits = |quorum: Option<u8>| quorum.is_none_or(|quorum| (1..=n).contains(&quorum));
         if !fits(settings.r) {
@@ -156,9 +156,9 @@ impl Cluster {
             admin_address: member.admin_addr.clone(),
             up: figures.is_up(member.id),
         });
-        let name = view.layout.name();
+        let name = view.layout().name();
         let layout =
-            rmp_serde::to_vec(view.layout.as_ref()).map_err(|_| RequestError::WrongLayout)?;
+            rmp_serde::to_vec(view.layout().as_ref()).map_err(|_| RequestError::WrongLayout)?;
         let done = TopologyDone {
             cluster_name: view.cluster_name.clone(),
             node: self.me,
@@ -169,7 +169,7 @@ impl Cluster {
                 hash: LayoutHash(name.hash),
             },
             layout: layout.into(),
-            partitions: view.layout.partitions().get(),
+            partitions: view.layout().partitions().get(),
         };
         Ok(Response::Topology(done))
     }
@@ -233,7 +233,7 @@ impl Cluster {
 
     /// How many partitions have all their owners, and how many a quorum of them.
     pub(crate) fn partitions(&self, is_up: impl Fn(NodeId) -> bool) -> PartitionFigures {
-        let layout = &self.view.layout;
+        let layout = self.view.layout();
         let rows = layout.partitions().partitions();
         let rows = rows.filter_map(|partition| layout.preference(ClassId::default(), partition));
         let mut told = PartitionFigures::default();
@@ -276,7 +276,7 @@ impl Cluster {
 
     fn describe_facts(&self) -> String {
         let facts = self.facts.set();
-        let layout = &self.view.layout;
+        let layout = self.view.layout();
         format!(
             "facts {}\ndigest {:?}\nsaved {} of {} changes\nlayout {}\npartitions {}\nmembers {}\nbuckets {}\naccess tokens {}\n",
             facts.len(),

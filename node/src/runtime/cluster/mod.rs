@@ -203,7 +203,7 @@ impl Cluster {
         }
         if changed {
             self.generation += 1;
-            let layout = self.view.layout.clone();
+            let layout = self.view.layout().clone();
             self.access = Arc::new(AccessTokens::of(self.facts.set()));
             let name = &self.config.cluster.name;
             self.view = Arc::new(view::build(name, self.facts.set(), &self.context_keys, layout));

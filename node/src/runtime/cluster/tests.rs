@@ -112,7 +112,7 @@ fn quorums(r: Option<u8>, w: Option<u8>) -> BucketSettings {
 #[test]
 fn every_node_derives_the_same_layout_members_and_first_bucket() {
     let (mut one, mut two) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
-    assert_eq!(one.view().layout, two.view().layout);
+    assert_eq!(one.view().layout(), two.view().layout());
     connect(&mut one, &mut two);
     assert_eq!(one.facts.set().digest(), two.facts.set().digest());
     assert_eq!(one.view(), two.view());
@@ -121,7 +121,7 @@ fn every_node_derives_the_same_layout_members_and_first_bucket() {
     assert!(features.eq([Features::KNOWN, Features::KNOWN, Features::NONE, Features::NONE]));
     assert_eq!(one.view().members.len(), 4);
     assert!(one.view().buckets.contains_key(&named("default")));
-    assert_eq!(one.view().layout.partitions().get(), 16);
+    assert_eq!(one.view().layout().partitions().get(), 16);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn settings_that_would_move_the_data_are_refused_and_inconsistent_ones_end_in_on
     for (from, to) in [(&one.facts.set().clone(), &mut two), (&facts_of(&other), &mut one)] {
         to.message(NodeId(9), FactsMessage::Bodies { facts: from.iter().cloned().collect() });
     }
-    assert_eq!(one.view().layout.name(), two.view().layout.name());
+    assert_eq!(one.view().layout().name(), two.view().layout().name());
 }
 
 fn facts_of(config: &Config) -> FactSet {

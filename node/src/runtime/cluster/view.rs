@@ -10,6 +10,7 @@ use kvorum_ring::{Layout, LayoutError, LayoutInput, LayoutName, ReplicationClass
 
 use crate::config::{Config, MemberConfig};
 use crate::engine::{ClusterView, MemberView};
+use crate::epoch::Epoch;
 
 /// The bucket that every cluster begins with.
 const DEFAULT_BUCKET: &str = "default";
@@ -115,7 +116,8 @@ pub(crate) fn build(
         cluster_name: cluster_name.to_owned(),
         // The facts' names are the node ids, so they are in ascending order already.
         members: members.map(member_view).collect(),
-        layout: current_layout(facts, held),
+        gone: Vec::new(),
+        epoch: Arc::new(Epoch::first(current_layout(facts, held))),
         buckets: buckets.collect(),
         context_keys: context_keys.clone(),
     }

@@ -243,7 +243,7 @@ impl Driver {
         }
         // Nobody waits for the answer to one that is gone.
         let Some(caller) = self.clients.caller(client) else { return };
-        let partitions = self.parts.cluster.view().layout.partitions();
+        let partitions = self.parts.cluster.view().layout().partitions();
         let arrived_ns = arrival.at_ns;
         self.clients.began(client, request_id, &request, arrival, partitions);
         if !age_request(now, arrived_ns, &mut request) {
@@ -336,7 +336,7 @@ impl Driver {
                 if !age_message(now, arrived_ns, &mut frame.message) {
                     self.parts.gate.expired();
                 }
-                let partitions = self.parts.cluster.view().layout.partitions();
+                let partitions = self.parts.cluster.view().layout().partitions();
                 let _span = telemetry::peer_span(peer, &frame.message, partitions).entered();
                 tracing::trace!("heard");
                 if Foreground::of_message(&frame.message).is_some() {
@@ -497,6 +497,7 @@ impl Driver {
             Effect::Judged { number, verdict } => self.parts.bulk.judged(number, verdict),
             Effect::Send { to, frame } => self.send(to, &frame),
             Effect::Store(request) => self.parts.shard.submit(self.parts.engine.time(now), request),
+            Effect::Keep(_) | Effect::Adopted(_) => {}
             Effect::KeepUp(upkeep) => self.parts.shard.keep_up(self.parts.engine.time(now), upkeep),
         }
     }

@@ -1,0 +1,288 @@
+//! Choosing the next epoch: single-decree Paxos among the voters of the present one (Lamport, "Paxos Made Simple", 2001).
+//!
+//! Any node may propose. It first has enough voters promise to take no lower ballot, and say what they have taken. Then it has them take
+//! the newest proposal of those, or else its own. Whoever has chosen an epoch tells everybody. Stamps see to it that proposer and voters
+//! speak of the successor of the same epoch.
+//!
+//! **Enough** is a majority of the voters, counting only those that have the store which the epoch names: one whose disk was wiped has
+//! forgotten its promises. All voters together are enough, too, whatever their stores, so two members survive the wipe of one.
+//!
+//! **A new lineage** is chosen by everybody who is left, and passes over what was proposed in the old one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use kvorum_protocol::OperationId;
+use kvorum_protocol::message::{
+    ChangeAsk, ChangeRefusal, Nothing, Request, RequestError, Response,
+};
+use kvorum_ring::NodeId;
+use kvorum_store::Now;
+
+use crate::engine::machine::{Machine, Progress, Turn};
+use crate::engine::planted::Planted;
+use crate::engine::{Engine, random_number};
+use crate::epoch::{Accepted, Ballot, Epoch, Vote};
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+impl Engine {
+    /// A voter's part: promises, or takes a proposal, unless it has promised a higher ballot. The answer says which.
+    pub(super) fn vote(
+        &mut self,
+        now: Now,
+        proposer: (NodeId, u64),
+        ballot: Ballot,
+        proposed: Option<Arc<Epoch>>,
+    ) {
+        let kept = &self.epochs.kept;
+        let is_chosen = kept.epoch.number > self.view.epoch.number;
+        if is_chosen || self.stopped || self.epochs.owed.len() >= limits::OWED_VOTES {
+            return;
+        }
+        let (store, mut vote) = (kept.store, kept.vote.clone());
+        let has_proposal = proposed.is_some();
+        if vote.promised <= Some(ballot) {
+            vote.promised = Some(ballot);
+            vote.accepted = proposed.map(|epoch| Accepted { ballot, epoch }).or(vote.accepted);
+        }
+        if vote != kept.vote {
+            self.epochs.change().vote = vote.clone();
+            self.epochs.steward.voted(now);
+        }
+        // A proposer knows what it has proposed.
+        let has_taken = vote.accepted.take_if(|taken| taken.ballot == ballot).is_some();
+        if has_proposal {
+            vote.accepted = None;
+        }
+        let vote = Box::new(vote);
+        self.answer_durably(now, proposer, PeerMessage::Voted { store, vote, has_taken });
+    }
+}
+
+/// Those who choose an epoch.
+#[derive(Clone)]
+struct Voters {
+    all: BTreeSet<NodeId>,
+    /// No majority will do.
+    are_all_needed: bool,
+}
+
+impl Voters {
+    fn of(present: &Epoch, wanted: &Epoch) -> Voters {
+        match wanted.lineage() > present.lineage() {
+            true => Voters { all: wanted.people(), are_all_needed: true },
+            false => Voters { all: present.voters(), are_all_needed: false },
+        }
+    }
+
+    fn needed(&self) -> usize {
+        if self.are_all_needed { self.all.len() } else { self.all.len() / 2 + 1 }
+    }
+}
+
+/// How far a ballot is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Preparing,
+    Proposing,
+    /// Another ballot came in between. The next one begins with the alarm.
+    Yielding,
+    /// The epoch is chosen, and is being adopted here.
+    Chosen,
+}
+
+/// One node's attempts to have an epoch chosen.
+#[derive(Clone)]
+pub(crate) struct Proposal {
+    wanted: Arc<Epoch>,
+    voters: Voters,
+    /// The operator's request. When the next epoch is adopted it is looked at again: it was carried out then, or has to be proposed anew.
+    order: Option<ChangeAsk>,
+    deadline_ns: u64,
+    round: u64,
+    stage: Stage,
+    /// Who has agreed at this stage, with which store.
+    agreed: BTreeMap<NodeId, u128>,
+    /// The newest proposal that one of them has taken.
+    found: Option<Accepted>,
+    /// Somebody may have taken what is wanted.
+    is_out: bool,
+}
+
+impl Proposal {
+    /// Proposes a successor of the `present` epoch.
+    pub(crate) fn new(
+        present: &Epoch,
+        wanted: Arc<Epoch>,
+        order: Option<ChangeAsk>,
+        deadline_ns: u64,
+    ) -> Proposal {
+        Proposal {
+            voters: Voters::of(present, &wanted),
+            wanted,
+            order,
+            deadline_ns,
+            round: 0,
+            stage: Stage::Preparing,
+            agreed: BTreeMap::new(),
+            found: None,
+            is_out: false,
+        }
+    }
+
+    fn ballot(&self, turn: &Turn<'_>) -> Ballot {
+        Ballot { round: self.round, node: turn.me, token: turn.token.0 }
+    }
+
+    /// What this ballot proposes.
+    fn proposed(&self) -> &Arc<Epoch> {
+        self.found.as_ref().map_or(&self.wanted, |found| &found.epoch)
+    }
+
+    fn enter(&mut self, turn: &mut Turn<'_>, stage: Stage) -> Progress {
+        if stage == Stage::Preparing {
+            (self.round, self.found) = (self.round + 1, None);
+        }
+        self.is_out |= stage == Stage::Proposing && **self.proposed() == *self.wanted;
+        self.stage = stage;
+        self.agreed.clear();
+        self.ask(turn)
+    }
+
+    /// Asks the voters that have not agreed yet.
+    fn ask(&self, turn: &mut Turn<'_>) -> Progress {
+        let epoch = (self.stage == Stage::Proposing).then(|| self.proposed().clone());
+        for node in &self.voters.all {
+            if turn.reaches(*node) && !self.agreed.contains_key(node) {
+                let (ballot, epoch) = (Box::new(self.ballot(turn)), epoch.clone());
+                turn.send_to_any(*node, turn.token.0, PeerMessage::Propose { ballot, epoch });
+            }
+        }
+        turn.wake_at(turn.now.after_ms(limits::ASK_AGAIN_MS).min(self.deadline_ns));
+        Progress::Waiting
+    }
+
+    /// Those who have agreed and cannot have forgotten a promise.
+    fn counted(&self, turn: &Turn<'_>) -> usize {
+        let is_named = |(node, store): &(&NodeId, &u128)| {
+            turn.view.epoch.stores.get(node) == Some(store)
+                || self.voters.are_all_needed
+                || turn.has_planted(Planted::WipedVotes)
+        };
+        self.agreed.iter().filter(is_named).count()
+    }
+
+    fn hear(&mut self, turn: &mut Turn<'_>, (node, store): (NodeId, u128), vote: Vote) -> Progress {
+        let anew = self.voters.are_all_needed;
+        let lineage = turn.view.epoch.lineage();
+        let taken = vote.accepted.filter(|taken| !anew || taken.epoch.lineage() > lineage);
+        let ballot = |taken: &Option<Accepted>| taken.as_ref().map(|taken| taken.ballot);
+        if self.stage == Stage::Preparing && ballot(&taken) > ballot(&self.found) {
+            self.found = taken;
+        }
+        self.agreed.insert(node, store);
+        if self.counted(turn) < self.voters.needed() && self.agreed.len() < self.voters.all.len() {
+            return Progress::Waiting;
+        }
+        if self.stage == Stage::Preparing {
+            turn.stats.proposals_found += u64::from(**self.proposed() != *self.wanted);
+            return self.enter(turn, Stage::Proposing);
+        }
+        self.stage = Stage::Chosen;
+        let epoch = self.proposed().clone();
+        for node in turn.peers.all_up().into_iter().chain([turn.me]) {
+            turn.send_to_any(node, 0, PeerMessage::Epoch { epoch: epoch.clone() });
+        }
+        turn.wake_at(self.deadline_ns);
+        Progress::Waiting
+    }
+
+    /// Lets the other proposer finish, for a time that differs from its.
+    fn give_way(&mut self, turn: &mut Turn<'_>, to: Ballot) -> Progress {
+        turn.stats.ballots_outbid += 1;
+        (self.round, self.stage) = (to.round.min(u64::MAX / 2), Stage::Yielding);
+        let jitter_ms = random_number(turn.token.0 ^ self.round, "ballots") % limits::ASK_AGAIN_MS;
+        turn.wake_at(turn.now.after_ms(1 + jitter_ms).min(self.deadline_ns));
+        Progress::Waiting
+    }
+
+    fn give_up(&self, turn: &mut Turn<'_>, got: usize) -> Progress {
+        let Some(order) = &self.order else { return Progress::Done };
+        let operation: OperationId = order.options.operation;
+        let (needed, got) = (self.voters.needed() as u32, got as u32);
+        let error = match self.stage {
+            _ if self.is_out => RequestError::OutcomeUnknown { operation },
+            Stage::Preparing => {
+                RequestError::ChangeRefused { reason: ChangeRefusal::NoMajority { needed, got } }
+            }
+            Stage::Proposing | Stage::Yielding | Stage::Chosen => RequestError::DeadlineExceeded,
+        };
+        turn.answer(Response::Error { error });
+        Progress::Done
+    }
+}
+
+impl Machine for Proposal {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let reached = self.voters.all.iter().filter(|node| turn.reaches(**node)).count();
+        if reached < self.voters.needed() {
+            return self.give_up(turn, reached);
+        }
+        self.round = turn.epochs.kept().vote.promised.map_or(0, |promised| promised.round);
+        self.enter(turn, Stage::Preparing)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        let PeerMessage::Voted { store, vote, has_taken } = message else {
+            return Progress::Waiting;
+        };
+        let (ballot, is_voter) = (self.ballot(turn), self.voters.all.contains(&from));
+        match (self.stage, vote.promised) {
+            (Stage::Yielding | Stage::Chosen, _) => Progress::Waiting,
+            (_, Some(promised)) if promised > ballot => self.give_way(turn, promised),
+            (stage, Some(promised))
+                if promised == ballot && is_voter && has_taken == (stage == Stage::Proposing) =>
+            {
+                self.hear(turn, (from, store), *vote)
+            }
+            // It answers an earlier ballot, or stage.
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.order.take() {
+            Some(order) => turn.again(Request::Change(order), self.deadline_ns),
+            None => Progress::Done,
+        }
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.stage {
+            _ if turn.now.mono_ns >= self.deadline_ns => self.give_up(turn, self.counted(turn)),
+            Stage::Yielding => self.enter(turn, Stage::Preparing),
+            Stage::Preparing | Stage::Proposing => self.ask(turn),
+            Stage::Chosen => Progress::Waiting,
+        }
+    }
+}
+
+/// Answers an order that was carried out already.
+#[derive(Clone)]
+pub(crate) struct CarriedOut;
+
+impl Machine for CarriedOut {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.answer(Response::Done(Nothing {}));
+        Progress::Done
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Waiting
+    }
+}

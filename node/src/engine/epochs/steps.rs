@@ -1,0 +1,131 @@
+//! An operator's orders: which epoch each asks for, and what forbids it.
+//!
+//! Only what would be unsafe, or could never end, is refused here. Whether disks have room is for whoever plans the move to find out.
+
+use std::sync::Arc;
+
+use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, ChangeStep, Features, RequestError};
+use kvorum_ring::{Layout, NodeId, ReplicationClass};
+
+use crate::engine::admit::Desk;
+use crate::engine::epochs::paxos::{CarriedOut, Proposal};
+use crate::engine::machine::Machine;
+use crate::engine::planted::Planted;
+use crate::epoch::{Epoch, Phase, decode_layout};
+
+/// The epoch that an order asks for; none if the present one is that.
+type Asked = Result<Option<Epoch>, ChangeRefusal>;
+
+impl Desk<'_> {
+    /// The machine that carries an order out.
+    pub(crate) fn order(
+        &self,
+        order: ChangeAsk,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let asked = match &order.step {
+            ChangeStep::Move { layout } => self.moving(layout),
+            ChangeStep::Cancel => self.cancelling(),
+            ChangeStep::Lose { nodes, anew } => self.losing(nodes, *anew),
+            ChangeStep::AddClass { n } => self.adding(*n),
+        };
+        let asked = asked.map_err(|reason| RequestError::ChangeRefused { reason })?;
+        let Some(wanted) = asked.map(Arc::new) else { return Ok(Box::new(CarriedOut)) };
+        self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS)?;
+        Ok(Box::new(Proposal::new(&self.view.epoch, wanted, Some(order), deadline_ns)))
+    }
+
+    fn moving(&self, body: &[u8]) -> Asked {
+        let epoch = &self.view.epoch;
+        let target = decode_layout(body).map_err(|_| ChangeRefusal::BadLayout)?;
+        let name = target.name();
+        if name == epoch.target().unwrap_or(&epoch.layout).name() {
+            return Ok(None);
+        }
+        let is_early = epoch.former().is_some() && Planted::ChangesEarly.is_armed(self.planted);
+        if !epoch.is_resting() && !is_early {
+            return Err(ChangeRefusal::UnderWay);
+        }
+        if (name.lineage, name.version) != (epoch.lineage(), epoch.last_version + 1) {
+            return Err(ChangeRefusal::Outdated);
+        }
+        let layout = &epoch.layout;
+        if target.partitions() != layout.partitions() || !target.classes().eq(layout.classes()) {
+            return Err(ChangeRefusal::BadLayout);
+        }
+        let stays = |node| self.view.member(node).is_some() && !epoch.leaving.contains(&node);
+        if let Some(member) = target.members().iter().find(|member| !stays(member.id)) {
+            return Err(ChangeRefusal::NoMember { node: self.view.name_of(member.id) });
+        }
+        self.check_buckets(&target)?;
+        Ok(Some(epoch.moving_to(target)))
+    }
+
+    /// A cluster does not shrink below what the requests of a bucket wait for.
+    fn check_buckets(&self, target: &Layout) -> Result<(), ChangeRefusal> {
+        let members = target.members().len();
+        let shrinks = members < self.view.epoch.voters().len();
+        for (bucket, settings) in &self.view.buckets {
+            let needed = settings.r.max(settings.w).unwrap_or(1);
+            if shrinks && usize::from(needed) > members {
+                return Err(ChangeRefusal::TooFewOwners { bucket: bucket.to_string(), needed });
+            }
+        }
+        Ok(())
+    }
+
+    fn cancelling(&self) -> Asked {
+        let epoch = &self.view.epoch;
+        match &epoch.phase {
+            Phase::Copying { target } => Ok(Some(epoch.cancelled(target.clone()))),
+            Phase::HandingOver { former } if former.name().version == epoch.last_version => {
+                Ok(None)
+            }
+            Phase::HandingOver { former } if Planted::CancelsLate.is_armed(self.planted) => {
+                let back = Phase::HandingOver { former: epoch.layout.clone() };
+                let leaving = Default::default();
+                Ok(Some(Epoch { leaving, ..epoch.entering(former.clone(), back) }))
+            }
+            Phase::HandingOver { .. } | Phase::Resting => Err(ChangeRefusal::NothingToCancel),
+        }
+    }
+
+    fn losing(&self, nodes: &[NodeId], anew: bool) -> Asked {
+        let epoch = &self.view.epoch;
+        let mut nodes = nodes.to_vec();
+        nodes.retain(|node| !epoch.gone.contains(node));
+        let people = epoch.people();
+        for node in &nodes {
+            let holds = people.contains(node) || epoch.leaving.contains(node);
+            if self.view.member(*node).is_none() {
+                return Err(ChangeRefusal::NoMember { node: self.view.name_of(*node) });
+            }
+            if holds && self.reaches(*node) {
+                return Err(ChangeRefusal::Running { node: self.view.name_of(*node) });
+            }
+        }
+        let wanted = epoch.without(&nodes, anew);
+        if wanted.people().is_empty() {
+            return Err(ChangeRefusal::NobodyLeft);
+        }
+        Ok((!nodes.is_empty()).then_some(wanted))
+    }
+
+    fn adding(&self, n: u8) -> Asked {
+        let epoch = &self.view.epoch;
+        if epoch.layout.classes().any(|class| class.n() == n) {
+            return Ok(None);
+        }
+        let class = ReplicationClass::with_copies(n).map_err(|_| ChangeRefusal::BadLayout)?;
+        if !epoch.is_resting() {
+            return Err(ChangeRefusal::UnderWay);
+        }
+        let mut members = epoch.layout.members().iter();
+        if let Some(lost) = members.find(|member| epoch.gone.contains(&member.id)) {
+            return Err(ChangeRefusal::LostOwner { node: self.view.name_of(lost.id) });
+        }
+        let layout = epoch.layout.with_class(class, (epoch.lineage(), epoch.last_version + 1));
+        let layout = layout.map_err(|_| ChangeRefusal::BadLayout)?;
+        Ok(Some(epoch.widened(Arc::new(layout))))
+    }
+}

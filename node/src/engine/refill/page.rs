@@ -1,0 +1,104 @@
+//! The side of a walk that is read: a page of records, without those that the asking node has.
+
+use bytes::Bytes;
+use kvorum_antientropy::{Answer, Refusal, walk};
+use kvorum_protocol::message::TaskKind;
+use kvorum_protocol::{EncodedSet, RecordKey};
+use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+
+use crate::engine::exchange::answer::Asker;
+use crate::engine::exchange::check_shared;
+use crate::engine::machine::{Machine, Progress, Turn};
+use crate::limits;
+
+/// A page of records for a node that refills, or copies.
+///
+/// That node takes its steps with its own clients in view, but not those of this one. So the page counts as background work here, too,
+/// and is sent when the scheduler allows it. The next page is asked for only after that.
+#[derive(Clone)]
+pub(crate) struct RefillPage {
+    asker: Asker,
+    range: RecordsRange,
+    /// The scope of the asking node.
+    scope: u64,
+    /// Its list of the records that it holds.
+    held: Bytes,
+    /// What was read, and how many bytes of work that was.
+    page: Option<(Answer, usize)>,
+}
+
+/// The work of reading records, as bytes of a step.
+pub(crate) fn effort(records: &[(RecordKey, EncodedSet)]) -> usize {
+    records.iter().map(|(_, set)| set.encoded().len() + limits::LOOKUP_BYTES).sum()
+}
+
+/// What pages count as.
+fn kind(turn: &Turn<'_>) -> TaskKind {
+    if turn.view.epoch.target().is_some() { TaskKind::Moves } else { TaskKind::Refills }
+}
+
+impl RefillPage {
+    pub(crate) fn new(asker: Asker, range: RecordsRange, scope: u64, held: Bytes) -> RefillPage {
+        RefillPage { asker, range, scope, held, page: None }
+    }
+
+    /// Sends the page. A large one needs a step of background work.
+    fn send_page(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Some((answer, bytes)) = self.page.take() else { return Progress::Waiting };
+        if bytes as u64 >= limits::STEP_BYTES {
+            if let Err(at_ns) = turn.begin_step(kind(turn), Some(self.asker.node)) {
+                self.page = Some((answer, bytes));
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            turn.charge(kind(turn), bytes);
+        }
+        self.asker.answer(turn, answer)
+    }
+}
+
+impl Machine for RefillPage {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let partition = (self.range.class, self.range.partition);
+        let asker = self.asker.node;
+        // A former owner has what it has not handed over yet.
+        let has_owned = turn.view.has_owned(turn.me, partition.0, partition.1);
+        let both = (if has_owned { asker } else { turn.me }, asker);
+        if let Err(reason) = check_shared(turn.view, both, partition, self.scope) {
+            return self.asker.refuse(turn, reason);
+        }
+        if turn.scheduler.is_paused(kind(turn)) {
+            return self.asker.refuse(turn, Refusal::Busy);
+        }
+        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone() });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        let reason = match event {
+            StoreEvent::Records { result: Ok(page), .. } => {
+                let bytes = effort(&page.records);
+                if let Some(records) = walk::lacking(page.records, &self.held) {
+                    self.page = Some((Answer::Records { records, through: page.through }, bytes));
+                    return self.send_page(turn);
+                }
+                Refusal::Damaged
+            }
+            StoreEvent::Records { result: Err(_), .. } => Refusal::Damaged,
+            StoreEvent::Refused { reason: StoreRefusal::Closing, .. } => Refusal::Stopping,
+            StoreEvent::Refused { .. } => Refusal::Overloaded,
+            StoreEvent::Poisoned { .. } => return Progress::Done,
+            _ => return Progress::Waiting,
+        };
+        self.asker.refuse(turn, reason)
+    }
+
+    fn carries_records(&self) -> bool {
+        // Whoever has asked for them does.
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.send_page(turn)
+    }
+}
