@@ -136,6 +136,28 @@ impl Layout {
             && earlier.tables.iter().all(|table| self.table(table.class.id()) == Some(table))
     }
 
+    /// The same table with `heir` in every place of `member`, in its zone and with its weight; `None` unless the one is a member and the
+    /// other is not.
+    ///
+    /// As the previous layout of [`Layout::plan`] it makes a replacement move the partitions of that member alone, and all to its heir.
+    /// Without it, rounding may give some to a third node, which then passes on one of its own.
+    pub fn with_heir(&self, member: NodeId, heir: NodeId) -> Option<Layout> {
+        let place = self.index_of(member).filter(|_| self.member(heir).is_none())?;
+        let mut renamed = self.members.clone();
+        renamed[usize::from(place)].id = heir;
+        let mut members = renamed.clone();
+        members.sort_by_key(|member| member.id);
+        let index = |member: &Member| members.partition_point(|other| other.id < member.id) as u16;
+        let indexes: Vec<u16> = renamed.iter().map(index).collect();
+        let mut tables = self.tables.clone();
+        for cell in tables.iter_mut().flat_map(|table| &mut table.cells) {
+            *cell = indexes[usize::from(*cell)];
+        }
+        let LayoutName { lineage, version, .. } = self.name;
+        let name = body::name_of((lineage, version), self.partitions, &members, &tables);
+        Some(Layout { name, partitions: self.partitions, members, tables })
+    }
+
     /// The layout's name; its hash is computed from the contents, never taken from outside.
     pub fn name(&self) -> LayoutName {
         self.name
