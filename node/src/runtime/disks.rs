@@ -3,6 +3,7 @@
 //! A thread of its own asks the system every few seconds: a disk that hangs keeps whoever asks waiting, and nobody else may be. The
 //! driver looks at what it found, tells the store and the operator, and answers for it in the node's status.
 
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -14,6 +15,7 @@ use kvorum_store::{Now, ShardStats};
 use rustix::fs::statvfs;
 
 use crate::runtime::limits;
+use crate::runtime::set_aside::FRAGMENTS;
 
 const MIB: u64 = 1 << 20;
 
@@ -43,6 +45,8 @@ impl DiskSpace {
 pub(crate) struct Measured {
     pub(crate) log: Option<DiskSpace>,
     pub(crate) index: Option<DiskSpace>,
+    /// The mean size of a fragment of a large value; 0 when there is none.
+    pub(crate) mean_fragment_bytes: u64,
 }
 
 impl Measured {
@@ -141,7 +145,9 @@ fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
 
 fn measure([log, index]: &[PathBuf; 2], latest: &Mutex<(u64, Measured)>, stopped: &Receiver<()>) {
     loop {
-        let measured = Measured { log: DiskSpace::of(log), index: DiskSpace::of(index) };
+        let mean_fragment_bytes = mean_file_bytes(&log.join(FRAGMENTS));
+        let measured =
+            Measured { log: DiskSpace::of(log), index: DiskSpace::of(index), mean_fragment_bytes };
         let mut latest = locked(latest);
         *latest = (latest.0 + 1, measured);
         drop(latest);
@@ -150,6 +156,14 @@ fn measure([log, index]: &[PathBuf; 2], latest: &Mutex<(u64, Measured)>, stopped
             return;
         }
     }
+}
+
+/// The mean size of the first files that a directory lists. Fragments are named by hashes, so these are a fair sample.
+fn mean_file_bytes(directory: &Path) -> u64 {
+    let files = fs::read_dir(directory).into_iter().flatten().take(limits::FRAGMENTS_SAMPLED);
+    let sizes: Vec<u64> =
+        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect();
+    sizes.iter().sum::<u64>().checked_div(sizes.len() as u64).unwrap_or(0)
 }
 
 /// What the operator was told last. That it got worse is told at once, that it got better after a pause: a disk at the edge goes back and
@@ -188,7 +202,9 @@ mod tests {
     #[test]
     fn a_disk_is_low_before_it_is_full_and_the_worse_of_two_counts() {
         let disk = |free_bytes| Some(DiskSpace { total_bytes: 1_000, free_bytes });
-        let of = |log, index, store: ShardStats| Measured { log, index }.room(&store);
+        let of = |log, index, store: ShardStats| {
+            Measured { log, index, ..Measured::default() }.room(&store)
+        };
         let fine = ShardStats::default();
         assert_eq!(of(disk(500), disk(500), fine), DiskRoom::Enough);
         assert_eq!(of(disk(99), disk(500), fine), DiskRoom::Low);
@@ -203,7 +219,9 @@ mod tests {
     #[test]
     fn the_free_bytes_are_those_of_the_disk_that_is_short_of_space() {
         let disk = |free_bytes| Some(DiskSpace { total_bytes: 1_000, free_bytes });
-        let of = |log, index, store: ShardStats| Measured { log, index }.free_bytes(&store);
+        let of = |log, index, store: ShardStats| {
+            Measured { log, index, ..Measured::default() }.free_bytes(&store)
+        };
         let fine = ShardStats::default();
         assert_eq!(of(disk(500), disk(400), fine), 500);
         assert_eq!(of(disk(500), disk(30), fine), 30);
@@ -217,7 +235,7 @@ mod tests {
     fn a_large_disk_with_room_for_days_is_not_low() {
         let of = |free_bytes| {
             let log = Some(DiskSpace { total_bytes: 1 << 40, free_bytes });
-            Measured { log, index: None }.room(&ShardStats::default())
+            Measured { log, ..Measured::default() }.room(&ShardStats::default())
         };
         assert_eq!((of(50 << 30), of(9 << 30)), (DiskRoom::Enough, DiskRoom::Low));
     }

@@ -219,6 +219,9 @@ pub(crate) const START_BYTES: u64 = 4 * 1024 * 1024;
 /// How often the disks are measured: one that fills at a gigabyte a second is noticed with room left.
 pub(crate) const DISK_MEASURED_EVERY: Duration = Duration::from_secs(5);
 
+/// Fragments whose sizes are looked at each time: a millisecond of work, however many there are.
+pub(crate) const FRAGMENTS_SAMPLED: usize = 512;
+
 /// A disk is low when less than one part in this many is free, and less than [`DISK_LOW_BYTES`].
 pub(crate) const DISK_LOW_SHARE: u64 = 10;
 

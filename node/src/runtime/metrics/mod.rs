@@ -63,10 +63,12 @@ impl FragmentCounts {
         self.damaged.store(bulk.damaged_fragments(), Ordering::Relaxed);
     }
 
-    fn expose(&self, out: &mut Exposition) {
+    fn expose(&self, out: &mut Exposition, mean_bytes: u64) {
         let help = "Fragments of large values on this node's disk.";
         let held = self.held.load(Ordering::Relaxed) as f64;
         out.single("kvorum_fragments", Kind::Gauge, help, held);
+        let help = "Bytes of these fragments, by the sizes of a sample.";
+        out.single("kvorum_fragment_bytes", Kind::Gauge, help, held * mean_bytes as f64);
         let help = "Fragments that were found damaged or gone, to be computed anew.";
         let damaged = self.damaged.load(Ordering::Relaxed) as f64;
         out.single("kvorum_fragments_damaged_total", Kind::Counter, help, damaged);
