@@ -1,4 +1,4 @@
-//! Administration: the figures of nodes, buckets, access tokens, and repair.
+//! Administration: the figures of nodes, the members, buckets, access tokens, and repair.
 //!
 //! What is said to be the operator's needs the operator's certificate, and is refused to holders of tokens.
 
@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
-    Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, Diag,
-    Diagnosis, HintsAsk, HintsDone, Nothing, Repair, RepairDone, RepairTarget, Request,
-    RequestOptions, Response, StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke,
-    TokenTerms, Tokens, TombstonesDone,
+    Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeAsk,
+    ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, Diag, Diagnosis, HintsAsk,
+    HintsDone, Nothing, Repair, RepairDone, RepairTarget, Request, RequestOptions, Response,
+    StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
-use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
+use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 
 use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
@@ -20,7 +20,114 @@ use crate::error::{ErrorKind, OperationError};
 use crate::nodes::Insistence;
 use crate::transport::Purpose;
 
+/// The members of a cluster, its layout, and how far a change is, as one node knows them.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    /// That node.
+    pub told_by: NodeId,
+    /// Grows with everything that the members agree on. Of two answers the one with the higher epoch is the later one.
+    pub epoch: u64,
+    /// The lineage of the next layout.
+    pub lineage: u64,
+    /// The version of the next layout.
+    pub next_version: u64,
+    /// Whether a change is under way.
+    pub phase: ChangePhase,
+    /// The layout in force.
+    pub layout: Layout,
+    /// While copying the layout that is moved to, while handing over the one before.
+    pub other: Option<Layout>,
+    /// So many of the new owners are lost that the change has to be cancelled.
+    pub is_stuck: bool,
+    /// All members, also those without partitions and those that are gone.
+    pub members: Vec<ClusterMember>,
+}
+
+impl Cluster {
+    fn from_wire(told_by: NodeId, told: ClusterDone) -> Option<Cluster> {
+        let ClusterDone { epoch, lineage, next_version, phase, layout, other, is_stuck, members } =
+            told;
+        let layout = rmp_serde::from_slice(&layout).ok()?;
+        let other = other.map(|other| rmp_serde::from_slice(&other)).transpose().ok()?;
+        Some(Cluster {
+            told_by,
+            epoch,
+            lineage,
+            next_version,
+            phase,
+            layout,
+            other,
+            is_stuck,
+            members,
+        })
+    }
+
+    /// The layout that is being copied for, and is not in force yet.
+    pub fn target(&self) -> Option<&Layout> {
+        self.other.as_ref().filter(|_| self.phase == ChangePhase::Copying)
+    }
+
+    /// The layout that data moves from, and the one that it moves to. At rest both are the one in force.
+    pub fn course(&self) -> (&Layout, &Layout) {
+        match self.target() {
+            Some(target) => (&self.layout, target),
+            None => (self.other.as_ref().unwrap_or(&self.layout), &self.layout),
+        }
+    }
+
+    /// Whether one of these two layouts has a node.
+    pub fn places(&self, node: NodeId) -> bool {
+        let (from, to) = self.course();
+        from.member(node).or(to.member(node)).is_some()
+    }
+
+    /// A member by its id.
+    pub fn member(&self, id: NodeId) -> Option<&ClusterMember> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The name of a node; its id when it is unknown.
+    pub fn name_of(&self, id: NodeId) -> String {
+        self.member(id).map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+}
+
+/// The step that begins the move to a layout. Plan it from [`Cluster::layout`], with [`Cluster::lineage`] and [`Cluster::next_version`].
+pub fn move_to(layout: &Layout) -> ChangeStep {
+    let layout = rmp_serde::to_vec(layout).expect("a layout can be written to memory");
+    ChangeStep::Move { layout: layout.into() }
+}
+
 impl Client {
+    /// The members, the layout, and how far a change is, from any node. The operator's.
+    ///
+    /// # Errors
+    /// [`OperationError`]; [`Forbidden`](kvorum_protocol::RequestError::Forbidden) to holders of tokens.
+    pub async fn cluster(&self) -> Result<Cluster, OperationError> {
+        let request = |options| Request::Cluster(ClusterAsk { options });
+        let Reply { answer, node, attempts, operation } =
+            self.ask_with_options(request, false, only!(Response::Cluster)).await?;
+        let kind = ErrorKind::UnexpectedAnswer { node };
+        Cluster::from_wire(node, answer).ok_or(OperationError {
+            operation,
+            attempts,
+            retried: false,
+            kind,
+        })
+    }
+
+    /// Has the members agree on a step of a change. It returns when they have, not when the data has moved. A step may be repeated. The
+    /// operator's.
+    ///
+    /// # Errors
+    /// As for [`Client::cluster`]; [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when the step does not fit the
+    /// cluster as it is now.
+    pub async fn change(&self, step: ChangeStep) -> Result<Reply<()>, OperationError> {
+        let request = |options| Request::Change(ChangeAsk { step, options });
+        let accept = |response| matches!(response, Response::Done(_)).then_some(());
+        self.ask_with_options(request, true, accept).await
+    }
+
     /// The figures of one node, from that node.
     ///
     /// # Errors
@@ -220,6 +327,19 @@ impl Client {
         let operation = Client::draw_operation();
         let deadline = self.shared.deadline;
         let call = Call { is_write, ..Call::new(request, operation, deadline) };
+        self.shared.call(call, accept).await
+    }
+
+    /// Asks any node with a request that carries its operation id and its deadline.
+    async fn ask_with_options<T>(
+        &self,
+        request: impl FnOnce(RequestOptions) -> Request,
+        is_write: bool,
+        accept: impl Fn(Response) -> Option<T>,
+    ) -> Result<Reply<T>, OperationError> {
+        let operation = Client::draw_operation();
+        let request = request(RequestOptions::new(operation));
+        let call = Call { is_write, ..Call::new(request, operation, self.shared.deadline) };
         self.shared.call(call, accept).await
     }
 

@@ -404,11 +404,12 @@ pub(crate) fn is_large(value: &GetValue) -> bool {
 }
 
 /// Whether two nodes may carry out a request at once: it has an operation id and is not expensive. Of an upload that is begun twice one would be
-/// left over.
+/// left over, and two nodes that propose one change get in each other's way.
 fn can_be_hedged(request: &Request) -> bool {
     let is_expensive =
         matches!(request, Request::Repair(_) | Request::Why(_) | Request::Conflicts(_));
-    let is_for_one = is_expensive || matches!(request, Request::BeginUpload(_));
+    let is_for_one =
+        is_expensive || matches!(request, Request::BeginUpload(_) | Request::Change(_));
     request.options().is_some() && !is_for_one
 }
 
