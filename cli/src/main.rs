@@ -5,6 +5,7 @@
 
 mod args;
 mod bench;
+mod change;
 mod cluster;
 mod encoding;
 mod exit_code;

@@ -304,7 +304,8 @@ fn nobody_answers(found: &Found, causes: &[(Endpoint, String)]) -> Failure {
             "Start a cluster with `kv dev`, or name a node: --endpoint HOST:PORT or KVORUM_ENDPOINTS."
         }
         _ => {
-            "Check that a node runs there (`kv node start DIR`) and that this machine reaches its client port."
+            "Check that a node runs there (`kv node start DIR`) and that this machine reaches its client port. \
+             If these nodes were replaced, `kv cluster status --endpoint ID@HOST:PORT` at a new one prints the endpoints."
         }
     };
     failure.advise(advice)

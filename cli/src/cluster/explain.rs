@@ -6,11 +6,12 @@ use std::ffi::OsString;
 use std::future::Future;
 use std::os::unix::ffi::OsStringExt;
 
-use kvorum_client::{ErrorKind, OperationError, Topology};
+use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerFailure, RequestError};
 use kvorum_ring::NodeId;
 
+use crate::change::survey::lost_nodes;
 use crate::cluster::connect::together;
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
@@ -180,13 +181,16 @@ pub(crate) struct Told<T> {
     pub(crate) answer: Result<T, OperationError>,
 }
 
-/// The nodes to ask, in the order of their names: all, or the one with this name or id.
+/// The nodes to ask, in the order of their names: all that are not lost, or the one with this name or id.
 ///
 /// # Errors
 /// No node has this name or id.
-pub(crate) fn wanted(topology: &Topology, node: Option<&str>) -> Outcome<Vec<(NodeId, String)>> {
-    let is_meant = |name: &str, id: NodeId| {
-        node.is_none_or(|wanted| wanted == name || wanted == id.to_string())
+pub(crate) async fn wanted(client: &Client, node: Option<&str>) -> Outcome<Vec<(NodeId, String)>> {
+    let topology = client.topology();
+    let lost = lost_nodes(client).await;
+    let is_meant = |name: &str, id: NodeId| match node {
+        Some(wanted) => wanted == name || wanted == id.to_string(),
+        None => !lost.contains(&id),
     };
     let known = topology.nodes.iter().filter(|known| is_meant(&known.name, known.id));
     let mut nodes: Vec<(NodeId, String)> =

@@ -1,18 +1,21 @@
 //! The health of a cluster: the figures of every node, and the quorum of every partition.
 //!
 //! A partition has its quorum when one of its owners reaches enough of the others, whether or not this client reaches them. A node that answers
-//! its peers but not this client is up, and is named.
+//! its peers but not this client is up, and is named. While a change copies, a partition needs its quorum in both layouts.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, OperationError, Topology};
 use kvorum_protocol::message::{DiskRoom, PeerStatus, StatusDone};
-use kvorum_ring::NodeId;
+use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use crate::change::progress::Progress;
+use crate::change::survey::{is_gone, members_if_told};
 use crate::exit_code::ExitCode;
 use crate::output::units;
 
@@ -29,6 +32,8 @@ pub(crate) struct Health {
     pub(crate) nodes: Vec<NodeHealth>,
     /// The partitions.
     pub(crate) partitions: Partitions,
+    /// The roles of the members, and the change under way; `None` when they are not told, as to holders of tokens.
+    pub(crate) progress: Option<Progress>,
 }
 
 /// One node.
@@ -64,17 +69,20 @@ type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
     /// Judges every partition of every class by which of its owners reach each other.
-    fn judge(topology: &Topology, sights: &Sights) -> Partitions {
-        let layout = &topology.layout;
+    fn judge(layout: &Layout, target: Option<&Layout>, sights: &Sights) -> Partitions {
         let mut judged = Partitions::default();
         for class in layout.classes() {
             for partition in layout.partitions().partitions() {
-                let Some(preference) = layout.preference(class.id(), partition) else { continue };
-                let owners: Vec<NodeId> = preference.owners().collect();
-                let reached = sights.most_reached(&owners);
-                if reached == owners.len() {
+                let layouts = [layout].into_iter().chain(target);
+                let rows = layouts.filter_map(|layout| layout.preference(class.id(), partition));
+                let counts = rows.map(|row| {
+                    let owners: Vec<NodeId> = row.owners().collect();
+                    (sights.most_reached(&owners), owners.len())
+                });
+                let counts: Vec<(usize, usize)> = counts.collect();
+                if counts.iter().all(|(reached, owners)| reached == owners) {
                     judged.healthy += 1;
-                } else if reached > owners.len() / 2 {
+                } else if counts.iter().all(|(reached, owners)| *reached > owners / 2) {
                     judged.degraded += 1;
                 } else {
                     judged.below_quorum += 1;
@@ -157,6 +165,7 @@ impl Health {
             let (client, id) = (client.clone(), node.id);
             asking.spawn(async move { (id, client.status_of(id).await) });
         }
+        let cluster = members_if_told(client).await;
         let mut answers = Answers::new();
         while let Some(answer) = asking.join_next().await {
             // A task that panicked is a node without an answer. The panic was printed.
@@ -164,12 +173,20 @@ impl Health {
                 answers.insert(id, status);
             }
         }
-        Health::judge(&topology, answers)
+        Health::judge(&topology, cluster, answers)
     }
 
     /// Judges the answers.
-    fn judge(topology: &Topology, answers: Answers) -> Health {
-        let partitions = Partitions::judge(topology, &Sights::of(&answers));
+    fn judge(topology: &Topology, cluster: Option<Cluster>, mut answers: Answers) -> Health {
+        let is_gone = |node: &NodeId| {
+            cluster.as_ref().and_then(|cluster| cluster.member(*node)).is_some_and(is_gone)
+        };
+        let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
+        answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
+        let mut sights = Sights::of(&answers);
+        sights.taking.retain(|node| !is_gone(node));
+        let partitions =
+            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &sights);
         let names = |nodes: Vec<NodeId>| {
             let mut names: Vec<String> = nodes.iter().map(|node| topology.name_of(*node)).collect();
             names.sort();
@@ -177,6 +194,9 @@ impl Health {
         };
         let behind = behind(&answers);
         let told = answers.keys().map(|node| {
+            if is_gone(node) {
+                return (*node, (Vec::new(), vec![Trouble::Lost]));
+            }
             let (reached_by, doubted_by) = seen_by(*node, &answers);
             let (reached_by, doubted_by) = (names(reached_by), names(doubted_by));
             let behind = names(behind.get(node).cloned().unwrap_or_default());
@@ -193,7 +213,8 @@ impl Health {
             })
             .collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
-        Health { nodes, partitions }
+        let progress = cluster.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
+        Health { nodes, partitions, progress }
     }
 
     /// The exit code of `kv status`. A node in trouble degrades the cluster even if every partition has all its owners.
@@ -285,6 +306,8 @@ pub(crate) enum Trouble {
         /// The nodes that say so.
         seen_by: Vec<String>,
     },
+    /// It was named lost, and its partitions have no other owner in its place yet.
+    Lost,
     /// It answers other nodes, but not this client.
     NoAnswer {
         /// Those.
@@ -375,6 +398,7 @@ impl Trouble {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Trouble::Down { .. } => "down",
+            Trouble::Lost => "lost",
             Trouble::NoAnswer { .. } => "no_answer",
             Trouble::CutOff { .. } => "cut_off",
             Trouble::Refilling => "refilling",
@@ -391,6 +415,7 @@ impl Trouble {
     pub(crate) fn title(&self) -> &'static str {
         match self {
             Trouble::Down { .. } => "down",
+            Trouble::Lost => "lost",
             Trouble::NoAnswer { .. } => "no answer to us",
             Trouble::CutOff { .. } => "cut off from others",
             Trouble::Refilling => "refilling",
@@ -408,6 +433,7 @@ impl Trouble {
         match self {
             Trouble::Down { seen_by } if seen_by.is_empty() => "does not answer us".to_owned(),
             Trouble::Down { seen_by } => format!("seen down by us, {}", seen_by.join(", ")),
+            Trouble::Lost => "lost: its partitions lack a copy until it is replaced".to_owned(),
             Trouble::NoAnswer { reached_by } => {
                 format!("does not answer us, but {}", reached_by.join(", "))
             }
@@ -437,10 +463,14 @@ pub(crate) mod tests {
 
     use kvorum_client::{ErrorKind, OperationError, Topology};
     use kvorum_protocol::OperationId;
-    use kvorum_protocol::message::{DiskRoom, NodeStatus, PeerStatus, StatusDone, TopologyNode};
+    use kvorum_protocol::message::{
+        ChangePhase, DiskRoom, MemberState, NodeStatus, PeerStatus, StatusDone, TopologyNode,
+    };
     use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 
-    use super::{Answers, Health};
+    use super::{Answers, Health, Trouble};
+    use crate::change::sample::{layout_of, member, survey};
+    use crate::change::survey::Survey;
     use crate::exit_code::ExitCode;
 
     /// Three nodes, each an owner of everything.
@@ -537,7 +567,7 @@ pub(crate) mod tests {
 
     /// The exit code, and the troubles of each node.
     fn judged(answers: Answers) -> (ExitCode, Vec<Vec<&'static str>>) {
-        let health = Health::judge(&topology(), answers);
+        let health = Health::judge(&topology(), None, answers);
         let troubles = |node: &crate::cluster::health::NodeHealth| {
             node.troubles.iter().map(crate::cluster::health::Trouble::name).collect()
         };
@@ -550,10 +580,10 @@ pub(crate) mod tests {
         let mut answers = whole();
         cut(&mut answers, 1, 2);
         // The third reaches both, so it can coordinate.
-        let one_cut = Health::judge(&topology(), answers.clone());
+        let one_cut = Health::judge(&topology(), None, answers.clone());
         assert_eq!((one_cut.code(), one_cut.partitions.healthy), (ExitCode::Degraded, 16));
         cut(&mut answers, 1, 3);
-        assert_eq!(Health::judge(&topology(), answers.clone()).partitions.degraded, 16);
+        assert_eq!(Health::judge(&topology(), None, answers.clone()).partitions.degraded, 16);
         cut(&mut answers, 2, 3);
         assert_eq!(judged(answers), (ExitCode::BelowQuorum, vec![vec!["cut_off"]; 3]));
     }
@@ -563,7 +593,7 @@ pub(crate) mod tests {
         let mut answers = whole();
         silence(&mut answers, 2);
         silence(&mut answers, 3);
-        let health = Health::judge(&topology(), answers.clone());
+        let health = Health::judge(&topology(), None, answers.clone());
         assert_eq!((health.code(), health.partitions.healthy), (ExitCode::Degraded, 16));
         assert_eq!(judged(answers.clone()).1, [vec![], vec!["no_answer"], vec!["no_answer"]]);
         peer(&mut answers, 1, 2).up = false;
@@ -591,6 +621,28 @@ pub(crate) mod tests {
         peer(&mut answers, 1, 3).uncompared = false;
         status(&mut answers, 2).node.uptime_ms = 1_000;
         assert_eq!(judged(answers).1, [vec![], vec!["catching_up"], vec![]], "it started last");
+    }
+
+    #[test]
+    fn a_lost_node_is_named_until_it_is_replaced_and_a_change_needs_the_quorums_of_both_layouts() {
+        let mut survey = survey(3, 2);
+        member(&mut survey, 2).state = MemberState::Gone;
+        let mut answers = whole();
+        silence(&mut answers, 2);
+        let health = |survey: &Survey| {
+            Health::judge(&topology(), Some(survey.cluster.clone()), answers.clone())
+        };
+        let lost = health(&survey);
+        assert_eq!(
+            (lost.partitions.degraded, &lost.nodes[1].troubles[..]),
+            (64, &[Trouble::Lost][..])
+        );
+        survey.cluster.other = Some(layout_of(&survey, &[1, 4, 5]));
+        survey.cluster.phase = ChangePhase::Copying;
+        assert_eq!(health(&survey).code(), ExitCode::BelowQuorum, "nobody reaches n4 and n5");
+        survey.cluster.phase = ChangePhase::Resting;
+        (survey.cluster.layout, survey.cluster.other) = (layout_of(&survey, &[1, 3]), None);
+        assert_eq!((health(&survey).code(), health(&survey).nodes.len()), (ExitCode::Success, 2));
     }
 
     #[test]

@@ -52,6 +52,15 @@ pub(crate) fn duration(time: Duration) -> String {
     }
 }
 
+/// An estimated duration, with no more digits than it deserves: `40 s`, `9 min`, `5 h 10 min`.
+pub(crate) fn rough_duration(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ ..120 => format!("{} s", seconds.max(1)),
+        seconds @ ..7_200 => format!("{} min", (seconds + 30) / 60),
+        _ => duration(time),
+    }
+}
+
 /// Now, in milliseconds since 1970, by this machine's clock.
 pub(crate) fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

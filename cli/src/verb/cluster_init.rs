@@ -16,6 +16,7 @@ use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
+use crate::verb::cluster_change::ChangeVerb;
 
 /// The verbs of `kv cluster`.
 #[derive(Debug, Clone, Subcommand)]
@@ -23,6 +24,8 @@ pub(crate) enum ClusterVerb {
     /// Make certificates and one directory for each node, to be copied to its machine
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArguments),
+    #[command(flatten)]
+    Change(ChangeVerb),
 }
 
 const INIT_EXAMPLES: &str = "\

@@ -15,7 +15,7 @@ use crate::cluster::health::Health;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
-use crate::verb::{Version, status};
+use crate::verb::{Version, cluster_change, status};
 
 pub(crate) const DIAG_EXAMPLES: &str = "\
 Examples:
@@ -92,7 +92,11 @@ async fn cluster(options: &DiagArguments, output: Output, report: &mut Report) -
             "buckets": topology.buckets.keys().map(ToString::to_string).collect::<Vec<_>>(), "nodes": nodes,
         }),
     ));
-    report.push(("status", status::document(&topology, &Health::ask(&client).await)));
+    let health = Health::ask(&client).await;
+    report.push(("status", status::document(&topology, &health)));
+    if let Some(progress) = &health.progress {
+        report.push(("members", cluster_change::status::document(&client, progress)));
+    }
     let mut told = serde_json::Map::new();
     for node in &topology.nodes {
         let sections = match client.diagnosis_of(node.id, &[]).await {

@@ -93,7 +93,7 @@ async fn ask(client: &Client, nodes: &[(NodeId, String)], paused: Option<bool>) 
 
 async fn tell(options: &NodeArguments, paused: Option<bool>, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
-    let nodes = wanted(&client.topology(), options.node.as_deref())?;
+    let nodes = wanted(&client, options.node.as_deref()).await?;
     let told = ask(&client, &nodes, paused).await;
     let code = heard(&told, "ask for hints", &client.topology())?;
     print(&told, output)?;
@@ -103,7 +103,7 @@ async fn tell(options: &NodeArguments, paused: Option<bool>, output: Output) -> 
 /// Delivers all hints, and waits until none is left or the time is over.
 async fn drain(options: &NodeArguments, wait: Duration, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
-    let nodes = wanted(&client.topology(), options.node.as_deref())?;
+    let nodes = wanted(&client, options.node.as_deref()).await?;
     let end = Instant::now() + wait;
     let mut told = ask(&client, &nodes, Some(false)).await;
     let first = keys(&told);

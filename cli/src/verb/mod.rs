@@ -15,6 +15,7 @@ mod auth;
 pub(crate) mod bench;
 mod bucket;
 mod cert;
+mod cluster_change;
 pub(crate) mod cluster_init;
 mod conflicts;
 mod delete;
@@ -141,7 +142,7 @@ pub(crate) enum Verb {
     /// Run a cluster on this machine until Ctrl-C
     #[command(after_help = dev::DEV_EXAMPLES)]
     Dev(dev::DevArguments),
-    /// Make the directories of a new cluster
+    /// Make a cluster, and add, remove and replace its machines
     #[command(subcommand)]
     Cluster(cluster_init::ClusterVerb),
     /// Run a node
@@ -261,6 +262,9 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Version => version(output),
         Verb::Cluster(cluster_init::ClusterVerb::Init(options)) => {
             cluster_init::run(&options, output)
+        }
+        Verb::Cluster(cluster_init::ClusterVerb::Change(verb)) => {
+            wait(cluster_change::run(verb, output))
         }
         Verb::Node(node_start::NodeVerb::Start(options)) => node_start::run_node(&options, output),
         Verb::Sim(verb) => sim::run(verb, output),

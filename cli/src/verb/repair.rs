@@ -318,6 +318,10 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
     let client = connect(&options.connection, output).await?;
     let topology = client.topology();
     let node = named(&topology, &options.node)?;
+    if topology.layout.member(node).is_none() {
+        let failure = Failure::usage(format!("{} owns no partitions", topology.name_of(node)));
+        return Err(failure.advise("kv cluster status says what it is to the cluster."));
+    }
     let places = places_of(&topology, node, options.from);
     let mut signals = Signals::watch()?;
     let step =

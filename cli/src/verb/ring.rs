@@ -1,12 +1,16 @@
 //! `kv ring show|where`: how many partitions each node owns, and where a key is stored.
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
-use kvorum_client::Topology;
-use kvorum_ring::ReplicationClass;
+use kvorum_client::{Place, Topology};
+use kvorum_ring::{NodeId, ReplicationClass};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::args::{ConnectionArguments, KeyArguments};
+use crate::change::progress::{Progress, Role};
+use crate::change::survey::{is_gone, members_if_told};
 use crate::cluster::connect::connect;
 use crate::encoding::key_text;
 use crate::exit_code::ExitCode;
@@ -80,10 +84,14 @@ pub(super) async fn show(connection: &ConnectionArguments, output: Output) -> Ou
     let classes: Vec<Ownership> =
         layout.classes().map(|class| ownership(&topology, class)).collect();
     let name = layout.name();
+    let progress =
+        members_if_told(&client).await.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
+    let names = |role| progress.as_ref().map(|progress| progress.names(role));
     if output.is_json() {
         output.json(&serde_json::json!({
             "cluster": topology.cluster, "layout": name.to_string(),
             "partitions": layout.partitions().get(), "classes": classes,
+            "change": progress.as_ref().map(Progress::phase), "doors": names(Role::Door), "lost": names(Role::Lost),
         }))?;
         return Ok(ExitCode::Success);
     }
@@ -105,6 +113,14 @@ pub(super) async fn show(connection: &ConnectionArguments, output: Output) -> Ou
             units::count(most.into()),
             class.balance,
         ))?;
+    }
+    for (role, title) in [(Role::Door, "without partitions"), (Role::Lost, "lost")] {
+        if let Some(names) = names(role).filter(|names| !names.is_empty()) {
+            output.line(&format!("{title}: {}", names.join(", ")))?;
+        }
+    }
+    if let Some(notice) = progress.as_ref().and_then(Progress::notice) {
+        output.line(&notice)?;
     }
     Ok(ExitCode::Success)
 }
@@ -209,11 +225,19 @@ pub(super) async fn locate(
     let Some(place) = topology.place_of(&key.bucket, &key.key) else {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {}", key.bucket)));
     };
+    let cluster = members_if_told(&client).await;
+    let is_lost = |node: NodeId| {
+        cluster.as_ref().and_then(|cluster| cluster.member(node)).is_some_and(is_gone)
+    };
+    let next = cluster
+        .as_ref()
+        .and_then(|cluster| cluster.target()?.preference_of(place.class, place.hash));
+    let next: Vec<NodeId> = next.iter().flat_map(|row| row.owners()).collect();
     if output.is_json() {
-        let nodes = |nodes: &[kvorum_ring::NodeId]| -> Vec<_> {
+        let nodes = |nodes: &[NodeId]| -> Vec<_> {
             let named = nodes.iter().map(|node| {
                 json!({
-                    "name": topology.name_of(*node), "id": node.to_string(),
+                    "name": topology.name_of(*node), "id": node.to_string(), "lost": is_lost(*node),
                     "clients": topology.node(*node).map(|node| &node.client_address),
                 })
             });
@@ -222,7 +246,7 @@ pub(super) async fn locate(
         output.json(&json!({
             "key": key_text(&key.key), "bucket": key.bucket.to_string(), "hash": format!("{:032x}", place.hash.0),
             "partition": place.partition.0, "class": place.class.0,
-            "owners": nodes(&place.owners), "fallbacks": nodes(&place.fallbacks),
+            "owners": nodes(&place.owners), "fallbacks": nodes(&place.fallbacks), "next_owners": nodes(&next),
         }))?;
         return Ok(ExitCode::Success);
     }
@@ -235,6 +259,20 @@ pub(super) async fn locate(
         place.partition.0,
         topology.layout.partitions().get(),
     ))?;
+    output.table(&preference_table(&topology, &place, is_lost, style))?;
+    if !next.is_empty() {
+        let names: Vec<String> = next.iter().map(|node| topology.name_of(*node)).collect();
+        output.line(&format!("owners after the change that is under way: {}", names.join(", ")))?;
+    }
+    Ok(ExitCode::Success)
+}
+
+fn preference_table(
+    topology: &Topology,
+    place: &Place,
+    is_lost: impl Fn(NodeId) -> bool,
+    style: Style,
+) -> Table {
     let mut table = Table::new(&[
         ("", Align::Right),
         ("role", Align::Left),
@@ -245,7 +283,11 @@ pub(super) async fn locate(
     let owners = place.owners.iter().map(|node| ("owner", node));
     let nodes = owners.chain(place.fallbacks.iter().map(|node| ("fallback", node)));
     for (position, (role, node)) in nodes.enumerate() {
-        let role = if role == "owner" { style.good(role) } else { style.dim(role) };
+        let role = match role {
+            _ if is_lost(*node) => style.bad(&format!("{role}, lost")),
+            "owner" => style.good(role),
+            _ => style.dim(role),
+        };
         let known = topology.node(*node);
         table.row(vec![
             (position + 1).to_string(),
@@ -255,8 +297,7 @@ pub(super) async fn locate(
             known.map(|node| node.client_address.clone()).unwrap_or_default(),
         ]);
     }
-    output.table(&table)?;
-    Ok(ExitCode::Success)
+    table
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{ConnectionArguments, duration};
+use crate::change::survey::follow_members;
 use crate::cluster::connect::connect;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
@@ -124,6 +125,7 @@ pub(super) async fn run(options: &StatsArguments, output: Output) -> Outcome<Exi
     let only = options.node.as_deref().map(|node| named(&client.topology(), node)).transpose()?;
     let patience = options.connection.timeout;
     let mut signals = Signals::watch()?;
+    follow_members(&client);
     let mut earlier = Moment::ask(&client, only, patience).await;
     loop {
         tokio::select! {

@@ -8,6 +8,7 @@ use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
 use serde_json::{Value, json};
 
 use crate::args::ConnectionArguments;
+use crate::change::progress::{Progress, Role};
 use crate::cluster::connect::connect;
 use crate::cluster::health::{Health, NodeHealth, Trouble};
 use crate::exit_code::ExitCode;
@@ -44,6 +45,9 @@ pub(super) async fn run(connection: &ConnectionArguments, output: Output) -> Out
         topology.layout.name()
     ))?;
     output.table(&table(&health, style, units::now_ms()))?;
+    if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
+        output.line(&notice)?;
+    }
     output.line(&summary(&health, style))?;
     if output.is_verbose() && health.partitions.below_quorum > 0 {
         let named: Vec<String> =
@@ -55,11 +59,17 @@ pub(super) async fn run(connection: &ConnectionArguments, output: Output) -> Out
 
 /// The document of `--json`.
 pub(super) fn document(topology: &Topology, health: &Health) -> Value {
-    let nodes: Vec<Value> = health.nodes.iter().map(node_json).collect();
+    let nodes: Vec<Value> =
+        health.nodes.iter().map(|node| node_json(node, role(health, node))).collect();
     json!({
         "cluster": topology.cluster, "layout": topology.layout.name().to_string(),
         "state": state(health.code()), "partitions": health.partitions, "nodes": nodes,
+        "change": health.progress.as_ref().map(Progress::phase),
     })
+}
+
+fn role(health: &Health, node: &NodeHealth) -> Option<Role> {
+    health.progress.as_ref()?.role(node.id)
 }
 
 /// The cluster's state as a stable name.
@@ -132,11 +142,16 @@ fn table(health: &Health, style: Style, now_ms: u64) -> Table {
             Err(_) => {
                 let is_reached =
                     node.troubles.iter().any(|one| matches!(one, Trouble::NoAnswer { .. }));
-                row.push(if is_reached { style.warn("silent") } else { style.bad("down") });
+                let word = if node.troubles.contains(&Trouble::Lost) { "lost" } else { "down" };
+                row.push(if is_reached { style.warn("silent") } else { style.bad(word) });
                 row.resize(8, style.dim("-"));
             }
         }
-        row.push(remarks(node, now_ms).join(", "));
+        let role = role(health, node)
+            .filter(|role| matches!(role, Role::Joining | Role::Leaving | Role::Door));
+        let mut remarks = remarks(node, now_ms);
+        remarks.extend(role.map(|role| role.name().to_owned()));
+        row.push(remarks.join(", "));
         table.row(row);
     }
     table
@@ -201,7 +216,7 @@ fn certificate_fault(cause: &ConnectError) -> Option<String> {
     }
 }
 
-fn node_json(node: &NodeHealth) -> Value {
+fn node_json(node: &NodeHealth, role: Option<Role>) -> Value {
     let figures = node.status.as_ref().ok().map(|status| {
         let figures = &status.node;
         let tasks: Vec<Value> = status.tasks.iter().map(task_json).collect();
@@ -219,7 +234,7 @@ fn node_json(node: &NodeHealth) -> Value {
     let error = node.status.as_ref().err().map(ToString::to_string);
     json!({
         "name": node.name, "id": node.id.to_string(), "up": node.status.is_ok(), "error": error,
-        "believed_down_by": node.doubted_by, "figures": figures,
+        "role": role.map(Role::name), "believed_down_by": node.doubted_by, "figures": figures,
         "troubles": node.troubles.iter().map(trouble_json).collect::<Vec<_>>(),
     })
 }
@@ -324,7 +339,7 @@ mod tests {
     #[test]
     fn every_node_has_a_line_and_the_last_line_counts_the_partitions() {
         let partitions = Partitions { healthy: 200, degraded: 56, ..Partitions::default() };
-        let health = Health { nodes: vec![up("n1", 1), down("n2", 2)], partitions };
+        let health = Health { nodes: vec![up("n1", 1), down("n2", 2)], partitions, progress: None };
         let lines = table(&health, Style::plain(), 0).lines(Style::plain());
         assert_eq!(lines.len(), 3);
         assert!(lines[1].contains("1,234") && lines[1].ends_with("refilling"), "{}", lines[1]);

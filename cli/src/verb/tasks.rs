@@ -40,8 +40,8 @@ enum TasksVerb {
 /// Which kinds of work, and at which nodes.
 #[derive(Debug, Clone, Args)]
 struct KindArguments {
-    /// Only these kinds: hints, exchanges, repairs, reclaims, refills, scrubs, compactions, healings, collections, mendings
-    /// [default: all]
+    /// Only these kinds: hints, exchanges, repairs, reclaims, refills, scrubs, compactions, healings, collections, mendings,
+    /// moves [default: all]
     #[arg(value_name = "KIND", value_parser = kind)]
     pub(crate) kinds: Vec<TaskKind>,
     #[command(flatten)]
@@ -102,7 +102,7 @@ pub(super) async fn run(arguments: TasksArguments, output: Output) -> Outcome<Ex
 
 async fn tell(which: &NodeArguments, ask: &TasksAsk, output: Output) -> Outcome<ExitCode> {
     let client = connect(&which.connection, output).await?;
-    let nodes = wanted(&client.topology(), which.node.as_deref())?;
+    let nodes = wanted(&client, which.node.as_deref()).await?;
     let told = ask_each(&nodes, |node| {
         let (client, ask) = (client.clone(), ask.clone());
         async move { client.tasks_of(node, ask).await }
@@ -151,7 +151,7 @@ fn cells(task: &Task) -> [String; 6] {
     let done = match (task.total, task.kind) {
         (0, _) if task.steps == 0 => none(),
         (0, _) => units::plural(task.steps, "step"),
-        (total, TaskKind::Exchanges | TaskKind::Refills) => {
+        (total, TaskKind::Exchanges | TaskKind::Refills | TaskKind::Moves) => {
             format!("{} of {} partitions", units::count(task.done), units::count(total))
         }
         (total, kind) if kind.is_upkeep() => {

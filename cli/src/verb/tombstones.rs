@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use clap::Args;
 use kvorum_client::{OperationError, Topology};
-use kvorum_protocol::message::{ReclaimState, TombstonesDone, WaitingTombstones};
+use kvorum_protocol::message::{ChangePhase, ReclaimState, TombstonesDone, WaitingTombstones};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 use serde_json::{Value, json};
 
 use crate::args::ConnectionArguments;
+use crate::change::survey::members_if_told;
 use crate::cluster::connect::connect;
 use crate::cluster::explain;
 use crate::exit_code::ExitCode;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::output::{Align, Output, Table, units};
 
 /// Which nodes, and how to reach them. It needs the operator's certificate, or a cluster of `kv dev`.
@@ -50,26 +51,23 @@ struct Told {
 pub(super) async fn run(options: &TombstonesArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let topology = client.topology();
-    let is_meant = |name: &str, id: NodeId| {
-        let wanted = options.node.as_deref();
-        wanted.is_none_or(|wanted| wanted == name || wanted == id.to_string())
-    };
     let mut told = Vec::new();
-    for node in topology.nodes.iter().filter(|node| is_meant(&node.name, node.id)) {
-        let tombstones = client.tombstones_of(node.id).await;
-        told.push(Told { name: node.name.clone(), id: node.id, tombstones });
+    for (id, name) in explain::wanted(&client, options.node.as_deref()).await? {
+        told.push(Told { name, id, tombstones: client.tombstones_of(id).await });
     }
-    match (told.first(), told.iter().all(|told| told.tombstones.is_err())) {
-        (None, _) => {
-            let wanted = options.node.as_deref().unwrap_or_default();
-            return Err(Failure::usage(format!("no node of this cluster is called {wanted}")));
-        }
-        (Some(Told { tombstones: Err(error), .. }), true) => {
-            return Err(explain::operation("ask for tombstones", error, &topology));
-        }
-        _ => {}
+    if let Some(Told { tombstones: Err(error), .. }) = told.first()
+        && told.iter().all(|told| told.tombstones.is_err())
+    {
+        return Err(explain::operation("ask for tombstones", error, &topology));
     }
     print(&told, &topology, output)?;
+    if !output.is_json()
+        && members_if_told(&client)
+            .await
+            .is_some_and(|cluster| cluster.phase != ChangePhase::Resting)
+    {
+        output.line("none is reclaimed before the change of members is over: kv cluster status")?;
+    }
     let all = told.iter().all(|told| told.tombstones.is_ok());
     Ok(if all { ExitCode::Success } else { ExitCode::SomeSilent })
 }

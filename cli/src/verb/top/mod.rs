@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::args::ConnectionArguments;
+use crate::change::survey::follow_members;
 use crate::cluster::connect::connect;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
@@ -122,6 +123,7 @@ async fn look(
     patience: Duration,
     moments: mpsc::Sender<Moment>,
 ) {
+    follow_members(&client);
     let mut pause = interval.min(FIRST);
     while moments.send(Moment::ask(&client, None, patience).await).await.is_ok() {
         sleep(pause).await;
