@@ -184,6 +184,7 @@ fn answers_that_another_owner_might_not_give_open_the_breaker_and_others_do_not(
             let response = Box::new(Response::Error { error: refusal.clone() });
             let message = PeerMessage::Forwarded { response, stamp: 0 };
             scene.cluster.in_flight.push(Flight {
+                epoch: 0,
                 from: asked,
                 to: scene.stranger,
                 token,

@@ -34,6 +34,9 @@ pub(crate) struct Settings {
     pub(crate) ttl_ms: Option<u64>,
     /// Owners of each partition.
     pub(crate) owners: u8,
+    pub(crate) partitions: u32,
+    /// How many of the nodes, the last ones, the first layout does not name.
+    pub(crate) doors: usize,
 }
 
 impl Default for Settings {
@@ -41,7 +44,8 @@ impl Default for Settings {
         // Time stands still unless a test lets it pass, so nothing may wait for its turn.
         let engine = EngineOptions { pace: PaceOptions::unfelt(), ..EngineOptions::default() };
         let store = ShardOptions::small();
-        Settings { engine, store, rule: MergeRule::Siblings, ttl_ms: None, owners: 3 }
+        let rule = MergeRule::Siblings;
+        Settings { engine, store, rule, ttl_ms: None, owners: 3, partitions: 8, doors: 0 }
     }
 }
 
@@ -68,6 +72,8 @@ pub(crate) struct Node {
     /// What is on its disk about epochs, and what is written with the next sync.
     pub(crate) kept: Kept,
     pub(crate) keeping: Option<Arc<Kept>>,
+    /// What it says of its fragments when it adopts an epoch.
+    pub(crate) fragments: u64,
     run: u64,
 }
 
@@ -102,17 +108,21 @@ pub(crate) fn node_id(index: usize) -> NodeId {
 }
 
 pub(crate) fn view_of(nodes: usize, partitions: u32) -> ClusterView {
-    view_with(nodes, partitions, ReplicationClass::default())
+    view_with((nodes, 0), partitions, ReplicationClass::default())
 }
 
-fn view_with(nodes: usize, partitions: u32, class: ReplicationClass) -> ClusterView {
+fn view_with(
+    (nodes, doors): (usize, usize),
+    partitions: u32,
+    class: ReplicationClass,
+) -> ClusterView {
     let ids: Vec<NodeId> = (0..nodes).map(node_id).collect();
     let input = LayoutInput {
         lineage: 1,
         version: 1,
         partitions: PartitionCount::new(partitions).unwrap(),
         classes: vec![class],
-        members: ids.iter().map(|id| Member::new(*id)).collect(),
+        members: ids[..nodes - doors].iter().map(|id| Member::new(*id)).collect(),
     };
     let member = |id: &NodeId| MemberView {
         id: *id,
@@ -147,7 +157,7 @@ impl Cluster {
     pub(crate) fn with(nodes: usize, settings: Settings) -> Cluster {
         let Settings { rule, ttl_ms, owners, .. } = settings;
         let class = ReplicationClass::new(ClassId::default(), owners).unwrap();
-        let mut view = view_with(nodes, 8, class);
+        let mut view = view_with((nodes, settings.doors), settings.partitions, class);
         view.buckets.insert(bucket(), BucketSettings { rule, ttl_ms, ..Default::default() });
         let view = Arc::new(view);
         let mut cluster = Cluster {
@@ -175,6 +185,7 @@ impl Cluster {
                 ahead_ms: 0,
                 kept: Kept::new(0, view.epoch.clone()),
                 keeping: None,
+                fragments: 0,
                 run: 1,
             });
         }
@@ -269,7 +280,10 @@ impl Cluster {
                         self.verdicts.insert(number, verdict);
                     }
                     Effect::Keep(kept) => assert!(node.keeping.replace(kept).is_none()),
-                    Effect::Adopted(epoch) => assert_eq!(epoch.number, node.kept.epoch.number),
+                    Effect::Adopted(epoch) => {
+                        let (since, held) = (epoch.since, node.fragments);
+                        node.engine.handle(now, Input::Fragments { since, to_move: held, held });
+                    }
                     Effect::KeepUp(upkeep) => node.disk.keep_up(node.engine.time(now), upkeep),
                 }
                 continue;
@@ -378,9 +392,20 @@ impl Cluster {
         restarted.engine = engine.resume(restarted.kept.clone());
     }
 
+    /// A node loses its whole disk, and starts again with nothing.
+    pub(crate) fn wipe(&mut self, node: usize) {
+        self.kill(node);
+        let wiped = &mut self.nodes[node];
+        wiped.disk.wipe();
+        wiped.kept = Kept::new(wiped.run.into(), self.view.epoch.clone());
+        self.restart(node);
+    }
+
     /// A dead node starts again with what was durable.
     pub(crate) fn restart(&mut self, node: usize) {
         self.reboot(node);
+        let (since, held) = (self.nodes[node].kept.epoch.since, self.nodes[node].fragments);
+        self.tell(node, Input::Fragments { since, to_move: held, held });
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             if self.nodes[other].up {
                 self.tell(node, Input::PeerUp { node: node_id(other) });

@@ -6,6 +6,7 @@ mod actor_rule;
 mod any_input;
 mod breakers;
 mod bulk;
+mod changes;
 mod clocks;
 mod cluster;
 mod digests;
@@ -21,6 +22,8 @@ mod judging;
 mod listings;
 mod many;
 mod merging;
+mod move_rule;
+mod operator;
 mod orders;
 #[cfg(feature = "planted")]
 mod planted;

@@ -266,6 +266,7 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
         let message =
             PeerMessage::Fetched { outcome, refilling: false, handovers: 0, synced: true };
         cluster.in_flight.push(Flight {
+            epoch: 0,
             from: flight.to,
             to: owners[0],
             token: flight.token,
@@ -344,6 +345,7 @@ fn answers_that_nobody_waits_for_do_nothing() {
         let PeerMessage::Replicate { .. } = flight.message else { panic!("{flight:?}") };
         let message = PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, held_for: 0 };
         cluster.in_flight.push(Flight {
+            epoch: 0,
             from: flight.to,
             to: owners[0],
             token: flight.token,
@@ -382,6 +384,7 @@ fn a_retry_outlives_answers_that_do_not_fit_together() {
         let message =
             PeerMessage::Fetched { outcome, refilling: false, handovers: 0, synced: true };
         cluster.in_flight.push(Flight {
+            epoch: 0,
             from: flight.to,
             to: owners[1],
             token: flight.token,

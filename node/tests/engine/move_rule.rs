@@ -1,0 +1,288 @@
+//! The smallest move, disturbed in every way at every moment, over the real engine and the real store.
+//!
+//! Node 3 replaces node 2 in a cluster of three, which carries the whole protocol. An acknowledged value lies on two of the old owners only. A
+//! *moment* is a point of the undisturbed course at which some node's epoch, vote, duty or record has just changed. Every [`Fault`] strikes at
+//! every moment. After some of them, a client also writes through every node at every later moment, and reads through every node at once
+//! when the write is acknowledged. With `KVORUM_WHOLE_SCOPE` set it does so after all of them, which takes minutes.
+//!
+//! Judged are: one epoch for each number; no strict read misses an acknowledged write; the change ends; then the owners hold the last write,
+//! and nobody else holds anything.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kvorum_node::engine::EngineOptions;
+use kvorum_node::engine::planted::Planted;
+use kvorum_node::epoch::Epoch;
+use kvorum_protocol::message::{ChangeStep, Request, Response};
+use kvorum_protocol::{Key, Replaces};
+
+use crate::cluster::{Cluster, Flight, Settings, key, values};
+use crate::operator::losing;
+
+const NODES: usize = 4;
+
+/// Milliseconds in which nothing can happen, after which delayed messages arrive.
+const DELAY_MS: u64 = 1_500;
+
+/// Whether the node that is replaced still runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Replaced {
+    Alive,
+    Dead,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    /// What is on its way to a node, and what follows, is delayed.
+    Deafness(usize),
+    /// The same of what the first voter says to a node: it learns of epochs from the others, or late.
+    Lag(usize),
+    Crash(usize),
+    Wipe(usize),
+    /// Everything that is on its way is lost.
+    Loss,
+    /// An operator at this node cancels.
+    Cancel(usize),
+}
+
+impl Fault {
+    /// All that leave a copy of the value, and a majority of the voters.
+    fn all(replaced: Replaced) -> Vec<Fault> {
+        let is_alive = replaced == Replaced::Alive;
+        let mut all = vec![Fault::Loss, Fault::Cancel(1), Fault::Cancel(3)];
+        for node in (0..NODES).filter(|node| *node != 2 || is_alive) {
+            all.extend([Fault::Deafness(node), Fault::Crash(node)]);
+            all.extend((node > 0).then_some(Fault::Lag(node)));
+            all.extend((node == 3 || is_alive).then_some(Fault::Wipe(node)));
+        }
+        all
+    }
+}
+
+/// One course of events.
+#[derive(Clone)]
+struct Course {
+    cluster: Cluster,
+    key: Key,
+    /// The fault that delays messages, and for how long nothing has happened.
+    delay: Option<(Fault, u64)>,
+    chosen: BTreeMap<u64, Arc<Epoch>>,
+    /// The write, until it is answered.
+    write: Option<u64>,
+    reads: Vec<u64>,
+    /// What a strict read has to show.
+    acknowledged: &'static str,
+}
+
+impl Course {
+    fn new(replaced: Replaced, planted: Option<Planted>) -> Course {
+        let engine = EngineOptions { planted, ..Settings::default().engine };
+        let settings = Settings { engine, partitions: 1, doors: 1, ..Settings::default() };
+        let (mut cluster, key) = (Cluster::with(NODES, settings), key("k"));
+        cluster.kill(0);
+        cluster.put(1, &key, "old", Replaces::Latest);
+        cluster.restart(0);
+        if replaced == Replaced::Dead {
+            cluster.kill(2);
+            cluster.order(0, losing(&[2], false));
+        }
+        let step = cluster.moving(0, &[0, 1, 3]);
+        let order = cluster.order_request(step);
+        cluster.ask(0, order);
+        let (chosen, reads) = Default::default();
+        Course { cluster, key, delay: None, chosen, write: None, reads, acknowledged: "old" }
+    }
+
+    fn strike(&mut self, fault: Fault) {
+        let cluster = &mut self.cluster;
+        match fault {
+            Fault::Deafness(_) | Fault::Lag(_) => self.delay = Some((fault, 0)),
+            Fault::Crash(node) => {
+                cluster.kill(node);
+                cluster.restart(node);
+            }
+            Fault::Wipe(node) => cluster.wipe(node),
+            Fault::Loss => cluster.in_flight.clear(),
+            Fault::Cancel(node) => {
+                let order = cluster.order_request(ChangeStep::Cancel);
+                cluster.ask(node, order);
+            }
+        }
+        self.read();
+    }
+
+    fn write(&mut self, node: usize) {
+        let mut put = self.cluster.put_request(&self.key, "new", Replaces::Latest);
+        put.options.strict = true;
+        // Reads that began before may show either.
+        self.reads.clear();
+        self.write = Some(self.cluster.ask(node, Request::Put(put)));
+    }
+
+    fn running(&self) -> Vec<usize> {
+        (0..NODES).filter(|node| self.cluster.nodes[*node].up).collect()
+    }
+
+    fn read(&mut self) {
+        for node in self.running() {
+            let mut get = self.cluster.get_request(&self.key);
+            get.options.strict = true;
+            self.reads.push(self.cluster.ask(node, Request::Get(get)));
+        }
+    }
+
+    fn is_delayed(&self, flight: &Flight) -> bool {
+        match self.delay {
+            Some((Fault::Deafness(node), _)) => flight.to == node,
+            Some((Fault::Lag(node), _)) => (flight.from, flight.to) == (0, node),
+            _ => false,
+        }
+    }
+
+    /// One thing happens: a message arrives, else a disk syncs, else time passes.
+    fn step(&mut self) -> Result<(), String> {
+        let flight = self.cluster.in_flight.iter().position(|flight| !self.is_delayed(flight));
+        let unsynced = self.running().into_iter().find(|node| {
+            let node = &self.cluster.nodes[*node];
+            node.keeping.is_some() || node.disk.has_unsynced()
+        });
+        match (flight, unsynced) {
+            (Some(flight), _) => self.cluster.deliver(flight),
+            (None, Some(node)) => self.cluster.sync(node),
+            (None, None) => {
+                self.cluster.wait_ms(250);
+                let delay = self.delay.map(|(fault, ms)| (fault, ms + 250));
+                self.delay = delay.filter(|(_, ms)| *ms < DELAY_MS);
+            }
+        }
+        self.judge()
+    }
+
+    fn judge(&mut self) -> Result<(), String> {
+        for node in &self.cluster.nodes {
+            let epoch = node.engine.epoch();
+            let first = self.chosen.entry(epoch.number).or_insert_with(|| epoch.clone());
+            if !Arc::ptr_eq(first, epoch) && first != epoch {
+                return Err(format!("P10: two epochs under number {}", epoch.number));
+            }
+        }
+        for (request, response) in self.cluster.take_replies() {
+            let was_read = self.reads.contains(&request);
+            self.reads.retain(|read| *read != request);
+            match response {
+                Response::Get(done) if was_read => {
+                    let shown = values(&done);
+                    if !shown.iter().any(|value| value == self.acknowledged) {
+                        return Err(format!("P11: a strict read shows {shown:?}"));
+                    }
+                }
+                Response::Put(_) => {
+                    self.acknowledged = "new";
+                    self.read();
+                }
+                _ => {}
+            }
+            self.write = self.write.filter(|write| *write != request);
+        }
+        Ok(())
+    }
+
+    fn is_over(&self) -> bool {
+        let is_quiet = self.cluster.in_flight.is_empty() && self.delay.is_none();
+        let is_voting =
+            self.cluster.nodes.iter().any(|it| it.up && it.kept.vote.accepted.is_some());
+        let is_asked =
+            self.running().iter().any(|node| self.cluster.nodes[*node].engine.stats().requests > 0);
+        is_quiet && !is_voting && !is_asked && self.cluster.rests()
+    }
+
+    /// What tells one moment from the next.
+    fn state(&mut self) -> Vec<(u64, bool, bool, bool, bool)> {
+        let holders = self.cluster.holders(&self.key);
+        let state = |node: usize| {
+            let (epoch, kept) = (self.cluster.epoch(node), &self.cluster.nodes[node].kept);
+            let (promised, accepted) = (kept.vote.promised.is_some(), kept.vote.accepted.is_some());
+            (epoch.number, promised, accepted, kept.is_done(), holders.contains(&node))
+        };
+        (0..NODES).map(state).collect()
+    }
+
+    /// Goes on to the end. At each moment on the way `branch` is given a copy.
+    fn finish(
+        mut self,
+        mut branch: Option<&mut dyn FnMut(&Course) -> Result<(), String>>,
+    ) -> Result<(), String> {
+        let (mut last, until_ns) = (Vec::new(), self.cluster.now.after_ms(60_000));
+        while !self.is_over() {
+            if self.cluster.now.mono_ns > until_ns {
+                return Err("P19: the change does not end".to_owned());
+            }
+            if let Some(branch) = &mut branch
+                && std::mem::replace(&mut last, self.state()) != last
+            {
+                self.cluster.freeze();
+                branch(&self)?;
+                self.cluster.thaw();
+            }
+            self.step()?;
+        }
+        self.judge_end()
+    }
+
+    fn judge_end(mut self) -> Result<(), String> {
+        let gone = self.cluster.epoch(0).gone.clone();
+        let mut owners = self.cluster.owners_at(0, &self.key);
+        owners.retain(|node| !gone.contains(&self.cluster.nodes[*node].id));
+        let holders = self.cluster.holders(&self.key);
+        if !holders.iter().all(|node| owners.contains(node)) {
+            return Err(format!("P10: {holders:?} hold what {owners:?} own"));
+        }
+        let shown = values(&self.cluster.strict_get(0, &self.key));
+        match shown.iter().any(|value| value == self.acknowledged || value == "new") {
+            true => Ok(()),
+            false => Err(format!("P1: {shown:?} is left")),
+        }
+    }
+
+    fn copy(&self) -> Course {
+        self.cluster.thaw();
+        self.clone()
+    }
+}
+
+/// Says how many courses there are, or how the first violation came about.
+pub(crate) fn explore(replaced: Replaced, planted: Option<Planted>) -> Result<usize, String> {
+    let is_whole = std::env::var_os("KVORUM_WHOLE_SCOPE").is_some();
+    let (mut courses, mut moment) = (0, 0);
+    Course::new(replaced, planted).finish(Some(&mut |at| {
+        moment += 1;
+        for fault in Fault::all(replaced) {
+            let mut struck = at.copy();
+            struck.strike(fault);
+            let mut write = |later: &Course| {
+                later.running().into_iter().try_for_each(|node| {
+                    courses += 1;
+                    let mut course = later.copy();
+                    course.write(node);
+                    course.finish(None).map_err(|found| format!("{found}, writing at {node}"))
+                })
+            };
+            let writes = is_whole || fault == Fault::Lag(1) && moment % 4 == 0;
+            let found = struck.finish(if writes { Some(&mut write) } else { None });
+            found.map_err(|found| format!("{found}, after {fault:?} at moment {moment}"))?;
+            courses += 1;
+        }
+        Ok(())
+    }))?;
+    Ok(courses)
+}
+
+#[test]
+fn faults_at_any_moment_break_no_move() {
+    for replaced in [Replaced::Alive, Replaced::Dead] {
+        let courses = explore(replaced, None).unwrap();
+        println!("{replaced:?}: {courses} courses");
+        assert!(courses > 200, "{courses}");
+    }
+}
