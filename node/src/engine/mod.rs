@@ -581,8 +581,11 @@ impl Engine {
 /// Room for one more. Clients' requests, peers' requests and deliveries are bounded each by itself.
 impl Engine {
     fn request_room(&self) -> Result<(), RequestError> {
-        if self.stopped || self.view.epoch.gone.contains(&self.me) {
+        if self.stopped {
             return Err(RequestError::Stopping);
+        }
+        if self.view.epoch.gone.contains(&self.me) {
+            return Err(RequestError::Moved);
         }
         match self.machines.requests() < self.options.max_requests {
             true => Ok(()),

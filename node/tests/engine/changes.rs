@@ -50,7 +50,7 @@ fn a_cluster_grows_and_shrinks_and_keeps_every_record_on_its_owners_alone() {
     }
     assert_eq!(cluster.epoch(0).gone, [1, 2, 3, 4].map(node_id).into());
     let get = Request::Get(cluster.get_request(&keys[0]));
-    assert_eq!(error(cluster.call(1, get)), RequestError::Stopping, "who has left serves nobody");
+    assert_eq!(error(cluster.call(1, get)), RequestError::Moved, "who has left serves nobody");
 }
 
 #[test]

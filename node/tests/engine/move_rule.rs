@@ -87,6 +87,7 @@ impl Course {
             cluster.kill(2);
             cluster.order(0, losing(&[2], false));
         }
+        cluster.take_replies();
         let step = cluster.moving(0, &[0, 1, 3]);
         let order = cluster.order_request(step);
         cluster.ask(0, order);
