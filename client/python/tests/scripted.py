@@ -36,6 +36,9 @@ class Node:
         self.mute = 0
         """So many questions about the cluster get no answer."""
         self.features = 0
+        self.version = 1
+        """Of the layout that it tells."""
+        self._writers: list[asyncio.StreamWriter] = []
         self.endpoint = ""
         self._answer = answer
         self._refusal = refusal
@@ -43,16 +46,23 @@ class Node:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Node]:
         """The node, while it listens."""
-        server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        server = self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         self.endpoint = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         try:
             yield self
         finally:
             server.close()
 
+    def stop(self) -> None:
+        """Ends all connections and frees the port, as a killed process does."""
+        self._server.close()
+        for writer in self._writers:
+            writer.transport.abort()
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         answering: list[asyncio.Task[None]] = []
         self.connections += 1
+        self._writers.append(writer)
         number = self.connections
         try:
             while True:
@@ -89,7 +99,7 @@ class Node:
                 messages.TopologyNode(node.id, f"n{node.id[-1]}", "default", 100, "", node.endpoint, "", True)
                 for node in self.members
             )
-            name = messages.LayoutName(1, 1, bytes(32))
+            name = messages.LayoutName(1, self.version, bytes(32))
             # No layout that we know: any node will do.
             return messages.TopologyDone("test", self.id, nodes, name, b"\x91\x02", 1)
         self.asked.append(request)

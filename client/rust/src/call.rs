@@ -198,6 +198,9 @@ impl Shared {
                     Outcome::Silent(node, no_answer)
                 }
             };
+            if may_be_removed(&outcome) {
+                self.doubt_topology();
+            }
             match state.fail(outcome) {
                 Next::GiveUp => break,
                 again => next = state.pause(again, self.attempts),
@@ -438,6 +441,12 @@ fn lacks_bucket(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Answered(_, error) if *error.of_attempt() == RequestError::NoSuchBucket)
 }
 
+/// Whether the node may be a member no more. One that was removed and has not heard of it reaches nobody.
+fn may_be_removed(outcome: &Outcome) -> bool {
+    let Outcome::Answered(_, error) = outcome else { return false };
+    matches!(error.of_attempt(), RequestError::Unavailable { .. } | RequestError::Stopping)
+}
+
 /// Whether too few of the nodes that were to store something can.
 fn lacks_holders(outcome: &Outcome) -> bool {
     let Outcome::Answered(_, error) = outcome else { return false };
@@ -597,7 +606,8 @@ fn next_after(outcome: &Outcome) -> Next {
         Outcome::Answered(_, error) => match error.retry() {
             Retry::No => Next::GiveUp,
             Retry::After { ms } => again(u64::from(ms), false, is_of_one_node(error)),
-            Retry::AfterTopology => again(0, true, false),
+            // If a fresh topology prefers the same node, it is that node which is behind.
+            Retry::AfterTopology => again(0, true, true),
         },
         Outcome::Unexpected(_) | Outcome::Silent(_, NoAnswer::TooLong(_)) => Next::GiveUp,
         // After a lost connection the same node may be tried again, after silence it is avoided. The topology is not fetched first:
@@ -834,7 +844,7 @@ mod tests {
         let next = attempts.failed(Outcome::Answered(A, overloaded));
         assert_eq!(next, Next::Again { at_least: pause(70), refresh: false, elsewhere: true });
         let next = attempts.failed(Outcome::Answered(A, RequestError::WrongLayout));
-        assert_eq!(next, Next::Again { at_least: pause(0), refresh: true, elsewhere: false });
+        assert_eq!(next, Next::Again { at_least: pause(0), refresh: true, elsewhere: true });
         assert_eq!(attempts.failed(Outcome::Answered(A, RequestError::NoSuchBucket)), Next::GiveUp);
         for _ in 0..ATTEMPTS {
             attempts.begin(A);

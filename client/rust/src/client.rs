@@ -1,8 +1,12 @@
 //! A client of one cluster: its settings, its handle, and the topology by which it chooses nodes.
+//!
+//! The endpoints of the settings are needed once. From then on the client follows the members by itself, also while no request is made, so it
+//! outlives every machine that it was told of. A node that was removed may still tell the members of its day: those of the newest layout are
+//! remembered, and asked first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use kvorum_protocol::codec::Invalid;
@@ -14,7 +18,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{AccessToken, Actor, BucketName, Key, OperationId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::bucket::Bucket;
 use crate::connection::{Connection, NoAnswer};
@@ -48,6 +52,7 @@ pub struct Config {
     pub(crate) in_flight: usize,
     pub(crate) cut: Cut,
     pub(crate) is_direct: bool,
+    pub(crate) topology_age: Duration,
 }
 
 impl Config {
@@ -64,6 +69,7 @@ impl Config {
             in_flight: limits::IN_FLIGHT,
             cut: Cut::default(),
             is_direct: true,
+            topology_age: limits::TOPOLOGY_AGE,
         }
     }
 
@@ -122,6 +128,15 @@ impl Config {
         self
     }
 
+    /// The age at which the topology is fetched again, whether or not requests are made: [`limits::TOPOLOGY_AGE`](crate::limits::TOPOLOGY_AGE)
+    /// by default, and at least [`limits::TOPOLOGY_PAUSE`](crate::limits::TOPOLOGY_PAUSE). A client loses its cluster if all members that it
+    /// knows are replaced and switched off within this time.
+    #[must_use]
+    pub fn topology_age(mut self, age: Duration) -> Config {
+        self.topology_age = age.max(limits::TOPOLOGY_PAUSE);
+        self
+    }
+
     /// Cuts values elsewhere. For tests: nodes expect the default.
     #[doc(hidden)]
     #[must_use]
@@ -148,17 +163,22 @@ pub(crate) struct Shared {
     pub(crate) is_direct: bool,
     seeds: Vec<Endpoint>,
     known: Mutex<Known>,
+    topology_age: Duration,
     refreshing: Arc<AsyncMutex<()>>,
     /// Shifts the order of nodes for requests that may go to any of them.
     spread: AtomicUsize,
     /// A node could not be reached since the topology was fetched, which may list it as up.
     doubted: AtomicBool,
+    /// No request was made since [`Client::close`].
+    is_closed: AtomicBool,
 }
 
 /// The topology, and how it was fetched.
 #[derive(Debug, Clone)]
 struct Known {
     topology: Arc<Topology>,
+    /// The same, unless one with a later layout was fetched before.
+    newest: Arc<Topology>,
     since: Instant,
     /// The transport that the seed demands, or plaintext. It is used for all other nodes, too.
     transport: Option<Transport>,
@@ -184,11 +204,15 @@ impl Client {
             is_direct: config.is_direct,
             seeds: config.endpoints,
             known: Mutex::new(known),
+            topology_age: config.topology_age,
             refreshing: Arc::default(),
             spread: AtomicUsize::new(rand::random_range(0..limits::NODES)),
             doubted: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
         };
-        Ok(Client { shared: Arc::new(shared) })
+        let shared = Arc::new(shared);
+        tokio::spawn(follow_members(Arc::downgrade(&shared), config.topology_age));
+        Ok(Client { shared })
     }
 
     /// A bucket of this cluster. Only a request finds out whether it exists.
@@ -204,7 +228,7 @@ impl Client {
         Bucket { client: self.clone(), name }
     }
 
-    /// The last known topology. While requests are made it is at most about 30 seconds old.
+    /// The last known topology: at most about 30 seconds old while some node answers.
     pub fn topology(&self) -> Arc<Topology> {
         self.shared.known().topology
     }
@@ -221,6 +245,7 @@ impl Client {
     /// Closes all connections of this handle and its clones. Await it before the program ends: otherwise nodes that were reached over QUIC keep
     /// the connection for half a minute. Requests in flight fail. Later requests connect again.
     pub async fn close(&self) {
+        self.shared.is_closed.store(true, Ordering::Relaxed);
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
     }
 
@@ -238,6 +263,9 @@ impl Shared {
     /// The topology for a request. One that is old or doubted is fetched again in the background, and the request goes on with it: it is only
     /// a hint. With `refresh` the request waits for a new one until `end`, unless the known one was fetched a moment ago.
     pub(crate) async fn topology(self: &Arc<Self>, refresh: bool, end: Instant) -> Arc<Topology> {
+        if self.is_closed.load(Ordering::Relaxed) {
+            self.is_closed.store(false, Ordering::Relaxed);
+        }
         let known = self.known();
         let age = known.since.elapsed();
         let is_rested = age >= limits::TOPOLOGY_PAUSE;
@@ -248,7 +276,7 @@ impl Shared {
             return self.known().topology;
         }
         let is_doubted = is_rested && self.doubted.load(Ordering::Relaxed);
-        if (is_doubted || age >= limits::TOPOLOGY_AGE)
+        if (is_doubted || age >= self.topology_age)
             && let Ok(alone) = Arc::clone(&self.refreshing).try_lock_owned()
         {
             let shared = Arc::clone(self);
@@ -275,7 +303,7 @@ impl Shared {
         self.spread.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A node could not be reached: the next request has the topology fetched again.
+    /// A node could not be reached, or could not reach others: the next request has the topology fetched again.
     pub(crate) fn doubt_topology(&self) {
         self.doubted.store(true, Ordering::Relaxed);
     }
@@ -314,14 +342,18 @@ impl Shared {
         }
     }
 
-    /// Fetches the topology from any member that can be reached, else from the seeds. The guard keeps out others that would fetch it.
+    /// Fetches the topology from any member that can be reached, else from the seeds. An older layout than the newest is taken only if nobody
+    /// tells better. The guard keeps out others that would fetch it.
     async fn fetch_alone(&self, _alone: OwnedMutexGuard<()>) -> Result<(), OpenError> {
         self.doubted.store(false, Ordering::Relaxed);
         let known = self.known();
-        let mut members: Vec<&TopologyNode> = known.topology.nodes.iter().collect();
+        let mut members: Vec<&TopologyNode> = known.newest.nodes.iter().collect();
         let shift = self.next_spread() % members.len().max(1);
         members.rotate_left(shift);
         members.sort_by_key(|node| !node.up);
+        let is_other = |node: &&TopologyNode| known.newest.node(node.id).is_none();
+        members.extend(known.topology.nodes.iter().filter(is_other));
+        let mut outdated = None;
         for node in members {
             let Ok(connection) = self.reach(node, Purpose::Requests, Insistence::AnyNode).await
             else {
@@ -329,20 +361,52 @@ impl Shared {
             };
             let seed = Endpoint { transport: known.transport, ..Endpoint::unknown() };
             match fetch(&connection, &seed, limits::TOPOLOGY_PATIENCE).await {
-                Ok(known) => {
-                    self.remember(known);
+                Ok(fresh) if fresh.topology.is_behind(&known.newest) => outdated = Some(fresh),
+                Ok(fresh) => {
+                    self.remember(fresh);
                     return Ok(());
                 }
                 Err(NotFetched { is_silent: true, .. }) => self.nodes.abandon(&connection),
                 Err(_) => {}
             }
         }
-        self.remember(fetch_from(&self.nodes, &self.seeds, limits::CONNECT_PATIENCE).await?);
+        self.remember(match outdated {
+            Some(outdated) => outdated,
+            None => fetch_from(&self.nodes, &self.seeds, limits::CONNECT_PATIENCE).await?,
+        });
         Ok(())
     }
 
-    fn remember(&self, fresh: Known) {
+    /// Goes by this topology from now on, and lets go of the connections to nodes that are members no more.
+    fn remember(&self, mut fresh: Known) {
+        let newest = self.known().newest;
+        if fresh.topology.is_behind(&newest) {
+            fresh.newest = newest;
+        }
+        let listed = fresh.topology.nodes.iter().chain(&fresh.newest.nodes);
+        let members: BTreeSet<NodeId> = listed.map(|node| node.id).collect();
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = fresh;
+        self.nodes.keep(&members);
+        self.bulk.keep(&members);
+    }
+}
+
+/// Fetches the topology whenever no request has done so for `age`, as long as the client exists.
+async fn follow_members(shared: Weak<Shared>, age: Duration) {
+    let mut pause = age;
+    loop {
+        sleep(pause).await;
+        let Some(shared) = shared.upgrade() else { return };
+        pause = age.saturating_sub(shared.known().since.elapsed());
+        if !pause.is_zero() {
+            continue;
+        }
+        pause = age;
+        if !shared.is_closed.load(Ordering::Relaxed)
+            && let Err(error) = shared.refetch().await
+        {
+            tracing::debug!(%error, "the topology could not be fetched again");
+        }
     }
 }
 
@@ -405,7 +469,7 @@ async fn fetch(
         _ => seed.transport,
     };
     let topology = Arc::new(Topology::from_wire(told, buckets)?);
-    Ok(Known { topology, since: Instant::now(), transport })
+    Ok(Known { newest: Arc::clone(&topology), topology, since: Instant::now(), transport })
 }
 
 fn not_fetched(answer: Result<Response, NoAnswer>) -> NotFetched {
@@ -471,6 +535,12 @@ impl Topology {
             layout,
             buckets: buckets.collect(),
         })
+    }
+
+    /// Whether its layout came before that of another topology.
+    fn is_behind(&self, other: &Topology) -> bool {
+        let (own, other) = (self.layout.name(), other.layout.name());
+        (own.lineage, own.version) < (other.lineage, other.version)
     }
 
     /// A member by its id.

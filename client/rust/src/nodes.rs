@@ -4,7 +4,7 @@
 //! the background, for later requests. After a failed attempt the node rests for a moment, and until it is reached again, requests pass it
 //! over at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -81,6 +81,12 @@ impl Nodes {
 
     fn cluster(&self) -> Option<Arc<str>> {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Forgets all other nodes. The connection to each ends when the requests in flight on it have.
+    pub(crate) fn keep(&self, members: &BTreeSet<NodeId>) {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.retain(|node, _| members.contains(node));
     }
 
     /// Closes all connections over QUIC.

@@ -3,6 +3,10 @@
 The deadline of the caller covers everything: connecting, waiting, pauses and retries. Each attempt gets half of the time that is left, so
 that another node can be tried when one hangs. An attempt that takes much longer than usual is hedged: the operation is sent to another
 node as well, under the same id, and the first good answer counts.
+
+The endpoints of the settings are needed once. From then on the client follows the members by itself, also while no request is made, so it
+outlives every machine that it was told of. A node that was removed may still tell the members of its day: those of the newest layout are
+remembered, and asked first.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ import asyncio
 import contextlib
 import os
 import random
+import weakref
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
@@ -40,7 +45,7 @@ from kvorum.routing import Topology
 from kvorum.session import Session
 
 TOPOLOGY_AGE_S = 30.0
-"""The age at which the topology is fetched again."""
+"""The age at which the topology is fetched again, whether or not requests are made."""
 
 TOPOLOGY_PAUSE_S = 0.2
 """The shortest time between two fetches of the topology: failures must not add load."""
@@ -119,6 +124,10 @@ class _Home:
         self.asking = asyncio.Lock()
         """Held while the topology is fetched."""
         self.learning: asyncio.Task[None] | None = None
+        self.following: asyncio.TimerHandle | None = None
+        """When the age of the topology is looked at."""
+        self.topology: Topology | None = None
+        """The last one by which links were dropped."""
         self.is_closed = False
 
 
@@ -138,6 +147,8 @@ class Cluster:
         self._cluster = cluster
         self._plain = True
         self._topology: Topology | None = None
+        self._newest: Topology | None = None
+        """The same, unless one with a later layout was fetched before."""
         self._begin()
 
     def _begin(self) -> None:
@@ -149,7 +160,7 @@ class Cluster:
 
     def __getstate__(self) -> dict[str, Any]:
         """What is sent to another process."""
-        lasting = ("deadline_s", "_seeds", "_identity", "_token", "_cluster", "_plain", "_topology")
+        lasting = ("deadline_s", "_seeds", "_identity", "_token", "_cluster", "_plain", "_topology", "_newest")
         return {name: getattr(self, name) for name in lasting}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -165,7 +176,41 @@ class Cluster:
             for ended in [known for known in list(self._homes) if known.is_closed()]:
                 self._homes.pop(ended, None)
             home = self._homes[loop] = _Home()
+            self._follow_in(TOPOLOGY_AGE_S)
         return home
+
+    def _follow_in(self, pause_s: float) -> None:
+        """Has the topology fetched when it is old. The timer does not keep the client alive."""
+        own = weakref.ref(self)
+
+        def follow() -> None:
+            if (cluster := own()) is not None:
+                cluster._follow()
+
+        self.home.following = asyncio.get_running_loop().call_later(pause_s, follow)
+
+    def _follow(self) -> None:
+        left_s = self._told_at + TOPOLOGY_AGE_S - _now()
+        if left_s <= 0 and self._topology is not None and not self.home.asking.locked():
+            self.home.learning = asyncio.create_task(self._learn_again())
+        self._drop_former()
+        self._follow_in(left_s if left_s > 0 else TOPOLOGY_AGE_S)
+
+    def _member(self, node: bytes) -> messages.TopologyNode | None:
+        newest = self._newest or self.topology
+        return self.topology.nodes.get(node) or newest.nodes.get(node)
+
+    def _drop_former(self) -> None:
+        """Lets go of this loop's connections to nodes that are members no more."""
+        home = self.home
+        if home.topology is self._topology:
+            return
+        home.topology = self._topology
+        for node, link in list(home.links.items()):
+            if self._member(node) is None and link.opening is None:
+                del home.links[node]
+                if link.connection is not None:
+                    link.connection.retire()
 
     async def connect(self) -> None:
         """Fetches the topology from the first seed that gives it.
@@ -194,7 +239,7 @@ class Cluster:
                 link.connection = connection
             link.failure = None
             try:
-                return await self._learn_from(connection, CONNECT_PATIENCE_S)
+                return self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
                 failures.append(f"{seed}: its topology cannot be had: {error or type(error).__name__}")
             finally:
@@ -210,24 +255,32 @@ class Cluster:
         return self._topology
 
     async def refresh(self) -> Topology:
-        """Fetches the topology from any node that can be reached, else from the seeds. Concurrent callers share one fetch."""
+        """Fetches the topology from any node that can be reached, else from the seeds. An older layout than the newest is taken only if
+        nobody tells better. Concurrent callers share one fetch."""
         asked_at = _now()
         async with self.home.asking:
             if self._told_at > asked_at:
                 return self.topology
-            for node in self.topology.order(None, None, self.next_spread()):
+            newest, outdated = self._newest or self.topology, None
+            for node in dict.fromkeys([*newest.order(None, None, self.next_spread()), *self.topology.nodes]):
                 try:
                     connection = await self._reach(node, insists=False)
                 except KvorumError:
                     continue
                 try:
-                    await self._learn_from(connection, TOPOLOGY_PATIENCE_S)
-                    return self.topology
+                    fresh = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
+                    if fresh.version >= newest.version:
+                        self._remember(fresh)
+                        return fresh
+                    outdated = fresh
                 except Silent:
                     self.abandon(connection)
                 except (KvorumError, NotSent, Lost, TimeoutError):
                     continue
-            await self.connect()
+            if outdated is None:
+                await self.connect()
+            else:
+                self._remember(outdated)
             return self.topology
 
     async def call(
@@ -258,6 +311,8 @@ class Cluster:
         """Closes all connections. Requests that wait for an answer fail at once. Later requests connect again."""
         home = self._homes.pop(asyncio.get_running_loop(), _Home())
         home.is_closed = True
+        if home.following is not None:
+            home.following.cancel()
         if home.learning is not None:
             home.learning.cancel()
         for link in home.links.values():
@@ -285,7 +340,7 @@ class Cluster:
         with contextlib.suppress(KvorumError):
             await self.refresh()
 
-    async def _learn_from(self, connection: Connection, patience_s: float) -> None:
+    async def _fetch(self, connection: Connection, patience_s: float) -> Topology:
         told = await connection.ask(messages.GetTopology(), patience_s)
         listed = await connection.ask(messages.ListBuckets(), patience_s)
         for answer in (told, listed):
@@ -293,8 +348,17 @@ class Cluster:
                 raise answer.error
         if not isinstance(told, messages.TopologyDone) or not isinstance(listed, messages.Buckets):
             raise ProtocolError("no topology")
-        self._topology = Topology(told, listed.buckets)
-        self._told_at = _now()
+        return Topology(told, listed.buckets)
+
+    def _remember(self, fresh: Topology) -> None:
+        if self._newest is None or fresh.version >= self._newest.version:
+            self._newest = fresh
+        self._topology, self._told_at = fresh, _now()
+        self._drop_former()
+
+    def doubt(self) -> None:
+        """A node could not be reached, or could not reach others: the next request has the topology fetched again."""
+        self._doubted = True
 
     async def first_reachable(self, order: list[bytes], end: float) -> Connection:
         """The connection to the first of these nodes that can be reached.
@@ -316,7 +380,7 @@ class Cluster:
     async def _reach(self, node: bytes, insists: bool) -> Connection:
         """The connection to a node. A request that another node could serve, ``insists`` being false, waits for it only briefly; it is then
         opened in the background, for later requests."""
-        known = self.topology.nodes.get(node)
+        known = self._member(node)
         if known is None:
             raise ConnectError(f"{node.hex()}: no such node")
         link = self._link(node)
@@ -535,6 +599,9 @@ class _Operation:
         next_step = self._attempts.answered(node, answer.error)
         # If the topology lists the bucket, news of it has not reached this node yet.
         error = answer.error.refusal if isinstance(answer.error, EarlierAttemptUnknown) else answer.error
+        if isinstance(error, Unavailable | Stopping):
+            # A node that was removed and has not heard of it reaches nobody.
+            self._cluster.doubt()
         if isinstance(self._request, _PLACED) and isinstance(error, Unavailable | DiskFull):
             return None
         return Again(elsewhere=True) if isinstance(error, NoSuchBucket) and self._knows_bucket else next_step
@@ -613,7 +680,8 @@ class Attempts:
         advice = error.retry
         if advice is None:
             return None
-        return Again(advice.after_ms / 1000, advice.refresh, isinstance(error, _BETTER_ELSEWHERE))
+        # If a fresh topology prefers the same node, it is that node which is behind.
+        return Again(advice.after_ms / 1000, advice.refresh, advice.refresh or isinstance(error, _BETTER_ELSEWHERE))
 
     def silent(self, node: bytes, sent: bool, timed_out: bool) -> Again | None:
         """There was no answer."""

@@ -60,6 +60,7 @@ class Connection(asyncio.Protocol, Inherited):
         self._greeting: asyncio.Future[bytes] = loop.create_future()
         self._waiting: dict[int, asyncio.Future[messages.Response]] = {}
         self._last_id = 0
+        self._is_retired = False
         self._outgoing: list[bytes] = []
         self._places = asyncio.Semaphore(IN_FLIGHT)
         self._ended: asyncio.Future[None] = loop.create_future()
@@ -149,6 +150,8 @@ class Connection(asyncio.Protocol, Inherited):
                     return await answer
                 finally:
                     self._waiting.pop(request_id, None)
+                    if self._is_retired:
+                        self.retire()
         except TimeoutError:
             if answer is None:
                 raise NotSent from None
@@ -162,6 +165,12 @@ class Connection(asyncio.Protocol, Inherited):
             # A node that does not answer does not read either: a close that waits for pending writes would never end.
             self._transport.abort()
         self._end()
+
+    def retire(self) -> None:
+        """Closes the connection once no request waits for an answer."""
+        self._is_retired = True
+        if not self._waiting:
+            self.give_up()
 
     def descriptors(self) -> Iterable[int]:
         """Its socket, as long as it is open."""

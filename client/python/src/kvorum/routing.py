@@ -75,6 +75,8 @@ class Topology:
 
     def __init__(self, told: messages.TopologyDone, buckets: Iterable[messages.BucketDescription]) -> None:
         self.cluster: str = told.cluster_name
+        self.version: tuple[int, int] = (told.layout_name.lineage, told.layout_name.version)
+        """Of its layout; later ones are greater."""
         self.nodes: dict[bytes, messages.TopologyNode] = {node.id: node for node in told.nodes}
         self.buckets: dict[str, messages.BucketSettings] = {bucket.name: bucket.settings for bucket in buckets}
         try:

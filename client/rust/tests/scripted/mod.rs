@@ -63,6 +63,10 @@ pub(crate) struct Node {
     mute: AtomicUsize,
     /// It greets as a release without optional features.
     pub(crate) is_old: AtomicBool,
+    /// Connections that the client has ended.
+    ended: AtomicUsize,
+    /// What it tells of the cluster since a change.
+    changed: Mutex<Option<Arc<Shape>>>,
     serving: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -133,9 +137,17 @@ impl Cluster {
 
 impl Shape {
     pub(crate) fn new(cluster: &str, addresses: Vec<(NodeId, SocketAddr)>) -> Shape {
+        Shape::of_version(1, cluster, addresses)
+    }
+
+    pub(crate) fn of_version(
+        version: u64,
+        cluster: &str,
+        addresses: Vec<(NodeId, SocketAddr)>,
+    ) -> Shape {
         let input = LayoutInput {
             lineage: 1,
-            version: 1,
+            version,
             partitions: PartitionCount::new(16).expect("a power of two"),
             classes: vec![ReplicationClass::new(ClassId(0), 3).expect("three copies")],
             members: addresses.iter().map(|(id, _)| Member::new(*id)).collect(),
@@ -174,8 +186,31 @@ impl Shape {
 impl Node {
     pub(crate) fn new(id: NodeId, address: SocketAddr) -> Node {
         let (script, asked, serving) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (connections, last_on, mute, is_old) = Default::default();
-        Node { id, address, script, asked, connections, last_on, mute, is_old, serving }
+        let (connections, last_on, mute, is_old, ended, changed) = Default::default();
+        Node {
+            id,
+            address,
+            script,
+            asked,
+            connections,
+            last_on,
+            mute,
+            is_old,
+            ended,
+            changed,
+            serving,
+        }
+    }
+
+    /// Tells this of the cluster from now on.
+    pub(crate) fn tell(&self, shape: &Arc<Shape>) {
+        *self.changed.lock().expect("not poisoned") = Some(Arc::clone(shape));
+    }
+
+    /// How many of its connections the client has not ended.
+    pub(crate) fn open_connections(&self) -> usize {
+        let ended = self.ended.load(Ordering::Relaxed);
+        self.connections() - ended
     }
 
     /// What the node will do with its next requests.
@@ -299,11 +334,15 @@ pub(crate) async fn speak(
             }
         }
     }
+    node.ended.fetch_add(1, Ordering::Relaxed);
 }
 
 fn about_the_cluster(node: &Node, shape: &Shape, request: &Request) -> Option<Response> {
     match request {
-        Request::Topology(_) => Some(Response::Topology(shape.topology(node.id))),
+        Request::Topology(_) => {
+            let changed = node.changed.lock().expect("not poisoned");
+            Some(Response::Topology(changed.as_deref().unwrap_or(shape).topology(node.id)))
+        }
         Request::BucketList(_) => {
             let name = "default".parse().expect("a name");
             let buckets = vec![Bucket { name, settings: BucketSettings::default() }];

@@ -1,0 +1,123 @@
+"""A client follows its cluster through changes of members, and needs the endpoints of its settings only once."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from scripted import BUCKET, Node
+
+from kvorum import aio, cluster, errors, messages
+from kvorum.routing import Topology
+
+PUT = messages.PutDone(b"context", messages.Dot(1, 1), (), 2, 0, 2)
+
+Work = Callable[[list[Node], list[Node], aio.Client], Awaitable[None]]
+
+
+async def stored(_request: Any) -> Any:
+    return PUT
+
+
+def tell(nodes: list[Node], version: int, members: list[Node]) -> None:
+    for node in nodes:
+        node.version, node.members = version, members
+
+
+def play(work: Work, old_answer: Callable[[Any], Awaitable[Any]] = stored) -> None:
+    """Lets a client that was told of one node work with three old machines, which are the members, and three new ones."""
+
+    async def main() -> None:
+        old = [Node(old_answer, node=bytes(15) + bytes([number])) for number in (1, 2, 3)]
+        new = [Node(stored, node=bytes(15) + bytes([number])) for number in (4, 5, 6)]
+        async with AsyncExitStack() as stack:
+            for node in old + new:
+                await stack.enter_async_context(node.running())
+            tell(old, 1, old)
+            await work(old, new, await stack.enter_async_context(await aio.connect(old[0].endpoint)))
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+async def until(is_so: Callable[[], bool]) -> None:
+    while not is_so():
+        await asyncio.sleep(0)
+
+
+def test_an_idle_client_outlives_all_machines_that_it_was_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "TOPOLOGY_AGE_S", 0.05)
+
+    async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
+        tell(old + new, 2, new)
+        await until(lambda: new[0].id in client.topology.nodes)
+        for node in old:
+            node.stop()
+        assert await client.bucket().put(b"k", b"v") == PUT
+
+    play(work)
+
+
+@pytest.mark.parametrize("error", [errors.Moved(), errors.Stopping(), errors.Unavailable(2, 1, ())], ids=repr)
+def test_nodes_that_were_removed_lead_a_request_to_the_new_ones(error: errors.RequestError) -> None:
+    async def refuse(_request: Any) -> Any:
+        return error
+
+    async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
+        tell(old + new, 2, new)
+        assert await client.bucket().put(b"k", b"v") == PUT
+
+    play(work, refuse)
+
+
+def test_the_connection_to_a_former_member_ends_when_its_requests_have(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "HEDGES_SAVED", 0)
+    may_answer = asyncio.Event()
+
+    async def late(_request: Any) -> Any:
+        await may_answer.wait()
+        return PUT
+
+    async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
+        waiting = asyncio.ensure_future(client.bucket().put(b"k", b"v"))
+        await until(lambda: any(node.asked for node in old))
+        tell(old + new, 2, new)
+        await client.refresh_topology()
+        may_answer.set()
+        assert await waiting == PUT
+        assert not any(node.asked for node in new)
+        await until(lambda: all(node.ended == node.connections for node in old))
+
+    play(work, late)
+
+
+def test_an_owner_that_is_lost_for_good_is_passed_over() -> None:
+    vector = json.loads((Path(__file__).resolve().parents[3] / "protocol" / "vectors" / "routing-1.json").read_text())
+    known = next(key for key in vector["keys"] if key["class"] == 0 and key["bucket"] == "default")
+    _lost, *left = map(bytes.fromhex, known["owners"] + known["fallbacks"])
+    nodes = tuple(messages.TopologyNode(node, "n", "default", 100, "", "", "", True) for node in sorted(left))
+    layout, name = bytes.fromhex("".join(vector["layout_hex"])), messages.LayoutName(1, 1, bytes(32))
+    topology = Topology(messages.TopologyDone("test", left[0], nodes, name, layout, 1), [BUCKET])
+    request = messages.Get("default", bytes.fromhex(known["key_hex"]), messages.Options(bytes(16)))
+    assert topology.order(request, None, 0) == left
+
+
+def test_a_removed_node_that_returns_does_not_make_the_client_forget_the_members() -> None:
+    async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
+        tell(old + new, 2, new)
+        await client.refresh_topology()
+        # The endpoint of the settings comes back from an old disk, while the members say nothing.
+        tell(old, 1, old)
+        for node in new:
+            node.mute = 1_000
+        assert (await client.refresh_topology()).version == (1, 1), "nobody tells better"
+        for node in new:
+            node.mute = 0
+        while (await client.refresh_topology()).version != (1, 2):
+            await asyncio.sleep(0)
+
+    play(work)

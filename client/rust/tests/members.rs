@@ -1,0 +1,136 @@
+//! A client follows its cluster through changes of members, and needs the endpoints of its settings only once.
+#![allow(clippy::disallowed_methods)] // Tests of a client that has deadlines.
+
+mod scripted;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvorum_client::{Client, Config, Endpoint};
+use kvorum_protocol::message::RequestError;
+use kvorum_ring::NodeId;
+use scripted::{Cluster, Node, Reaction, Shape};
+
+/// Far longer than anything here takes on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// So long that no topology of a test gets old.
+const NEVER: Duration = Duration::from_secs(3_600);
+
+const OLD: Range<usize> = 0..3;
+const NEW: Range<usize> = 3..6;
+
+fn shape(version: u64, members: &[Arc<Node>]) -> Shape {
+    let addresses = members.iter().map(|node| (node.id, node.address)).collect();
+    Shape::of_version(version, "test", addresses)
+}
+
+fn tell(nodes: &[Arc<Node>], shape: Shape) {
+    let shape = Arc::new(shape);
+    nodes.iter().for_each(|node| node.tell(&shape));
+}
+
+/// Six machines of which the first three are members, and a client that was told of the first.
+async fn before(topology_age: Duration) -> (Vec<Arc<Node>>, Client) {
+    let nodes = Cluster::start(6).await.nodes;
+    tell(&nodes, shape(1, &nodes[OLD]));
+    let config = Config::new([Endpoint::loopback(nodes[0].address.port())]);
+    let client = Client::connect(config.topology_age(topology_age)).await.expect("it answers");
+    (nodes, client)
+}
+
+async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !is_so() {
+        assert!(begun.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Puts a key, and says at which position the node stands that answered.
+async fn put(client: &Client, key: String) -> usize {
+    let bucket = client.bucket("default").expect("a name");
+    bucket.put(key, "v").deadline(PATIENCE).send().await.expect("stored").node.0 as usize - 1
+}
+
+#[tokio::test]
+async fn an_idle_client_outlives_all_machines_that_it_was_told_of() {
+    let (nodes, client) = before(Duration::ZERO).await;
+    tell(&nodes, shape(2, &nodes[NEW]));
+    until("the new members", || client.topology().node(nodes[5].id).is_some()).await;
+    for node in &nodes[OLD] {
+        node.stop().await;
+    }
+    assert!(NEW.contains(&put(&client, "k".to_owned()).await));
+}
+
+#[tokio::test]
+async fn nodes_that_were_removed_lead_a_request_to_the_new_ones() {
+    let unavailable = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
+    for error in [RequestError::Moved, RequestError::Stopping, unavailable] {
+        let (nodes, client) = before(NEVER).await;
+        tell(&nodes, shape(2, &nodes[NEW]));
+        for node in &nodes[OLD] {
+            node.script(std::iter::repeat_n(Reaction::Fail(error.clone()), 100));
+        }
+        assert!(NEW.contains(&put(&client, "k".to_owned()).await), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_connection_to_a_former_member_ends_when_its_requests_have() {
+    let (nodes, client) = before(NEVER).await;
+    tell(&nodes, shape(2, &nodes[..1]));
+    client.refresh_topology().await.expect("fetched");
+    nodes[0].script([Reaction::Hang]);
+    let bucket = client.bucket("default").expect("a name");
+    let mut waiting = Box::pin(bucket.put("k", "v").deadline(PATIENCE).send());
+    let leaving = async {
+        until("the request", || !nodes[0].asked().is_empty()).await;
+        tell(&nodes, shape(3, &nodes[NEW]));
+        client.refresh_topology().await.expect("fetched");
+    };
+    tokio::select! {
+        () = leaving => assert_eq!(nodes[0].open_connections(), 1),
+        ended = &mut waiting => assert!(ended.is_ok(), "it was sent to a new member as well"),
+    }
+    drop(waiting);
+    until("the end", || nodes[OLD].iter().all(|node| node.open_connections() == 0)).await;
+}
+
+#[tokio::test]
+async fn an_owner_that_is_lost_for_good_is_passed_over() {
+    let (nodes, client) = before(NEVER).await;
+    let mut lost = shape(1, &nodes[OLD]);
+    lost.addresses.remove(0);
+    tell(&nodes, lost);
+    nodes[0].stop().await;
+    let topology = client.refresh_topology().await.expect("fetched");
+    assert!(topology.layout.member(NodeId(1)).is_some() && topology.node(NodeId(1)).is_none());
+    let bucket = client.bucket("default").expect("a name");
+    for number in 0..30 {
+        bucket.put(format!("k{number}"), "v").send().await.expect("stored");
+    }
+    assert!(nodes[0].asked().is_empty());
+}
+
+#[tokio::test]
+async fn a_removed_node_that_returns_does_not_make_the_client_forget_the_members() {
+    let (nodes, client) = before(NEVER).await;
+    tell(&nodes, shape(2, &nodes[NEW]));
+    client.refresh_topology().await.expect("fetched");
+    // The endpoint of the settings comes back from an old disk, while the members say nothing.
+    tell(&nodes[OLD], shape(1, &nodes[OLD]));
+    nodes[NEW].iter().for_each(|node| node.mute(usize::MAX));
+    let version = async || {
+        let fetched = client.refresh_topology().await;
+        fetched.map_or(0, |topology| topology.layout.name().version)
+    };
+    assert_eq!(version().await, 1, "nobody tells better");
+    nodes[NEW].iter().for_each(|node| node.mute(0));
+    let begun = Instant::now();
+    while version().await != 2 {
+        assert!(begun.elapsed() < PATIENCE, "the members are not asked any more");
+    }
+}
