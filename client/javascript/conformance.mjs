@@ -122,7 +122,7 @@ async function request(step, after) {
     get_batch: (retry) => [15, bucket, step.keys.map(valueOf), options(retry)],
     update: (retry) => [16, bucket, valueOf(step.key), native(step.change), options(retry)],
     read: (retry) => [11, bucket, valueOf(step.key), options(retry)],
-    create_bucket: () => [30, [bucket, [0, [step.rule ?? 1], null, null, null]]],
+    create_bucket: () => [30, [bucket, [(step.n ?? 3) === 3 ? 0 : step.n, [step.rule ?? 1], step.r ?? null, step.w ?? null, null]]],
     send: () => native(step.frame),
   };
   const bare = requests[step.op];

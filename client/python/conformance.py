@@ -182,7 +182,8 @@ class Runner:
         return self.bucket(step).get_batch([value_of(key) for key in step["keys"]], **self.settings(step, "r"))
 
     def do_create_bucket(self, step: Json) -> kvorum.BucketDescription:
-        settings = kvorum.BucketSettings(rule=kvorum.MergeRule(step.get("rule", 1)))
+        settings = kvorum.BucketSettings(rule=kvorum.MergeRule(step.get("rule", 1)), r=step.get("r"), w=step.get("w"))
+        settings = settings.with_n(step.get("n", 3))
         return self.client.create_bucket(step["bucket"], settings)
 
     def do_send(self, step: Json) -> Any:

@@ -119,6 +119,12 @@ pub const TEXT_BYTES: usize = 4 * 1024 * 1024;
 /// Buckets of one cluster: each is a cluster fact that every node holds in memory and gossips.
 pub const BUCKETS: usize = 4_096;
 
+/// Most copies of a bucket's keys. Each number costs a table in the layout, and five copies keep a majority when two machines are lost.
+pub const COPIES: u8 = 5;
+
+/// Fewest copies of a bucket that takes large values. Their fragments outlive two lost disks, and so must the record that names them.
+pub const LARGE_VALUE_COPIES: u8 = 3;
+
 /// Longest name of an access token in bytes.
 pub const TOKEN_NAME_BYTES: usize = 64;
 

@@ -69,6 +69,11 @@ const REQUESTS: &[&str] = &[
     "take-parts-request",
     "put-fragment-request",
     "locate-part-request",
+    "cluster-request",
+    "change-move-request",
+    "change-cancel-request",
+    "change-lose-request",
+    "change-add-class-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -103,6 +108,7 @@ const RESPONSES: &[&str] = &[
     "error-parts-missing",
     "error-replaced",
     "error-old-node",
+    "error-change-refused",
     "error-of-a-later-version",
     "done-response",
     "put-response",
@@ -134,6 +140,7 @@ const RESPONSES: &[&str] = &[
     "uploads-response",
     "get-large-response",
     "part-holders-response",
+    "cluster-response",
 ];
 
 /// The files of `samples::greetings`, in order.

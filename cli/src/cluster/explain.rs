@@ -120,6 +120,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest } => {
             Some("That node is of an older version, which cannot do this yet: update all nodes.")
         }
+        RequestError::InvalidArgument { argument: ArgumentKind::Copies } => {
+            Some("kv bucket ls tells n, which cannot be changed: put it into another bucket.")
+        }
         RequestError::ClockSkew { .. } => {
             Some("Set that node's clock right, or ask another owner.")
         }

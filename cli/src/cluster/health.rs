@@ -68,27 +68,27 @@ pub(crate) struct Partitions {
 type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
-    /// Judges every partition of every class by which of its owners reach each other.
+    /// Judges every partition by which of its owners reach each other, in the class in which it is worst off.
     fn judge(layout: &Layout, target: Option<&Layout>, sights: &Sights) -> Partitions {
         let mut judged = Partitions::default();
-        for class in layout.classes() {
-            for partition in layout.partitions().partitions() {
-                let layouts = [layout].into_iter().chain(target);
-                let rows = layouts.filter_map(|layout| layout.preference(class.id(), partition));
-                let counts = rows.map(|row| {
-                    let owners: Vec<NodeId> = row.owners().collect();
-                    (sights.most_reached(&owners), owners.len())
-                });
-                let counts: Vec<(usize, usize)> = counts.collect();
-                if counts.iter().all(|(reached, owners)| reached == owners) {
-                    judged.healthy += 1;
-                } else if counts.iter().all(|(reached, owners)| *reached > owners / 2) {
-                    judged.degraded += 1;
-                } else {
-                    judged.below_quorum += 1;
-                    if judged.first_below_quorum.len() < NAMED_PARTITIONS {
-                        judged.first_below_quorum.push(partition.0);
-                    }
+        for partition in layout.partitions().partitions() {
+            let layouts = [layout].into_iter().chain(target);
+            let rows = layouts.flat_map(|layout| {
+                layout.classes().filter_map(move |class| layout.preference(class.id(), partition))
+            });
+            let counts = rows.map(|row| {
+                let owners: Vec<NodeId> = row.owners().collect();
+                (sights.most_reached(&owners), owners.len())
+            });
+            let counts: Vec<(usize, usize)> = counts.collect();
+            if counts.iter().all(|(reached, owners)| reached == owners) {
+                judged.healthy += 1;
+            } else if counts.iter().all(|(reached, owners)| *reached > owners / 2) {
+                judged.degraded += 1;
+            } else {
+                judged.below_quorum += 1;
+                if judged.first_below_quorum.len() < NAMED_PARTITIONS {
+                    judged.first_below_quorum.push(partition.0);
                 }
             }
         }

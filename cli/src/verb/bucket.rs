@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use kvorum_client::{Client, OperationError, Topology};
+use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, MergeRule};
+use kvorum_protocol::{BucketName, MergeRule, RequestError, limits};
 use serde_json::{Value, json};
 
 use crate::args::{self, ConnectionArguments};
@@ -14,7 +14,7 @@ use crate::cluster::connect::connect;
 use crate::cluster::explain;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
-use crate::output::{Align, Output, Table};
+use crate::output::{Align, Output, Table, units};
 
 /// The verbs of `kv bucket`.
 #[derive(Debug, Clone, Subcommand)]
@@ -27,10 +27,19 @@ pub(crate) enum BucketVerb {
         /// What becomes of writes that did not see each other; fixed from then on
         #[arg(long, default_value = "siblings", value_name = "RULE", value_parser = rule_parser())]
         rule: MergeRule,
+        /// How many nodes keep each key, from 1 to 5; fixed from then on
+        #[arg(short, long, default_value_t = 3, value_name = "COUNT", value_parser = n_parser())]
+        n: u8,
     },
     /// Change a bucket's settings
     #[command(after_help = SET_EXAMPLES)]
-    Set(SettingsArguments),
+    Set {
+        #[command(flatten)]
+        settings: SettingsArguments,
+        /// Taken only to say that it cannot be changed
+        #[arg(short, long, hide = true)]
+        n: Option<u8>,
+    },
     /// Show a bucket's settings
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
@@ -51,6 +60,7 @@ const CREATE_EXAMPLES: &str = "\
 Examples:
   kv bucket create shop
   kv bucket create audit -w 3
+  kv bucket create ledger --n 5               five copies of each key: two machines may fail
   kv bucket create sessions --ttl 12h         kv put --ttl says otherwise for one value
   kv bucket create visits --rule counter      kv counter add, instead of kv put
   kv bucket create seen --rule lossy-lww      of concurrent writes one is kept, by the nodes' clocks
@@ -83,6 +93,10 @@ fn rule_parser() -> impl TypedValueParser<Value = MergeRule> {
     })
 }
 
+fn n_parser() -> impl TypedValueParser<Value = u8> {
+    clap::value_parser!(u8).range(1..=i64::from(limits::COPIES))
+}
+
 /// Arguments of `kv bucket create` and `kv bucket set`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SettingsArguments {
@@ -104,8 +118,14 @@ pub(crate) struct SettingsArguments {
 /// Runs one of the bucket verbs.
 pub(super) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
-        BucketVerb::Create { settings, rule } => create(&settings, rule, output).await,
-        BucketVerb::Set(options) => set(&options, output).await,
+        BucketVerb::Create { settings, rule, n } => create(&settings, rule, n, output).await,
+        BucketVerb::Set { settings, n: None } => set(&settings, output).await,
+        BucketVerb::Set { n: Some(_), .. } => Err(Failure::usage(
+            "n is fixed when a bucket is made",
+        )
+        .advise(
+            "Make another bucket with kv bucket create NAME --n COUNT, and write the keys there.",
+        )),
         BucketVerb::Show { name, connection } => {
             let client = connect(&connection, output).await?;
             let shown = client.show_bucket(name.clone()).await;
@@ -122,13 +142,36 @@ pub(super) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
     }
 }
 
-async fn create(options: &SettingsArguments, rule: MergeRule, output: Output) -> Outcome<ExitCode> {
+async fn create(
+    options: &SettingsArguments,
+    rule: MergeRule,
+    n: u8,
+    output: Output,
+) -> Outcome<ExitCode> {
     check_ttl(rule, options)?;
+    check_quorums(n, options)?;
+    let settings = BucketSettings { rule, ..BucketSettings::default() }.with_n(n);
+    let settings =
+        changed(settings.map_err(|invalid| Failure::usage(invalid.to_string()))?, options);
     let client = connect(&options.connection, output).await?;
-    let settings = changed(BucketSettings { rule, ..BucketSettings::default() }, options);
     let made = client.create_bucket(options.name.clone(), settings).await;
-    let made =
-        made.map_err(|error| failed(&client, &format!("create bucket {}", options.name), &error))?;
+    let made = made.map_err(|error| {
+        let failure = failed(&client, &format!("create bucket {}", options.name), &error);
+        match &error.kind {
+            ErrorKind::Answered {
+                error: RequestError::ChangeRefused { .. } | RequestError::OldNode { .. },
+                ..
+            } => failure.advise(format!(
+                "The first bucket with --n {n} changes the layout. kv cluster status tells what stands in the way."
+            )),
+            _ => failure,
+        }
+    })?;
+    for remark in
+        made.buckets.iter().flat_map(|made| remarks(&made.settings, members(&client.topology())))
+    {
+        output.remark(&remark);
+    }
     one(&client, &made.buckets, output)
 }
 
@@ -147,6 +190,7 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
         ));
     };
     check_ttl(known.settings.rule, options)?;
+    known.settings.n().map_or(Ok(()), |n| check_quorums(n, options))?;
     let settings = changed(known.settings.clone(), options);
     let changed = client.set_bucket(options.name.clone(), settings).await;
     let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
@@ -159,6 +203,42 @@ fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
         true => Err(Failure::usage(format!("values of a {} do not expire", rule.name()))),
         false => Ok(()),
     }
+}
+
+/// Refuses to wait for more nodes than keep a key.
+fn check_quorums(n: u8, options: &SettingsArguments) -> Outcome<()> {
+    for (name, quorum) in [('r', options.r), ('w', options.w)] {
+        if let Some(quorum) = quorum.filter(|quorum| *quorum > n) {
+            let message = format!("-{name} {quorum} is more than the bucket's n: give 1 to {n}");
+            return Err(Failure::usage(message));
+        }
+    }
+    Ok(())
+}
+
+/// What may surprise about a new bucket with another n than the usual one, in a cluster in which so many members hold data.
+fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
+    let Some(n) = settings.n().filter(|_| settings.n() != BucketSettings::default().n()) else {
+        return Vec::new();
+    };
+    let mut remarks = Vec::new();
+    if n == 1 {
+        remarks.push("one copy: a key is lost with its node's disk, and cannot be read while that node is down".to_owned());
+    }
+    if n > members {
+        let nodes = units::plural(members.into(), "node");
+        remarks.push(format!(
+            "the cluster has {nodes}: each keeps a copy, and there will be {n} when it has grown"
+        ));
+    }
+    for (requests, quorum) in [("reads", settings.r), ("writes", settings.w)] {
+        if let Some(quorum) = quorum.filter(|quorum| *quorum > members) {
+            remarks.push(format!(
+                "{requests} wait for {quorum} nodes, and fail until the cluster has as many"
+            ));
+        }
+    }
+    remarks
 }
 
 fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
@@ -201,10 +281,10 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
     ]);
     let style = output.style();
     for bucket in buckets {
-        let n = copies(bucket, topology);
-        let quorum = |set: Option<u8>| match (set, n) {
+        let n = bucket.settings.n();
+        let quorum = |set: Option<u8>| match (set, owners(bucket, topology)) {
             (Some(number), _) => number.to_string(),
-            (None, Some(n)) => style.dim(&(n / 2 + 1).to_string()),
+            (None, Some(owners)) => style.dim(&(owners / 2 + 1).to_string()),
             (None, None) => style.dim("majority"),
         };
         table.row(vec![
@@ -227,20 +307,21 @@ fn ttl(ttl_ms: u64) -> String {
     whole.map_or_else(String::new, |(ms, unit)| format!("{}{unit}", ttl_ms / ms))
 }
 
-/// How many copies the bucket's class keeps.
-fn copies(bucket: &Bucket, topology: &Topology) -> Option<u8> {
-    topology
-        .layout
-        .classes()
-        .find(|class| class.id() == bucket.settings.class)
-        .map(|class| class.n())
+/// How many members hold data, as far as a bucket can make use of them.
+fn members(topology: &Topology) -> u8 {
+    u8::try_from(topology.layout.members().len()).unwrap_or(u8::MAX)
+}
+
+/// How many nodes keep each key now: fewer than n in a cluster as small as that.
+fn owners(bucket: &Bucket, topology: &Topology) -> Option<u8> {
+    Some(bucket.settings.n()?.min(members(topology)))
 }
 
 fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
     let settings = &bucket.settings;
     json!({
         "name": bucket.name.as_str(), "rule": settings.rule.name(), "class": settings.class.0,
-        "n": copies(bucket, topology), "r": settings.r, "w": settings.w,
+        "n": settings.n(), "owners": owners(bucket, topology), "r": settings.r, "w": settings.w,
         "ttl_ms": settings.ttl_ms,
     })
 }
@@ -250,18 +331,51 @@ mod tests {
     use clap::Parser;
     use kvorum_protocol::message::BucketSettings;
 
-    use super::{BucketVerb, changed, ttl};
+    use super::{BucketVerb, changed, check_quorums, remarks, ttl};
     use crate::verb::{Arguments, Verb};
 
     #[test]
     fn what_is_not_named_stays_as_it_is() {
         let arguments =
             Arguments::try_parse_from(["kv", "bucket", "set", "shop", "-w", "3"]).expect("parses");
-        let Verb::Bucket(BucketVerb::Set(options)) = arguments.verb else { panic!("another verb") };
+        let Verb::Bucket(BucketVerb::Set { settings: options, .. }) = arguments.verb else {
+            panic!("another verb")
+        };
         let known =
             BucketSettings { r: Some(1), w: Some(2), ttl_ms: Some(5), ..BucketSettings::default() };
         let expected = BucketSettings { w: Some(3), ..known.clone() };
         assert_eq!(changed(known, &options), expected);
         assert_eq!(["30d", "90m", "1500ms"], [2_592_000_000, 5_400_000, 1_500].map(ttl));
+    }
+
+    #[test]
+    fn n_is_one_to_five_and_no_quorum_is_larger() {
+        let is_taken = |options: &str| {
+            let words = "kv bucket create shop".split(' ').chain(options.split(' '));
+            match Arguments::try_parse_from(words).map(|arguments| arguments.verb) {
+                Ok(Verb::Bucket(BucketVerb::Create { settings, n, .. })) => {
+                    check_quorums(n, &settings).is_ok()
+                }
+                _ => false,
+            }
+        };
+        assert_eq!(["--n 1", "-n 5 -w 5 -r 4", "-w 3"].map(is_taken), [true; 3]);
+        assert_eq!(
+            ["--n 0", "--n 6", "--n 2 -w 3", "--n 1 -r 2", "-w 4"].map(is_taken),
+            [false; 5]
+        );
+    }
+
+    #[test]
+    fn more_copies_than_nodes_are_remarked_on() {
+        let five = BucketSettings::default().with_n(5).expect("in range");
+        assert_eq!(remarks(&five, 5), [""; 0]);
+        assert_eq!(
+            remarks(&BucketSettings { w: Some(4), ..five }, 3),
+            [
+                "the cluster has 3 nodes: each keeps a copy, and there will be 5 when it has grown",
+                "writes wait for 4 nodes, and fail until the cluster has as many"
+            ]
+        );
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct PartitionArguments {
     /// The partition's number (kv ring where KEY tells it)
     #[arg(value_name = "PARTITION", value_parser = partition)]
     pub(crate) partition: PartitionId,
-    /// The replication class
+    /// The replication class: 0 for buckets with 3 copies, else their number of copies
     #[arg(long, value_name = "CLASS", default_value = "0", value_parser = class)]
     pub(crate) class: ClassId,
     /// Go on from here: the hash that a repair named when it was broken off

@@ -141,11 +141,14 @@ fn print(told: &[Told], topology: &Topology, output: Output) -> Outcome<()> {
         ("known for", Align::Right),
         ("state", Align::Left),
     ]);
-    for ((_, partition), row) in rows {
+    for ((class, partition), row) in rows {
         let (text, is_held_up) = describe(&row.state, |node| name_of(topology, node));
         let more = if row.more { " or more" } else { "" };
         table.row(vec![
-            partition.0.to_string(),
+            match class.0 {
+                0 => partition.0.to_string(),
+                class => format!("{} of class {class}", partition.0),
+            },
             format!("{}{more}", units::count(row.count)),
             units::duration(Duration::from_millis(row.for_ms)),
             if is_held_up { style.warn(&text) } else { text },

@@ -179,10 +179,12 @@ impl Client {
         self.ask_node(node, Request::Tombstones(Nothing {}), only!(Response::Tombstones)).await
     }
 
-    /// Creates a bucket.
+    /// Creates a bucket. It keeps three copies of each key unless the settings say otherwise: [`BucketSettings::with_n`].
     ///
     /// # Errors
-    /// [`OperationError`]; [`BucketExists`](kvorum_protocol::RequestError::BucketExists) when there is one of this name.
+    /// [`OperationError`]; [`BucketExists`](kvorum_protocol::RequestError::BucketExists) when there is one of this name;
+    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when it is the first with this number of copies, and the cluster cannot
+    /// change its layout now.
     pub async fn create_bucket(
         &self,
         name: BucketName,
@@ -192,7 +194,7 @@ impl Client {
         self.buckets(Request::BucketCreate(BucketSet { bucket }), true).await
     }
 
-    /// Changes a bucket's settings, except class and merge rule.
+    /// Changes a bucket's settings, except the number of copies and the merge rule.
     ///
     /// # Errors
     /// [`OperationError`].

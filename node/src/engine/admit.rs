@@ -272,8 +272,12 @@ impl Desk<'_> {
     /// Under other rules than siblings a value is part of what the store computes, and has to be in the record.
     fn check_begin(&self, begin: &BeginUpload) -> Result<Write, RequestError> {
         let place = self.view.place(&begin.bucket, &begin.key)?;
-        if self.view.bucket(&begin.bucket)?.rule != MergeRule::Siblings {
+        let settings = self.view.bucket(&begin.bucket)?;
+        if settings.rule != MergeRule::Siblings {
             return Err(invalid(ArgumentKind::Rule));
+        }
+        if settings.n().is_some_and(|n| n < bounds::LARGE_VALUE_COPIES) {
+            return Err(invalid(ArgumentKind::Copies));
         }
         self.view.knows(Features::LARGE_VALUES)?;
         let change = Change::Begin { begun_ms: self.clocks.written_ms(self.now) };

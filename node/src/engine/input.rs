@@ -17,6 +17,9 @@ pub struct ClientId(pub u64);
 impl ClientId {
     /// Stands for this node's own machine of large values.
     pub const BULK: ClientId = ClientId(u64::MAX);
+
+    /// Stands for this node's own keeper of buckets, which asks for the classes that they need.
+    pub const CLUSTER: ClientId = ClientId(u64::MAX - 1);
 }
 
 /// One thing that happened. The set is closed: an engine learns of the world in no other way.

@@ -223,17 +223,17 @@ fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
 /// Whether clients should be sent to this node, and why, in a line.
 ///
 /// What all nodes see alike must not take all of them out of service: a few partitions without a quorum do not count, only
-/// that this node reaches none for most.
+/// that this node reaches none for most. Nor do buckets with one or two copies, which lose theirs with any node.
 fn readiness(figures: &Figures) -> Result<String, String> {
-    let PartitionFigures { all, below_quorum, .. } = figures.partitions;
+    let PartitionFigures { all, unserved, .. } = figures.partitions;
     if figures.is_stopping {
         return Err("stopping: it takes no new requests\n".to_owned());
     }
     if figures.node.refilling {
         return Err("refilling: it lost records, and the other owners give them back\n".to_owned());
     }
-    let served = all.saturating_sub(below_quorum);
-    if served < below_quorum {
+    let served = all.saturating_sub(unserved);
+    if served < unserved {
         return Err(format!("below quorum: it reaches one for {served} of {all} partitions\n"));
     }
     Ok(format!("ready: it reaches a quorum for {served} of {all} partitions\n"))
@@ -344,7 +344,12 @@ mod tests {
     fn a_node_is_ready_while_it_reaches_quorums_for_most_partitions() {
         let told = |below_quorum, refilling, is_stopping| {
             let mut figures = Figures::sample();
-            figures.partitions = PartitionFigures { all: 64, degraded: 64, below_quorum };
+            figures.partitions = PartitionFigures {
+                all: 64,
+                degraded: 64,
+                below_quorum: 64,
+                unserved: below_quorum,
+            };
             (figures.node.refilling, figures.is_stopping) = (refilling, is_stopping);
             readiness(&figures)
         };

@@ -149,6 +149,12 @@ pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two attempts to connect.
 pub const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
+/// New buckets that wait for their class to come into the layout. That takes some syncs, and happens four times in a cluster's life.
+pub const BUCKETS_AWAITING_CLASS: usize = 64;
+
+/// How long they wait, in milliseconds: less than a client gives its first attempt, so that it hears why there is no bucket.
+pub const ADD_CLASS_WITHIN_MS: u32 = 4_000;
+
 /// A connection that hears nothing for so long is lost. Shorter would mistake a pause of a busy machine for death.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -662,6 +662,9 @@ pub enum Invalid {
     /// See [`Key`](crate::Key).
     #[error("a key is 1 to 4,096 bytes long")]
     Key,
+    /// A bucket keeps 1 to [`limits::COPIES`] copies.
+    #[error("a bucket keeps 1 to 5 copies")]
+    Copies,
     /// A record key starts with a space of keys that does not exist, or ends early.
     #[error("not a record key")]
     RecordKey,

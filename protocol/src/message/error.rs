@@ -427,10 +427,10 @@ crate::wire_enum! {
         #[error("the deadline is zero or over a minute")]
         4 = Deadline,
         /// The replication class does not exist.
-        #[error("no such replication class")]
+        #[error("no such replication class: a bucket keeps 1 to 5 copies")]
         5 = Class,
         /// A setting that is fixed when the bucket is made.
-        #[error("the class and the merge rule of a bucket cannot be changed")]
+        #[error("the number of copies and the merge rule of a bucket cannot be changed")]
         6 = FixedSetting,
         /// A delete that replaces nothing, or of a key that holds nothing.
         #[error("there is nothing to delete")]
@@ -477,6 +477,9 @@ crate::wire_enum! {
         /// What is said about the value is too long, names a tag twice or not at all, or holds control characters.
         #[error("a description over 4 KiB, with an empty type, a tag twice or without a name, or control characters")]
         21 = About,
+        /// An upload into a bucket that keeps fewer than [`limits::LARGE_VALUE_COPIES`] copies.
+        #[error("a value over 1 MiB needs a bucket with 3 copies or more")]
+        22 = Copies,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

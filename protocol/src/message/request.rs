@@ -1,7 +1,8 @@
 //! What a client asks, and the settings of buckets.
 
 use bytes::Bytes;
-use kvorum_ring::ClassId;
+use kvorum_ring::limits::DEFAULT_REPLICAS;
+use kvorum_ring::{ClassId, ReplicationClass};
 
 use super::change::{ChangeAsk, ClusterAsk};
 use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
@@ -14,7 +15,7 @@ use super::upload::{
 use super::why::Why;
 use crate::about::About;
 use crate::access::{TokenCreate, TokenRevoke};
-use crate::codec::{self, DecodeError, Reader, Surplus, Wire, Writer};
+use crate::codec::{self, DecodeError, Invalid, Reader, Surplus, Wire, Writer};
 use crate::context::Context;
 use crate::key::{BucketName, Key};
 use crate::limits;
@@ -586,7 +587,7 @@ impl MergeRule {
 /// The settings of a bucket. Fields of later versions are kept, so that an older node does not strip a setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct BucketSettings {
-    /// The replication class: how many owners its keys have. Fixed when the bucket is made.
+    /// The replication class: how many owners its keys have ([`BucketSettings::with_n`]). Fixed when the bucket is made.
     pub class: ClassId,
     /// How concurrent versions are merged. Fixed when the bucket is made.
     pub rule: MergeRule,
@@ -602,6 +603,30 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
+    /// The same with `n` copies of each key. A cluster with fewer members keeps one on each, and more as it grows.
+    ///
+    /// ```
+    /// let settings = kvorum_protocol::BucketSettings::default();
+    /// assert_eq!(settings.n(), Some(3));
+    /// assert_eq!(settings.with_n(5).map(|settings| settings.n()), Ok(Some(5)));
+    /// ```
+    ///
+    /// # Errors
+    /// [`Invalid::Copies`] unless `n` is from 1 to [`limits::COPIES`].
+    pub fn with_n(self, n: u8) -> Result<BucketSettings, Invalid> {
+        let class = ReplicationClass::with_copies(n).ok().filter(|_| n <= limits::COPIES);
+        Ok(BucketSettings { class: class.ok_or(Invalid::Copies)?.id(), ..self })
+    }
+
+    /// How many copies of each key its class keeps; `None` for a class that this version does not know.
+    pub fn n(&self) -> Option<u8> {
+        match self.class.0 {
+            0 => Some(DEFAULT_REPLICAS),
+            DEFAULT_REPLICAS => None,
+            n => Some(n).filter(|n| *n <= limits::COPIES),
+        }
+    }
+
     /// The encoding, which is the body of a cluster fact.
     pub fn to_bytes(&self) -> Bytes {
         codec::encode(self)

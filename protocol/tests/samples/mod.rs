@@ -2,6 +2,7 @@
 
 #![allow(dead_code)] // Each test target uses a part.
 
+mod change;
 pub(crate) mod why;
 
 use bytes::Bytes;
@@ -11,17 +12,17 @@ use kvorum_protocol::mergeable::{
 };
 use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, BatchGet, BatchGetDone, BatchPut, BatchPutDone, BeginUpload,
-    Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, Delete, Diag, DiagSection,
-    Diagnosis, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue,
-    Greeting, Hello, HintsAsk, HintsDone, LayoutLabel, LimitKind, List, ListDone, ListItem,
-    ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause,
-    OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem,
-    PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
-    RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response, SealPart,
-    Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk,
-    TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone,
-    TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads,
-    WaitingTombstones, Welcome, Why,
+    Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeRefusal, Delete, Diag,
+    DiagSection, Diagnosis, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange,
+    GetValue, Greeting, Hello, HintsAsk, HintsDone, LayoutLabel, LimitKind, List, ListDone,
+    ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload,
+    OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone,
+    PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding,
+    RepairTarget, RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response,
+    SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus,
+    TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
+    TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts,
+    Uploads, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -347,7 +348,7 @@ pub(crate) fn requests() -> Vec<Request> {
         }),
         Request::GetStored(Get::new(bucket(), key("greeting"), options())),
     ];
-    requests.extend(of_uploads());
+    requests.extend(of_uploads().into_iter().chain(change::requests()));
     requests
 }
 
@@ -749,6 +750,7 @@ pub(crate) fn errors() -> Vec<RequestError> {
         RequestError::PartsMissing { numbers: vec![0, 300] },
         RequestError::Replaced,
         RequestError::OldNode { node: "n2".to_owned() },
+        RequestError::ChangeRefused { reason: ChangeRefusal::NoMajority { needed: 2, got: 1 } },
         RequestError::Other(200),
     ]
 }
@@ -808,6 +810,7 @@ pub(crate) fn responses() -> Vec<Response> {
         Response::Stored(get_done()),
     ]);
     responses.extend(answers_of_uploads());
+    responses.push(Response::Cluster(change::cluster_done()));
     responses
 }
 

@@ -195,15 +195,16 @@ class Client:
     async def create_bucket(
         self, name: str, settings: messages.BucketSettings | None = None
     ) -> messages.BucketDescription:
-        """Creates a bucket.
+        """Creates a bucket. It keeps three copies of each key unless the settings say otherwise: ``BucketSettings().with_n(5)``.
 
         :raises BucketExists: when there is one of this name.
+        :raises ChangeRefused: when it is the first with this number of copies, and the cluster cannot change its layout now.
         """
         bucket = messages.BucketDescription(check_bucket(name), settings or messages.BucketSettings())
         return (await self._core.call(messages.CreateBucket(bucket), messages.Buckets)).buckets[0]
 
     async def set_bucket(self, name: str, settings: messages.BucketSettings) -> messages.BucketDescription:
-        """Changes a bucket's settings, except replication class and merge rule."""
+        """Changes a bucket's settings, except the number of copies and the merge rule."""
         bucket = messages.BucketDescription(check_bucket(name), settings)
         return (await self._core.call(messages.SetBucket(bucket), messages.Buckets)).buckets[0]
 

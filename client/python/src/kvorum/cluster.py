@@ -92,6 +92,7 @@ _WRITES = (
     messages.Update,
     messages.CreateBucket,
     messages.SetBucket,
+    messages.ChangeCluster,
     messages.FinishUpload,
     messages.AbortUpload,
 )

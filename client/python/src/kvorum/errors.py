@@ -20,6 +20,7 @@ import enum
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
+from kvorum.refusals import CHANGE_REFUSAL, ChangeRefusal
 from kvorum.wire import Choice, Name
 
 
@@ -95,6 +96,7 @@ class Argument(OpenEnum):
     SESSION = 19
     PART = 20
     ABOUT = 21
+    COPIES = 22
 
 
 class Limit(OpenEnum):
@@ -294,6 +296,10 @@ class InvalidArgument(RequestError):
     code = 8
     _text = "invalid: {argument.name}"
     argument: Argument
+
+    def __str__(self) -> str:
+        why = ": a value over 1 MiB needs a bucket with 3 copies or more" if self.argument == Argument.COPIES else ""
+        return super().__str__() + why
 
 
 @dataclass(eq=False)
@@ -513,6 +519,15 @@ class OldNode(RequestError):
     node: str
 
 
+@dataclass(eq=False)
+class ChangeRefused(RequestError):
+    """The members or the layout cannot be changed like this now. Nothing was applied. The reasons are in :mod:`kvorum.refusals`."""
+
+    code = 31
+    _text = "not changed: {reason}"
+    reason: Annotated[ChangeRefusal, CHANGE_REFUSAL]
+
+
 class UnknownError(RequestError):
     """An error of a later version: nothing may be concluded about a write."""
 
@@ -531,6 +546,7 @@ ERRORS: dict[int, type[RequestError]] = {
         TooLarge, TooManySiblings, DeadlineExceeded, WrongLayout, Moved, Damaged, NotAllowed, UnsupportedVersion, Uncovered,
         DiskFull, Stopping, Unauthenticated, Forbidden, NoSuchToken,
         EarlierAttemptUnknown, ClockSkew, SessionUnmet, LargeValue, NoSuchUpload, PartsMissing, Replaced, OldNode,
+        ChangeRefused,
     )
 }  # fmt: skip
 """Every error that a node of this version sends, by its code."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic
 
 from kvorum.about import UNTOLD, About
+from kvorum.changes import ChangeStep, ClusterDone
 from kvorum.data import Data
 from kvorum.errors import ERRORS, OpenEnum, OwnerCause, RequestError, UnknownError
 from kvorum.testimony import AskTasks, TasksDone, TombstonesDone, WhyDone
@@ -24,7 +25,9 @@ ABOUT = 2
 """The feature of a node that keeps what a write says about its value."""
 LISTINGS = 4
 """The feature of a node that lists with a delimiter, and from a quorum."""
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS
+EPOCHS = 8
+"""The feature of a node that takes part in changes of the layout."""
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS
 """All that this client knows."""
 
 BucketName = Annotated[str, Name]
@@ -332,6 +335,25 @@ class MergeRule(OpenEnum):
 
 
 @dataclass(frozen=True)
+class AskCluster:
+    """Asks for the members, and where a change of the layout stands."""
+
+    options: Options
+
+
+@dataclass(frozen=True)
+class ChangeCluster:
+    """Has the members agree on a step."""
+
+    step: ChangeStep
+    options: Options
+
+
+_CLASSES = {1: 1, 2: 2, 3: 0, 4: 4, 5: 5}
+"""The replication class of each number of copies."""
+
+
+@dataclass(frozen=True)
 class BucketSettings:
     """How a bucket's keys are kept. ``None`` for ``r`` or ``w`` means a majority of the owners."""
 
@@ -340,6 +362,24 @@ class BucketSettings:
     r: int | None = None
     w: int | None = None
     ttl_ms: int | None = None
+
+    def with_n(self, n: int) -> BucketSettings:
+        """The same with ``n`` copies of each key, from 1 to 5. A cluster with fewer members keeps one on each, and more as it grows.
+
+        >>> BucketSettings().n, BucketSettings(w=4).with_n(5).n
+        (3, 5)
+        >>> BucketSettings().with_n(6)
+        Traceback (most recent call last):
+        ValueError: a bucket keeps 1 to 5 copies, not 6
+        """
+        if type(n) is not int or n not in _CLASSES:
+            raise ValueError(f"a bucket keeps 1 to 5 copies, not {n!r}")
+        return dataclasses.replace(self, replication_class=_CLASSES[n])
+
+    @property
+    def n(self) -> int | None:
+        """How many copies of each key its class keeps; ``None`` for a class that this version does not know."""
+        return next((n for n, known in _CLASSES.items() if known == self.replication_class), None)
 
 
 @dataclass(frozen=True)
@@ -669,6 +709,8 @@ REQUEST = Choice(
         31: SetBucket,
         32: ShowBucket,
         33: ListBuckets,
+        34: AskCluster,
+        35: ChangeCluster,
         40: CreateToken,
         41: ListTokens,
         42: RevokeToken,
@@ -1300,6 +1342,7 @@ RESPONSE = Choice(
         28: WhyDone,
         29: ConflictsDone,
         30: Buckets,
+        34: ClusterDone,
         40: Tokens,
         51: Placed,
         52: PieceDone,
@@ -1319,11 +1362,12 @@ DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Upda
 Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
+    | AskCluster | ChangeCluster
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
-    | RangeDone | UploadsDone | PartHolders
+    | RangeDone | UploadsDone | PartHolders | ClusterDone
 )  # fmt: skip
 
 
@@ -1346,4 +1390,6 @@ def needs(request: Request) -> int:
         return LARGE_VALUES
     if isinstance(request, List) and (request.delimiter or request.quorum):
         return LISTINGS
+    if isinstance(request, AskCluster | ChangeCluster):
+        return EPOCHS
     return 0

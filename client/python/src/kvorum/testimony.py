@@ -410,6 +410,7 @@ class TaskKind(OpenEnum):
     REBUILDS = 9
     COLLECTIONS = 10
     MENDINGS = 11
+    MOVES = 12
 
 
 class TaskState(OpenEnum):

@@ -40,6 +40,8 @@ pub(crate) struct Step {
     pub(crate) change: Option<Value>,
     /// Of a bucket that is made.
     pub(crate) rule: Option<u64>,
+    /// Its number of copies.
+    pub(crate) n: Option<u8>,
     pub(crate) r: Option<u8>,
     pub(crate) w: Option<u8>,
     #[serde(default)]

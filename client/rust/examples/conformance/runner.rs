@@ -131,7 +131,8 @@ impl Runner {
             "create_bucket" => {
                 let name = name.parse().expect("a bucket's name");
                 let rule = decoded(&json!([step.rule.unwrap_or(1)]));
-                let settings = BucketSettings { rule, ..BucketSettings::default() };
+                let settings = BucketSettings { rule, r: step.r, w: step.w, ..Default::default() };
+                let settings = settings.with_n(step.n.unwrap_or(3)).expect("1 to 5 copies");
                 self.client.create_bucket(name, settings).await?;
                 Ok(Outcome::Done)
             }

@@ -44,11 +44,9 @@ impl Cluster {
             Request::BucketList(_) => Ok(self.buckets(caller)),
             Request::BucketShow(asked) => self.show(asked.name),
             Request::BucketCreate(set) => {
-                return self.change(client, request_id, set.bucket, Cluster::check_create);
+                return self.create_bucket((client, request_id), set.bucket);
             }
-            Request::BucketSet(set) => {
-                return self.change(client, request_id, set.bucket, Cluster::check_set);
-            }
+            Request::BucketSet(set) => return self.set_bucket((client, request_id), set.bucket),
             Request::TokenList(_) => Ok(self.tokens()),
             Request::TokenCreate(create) => return self.create_token(client, request_id, create),
             Request::TokenRevoke(revoke) => return self.revoke_token(client, request_id, revoke),
@@ -56,77 +54,6 @@ impl Cluster {
             _ => Err(RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest }),
         };
         self.reply(client, request_id, answer.unwrap_or_else(|error| Response::Error { error }));
-    }
-
-    fn change(
-        &mut self,
-        client: ClientNumber,
-        request_id: u64,
-        bucket: Bucket,
-        check: fn(&Cluster, Bucket) -> Result<Bucket, RequestError>,
-    ) {
-        let bucket = match check(self, bucket) {
-            Ok(bucket) => bucket,
-            Err(error) => return self.reply(client, request_id, Response::Error { error }),
-        };
-        let written =
-            self.facts.write(FactKey::bucket(bucket.name.as_str()), bucket.settings.to_bytes());
-        if written.is_none() {
-            return self.reply(
-                client,
-                request_id,
-                Response::Error { error: too_many_buckets(self.view.buckets.len()) },
-            );
-        }
-        self.settle();
-        let bucket = Bucket { name: bucket.name.detached(), ..bucket };
-        self.reply_when_saved(
-            client,
-            request_id,
-            Response::Buckets(Buckets { buckets: vec![bucket] }),
-        );
-    }
-
-    fn check_create(&self, bucket: Bucket) -> Result<Bucket, RequestError> {
-        if self.view.buckets.contains_key(&bucket.name) {
-            return Err(RequestError::BucketExists);
-        }
-        if self.view.buckets.len() >= limits::BUCKETS {
-            return Err(too_many_buckets(self.view.buckets.len()));
-        }
-        self.check_settings(&bucket.settings)?;
-        Ok(bucket)
-    }
-
-    fn check_set(&self, mut bucket: Bucket) -> Result<Bucket, RequestError> {
-        let held = self.view.buckets.get(&bucket.name).ok_or(RequestError::NoSuchBucket)?;
-        if (held.class, held.rule) != (bucket.settings.class, bucket.settings.rule) {
-            return Err(RequestError::InvalidArgument { argument: ArgumentKind::FixedSetting });
-        }
-        self.check_settings(&bucket.settings)?;
-        if bucket.settings.surplus.is_empty() {
-            // A client of an earlier version does not know what it would take away.
-            bucket.settings.surplus = held.surplus.clone();
-        }
-        Ok(bucket)
-    }
-
-    fn check_settings(&self, settings: &BucketSettings) -> Result<(), RequestError> {
-        let invalid = |argument| RequestError::InvalidArgument { argument };
-        let class = self.view.layout().classes().find(|class| class.id() == settings.class);
-        let n = class.ok_or(invalid(ArgumentKind::Class))?.n();
-        let fits = |quorum: Option<u8>| quorum.is_none_or(|quorum| (1..=n).contains(&quorum));
-        if !fits(settings.r) {
-            return Err(invalid(ArgumentKind::ReadQuorum));
-        }
-        if !fits(settings.w) {
-            return Err(invalid(ArgumentKind::WriteQuorum));
-        }
-        // An operation keeps a value that merges itself alive, and none says until when.
-        if settings.ttl_ms.is_some() && settings.rule.is_mergeable() {
-            return Err(invalid(ArgumentKind::Rule));
-        }
-        Ok(())
     }
 
     /// All buckets that the caller may know of.
@@ -234,15 +161,20 @@ impl Cluster {
     /// How many partitions have all their owners, and how many a quorum of them.
     pub(crate) fn partitions(&self, is_up: impl Fn(NodeId) -> bool) -> PartitionFigures {
         let layout = self.view.layout();
-        let rows = layout.partitions().partitions();
-        let rows = rows.filter_map(|partition| layout.preference(ClassId::default(), partition));
         let mut told = PartitionFigures::default();
-        for row in rows {
-            let (up, owners) =
-                (row.owners().filter(|owner| is_up(*owner)).count(), row.owners().len());
+        for partition in layout.partitions().partitions() {
+            let (mut is_degraded, mut is_below_quorum) = (false, false);
+            for class in layout.classes() {
+                let Some(row) = layout.preference(class.id(), partition) else { continue };
+                let (up, owners) =
+                    (row.owners().filter(|owner| is_up(*owner)).count(), row.owners().len());
+                is_degraded |= up < owners;
+                is_below_quorum |= up <= owners / 2;
+                told.unserved += u32::from(up <= owners / 2 && class.id() == ClassId::default());
+            }
             told.all += 1;
-            told.degraded += u32::from(up < owners);
-            told.below_quorum += u32::from(up <= owners / 2);
+            told.degraded += u32::from(is_degraded);
+            told.below_quorum += u32::from(is_below_quorum);
         }
         told
     }
@@ -324,11 +256,6 @@ fn describe_store(figures: &Figures) -> String {
         scrub.found,
         figures.set_aside.len(),
     )
-}
-
-fn too_many_buckets(held: usize) -> RequestError {
-    let limit = limits::BUCKETS as u64;
-    RequestError::TooLarge { what: LimitKind::Buckets, size: held as u64 + 1, limit }
 }
 
 impl Cluster {

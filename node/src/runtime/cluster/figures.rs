@@ -52,7 +52,7 @@ pub(crate) struct Detection {
     pub(crate) suspects: usize,
 }
 
-/// Partitions of the default class, as this node sees their owners.
+/// The partitions as this node sees their owners, each in the class in which it is worst off.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PartitionFigures {
     pub(crate) all: u32,
@@ -60,6 +60,8 @@ pub(crate) struct PartitionFigures {
     pub(crate) degraded: u32,
     /// Among them, those with fewer owners up than a majority.
     pub(crate) below_quorum: u32,
+    /// Among those, the ones of which that is so in the default class.
+    pub(crate) unserved: u32,
 }
 
 /// All figures of one node.
@@ -152,7 +154,7 @@ impl Figures {
             gate: GateStats::default(),
             clients: 1,
             detection: Detection::default(),
-            partitions: PartitionFigures { all: 64, degraded: 0, below_quorum: 0 },
+            partitions: PartitionFigures { all: 64, ..PartitionFigures::default() },
             is_stopping: false,
         }
     }

@@ -10,6 +10,7 @@
 //! Pure: files are written and messages sent by whoever takes the [`ClusterOutput`]s.
 
 mod admin;
+mod buckets;
 mod figures;
 mod stores;
 mod view;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 
 use kvorum_gossip::facts::{FactSummary, encode_file};
 use kvorum_gossip::{FactSet, Facts, FactsMessage, FactsOutput};
-use kvorum_protocol::{ContextKeys, Response};
+use kvorum_protocol::{ContextKeys, Request, Response};
 use kvorum_ring::NodeId;
 
 use crate::config::Config;
@@ -34,6 +35,8 @@ pub(crate) use view::DeriveError;
 pub(crate) enum ClusterOutput {
     /// Send to a peer on its facts stream.
     Send { to: NodeId, message: FactsMessage },
+    /// Give this to the engine, and its answer to [`Cluster::answered`].
+    Ask { number: u64, request: Box<Request> },
     /// Spread the news through membership.
     Announce(FactSummary),
     /// The cluster looks different now.
@@ -69,6 +72,7 @@ pub(crate) struct Cluster {
     /// The generation that is being written.
     saving: Option<u64>,
     waiting: Vec<Waiting>,
+    awaiting_class: buckets::AwaitingClass,
     outputs: VecDeque<ClusterOutput>,
 }
 
@@ -100,6 +104,7 @@ impl Cluster {
             saved: 0,
             saving: None,
             waiting: Vec::new(),
+            awaiting_class: buckets::AwaitingClass::new(),
             outputs: VecDeque::new(),
         };
         cluster.settle();

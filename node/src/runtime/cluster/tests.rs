@@ -278,7 +278,7 @@ fn a_bucket_is_created_once_and_its_fixed_settings_stay() {
     assert!(matches!(ask(&mut cluster, set("a", quorums(None, Some(2)))), Response::Buckets(_)));
     assert_eq!(cluster.view().buckets[&named("a")].w, Some(2));
     let other_class =
-        BucketSettings { class: kvorum_ring::ClassId(5), ..BucketSettings::default() };
+        BucketSettings { class: kvorum_ring::ClassId(6), ..BucketSettings::default() };
     let fixed = RequestError::InvalidArgument { argument: ArgumentKind::FixedSetting };
     assert_eq!(error(ask(&mut cluster, set("a", other_class.clone()))), fixed);
     let class = RequestError::InvalidArgument { argument: ArgumentKind::Class };

@@ -491,6 +491,9 @@ impl Driver {
             Effect::Reply { client: ClientId::BULK, request_id, response } => {
                 self.parts.bulk.answered(request_id, response);
             }
+            Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
+                self.parts.cluster.answered(request_id, response);
+            }
             Effect::Reply { client, request_id, response } => {
                 self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
@@ -575,6 +578,10 @@ impl Driver {
                         write_frame(out, PEER_FRAME_BYTES, |writer| message.write(writer)).is_ok()
                     });
                 }
+            }
+            ClusterOutput::Ask { number: request_id, request } => {
+                let (client, request) = (ClientId::CLUSTER, *request);
+                self.parts.engine.handle(now, Input::Client { client, request_id, request });
             }
             ClusterOutput::Announce(summary) => self.parts.membership.announce_fact(&summary),
             ClusterOutput::View(view) => {

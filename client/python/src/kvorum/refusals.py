@@ -1,0 +1,123 @@
+"""Why the members or the layout were not changed: the reasons of :class:`kvorum.errors.ChangeRefused`.
+
+>>> print(NoMajority(needed=2, got=1))
+2 members have to agree, and 1 can
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kvorum.wire import Choice
+
+
+class ChangeRefusal:
+    """Why a step was not taken."""
+
+    _text: ClassVar[str]
+
+    def __str__(self) -> str:
+        return self._text.format(**vars(self))
+
+
+@dataclass(frozen=True)
+class UnderWay(ChangeRefusal):
+    """The last change has not ended."""
+
+    _text = "another change is under way: wait for its end, or cancel it"
+
+
+@dataclass(frozen=True)
+class Outdated(ChangeRefusal):
+    """The layout was planned before another change."""
+
+    _text = "the cluster has changed since this was planned: plan again"
+
+
+@dataclass(frozen=True)
+class NothingToCancel(ChangeRefusal):
+    """No data is being copied."""
+
+    _text = "there is no change that could be cancelled"
+
+
+@dataclass(frozen=True)
+class NoMajority(ChangeRefusal):
+    """Too few of those who choose the next epoch can be reached."""
+
+    _text = "{needed} members have to agree, and {got} can"
+    needed: int
+    got: int
+
+
+@dataclass(frozen=True)
+class NoMember(ChangeRefusal):
+    """The step names a node that is no member, or none that stays."""
+
+    _text = "{node} is not a member that stays"
+    node: str
+
+
+@dataclass(frozen=True)
+class Running(ChangeRefusal):
+    """A node that holds data is not lost while it runs."""
+
+    _text = "{node} is running: have it leave, or stop it first"
+    node: str
+
+
+@dataclass(frozen=True)
+class BadLayout(ChangeRefusal):
+    """The layout does not fit the cluster, or a number of copies is out of range."""
+
+    _text = "that is no layout for this cluster"
+
+
+@dataclass(frozen=True)
+class TooFewOwners(ChangeRefusal):
+    """A bucket's requests would wait for more owners than there are."""
+
+    _text = "bucket {bucket} needs {needed} owners"
+    bucket: str
+    needed: int
+
+
+@dataclass(frozen=True)
+class LostOwner(ChangeRefusal):
+    """The layout still names a member that is lost."""
+
+    _text = "{node} is lost: replace it, or have it leave"
+    node: str
+
+
+@dataclass(frozen=True)
+class NobodyLeft(ChangeRefusal):
+    """Nobody who holds data would be left."""
+
+    _text = "no member that holds data would be left"
+
+
+@dataclass(frozen=True)
+class OtherRefusal(ChangeRefusal):
+    """A reason that a later version added."""
+
+    _text = "reason {code} of a later version"
+    code: int
+
+
+CHANGE_REFUSAL = Choice(
+    {
+        1: UnderWay,
+        2: Outdated,
+        3: NothingToCancel,
+        4: NoMajority,
+        5: NoMember,
+        6: Running,
+        7: BadLayout,
+        8: TooFewOwners,
+        9: LostOwner,
+        10: NobodyLeft,
+    },
+    OtherRefusal,
+)

@@ -1,0 +1,138 @@
+//! Making and changing buckets.
+//!
+//! A bucket is a fact, and names its replication class. The table of a class comes into the layout with the first bucket that needs it: this
+//! node's engine has the cluster choose an epoch with it, and only then the fact is written. So no bucket exists without owners. Whatever is
+//! wrong with the request is found before, because a class is never taken out again.
+
+use std::collections::BTreeMap;
+
+use kvorum_gossip::FactKey;
+use kvorum_protocol::message::{
+    ArgumentKind, Bucket, Buckets, ChangeAsk, ChangeStep, LimitKind, RequestOptions,
+};
+use kvorum_protocol::{BucketSettings, OperationId, Request, RequestError, Response, limits};
+
+use crate::limits::RETRY_AFTER_MS;
+use crate::runtime::cluster::{Cluster, ClusterOutput};
+use crate::runtime::limits::{ADD_CLASS_WITHIN_MS, BUCKETS_AWAITING_CLASS};
+use crate::runtime::listener::ClientNumber;
+
+/// A client and its number for a request.
+type Asker = (ClientNumber, u64);
+
+/// Buckets that are made once the layout has their class, by the number of the question to the engine.
+pub(super) type AwaitingClass = BTreeMap<u64, (Asker, Bucket)>;
+
+impl Cluster {
+    /// Makes a bucket, after its class if the layout lacks that.
+    pub(super) fn create_bucket(&mut self, asker: Asker, bucket: Bucket) {
+        match self.check_create(&bucket) {
+            Ok(_) if self.has_class(&bucket.settings) => self.write_bucket(asker, bucket),
+            Ok(n) => self.add_class(asker, bucket, n),
+            Err(error) => self.refuse(asker, error),
+        }
+    }
+
+    /// Changes what can be changed of a bucket.
+    pub(super) fn set_bucket(&mut self, asker: Asker, bucket: Bucket) {
+        match self.check_set(bucket) {
+            Ok(bucket) => self.write_bucket(asker, bucket),
+            Err(error) => self.refuse(asker, error),
+        }
+    }
+
+    /// The engine has answered a [`ClusterOutput::Ask`].
+    pub(crate) fn answered(&mut self, number: u64, response: Response) {
+        let Some((asker, bucket)) = self.awaiting_class.remove(&number) else {
+            return;
+        };
+        match response {
+            _ if self.has_class(&bucket.settings) => self.create_bucket(asker, bucket),
+            Response::Error { error } if error.is_not_applied() => self.refuse(asker, error),
+            // The class may still come. The bucket does not, so the client may simply ask again.
+            _ => self.refuse(asker, RequestError::DeadlineExceeded),
+        }
+    }
+
+    fn has_class(&self, settings: &BucketSettings) -> bool {
+        self.view.layout().classes().any(|class| class.id() == settings.class)
+    }
+
+    fn add_class(&mut self, asker: Asker, bucket: Bucket, n: u8) {
+        if self.awaiting_class.len() >= BUCKETS_AWAITING_CLASS {
+            return self.refuse(asker, RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
+        }
+        // The engine answers each question once, so a number is free again when it has.
+        let number = self.awaiting_class.last_key_value().map_or(0, |(last, _)| last + 1);
+        tracing::info!(bucket = %bucket.name, n, "the first bucket with this number of copies");
+        let bucket = Bucket { name: bucket.name.detached(), ..bucket };
+        self.awaiting_class.insert(number, (asker, bucket));
+        let options = RequestOptions {
+            deadline_ms: ADD_CLASS_WITHIN_MS,
+            ..RequestOptions::new(OperationId(number.into()))
+        };
+        let request = Request::Change(ChangeAsk { step: ChangeStep::AddClass { n }, options });
+        self.outputs.push_back(ClusterOutput::Ask { number, request: Box::new(request) });
+    }
+
+    fn write_bucket(&mut self, (client, request_id): Asker, bucket: Bucket) {
+        let key = FactKey::bucket(bucket.name.as_str());
+        if self.facts.write(key, bucket.settings.to_bytes()).is_none() {
+            return self.refuse((client, request_id), too_many_buckets(self.view.buckets.len()));
+        }
+        self.settle();
+        let buckets = vec![Bucket { name: bucket.name.detached(), ..bucket }];
+        self.reply_when_saved(client, request_id, Response::Buckets(Buckets { buckets }));
+    }
+
+    fn refuse(&mut self, (client, request_id): Asker, error: RequestError) {
+        self.reply(client, request_id, Response::Error { error });
+    }
+
+    /// Gives the bucket's number of copies.
+    fn check_create(&self, bucket: &Bucket) -> Result<u8, RequestError> {
+        if self.view.buckets.contains_key(&bucket.name) {
+            return Err(RequestError::BucketExists);
+        }
+        if self.view.buckets.len() >= limits::BUCKETS {
+            return Err(too_many_buckets(self.view.buckets.len()));
+        }
+        check_settings(&bucket.settings)
+    }
+
+    fn check_set(&self, mut bucket: Bucket) -> Result<Bucket, RequestError> {
+        let held = self.view.buckets.get(&bucket.name).ok_or(RequestError::NoSuchBucket)?;
+        if (held.class, held.rule) != (bucket.settings.class, bucket.settings.rule) {
+            return Err(RequestError::InvalidArgument { argument: ArgumentKind::FixedSetting });
+        }
+        check_settings(&bucket.settings)?;
+        if bucket.settings.surplus.is_empty() {
+            // A client of an earlier version does not know what it would take away.
+            bucket.settings.surplus = held.surplus.clone();
+        }
+        Ok(bucket)
+    }
+}
+
+/// Gives the number of copies. Quorums are checked against that, and not against the members: the cluster may grow.
+fn check_settings(settings: &BucketSettings) -> Result<u8, RequestError> {
+    let invalid = |argument| RequestError::InvalidArgument { argument };
+    let n = settings.n().ok_or(invalid(ArgumentKind::Class))?;
+    let fits = |quorum: Option<u8>| quorum.is_none_or(|quorum| (1..=n).contains(&quorum));
+    if !fits(settings.r) {
+        return Err(invalid(ArgumentKind::ReadQuorum));
+    }
+    if !fits(settings.w) {
+        return Err(invalid(ArgumentKind::WriteQuorum));
+    }
+    // An operation keeps a value that merges itself alive, and none says until when.
+    if settings.ttl_ms.is_some() && settings.rule.is_mergeable() {
+        return Err(invalid(ArgumentKind::Rule));
+    }
+    Ok(n)
+}
+
+fn too_many_buckets(held: usize) -> RequestError {
+    let limit = limits::BUCKETS as u64;
+    RequestError::TooLarge { what: LimitKind::Buckets, size: held as u64 + 1, limit }
+}
