@@ -70,6 +70,11 @@ impl Walk {
         Walk { scope, places, done: 0, after: None, through: None }
     }
 
+    /// The same walk behind so many partitions, which an earlier one has done.
+    pub fn behind(self, done: usize) -> Walk {
+        Walk { done: done.min(self.places.len()), ..self }
+    }
+
     /// Partitions that are done.
     pub fn done(&self) -> usize {
         self.done

@@ -364,6 +364,9 @@ pub const STEWARD_MEMBER_MS: u64 = 2;
 /// Milliseconds between two greetings of the steward during a change. They only make up for messages that were lost.
 pub const GREET_STEWARD_MS: u64 = 1_000;
 
+/// Milliseconds between two times that a node keeps how far it has copied. A crash costs the work of as long.
+pub const BOOKMARK_MS: u64 = 2_000;
+
 /// Records that a node hands over or removes at a time: enough for the disk to sync many at once.
 pub const HANDED_RECORDS: usize = 256;
 

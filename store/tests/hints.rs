@@ -502,3 +502,18 @@ fn a_crash_at_any_moment_keeps_what_was_held_durably_and_brings_nothing_back() {
         }
     }
 }
+
+#[test]
+fn all_hints_are_listed_with_their_owners_and_so_is_what_is_about_to_be_written() {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    mint(&mut store, "a", &[A, B], "v", 1);
+    store.settle();
+    store.put("b", "v");
+    let token = store.submit(|token| StoreRequest::AllHints { token, after: None, limit: 1 });
+    let all = (vec![(hinted("a"), vec![A, B])], false, vec![key("b")]);
+    assert_eq!(store.outcome(token).all_hints, Some(all));
+    let token = store.submit(|token| StoreRequest::Read { token, key: key("a") });
+    store.settle();
+    assert!(store.outcome(token).refilling, "that no record is owned says nothing beside a hint");
+}

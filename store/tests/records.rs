@@ -86,3 +86,36 @@ fn a_page_of_large_records_is_short_and_ends_where_it_is_told() {
     let again = store.outcome(token).records.unwrap().unwrap();
     assert_eq!((again.records, again.through), (first.records, None), "all that was asked for");
 }
+
+#[test]
+fn a_record_is_released_only_as_its_owners_have_it() {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    let release = |store: &mut Store, set: &EncodedSet| {
+        let (key, digest) = (key("k"), set.digest());
+        let token = store.submit(|token| StoreRequest::Release { token, key, digest });
+        store.settle();
+        store.outcome(token).durable
+    };
+    let [old, new] = ["old", "new"].map(|text| {
+        store.put("k", text);
+        store.get_set("k").unwrap()
+    });
+    assert!(!release(&mut store, &old));
+    assert_eq!(store.get("k"), ["new"]);
+    assert!(release(&mut store, &new));
+    assert!(walked(&mut store).0.is_empty());
+}
+
+#[test]
+fn a_sync_waits_for_what_was_applied_before() {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    store.put("k", "old");
+    store.settle();
+    let put = store.put("k", "new");
+    let sync = store.submit(|token| StoreRequest::Sync { token });
+    assert!(store.outcome(put).applied.is_some() && !store.outcome(sync).durable);
+    store.settle();
+    assert!(store.outcome(sync).durable);
+}

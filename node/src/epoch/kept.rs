@@ -20,6 +20,21 @@ wire_struct! {
         pub done: Option<u64>,
         /// It has lost or missed records, and no refill has brought them yet, because it was no owner.
         pub lacks: bool,
+        /// While it copies: how far it has come, so that a restart does not begin anew.
+        pub walked: Vec<Walked> = Vec::new(),
+    }
+}
+
+wire_struct! {
+    /// What is durable here of all that one old owner held. Partitions are counted in ascending order, and around the end.
+    #[derive(Copy)]
+    pub struct Walked {
+        /// The old owner.
+        pub node: NodeId,
+        /// The place of the first, among those that are copied from it.
+        pub first: u32,
+        /// How many are done.
+        pub count: u32,
     }
 }
 
@@ -60,7 +75,7 @@ wire_struct! {
 impl Kept {
     /// The state of a node that has kept nothing.
     pub fn new(store: u128, epoch: Arc<Epoch>) -> Kept {
-        Kept { store, epoch, vote: Vote::default(), done: None, lacks: false }
+        Kept { store, epoch, vote: Vote::default(), done: None, lacks: false, walked: Vec::new() }
     }
 
     /// Whether the node has done its duty. Before the first change there is none.

@@ -25,7 +25,7 @@ use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::ChangePhase;
 use kvorum_ring::{Layout, NodeId};
 
-pub use kept::{Accepted, Ballot, Kept, Vote};
+pub use kept::{Accepted, Ballot, Kept, Vote, Walked};
 
 /// Bits of an epoch's number that count within its lineage.
 const LINEAGE_SHIFT: u32 = 32;

@@ -1,23 +1,26 @@
 //! Every message reads back, and no bytes make a reader panic.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kvorum_antientropy::{Answer, Question, Sum};
 use kvorum_protocol::codec::{decode, encode};
 use kvorum_protocol::message::LayoutHash;
 use kvorum_protocol::message::response::Response;
 use kvorum_protocol::message::{
-    Get, Happened, KeptCopy, KeyEvent, LayoutLabel, LeafSum, Nothing, Request, RequestOptions,
-    Testimony, Way, WriteMode,
+    Duty, FragmentsLeft, Get, Happened, KeptCopy, KeyEvent, LayoutLabel, LeafSum, Nothing, Request,
+    RequestOptions, Testimony, Way, WriteMode,
 };
 use kvorum_protocol::{
     Actor, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Space, VersionSet,
 };
-use kvorum_ring::{ClassId, NodeId, PartitionId};
+use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, PartitionId};
 
 use super::{
-    FetchOutcome, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage, PeerScan, ReclaimAnswer,
-    ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled, Tombstone,
+    FetchOutcome, OfferedPage, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage, PeerScan,
+    ReclaimAnswer, ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled, Tombstone,
 };
+use crate::epoch::{Accepted, Ballot, Epoch, Kept, Vote, Walked};
 
 fn frame(token: u64, message: PeerMessage) -> PeerFrame {
     PeerFrame { token, epoch: 0, message }
@@ -110,6 +113,47 @@ fn reclaiming() -> Vec<PeerFrame> {
     let answers =
         answers.map(|answer| frame(12, PeerMessage::Reclaimed { answer: Box::new(answer) }));
     steps.into_iter().chain(answers).collect()
+}
+
+/// A node is being replaced, and another one is gone.
+fn epoch() -> Arc<Epoch> {
+    let layout = |version: u64| {
+        let (partitions, classes) = (PartitionCount::new(1).unwrap(), vec![Default::default()]);
+        let members = vec![Member::new(NodeId(version.into()))];
+        let input = LayoutInput { lineage: 0, version, partitions, classes, members };
+        Arc::new(Layout::plan(input, None).unwrap())
+    };
+    let stores = [(NodeId(1), 5)].into();
+    let first = Epoch { stores, ..Epoch::first(layout(1)) };
+    Arc::new(first.without(&[NodeId(9)], false).moving_to(layout(2)))
+}
+
+fn vote() -> Vote {
+    let ballot = Ballot { round: 2, node: NodeId(1), token: 13 };
+    Vote { promised: Some(ballot), accepted: Some(Accepted { ballot, epoch: epoch() }) }
+}
+
+/// The messages about epochs, and of handing over.
+fn changing() -> Vec<PeerFrame> {
+    let ballot = Box::new(vote().promised.unwrap());
+    let fragments = Some(FragmentsLeft { held: 3, to_move: 2 });
+    let duty = Box::new(Duty { partitions: 4, records: 7, fragments, ..Duty::default() });
+    let RecordKey { class, partition, bucket, key, .. } = record_key();
+    let (after, records) = (Some((bucket, key)), vec![(1 << 100, set().digest())]);
+    let page = Box::new(OfferedPage { class, partition, after, through: None, records });
+    let messages = [
+        PeerMessage::Hello,
+        PeerMessage::Epoch { epoch: epoch() },
+        PeerMessage::Propose { ballot, epoch: None },
+        PeerMessage::Voted { store: 5, vote: Box::new(vote()), has_taken: false },
+        PeerMessage::AskDuty,
+        PeerMessage::Duty { store: 5, duty },
+        PeerMessage::Offer { number: 1, page },
+        PeerMessage::Lacking { number: 1, places: Some(vec![0]) },
+    ];
+    let mut frames = Vec::from(messages.map(|message| frame(13, message)));
+    frames.push(PeerFrame { epoch: 2, ..replicated(13, ReplicateOutcome::Durable, 0) });
+    frames
 }
 
 fn replicated(token: u64, outcome: ReplicateOutcome, held_for: u8) -> PeerFrame {
@@ -206,6 +250,7 @@ fn every_kind() -> Vec<PeerFrame> {
     kinds.extend(explaining());
     kinds.extend(reclaiming());
     kinds.push(frame(9, PeerMessage::Prune { key: record_key() }));
+    kinds.extend(changing());
     kinds
 }
 
@@ -251,6 +296,18 @@ fn messages_have_the_bytes_of_the_first_release() {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");
         }
     }
+}
+
+fn kept() -> Kept {
+    let walked = vec![Walked { node: NodeId(1), first: 0, count: 1 }];
+    Kept { vote: vote(), done: Some(1), walked, ..Kept::new(5, epoch()) }
+}
+
+#[test]
+fn what_the_first_release_has_kept_of_epochs_is_read() {
+    let digits = include_str!("kept.txt").trim().as_bytes().chunks(2);
+    let bytes = digits.map(|pair| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap());
+    assert_eq!(decode::<Kept>(bytes.collect()), Ok(kept()));
 }
 
 #[test]
@@ -309,7 +366,7 @@ fn tags_are_pinned() {
         tags,
         [
             1, 2, 2, 3, 4, 4, 4, 4, 5, 6, 49, 7, 8, 8, 12, 13, 14, 20, 21, 30, 31, 40, 41, 42, 50,
-            50, 50, 50, 51, 51, 51, 51, 51, 51, 52
+            50, 50, 50, 51, 51, 51, 51, 51, 51, 52, 60, 61, 62, 63, 64, 65, 66, 67, 100
         ]
     );
     let fetch =

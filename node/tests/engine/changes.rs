@@ -399,3 +399,22 @@ fn a_listing_by_a_quorum_needs_the_new_owners_too_while_copying() {
     cluster.kill(4);
     assert_eq!(error(list(&mut cluster)), RequestError::Uncovered { partitions: 8 });
 }
+
+#[test]
+fn copying_goes_on_after_a_crash_where_it_was() {
+    let (mut cluster, keys) = filled(3, 1);
+    cluster.kill(2);
+    cluster.move_to(0, &[0, 1, 3]);
+    cluster.pass_ms(5_000);
+    let progress = |cluster: &Cluster| {
+        let duty = cluster.nodes[3].engine.duty();
+        (duty.partitions_done, duty.partitions)
+    };
+    assert_eq!(progress(&cluster), (16, 24));
+    cluster.kill(3);
+    cluster.restart(3);
+    assert_eq!(progress(&cluster), (16, 24), "before anything was asked");
+    cluster.wipe(3);
+    cluster.restart(2);
+    assert_ends_with(&mut cluster, 0, &keys, "old");
+}

@@ -31,7 +31,7 @@ use crate::engine::effect::Effect;
 use crate::engine::machine::Progress;
 use crate::engine::planted::Planted;
 use crate::engine::view::ClusterView;
-use crate::epoch::{Epoch, Kept, Vote};
+use crate::epoch::{Epoch, Kept, Vote, Walked};
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
@@ -104,6 +104,9 @@ impl Epochs {
             self.kept.is_ready_for(&epoch) || Planted::DoneSurvivesWipe.is_armed(planted);
         let kept = self.change();
         kept.lacks |= !is_ready && epoch.layout.member(me).is_some();
+        if epoch.since != kept.epoch.since {
+            kept.walked.clear();
+        }
         (kept.epoch, kept.vote) = (epoch, Vote::default());
     }
 
@@ -114,10 +117,18 @@ impl Epochs {
         }
     }
 
+    /// So much of the copying that began with this number is durable.
+    pub(crate) fn note_walked(&mut self, since: u64, walked: Vec<Walked>) {
+        if self.kept.epoch.since == since && self.kept.walked != walked {
+            self.change().walked = walked;
+        }
+    }
+
     /// Records were lost here. A node that is no owner now has to be refilled when it becomes one.
     pub(crate) fn lose(&mut self, is_owner: bool) {
-        if self.kept.done.is_some() {
-            self.change().done = None;
+        if self.kept.done.is_some() || !self.kept.walked.is_empty() {
+            let kept = self.change();
+            (kept.done, kept.walked) = (None, Vec::new());
         }
         if !is_owner && !self.kept.lacks {
             self.change().lacks = true;

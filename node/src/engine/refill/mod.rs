@@ -12,8 +12,8 @@
 //! ```
 //!
 //! *Every* source is read, tombstones included, each at its own pace. The walk with one that is away continues from the same place when
-//! it is back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins them
-//! anew, too, but transfers only what is still lacking.
+//! it is back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins a
+//! refill anew, too, but transfers only what is still lacking. Copying goes on where it was a few seconds before.
 //!
 //! During a refill no exchange runs with an owner whose walk has not ended: it would transfer the same records again. Two owners may
 //! refill from each other at the same time. What both have lost comes from the other owners.
@@ -35,8 +35,9 @@ use crate::engine::exchange::scope;
 use crate::engine::machines::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::refill::sources::{Reason, sources};
-use crate::engine::refill::walk::{RefillEnd, RefillWalk};
+use crate::engine::refill::walk::{Bookmark, RefillEnd, RefillWalk};
 use crate::engine::view::ClassPartition;
+use crate::epoch::Walked;
 use crate::limits;
 
 impl Engine {
@@ -76,7 +77,10 @@ impl Engine {
 
     fn begin_walks(&mut self, now: Now, reason: Option<Reason>) {
         let of = |reason| sources(&self.view, self.me, reason, self.options.planted);
-        self.refill.begin(now, reason, reason.map(of).unwrap_or_default(), &self.peers.all_up());
+        let (kept, sources) = (self.epochs.kept(), reason.map(of).unwrap_or_default());
+        let goes_on = reason == Some(Reason::Copying) && kept.epoch.since == self.view.epoch.since;
+        let walked = if goes_on { &kept.walked[..] } else { &[] };
+        self.refill.begin(now, reason, (sources, walked), &self.peers.all_up());
     }
 
     /// Starts the walks that are due, and what follows the last.
@@ -95,6 +99,10 @@ impl Engine {
                 None,
                 Kind::Exchange,
             );
+        }
+        if let Some(walked) = self.refill.take_walked(now) {
+            let bookmark = Bookmark { attempt: self.refill.attempt, walked };
+            self.start(now, Box::new(bookmark), None, Kind::Exchange);
         }
         if self.refill.take_end(is_early) {
             let end = RefillEnd { attempt: self.refill.attempt, run: self.refill.run };
@@ -132,6 +140,17 @@ struct OwnerRefill {
     state: WalkState,
     /// Where the walk resumes after a break. The pages before are here again, and later writes arrive as usual.
     walk: Walk,
+    /// Where in the list of its partitions it began.
+    first: u32,
+    /// How many were done when it first put one off, and so left that order.
+    in_order: Option<usize>,
+}
+
+impl OwnerRefill {
+    /// Partitions that were read.
+    fn done(&self) -> usize {
+        if self.state == WalkState::Done { self.walk.total() } else { self.walk.done() }
+    }
 }
 
 /// A walk that is due.
@@ -156,6 +175,8 @@ pub(crate) struct Refill {
     is_ending: bool,
     /// They have ended, and there may be another purpose.
     is_outdated: bool,
+    /// When it is next kept how far the copying is, in monotonic nanoseconds.
+    bookmark_ns: u64,
 }
 
 impl Refill {
@@ -163,19 +184,23 @@ impl Refill {
         &mut self,
         now: Now,
         reason: Option<Reason>,
-        sources: BTreeMap<NodeId, Vec<ClassPartition>>,
+        (sources, walked): (BTreeMap<NodeId, Vec<ClassPartition>>, &[Walked]),
         up: &[NodeId],
     ) {
         let (count, scope) = (sources.len(), self.purpose.map_or(0, |purpose| purpose.scope));
         let others = sources.into_iter().enumerate().map(|(number, (node, mut places))| {
             // Each walk begins elsewhere, so that the owners seldom send the same records.
-            let first = places.len() * number / count;
-            places.rotate_left(first);
+            let anew = Walked { node, first: (places.len() * number / count) as u32, count: 0 };
+            let fits = |it: &&Walked| it.node == node && (it.first as usize) < places.len();
+            let Walked { first, count, .. } = *walked.iter().find(fits).unwrap_or(&anew);
+            places.rotate_left(first as usize);
+            let walk = Walk::new(scope, places.into()).behind(count as usize);
             let state =
                 if up.contains(&node) { WalkState::Due(now.mono_ns) } else { WalkState::Away };
-            (node, OwnerRefill { state, walk: Walk::new(scope, places.into()) })
+            (node, OwnerRefill { state, walk, first, in_order: None })
         });
         self.others = others.collect();
+        self.bookmark_ns = now.after_ms(limits::BOOKMARK_MS);
         (self.attempt, self.reason, self.is_ending) = (self.attempt + 1, reason, false);
     }
 
@@ -247,6 +272,26 @@ impl Refill {
         }
     }
 
+    /// A walk puts a partition off.
+    fn postpone(&mut self, peer: NodeId) {
+        if let Some(owner) = self.others.get_mut(&peer) {
+            owner.in_order.get_or_insert(owner.walk.done());
+        }
+    }
+
+    /// How far the copying is, if it is time to keep that.
+    fn take_walked(&mut self, now: Now) -> Option<Vec<Walked>> {
+        if self.reason != Some(Reason::Copying) || now.mono_ns < self.bookmark_ns {
+            return None;
+        }
+        self.bookmark_ns = now.after_ms(limits::BOOKMARK_MS);
+        let walked = |(node, owner): (&NodeId, &OwnerRefill)| {
+            let count = owner.in_order.unwrap_or(owner.done()) as u32;
+            Walked { node: *node, first: owner.first, count }
+        };
+        Some(self.others.iter().map(walked).collect())
+    }
+
     /// A walk is complete.
     fn end_walk(&mut self, peer: NodeId) {
         if let Some(owner) = self.others.get_mut(&peer) {
@@ -288,9 +333,8 @@ impl Refill {
 
     /// Partitions that were read and all that are to be, each counted once for every source.
     pub(crate) fn progress(&self) -> (u64, u64) {
-        self.others.values().fold((0, 0), |(done, all), OwnerRefill { state, walk }| {
-            let read = if *state == WalkState::Done { walk.total() } else { walk.done() };
-            (done + read as u64, all + walk.total() as u64)
+        self.others.values().fold((0, 0), |(done, all), owner| {
+            (done + owner.done() as u64, all + owner.walk.total() as u64)
         })
     }
 
@@ -318,7 +362,8 @@ mod tests {
     /// A refill from two owners, the first of which can be reached.
     fn refill() -> Refill {
         let places = (0..4).map(|number| (ClassId(0), PartitionId(number)));
-        let owner = |state| OwnerRefill { state, walk: Walk::new(7, places.clone().collect()) };
+        let walk = Walk::new(7, places.collect());
+        let owner = |state| OwnerRefill { state, walk: walk.clone(), first: 0, in_order: None };
         let others = [(ONE, owner(WalkState::Due(0))), (OTHER, owner(WalkState::Away))];
         let (run, reason) = (Some(RUN), Some(Reason::Lost));
         Refill { attempt: 1, run, reason, others: others.into(), ..Refill::default() }

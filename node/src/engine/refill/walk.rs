@@ -11,6 +11,7 @@ use crate::engine::machines::Kind;
 use crate::engine::refill::DueWalk;
 use crate::engine::refill::page::effort;
 use crate::engine::replica::wrong_place;
+use crate::epoch::Walked;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -136,6 +137,9 @@ impl RefillWalk {
 
     /// The partition cannot be read completely, here or at the owner. The others come first.
     fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.refill.is_current(self.attempt) {
+            turn.refill.postpone(self.peer);
+        }
         self.walk.postpone();
         self.pause(turn)
     }
@@ -273,6 +277,31 @@ impl Machine for RefillRecord {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.is_behind() { self.end(turn) } else { self.merge(turn) }
+    }
+}
+
+/// Keeps how far the copying is, once all that is durable.
+#[derive(Clone)]
+pub(super) struct Bookmark {
+    pub(super) attempt: u64,
+    pub(super) walked: Vec<Walked>,
+}
+
+impl Machine for Bookmark {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.store(StoreRequest::Sync { token: turn.token });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        if matches!(event, StoreEvent::Durable { .. }) && turn.refill.is_current(self.attempt) {
+            turn.epochs.note_walked(turn.view.epoch.since, std::mem::take(&mut self.walked));
+        }
+        Progress::Done
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Waiting
     }
 }
 
