@@ -39,6 +39,9 @@ impl Engine {
     pub(super) fn start_exchanges(&mut self, now: Now) {
         while let Some((peer, class)) = self.exchanges.take_due(now) {
             let shared = self.exchanges.shared(&self.view, class, (self.me, peer));
+            if shared.is_empty() {
+                self.exchanges.compared(peer, class, &[]);
+            }
             if shared.is_empty() || self.refill.awaits(peer) {
                 self.exchanges.end(now, peer, class, !shared.is_empty());
             } else {
