@@ -10,6 +10,7 @@ pub mod config;
 pub mod engine;
 pub mod epoch;
 pub mod identity;
+pub mod invitation;
 pub mod limits;
 pub mod peer_message;
 pub mod provision;

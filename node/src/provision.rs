@@ -1,4 +1,4 @@
-//! Making the directories of a new cluster: one for each node, one for its clients, and the authority apart.
+//! Making the directories of a cluster: one for each node, be it a founder or invited, one for its clients, and the authority apart.
 //!
 //! Nothing here talks to a node. What is written can be copied to other machines; certificates, keys and the context keys
 //! are readable by their owner only.
@@ -12,11 +12,13 @@ use std::time::{Duration, SystemTime};
 use kvorum_protocol::ContextKeys;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
 
-use crate::config::{CONFIG_FILE, Config};
+use crate::config::{CONFIG_FILE, Config, PathsConfig};
 use crate::identity::{
     AUTHORITY_FILE, CERTIFICATE_FILE, CERTIFICATE_VALID, ClusterAuthority, IssueError, Issued,
-    KEY_FILE, METRICS_FILE, PeerName, REVOKED_FILE, render_context_keys, write_private,
+    KEY_FILE, METRICS_FILE, PeerName, PublicKey, REVOKED_FILE, make_key, public_half,
+    render_context_keys, write_private,
 };
+use crate::invitation::Invitation;
 
 /// The authority's key, in the directory that is kept apart from all nodes.
 pub const AUTHORITY_KEY_FILE: &str = "authority.key";
@@ -40,6 +42,15 @@ pub enum ProvisionError {
         #[source]
         error: io::Error,
     },
+    /// The directory holds another node, or something else. Nothing was written.
+    #[error("{} is not empty", .0.display())]
+    InUse(PathBuf),
+    /// The directory holds this node, which has joined at other addresses. Nothing was written.
+    #[error("the node of {} has joined already, at another address", .0.display())]
+    Moved(PathBuf),
+    /// The key that is or is not in the directory is not the one that the invitation certifies. Nothing was written.
+    #[error("the invitation is for another key than {}", .0.display())]
+    OtherKey(PathBuf),
 }
 
 /// Writes what a node needs to start: its settings, its certificate and key, the authority's certificate, the context
@@ -62,6 +73,82 @@ pub fn write_node(
     write(&certificates.join(METRICS_FILE), &metrics)?;
     write(&directory.join(&config.paths.context_keys), &render_context_keys(context_keys))?;
     write(&directory.join(CONFIG_FILE), &config.render())
+}
+
+/// Makes the key of a node that is yet to be invited, unless it is there. Gives its public half, PEM.
+///
+/// # Errors
+/// [`ProvisionError`] names the directory that is in use, or the file.
+pub fn request(directory: &Path) -> Result<String, ProvisionError> {
+    check_unused(directory)?;
+    let certificates = directory.join(PathsConfig::default().certificates);
+    let path = certificates.join(KEY_FILE);
+    if !path.exists() {
+        make(&certificates)?;
+        replace(&path, &make_key()?)?;
+    }
+    let key = fs::read_to_string(&path).map_err(|error| ProvisionError::Write { path, error })?;
+    Ok(public_half(&key)?)
+}
+
+/// Writes what an invited node needs for its first start. It may be repeated, and until the node was let in with other settings.
+///
+/// # Errors
+/// [`ProvisionError`] names the directory that is in use, or the file.
+pub fn write_invited(
+    directory: &Path,
+    invitation: &Invitation,
+    config: &Config,
+) -> Result<(), ProvisionError> {
+    match Config::load(directory) {
+        Ok(held) if held.node.id == config.node.id => {
+            if held.me() == config.me() {
+                return Ok(());
+            }
+            // They come from the member that lets it in.
+            if directory.join(&held.paths.context_keys).exists() {
+                return Err(ProvisionError::Moved(directory.to_owned()));
+            }
+        }
+        _ => check_unused(directory)?,
+    }
+    let papers = &invitation.certificates;
+    let certificates = directory.join(&config.paths.certificates);
+    let key_path = certificates.join(KEY_FILE);
+    let key = fs::read_to_string(&key_path).ok().or_else(|| papers.key.clone());
+    let public = key.as_deref().and_then(PublicKey::of_private);
+    if public.is_none() || public != PublicKey::of_certificate(&papers.node) {
+        return Err(ProvisionError::OtherKey(key_path));
+    }
+    make(&certificates)?;
+    for (name, content) in [
+        (KEY_FILE, key.as_ref()),
+        (AUTHORITY_FILE, Some(&papers.authority)),
+        (CERTIFICATE_FILE, Some(&papers.node)),
+        (METRICS_FILE, Some(&papers.metrics)),
+        (REVOKED_FILE, papers.revoked.as_ref()),
+    ] {
+        content.map_or(Ok(()), |content| replace(&certificates.join(name), content))?;
+    }
+    replace(&directory.join(CONFIG_FILE), &config.render())
+}
+
+/// A directory that a node may begin in has at most a key, an invitation, and what a file system keeps at its root.
+fn check_unused(directory: &Path) -> Result<(), ProvisionError> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(ProvisionError::Write { path: directory.to_owned(), error }),
+    };
+    let is_harmless = |name: &Path| {
+        name == PathsConfig::default().certificates
+            || name == Path::new("lost+found")
+            || name.extension().is_some_and(|end| end == "join" || end == "request" || end == "new")
+    };
+    match entries.flatten().all(|entry| is_harmless(entry.file_name().as_ref())) {
+        true => Ok(()),
+        false => Err(ProvisionError::InUse(directory.to_owned())),
+    }
 }
 
 /// Writes what a client needs to connect: a certificate and key, and the authority's certificate.
@@ -104,7 +191,8 @@ pub fn write_authority(
 }
 
 /// Replaces the certificate of a node or client in a directory by a new one for the same key, `valid` from now on, in one
-/// step: whoever reads meanwhile reads the old one or the new one. Of a node, the one of its admin port as well.
+/// step: whoever reads meanwhile reads the old one or the new one. Of a node, the one of its admin port as well; its key
+/// need not be there.
 ///
 /// # Errors
 /// [`ProvisionError`] names the file; the old certificate is then still there.
@@ -121,6 +209,16 @@ pub fn renew_certificate(
             (directory.join(CLIENT_CERTIFICATE_FILE), directory.join(CLIENT_KEY_FILE))
         }
     };
+    if let PeerName::Node(node) = name
+        && !key.exists()
+    {
+        let failed = |error| ProvisionError::Write { path: certificate.clone(), error };
+        let public = PublicKey::of_certificate(&fs::read_to_string(&certificate).map_err(failed)?);
+        let renewed =
+            authority.certify_node(node, &public.ok_or(IssueError::Certificate)?, valid, now)?;
+        replace(&directory.join(METRICS_FILE), &renewed.metrics_pem)?;
+        return replace(&certificate, &renewed.node_pem);
+    }
     let failed = |error| ProvisionError::Write { path: key.clone(), error };
     let key_pem = fs::read_to_string(&key).map_err(failed)?;
     let renewed = authority.renew(name, &key_pem, valid, now)?;
@@ -161,7 +259,8 @@ fn replace(path: &Path, content: &str) -> Result<(), ProvisionError> {
     let _ = fs::remove_file(&fresh);
     write(&fresh, content)?;
     fs::rename(&fresh, path).map_err(failed)?;
-    let directory = path.parent().unwrap_or(Path::new("."));
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let directory = directory.unwrap_or(Path::new("."));
     fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)
 }
 

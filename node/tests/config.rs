@@ -25,6 +25,7 @@ fn config() -> Config {
     Config {
         node: NodeConfig { id: NodeId(2), name: "n2".to_owned() },
         cluster: ClusterConfig {
+            joined: false,
             name: "prod".to_owned(),
             partitions: PartitionCount::new(64).unwrap(),
             members: vec![member(1), member(2), member(3)],

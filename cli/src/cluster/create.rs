@@ -152,6 +152,7 @@ fn config(
         cluster: ClusterConfig {
             name: creation.name.clone(),
             partitions,
+            joined: false,
             members: sorted.to_vec(),
         },
         listen: ListenConfig {
@@ -222,6 +223,7 @@ fn not_written(error: ProvisionError) -> Failure {
     match error {
         ProvisionError::Issue(error) => not_issued(error),
         ProvisionError::Write { path, error } => Failure::file("write", &path, &error),
+        other => Failure::new(ExitCode::Refused, other.to_string()),
     }
 }
 

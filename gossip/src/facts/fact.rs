@@ -19,7 +19,7 @@ impl FactKind {
     pub const BUCKET: FactKind = FactKind(2);
     /// A layout's body; the name is the layout's.
     pub const LAYOUT: FactKind = FactKind(3);
-    /// Which layout is current; the name is empty, the body a layout's name.
+    /// Which layout the cluster began with; the name is empty, the body a layout's name.
     pub const CURRENT_LAYOUT: FactKind = FactKind(4);
     /// An access token; the name is its id in 8 bytes, the body its terms as `protocol` encodes them. Written once.
     pub const TOKEN: FactKind = FactKind(5);
@@ -29,6 +29,8 @@ impl FactKind {
     /// A store that a member has or had; the name is the member's node id and the store's number, 16 bytes each, the body the numbers
     /// of the member's other stores that it has replaced.
     pub const STORE: FactKind = FactKind(7);
+    /// That a node has an epoch file; name and body are empty. It stands in that node's facts file alone, and is never sent.
+    pub const KEPT: FactKind = FactKind(8);
 }
 
 /// The name of a fact.

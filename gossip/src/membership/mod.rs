@@ -199,6 +199,28 @@ impl Membership {
         self.foca.iter_members().filter(|member| member.state() == foca::State::Suspect).count()
     }
 
+    /// The expected nodes have changed. Those that are `gone` count as down at once, so they are probed no more.
+    pub fn expect(&mut self, now_ns: u64, mut seeds: Vec<Seed>, gone: impl Fn(NodeId) -> bool) {
+        self.now_ns = now_ns;
+        seeds.retain(|seed| seed.node != self.foca.identity().node);
+        let is_resized = decimal_digits(seeds.len() + 1) != decimal_digits(self.seeds.len() + 1);
+        if is_resized && self.foca.set_config(local_network(seeds.len() + 1)).is_err() {
+            self.irregularities += 1;
+        }
+        self.seeds = seeds;
+        let gone = self.foca.iter_members().filter(|member| gone(member.id().node));
+        let down: Vec<_> = gone
+            .map(|member| foca::Member::new(*member.id(), member.incarnation(), foca::State::Down))
+            .collect();
+        if self.left || down.is_empty() {
+            return;
+        }
+        if self.foca.apply_many(down.into_iter(), false, &mut self.runtime).is_err() {
+            self.irregularities += 1;
+        }
+        self.drain();
+    }
+
     /// A connection to this node is up. Announces this node to it unless it is known to be alive, so that joining does not wait for the
     /// next round.
     pub fn reachable(&mut self, now_ns: u64, node: NodeId) {

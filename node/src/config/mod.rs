@@ -46,19 +46,21 @@ pub struct NodeConfig {
     pub name: String,
 }
 
-/// The cluster as `kv cluster init` made it. Every node derives the first layout from these, so they are the same in
-/// every node's file.
+/// The cluster as a node first knew it. The founders derive the first layout from these, so they are the same in the files
+/// that `kv cluster init` made. Who is a member later is not a matter of settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterConfig {
     /// What people call it.
     pub name: String,
     /// Partitions of the first layout.
     pub partitions: PartitionCount,
+    /// The node was invited into a cluster that ran: no layout follows from its `members`, who are only where it asks first.
+    pub joined: bool,
     /// The members that it began with, this node among them, in ascending order of their ids.
     pub members: Vec<MemberConfig>,
 }
 
-/// One member of the first layout.
+/// One member, as the settings name it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberConfig {
     /// The node.

@@ -46,6 +46,8 @@ struct Cluster {
     name: String,
     #[serde(default)]
     partitions: PartitionCount,
+    #[serde(default)]
+    joined: bool,
 }
 
 #[derive(Deserialize)]
@@ -125,6 +127,7 @@ pub(crate) fn parse(text: &str) -> Result<Config, Invalid> {
         cluster: ClusterConfig {
             name: checked_name("cluster.name", cluster.name)?,
             partitions: cluster.partitions,
+            joined: cluster.joined,
             members: checked_members(members)?,
         },
         listen: checked_listen(listen)?,

@@ -5,6 +5,23 @@ use std::path::Path;
 
 use crate::config::{Config, LogFormat, MemberConfig};
 
+/// Only in the file of a node that has joined: earlier releases refuse the key.
+const JOINED: &str = "\
+# This node was invited into a cluster that ran. It has the layout from the other members, not from this file.
+joined = true
+";
+
+const FOUNDERS: &str = "\
+# The members that the cluster began with, this node among them. They derive the first layout from this list, so it is the
+# same in each one's file, and ids, zones and weights stay as they are: `kv cluster` changes members, this file does not.
+# Addresses are host:port as the other machines reach them.
+";
+
+const HOSTS: &str = "\
+# This node, and the members that it asks to be let in. Once it is in, it knows the members from the cluster, and only its
+# own addresses matter. Addresses are host:port as the other machines reach them.
+";
+
 #[expect(clippy::too_many_lines, reason = "one template, read as the file that it writes")]
 pub(crate) fn render(config: &Config) -> String {
     let Config { node, cluster, listen, paths, store, log } = config;
@@ -12,6 +29,7 @@ pub(crate) fn render(config: &Config) -> String {
         LogFormat::Text => "text",
         LogFormat::Json => "json",
     };
+    let (joined, members) = if cluster.joined { (JOINED, HOSTS) } else { ("", FOUNDERS) };
     let mut out = format!(
         r#"# Settings of one Kvorum node. Read once, when the node starts. Unknown keys are errors.
 
@@ -26,7 +44,7 @@ name = "{name}"
 name = "{cluster_name}"
 # Partitions of the first layout: a power of two. The same in every node's file, and fixed once there is data.
 partitions = {partitions}
-
+{joined}
 [listen]
 # Where other nodes connect: QUIC with mutual TLS, over UDP. [::] is every address of the machine, 0.0.0.0 every IPv4 address.
 peers = "{peers}"
@@ -75,10 +93,7 @@ level = {level}
 # How a line looks: "text" or "json".
 format = "{format}"
 
-# The members that the cluster began with, this node among them. Every node derives the first layout from this list, so
-# it is the same in every node's file; ids, zones and weights are fixed once there is data. Addresses are host:port as the
-# other machines reach them.
-"#,
+{members}"#,
         id = node.id,
         name = node.name,
         cluster_name = cluster.name,

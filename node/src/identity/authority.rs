@@ -5,14 +5,15 @@ use std::time::{Duration, SystemTime};
 use kvorum_ring::NodeId;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, RevokedCertParams,
-    SerialNumber, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
 use webpki::{BorrowedCertRevocationList, EndEntityCert, anchor_from_trusted_cert};
 
 use crate::identity::expiry::expires_at_ms;
 use crate::identity::name::{CLIENT_NAME, METRICS_NAME, PeerName};
+use crate::identity::public_key::PublicKey;
 use crate::identity::verify::verify;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -51,6 +52,14 @@ pub struct Issued {
     pub certificate_pem: String,
     /// Its key. Secret.
     pub key_pem: String,
+}
+
+/// The two certificates of a node's key, PEM.
+pub struct Certified {
+    /// For its own name.
+    pub node_pem: String,
+    /// For [`METRICS_NAME`].
+    pub metrics_pem: String,
 }
 
 /// Issues the certificates of one cluster.
@@ -171,6 +180,23 @@ impl ClusterAuthority {
         Ok(self.certify(METRICS_NAME, usages, &key, (valid, now))?.pem())
     }
 
+    /// Both certificates of a node whose private key is elsewhere, `valid` from now on.
+    ///
+    /// # Errors
+    /// [`IssueError`] when they could not be made.
+    pub fn certify_node(
+        &self,
+        node: NodeId,
+        key: &PublicKey,
+        valid: Duration,
+        now: SystemTime,
+    ) -> Result<Certified, IssueError> {
+        let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let certify = |name: &str| self.certify(name, usages.to_vec(), key, (valid, now));
+        let (node, metrics) = (certify(&node.dns_name())?, certify(METRICS_NAME)?);
+        Ok(Certified { node_pem: node.pem(), metrics_pem: metrics.pem() })
+    }
+
     /// Whether this authority has signed a certificate, also one that has expired.
     pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
         let end = expires_at_ms(certificate).map(Duration::from_millis);
@@ -251,7 +277,7 @@ impl ClusterAuthority {
         &self,
         name: &str,
         usages: Vec<ExtendedKeyUsagePurpose>,
-        key: &KeyPair,
+        key: &impl PublicKeyData,
         (valid, now): (Duration, SystemTime),
     ) -> Result<Certificate, IssueError> {
         let mut params = CertificateParams::new(vec![name.to_owned()])?;

@@ -20,10 +20,11 @@ mod context_keys;
 mod credentials;
 mod expiry;
 mod name;
+mod public_key;
 mod tls;
 mod verify;
 
-pub use authority::{CERTIFICATE_VALID, ClusterAuthority, IssueError, Issued};
+pub use authority::{CERTIFICATE_VALID, Certified, ClusterAuthority, IssueError, Issued};
 pub use context_keys::{ContextKeysError, parse_context_keys, render_context_keys};
 pub use credentials::{
     AUTHORITY_FILE, CERTIFICATE_FILE, CredentialFiles, Credentials, CredentialsError, KEY_FILE,
@@ -31,6 +32,7 @@ pub use credentials::{
 };
 pub use expiry::{ExpiryStage, expires_at_ms};
 pub use name::{CLIENT_NAME, METRICS_NAME, NameError, PeerName};
+pub use public_key::{PublicKey, make_key, public_half};
 pub use tls::{
     ALPN_CLIENT, ALPN_PEER, TlsError, accept_clients, accept_peers, accept_scrapers, dial,
 };

@@ -3,7 +3,7 @@
 //! `LOCK` is held for the life of the process, by the operating system's lock and not by the file's existence, so a
 //! killed process leaves nothing to clean up. `STARTS` counts the starts: it gives each life of the node a higher number
 //! than the one before, and its existence says that a store was here, so that a log that is gone is known to be lost.
-//! `facts` holds the cluster facts.
+//! `facts` holds the cluster facts, `epoch` what the engine keeps. `GONE` says that the node is no member any more.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -17,6 +17,8 @@ use crate::runtime::error::RunError;
 const LOCK_FILE: &str = "LOCK";
 const STARTS_FILE: &str = "STARTS";
 const FACTS_FILE: &str = "facts";
+const EPOCH_FILE: &str = "epoch";
+const GONE_FILE: &str = "GONE";
 
 /// A directory that this process, and no other, uses.
 #[derive(Debug)]
@@ -78,6 +80,24 @@ impl Directory {
     /// Where the facts are saved.
     pub(crate) fn facts_path(&self) -> PathBuf {
         self.root.join(FACTS_FILE)
+    }
+
+    /// Where the epoch is saved.
+    pub(crate) fn epoch_path(&self) -> PathBuf {
+        self.root.join(EPOCH_FILE)
+    }
+
+    /// Whether the node has learnt that it is no member any more.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.root.join(GONE_FILE).exists()
+    }
+
+    /// Notes that, so that the next start needs nobody to tell it.
+    pub(crate) fn note_gone(&self) {
+        let text = b"This node is no member of its cluster any more, and does not start. Its directory may be removed.\n";
+        if let Err(error) = replace(&self.root.join(GONE_FILE), text) {
+            tracing::warn!(%error, "cannot note that this node is gone: never start it again");
+        }
     }
 }
 

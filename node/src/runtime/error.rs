@@ -117,16 +117,41 @@ pub enum RunError {
     #[error("no layout can be made of the members: {0}")]
     Layout(#[source] LayoutError),
     /// The settings make another layout than the one by which this node's data lies. Put the members' ids, zones and
-    /// weights and the number of partitions back; this version changes no layout.
+    /// weights and the number of partitions back.
     #[error(
         "kvorum.toml makes layout {derived}, but the data of this node lies by {held}: put the members' ids, zones and \
-         weights and the number of partitions back"
+         weights and the number of partitions back. Members are changed by `kv cluster invite`, `join`, `leave`, `replace`, `zone` \
+         and `weight`"
     )]
     LayoutChanged {
         /// The layout that holds.
         held: LayoutName,
         /// The layout that the settings make.
         derived: LayoutName,
+    },
+    /// This start has derived another layout 1 than most members have. Nothing of it was spread.
+    #[error(
+        "kvorum.toml makes another layout than most of the other nodes began with: the members' ids, zones and weights and the number \
+         of partitions must be as `kv cluster init` wrote them. Correct them, and remove the file `facts` if there is one. A new \
+         machine is added by `kv cluster invite`"
+    )]
+    OtherFounders,
+    /// An invited node was not let in.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The node has left the cluster while it ran. It is no failure.
+    #[error(
+        "{name} has left the cluster: its machine may be switched off, and its directory removed"
+    )]
+    Left {
+        /// The node's.
+        name: String,
+    },
+    /// The node is no member any more, and its data is served no more.
+    #[error("{name} is no member of the cluster any more: it has left, or was declared lost")]
+    Gone {
+        /// The node's.
+        name: String,
     },
     /// The store cannot be opened.
     #[error("the store cannot be opened: {0}")]
@@ -161,9 +186,46 @@ pub enum RunError {
     /// The cluster facts could not be saved.
     #[error("the facts file could not be saved: {0}")]
     Facts(#[source] io::Error),
+    /// The epoch could not be saved.
+    #[error("the epoch file could not be saved: {0}")]
+    Epoch(#[source] io::Error),
     /// The runtime itself could not be started.
     #[error("cannot start the runtime: {0}")]
     Runtime(#[source] io::Error),
+}
+
+/// Why an invited node was not let in. The cluster is as before, and the start may be repeated.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// None of the members in its settings has decided.
+    #[error(
+        "no member has let this node in ({}). Nodes need UDP both ways; kvorum.toml says where members are looked for",
+        troubles.join("; ")
+    )]
+    Unanswered {
+        /// What went wrong with each.
+        troubles: Vec<String>,
+    },
+    /// Another node has its name.
+    #[error(
+        "the cluster has a node called {name}: invite this one under another name, into an empty directory"
+    )]
+    NameTaken {
+        /// The name.
+        name: String,
+    },
+    /// A member has not said that it knows epochs.
+    #[error(
+        "{name} has not yet run a release that can change members: start it with this one, or if it is gone for good run \
+         `kv cluster lost {name}`; then start this node again"
+    )]
+    OldMember {
+        /// That member's.
+        name: String,
+    },
+    /// The member's answer makes no sense.
+    #[error("a member has answered with facts that this release cannot read")]
+    Unreadable,
 }
 
 impl RunError {

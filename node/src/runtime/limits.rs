@@ -140,8 +140,9 @@ pub const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// milliseconds; a name may well begin with an address where nobody listens.
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(200);
 
-/// How often a node comes by at a peer that should dial it and does not, at most; the first time after [`RECONNECT_MAX`].
-pub const COME_BY_EVERY: Duration = Duration::from_secs(4);
+/// How often a node comes by at a peer that should dial it and does not, at most: one that was wiped has to hear of it before it
+/// serves.
+pub const COME_BY_EVERY: Duration = RECONNECT_MAX;
 
 /// Shortest wait between two attempts to connect.
 pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
@@ -282,3 +283,13 @@ pub(crate) const WINDOW_SET_EVERY: Duration = Duration::from_millis(100);
 
 /// Bytes of a client's large frame that are read or written before all others get their turn: a tenth of a millisecond of TLS.
 pub(crate) const BYTES_PER_TURN: usize = 128 << 10;
+
+/// A node that starts lets clients in after so long though no majority has answered it. Peers that are up dial it within
+/// [`RECONNECT_MAX`], and would have told it by then that it is gone or has other settings.
+pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(2);
+
+/// An invited node asks for so long to be let in: members that are just restarting are back by then, and a wrong address is told soon.
+pub(crate) const JOIN_WITHIN: Duration = Duration::from_secs(20);
+
+/// The answer to it: all facts, and an epoch with two layouts of the largest size.
+pub(crate) const WELCOME_BYTES: usize = 64 << 20;

@@ -7,6 +7,7 @@
 //! - `driver`: the loop. `bulk`: the thread of large values. `fragment_lanes`: those of their files. `making_way`: how both yield.
 //! - `peers`: connections to other nodes. `listener`: clients. `workers`: the store's threads.
 //! - `access`: who may do what. `cluster`: members, buckets, layout and access tokens as facts. `directory`: the node's directory and its lock.
+//! - `resume`: what a start finds there, or is given by a member. `epoch_file`: what the engine keeps.
 //! - `security`: certificates as the doors use them. `renewal`: takes renewed ones.
 //!
 //! **Not here:** any decision about data. What a request means is the engine's business, what is durable the store's.
@@ -22,6 +23,7 @@ mod cluster;
 mod directory;
 mod disks;
 mod driver;
+mod epoch_file;
 mod error;
 mod faults;
 mod fragment_lanes;
@@ -36,6 +38,7 @@ mod peers;
 mod quota;
 pub mod recent;
 mod renewal;
+mod resume;
 mod saver;
 mod security;
 mod set_aside;
@@ -52,7 +55,7 @@ use std::path::Path;
 
 use tokio::runtime::{Builder, LocalOptions};
 
-pub use error::{Listener, RunError};
+pub use error::{JoinError, Listener, RunError};
 pub use signals::told_to_stop;
 
 use crate::config::Config;

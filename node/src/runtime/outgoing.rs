@@ -45,13 +45,6 @@ impl Outgoing {
         }
     }
 
-    /// Of a connection whose frames another thread writes: takes none, and has nothing left to write.
-    pub(crate) fn ended() -> Outgoing {
-        let outgoing = Outgoing::new(0);
-        outgoing.finish();
-        outgoing
-    }
-
     /// Lets `write` append one frame. `write` says whether it did; what it left half written is cut off again.
     ///
     /// Returns false when the frame was not taken: the connection is closed, its buffer is full, or `write` refused.

@@ -1,6 +1,6 @@
-//! Saves the cluster's facts on a thread of its own, so that the driver never waits for a disk.
+//! Saves a small file, the cluster's facts or the epoch, on a thread of its own, so that the driver never waits for a disk.
 //!
-//! On a full disk they are saved again until there is space. Whoever changed them has no answer meanwhile, and the node serves on.
+//! On a full disk it is saved again until there is space. Whoever changed it has no answer meanwhile, and the node serves on.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::runtime::{directory, limits};
 
-/// The thread that writes the facts file.
+/// The thread that writes one file.
 pub(crate) struct Saver {
     files: SyncSender<Vec<u8>>,
     thread: JoinHandle<()>,
@@ -23,8 +23,12 @@ impl Saver {
     ///
     /// # Errors
     /// When the system gives no thread.
-    pub(crate) fn start(path: PathBuf, saved: mpsc::Sender<io::Result<()>>) -> io::Result<Saver> {
-        // One file at a time is what the cluster asks for.
+    pub(crate) fn start(
+        name: &str,
+        path: PathBuf,
+        saved: mpsc::Sender<io::Result<()>>,
+    ) -> io::Result<Saver> {
+        // One file at a time is what is asked for.
         let (files, queue) = sync_channel::<Vec<u8>>(1);
         let write = move || {
             while let Ok(content) = queue.recv() {
@@ -35,7 +39,7 @@ impl Saver {
                 }
             }
         };
-        let thread = thread::Builder::new().name("kv-facts".to_owned()).spawn(write)?;
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(write)?;
         Ok(Saver { files, thread })
     }
 
@@ -64,7 +68,7 @@ fn patiently(
             Err(error) if is_full(&error) => {
                 if !is_told {
                     tracing::error!(
-                        "the disk is full: changes of buckets and tokens wait for space"
+                        "the disk is full: changes of buckets, tokens and members wait for space"
                     );
                     is_told = true;
                 }

@@ -1,15 +1,16 @@
 //! From a directory and settings to a running node.
 
 use std::future::Future;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kvorum_antientropy::LeafKey;
-use kvorum_gossip::{Membership, MembershipOptions, Seed};
-use kvorum_protocol::{ContextKeys, text};
+use kvorum_gossip::{Membership, MembershipOptions};
+use kvorum_protocol::ContextKeys;
 use kvorum_store::limits::DISK_BYTES_USEFUL;
 use kvorum_store::{
     DiskFiles, FragmentOptions, IndexOpener, OpenError, Opened, Shard, ShardOptions, SledOpener,
@@ -22,9 +23,8 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::timeout;
 
 use crate::bulk::BulkOptions;
-use crate::config::{Config, MemberConfig, StoreConfig};
+use crate::config::{Config, StoreConfig};
 use crate::engine::{ClusterView, Engine, EngineOptions};
-use crate::identity::parse_context_keys;
 use crate::limits::{ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, RECLAIM_EVERY_MS};
 use crate::runtime::admin::{AdminSecurity, Question, accept_admin};
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
@@ -32,7 +32,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::cluster::Cluster;
 use crate::runtime::directory::Directory;
 use crate::runtime::disks::{DiskSpace, Disks};
-use crate::runtime::driver::{Driver, Inbox, Parts};
+use crate::runtime::driver::{Driver, Inbox, Parts, seed};
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::faults::Faults;
 use crate::runtime::limits;
@@ -44,6 +44,7 @@ use crate::runtime::peers::{
     accept, system_lookup,
 };
 use crate::runtime::renewal::{Endpoints, Home, Renewal};
+use crate::runtime::resume::Known;
 use crate::runtime::saver::Saver;
 use crate::runtime::security::Current;
 use crate::runtime::set_aside;
@@ -83,47 +84,81 @@ pub(crate) async fn serve(
     let clock = Clock::start();
     let mut directory = Directory::open(root)?;
     let (renewal, security) = Renewal::begin(home(&directory, &config), SystemTime::now())?;
-    let context_keys = load_context_keys(&directory, &config)?;
     let ports = open_ports(&config, &security)?;
+    let (stop_sender, stop_receiver) = watch::channel(false);
+    spawn_local(pass_on(stop, stop_sender));
+    let mut stopped = stop_receiver.clone();
+    let endpoints = [ports.peers.clone(), ports.clients_quic.clone()];
+    let life = async {
+        let known = tokio::select! {
+            biased;
+            known = Known::gather(&directory, &config, (&ports.peers, &security)) => known?,
+            _ = stopped.changed() => return Ok(()),
+        };
+        let ready = Ready { clock, renewal, security, ports, known, stop: stop_receiver };
+        work(&mut directory, &config, ready).await
+    };
+    let ended = life.await;
+    if let Err(RunError::Gone { .. } | RunError::Left { .. }) = ended {
+        directory.note_gone();
+    }
+    say_goodbye(&endpoints).await;
+    ended
+}
 
+/// What a member has before its store is open.
+struct Ready {
+    clock: Clock,
+    renewal: Renewal,
+    security: Current,
+    ports: Ports,
+    known: Known,
+    stop: watch::Receiver<bool>,
+}
+
+/// Opens the store, and drives the machines until the node stops.
+async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Result<(), RunError> {
+    let Ready { clock, renewal, security, ports, known, stop } = ready;
     let syncs = Arc::new(SyncTimes::default());
-    let (shard, store_workers) = open_store(&directory, &config, &context_keys, &syncs)?;
+    let (shard, store_workers) = open_store(directory, config, &known.context_keys, &syncs)?;
     let starts = directory.note_start()?;
-    let cluster =
-        Cluster::new(&config, directory.load_facts()?, context_keys).map_err(RunError::derive)?;
+    let (cluster, resumed) = known.resume(directory, config, shard.store_id())?;
 
     let (peer_events, peers) = mpsc::channel(limits::PEER_EVENTS);
     let (client_events, clients) = mpsc::channel(limits::CLIENT_EVENTS);
     let (driver_questions, questions) = mpsc::channel(limits::ADMIN_QUESTIONS);
     let (reports, workers) = mpsc::channel(limits::DONE_JOBS);
-    let (saved_sender, saved) = mpsc::channel(1);
-    let (stop_sender, stop_receiver) = watch::channel(false);
+    let (saver, saved) = start_saver("kv-facts", directory.facts_path())?;
+    let (keeper, kept) = start_saver("kv-epoch", directory.epoch_path())?;
+    let (serves, admitted) = watch::channel(false);
     let (members, known_members) = watch::channel(Members::new());
 
     let meters = Rc::new(Meters::new(syncs));
     let (bulk_reports, bulk) = mpsc::channel(limits::BULK_ORDERS);
     let view = cluster.view().clone();
     let (bulk_thread, door) =
-        start_bulk(&directory, &config, (clock, view), (bulk_reports, &meters))?;
+        start_bulk(directory, config, (clock, view), (bulk_reports, &meters))?;
     let faults = meters.faults.clone();
-    let process = Process::new(&config, clock, known_members, (peer_events, door), faults);
+    let process = Process::new(config, clock, known_members, (peer_events, door), faults);
     let (access, known_access) = watch::channel(cluster.access().clone());
-    let dialler = dialler(&config, &security, &ports.peers, &process);
+    let dialler = dialler(config, &security, &ports.peers, &process);
     let guard = Guard::new(known_access, clock, client_events, &meters);
     let (gate, clock_off) = (guard.gate.clone(), guard.clock_off.clone());
-    let doors = doors(&config, &security, process, guard);
+    let doors = doors(config, &security, process, guard);
     let driver = Driver::new(Parts {
         me: config.node.id,
         clock,
         clock_off,
-        engine: engine(&config, &cluster),
+        engine: engine(config, &cluster).resume(resumed),
         shard,
-        workers: start_workers(store_workers, &reports, &directory, &config)?,
+        workers: start_workers(store_workers, &reports, directory, config)?,
         bulk: bulk_thread,
-        disks: watch_disks(&directory, &config)?,
-        membership: membership(&config, starts),
+        disks: watch_disks(directory, config)?,
+        membership: membership(config, starts),
         cluster,
-        saver: Saver::start(directory.facts_path(), saved_sender).map_err(RunError::Runtime)?,
+        saver,
+        keeper,
+        serves,
         dialler,
         members,
         access,
@@ -135,20 +170,24 @@ pub(crate) async fn serve(
         seed: rand::random(),
     });
 
-    spawn_local(pass_on(stop, stop_sender));
-    let endpoints = [ports.peers.clone(), ports.clients_quic.clone()];
     let renewing = spawn_local(renewal.keep(clock, ports.endpoints(), meters));
-    let accepting = open_doors(ports, doors, driver_questions);
+    let accepting = open_doors(ports, doors, driver_questions, &admitted);
     tracing::info!(
         node = %config.node.id, name = config.node.name, peers = %config.listen.peers, clients = %config.listen.clients,
         starts, "ready"
     );
-    let ended = driver
-        .run(Inbox { peers, clients, workers, bulk, questions, saved, stop: stop_receiver })
-        .await;
+    let ended =
+        driver.run(Inbox { peers, clients, workers, bulk, questions, saved, kept, stop }).await;
     accepting.iter().chain([&renewing]).for_each(JoinHandle::abort);
-    say_goodbye(&endpoints).await;
     ended
+}
+
+fn start_saver(
+    name: &str,
+    path: PathBuf,
+) -> Result<(Saver, mpsc::Receiver<io::Result<()>>), RunError> {
+    let (sender, saved) = mpsc::channel(1);
+    Ok((Saver::start(name, path, sender).map_err(RunError::Runtime)?, saved))
 }
 
 /// Tells the driver to stop when the node is told to.
@@ -172,14 +211,6 @@ fn engine(config: &Config, cluster: &Cluster) -> Engine {
 
 fn home(directory: &Directory, config: &Config) -> Home {
     Home { node: config.node.id, directory: directory.path(&config.paths.certificates) }
-}
-
-fn load_context_keys(directory: &Directory, config: &Config) -> Result<ContextKeys, RunError> {
-    let path = directory.path(&config.paths.context_keys);
-    let bytes = std::fs::read(&path).map_err(RunError::file(&path))?;
-    // What is no text has no key, and is refused in its first line.
-    let text = text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
-    parse_context_keys(&text).map_err(|error| RunError::ContextKeys { path, error })
 }
 
 fn open_ports(config: &Config, current: &Current) -> Result<Ports, RunError> {
@@ -368,16 +399,9 @@ fn dialler(
     })
 }
 
-/// Membership only passes addresses on; connections are dialled by name each time. So names are not looked up here: a start
-/// waits for no resolver.
+/// The driver tells it who else is expected.
 fn membership(config: &Config, starts: u64) -> Membership {
-    let unknown = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
-    let seed = |member: &MemberConfig| {
-        let address = member.addresses.peers.parse().unwrap_or(unknown);
-        Seed { node: member.id, address }
-    };
-    let seeds: Vec<Seed> = config.cluster.members.iter().map(seed).collect();
-    let address = seed(config.me()).address;
+    let (address, seeds) = (seed(config.node.id, &config.me().addresses.peers).address, Vec::new());
     Membership::new(
         MembershipOptions { me: config.node.id, address, renewal: starts, seeds },
         rand::random(),
@@ -436,21 +460,28 @@ fn doors(config: &Config, security: &Current, process: Process, guard: Guard) ->
     (acceptor, Door::new(places, me, cluster, process.members, guard))
 }
 
-/// Begins to accept nodes and clients.
+/// Begins to accept nodes, and clients once the node is `admitted`. Until then their connections wait.
 fn open_doors(
     ports: Ports,
     (acceptor, door): (Acceptor, Door),
     driver: mpsc::Sender<Question>,
+    admitted: &watch::Receiver<bool>,
 ) -> [JoinHandle<()>; 4] {
     let Ports { peers, clients_tcp, clients_quic, quic_security, tcp_security, .. } = ports;
     let Ports { admin, admin_security, .. } = ports;
     let (faults, door) = (door.faults.clone(), Rc::new(door));
     [
         spawn_local(accept(peers, Rc::new(acceptor))),
-        spawn_local(accept_quic(clients_quic, quic_security, door.clone())),
-        spawn_local(accept_tcp(clients_tcp, tcp_security, door)),
+        spawn_local(once(admitted.clone(), accept_quic(clients_quic, quic_security, door.clone()))),
+        spawn_local(once(admitted.clone(), accept_tcp(clients_tcp, tcp_security, door))),
         spawn_local(accept_admin(admin, admin_security, driver, faults)),
     ]
+}
+
+async fn once(mut admitted: watch::Receiver<bool>, accepting: impl Future<Output = ()>) {
+    if admitted.wait_for(|admitted| *admitted).await.is_ok() {
+        accepting.await;
+    }
 }
 
 /// Closes all connections and waits a moment for the other sides to hear of it.

@@ -126,6 +126,7 @@ pub(crate) fn provisioned_with(count: u128, dev_plaintext: bool) -> TestCluster 
         let config = Config {
             node: NodeConfig { id: member.id, name: member.name.clone() },
             cluster: ClusterConfig {
+                joined: false,
                 name: "test".to_owned(),
                 partitions: PartitionCount::new(64).unwrap(),
                 members: members.clone(),

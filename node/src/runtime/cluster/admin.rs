@@ -73,7 +73,7 @@ impl Cluster {
 
     fn topology(&self, figures: &Figures) -> Result<Response, RequestError> {
         let view = &self.view;
-        let nodes = view.members.iter().map(|member| TopologyNode {
+        let nodes = self.listed().map(|member| TopologyNode {
             id: member.id,
             name: member.name.clone(),
             zone: member.zone.to_string(),
@@ -152,9 +152,9 @@ impl Cluster {
         })
     }
 
-    /// A member's name; empty when it is none.
+    /// The name of a node that is or was a member; empty for any other.
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        let member = self.view.members.iter().find(|member| member.id == node);
+        let member = self.view.members.iter().chain(&self.view.gone).find(|it| it.id == node);
         member.map_or_else(String::new, |member| member.name.clone())
     }
 
@@ -210,11 +210,12 @@ impl Cluster {
         let facts = self.facts.set();
         let layout = self.view.layout();
         format!(
-            "facts {}\ndigest {:?}\nsaved {} of {} changes\nlayout {}\npartitions {}\nmembers {}\nbuckets {}\naccess tokens {}\n",
+            "facts {}\ndigest {:?}\nsaved {} of {} changes\nepoch {}\nlayout {}\npartitions {}\nmembers {}\nbuckets {}\naccess tokens {}\n",
             facts.len(),
             facts.digest(),
             self.saved,
             self.generation,
+            self.view.epoch.number,
             layout.name(),
             layout.partitions().get(),
             self.view.members.len(),

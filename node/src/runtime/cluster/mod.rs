@@ -2,34 +2,43 @@
 //!
 //! [`Facts`] merges and exchanges; this module gives the facts their meaning. Members and buckets become a
 //! [`ClusterView`], requests about buckets become facts, and a client is told that its bucket exists once the fact is on
-//! disk here. Layout 1 is derived by every node from the members in its settings, and so are the members and the bucket
-//! `default`: addresses anew at each start, so that corrected settings take effect, the layout once, because data lies
-//! by it. Access tokens and their revocations are facts, too. About itself a node's settings are right in any case: it writes
+//! disk here. The founders are derived from the settings, and so is the bucket `default`: anew at each start, so that corrected
+//! addresses take effect. Layout 1 is derived once (`founding`); which layout holds is the epoch's to say (`epochs`). Later members
+//! are let in by any member (`welcome`).
+//!
+//! Access tokens and their revocations are facts, too. About itself a node's settings are right in any case: it writes
 //! its own member fact, and anew when it has moved or hears something else, and the others follow.
 //!
 //! Pure: files are written and messages sent by whoever takes the [`ClusterOutput`]s.
 
+mod accord;
 mod admin;
 mod buckets;
+mod epochs;
 mod figures;
+mod founding;
 mod stores;
 mod view;
+mod welcome;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use kvorum_gossip::facts::{FactSummary, encode_file};
+use kvorum_gossip::facts::FactSummary;
 use kvorum_gossip::{FactSet, Facts, FactsMessage, FactsOutput};
 use kvorum_protocol::{ContextKeys, Request, Response};
-use kvorum_ring::NodeId;
+use kvorum_ring::{LayoutName, NodeId};
 
 use crate::config::Config;
 use crate::engine::ClusterView;
+use crate::epoch::Epoch;
 use crate::runtime::access::AccessTokens;
+use crate::runtime::cluster::accord::Accord;
 use crate::runtime::listener::ClientNumber;
 
 pub(crate) use figures::{Detection, Figures, PartitionFigures, PeerFigures, Traffic};
-pub(crate) use view::DeriveError;
+pub(crate) use founding::{DeriveError, Marks, saved_layout};
+pub(crate) use view::own_member;
 
 /// What is asked of the surroundings.
 pub(crate) enum ClusterOutput {
@@ -43,6 +52,14 @@ pub(crate) enum ClusterOutput {
     View(Arc<ClusterView>),
     /// Replace the facts file with this, durably, then call [`Cluster::saved`].
     Save(Vec<u8>),
+    /// What [`Cluster::note_kept`] was told is durable in both files.
+    Kept,
+    /// [`Cluster::is_at_odds_with`] says something else of this peer now.
+    Judged(NodeId),
+    /// Let clients in.
+    Serves,
+    /// Stop: this start has derived another layout than most members have.
+    Outvoted,
     /// Answer a client.
     Reply { client: ClientNumber, request_id: u64, response: Response },
 }
@@ -61,6 +78,14 @@ pub(crate) struct Cluster {
     config: Config,
     context_keys: ContextKeys,
     facts: Facts,
+    /// Layout 1.
+    first_layout: LayoutName,
+    marks: Marks,
+    /// The generation with which the marks have changed, until it is on disk.
+    marked_at: Option<u64>,
+    accord: Accord,
+    /// Peers that have last greeted as a release without epochs.
+    without_epochs: BTreeSet<NodeId>,
     /// This node has written its own member fact since the last periodic exchange.
     has_corrected: bool,
     view: Arc<ClusterView>,
@@ -77,26 +102,37 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Begins with what was saved and what follows from the settings.
+    /// Begins with what was saved and what follows from the settings, in epoch 0 unless another one is given.
     ///
     /// # Errors
     /// [`DeriveError`] when no layout follows from the settings, or another one than the data lies by.
-    pub(crate) fn new(
+    pub(crate) fn resume(
         config: &Config,
-        saved: FactSet,
+        (saved, marks): (FactSet, Marks),
         context_keys: ContextKeys,
+        epoch: Option<Arc<Epoch>>,
     ) -> Result<Cluster, DeriveError> {
         let me = config.node.id;
-        let mut facts = Facts::new(me, view::lasting(&saved));
-        let layout = view::derive(config, &mut facts)?;
+        let held = saved_layout(&saved);
+        let accord = Accord::new(held.is_none());
+        let layout = founding::layout(config, (held, &saved), marks)?;
+        let first_layout = layout.name();
+        let mut facts = Facts::new(me, founding::lasting(&saved));
+        founding::derive(config, &layout, &mut facts);
         view::write_own_member(config, &mut facts);
-        let view = Arc::new(view::build(&config.cluster.name, facts.set(), &context_keys, layout));
+        let epoch = epoch.unwrap_or_else(|| Arc::new(Epoch::first(layout)));
+        let view = Arc::new(view::build(&config.cluster.name, facts.set(), &context_keys, &epoch));
         let access = Arc::new(AccessTokens::of(facts.set()));
         let mut cluster = Cluster {
             me,
             config: config.clone(),
             context_keys,
             facts,
+            first_layout,
+            marks,
+            marked_at: None,
+            accord,
+            without_epochs: BTreeSet::new(),
             has_corrected: false,
             view,
             access,
@@ -109,6 +145,25 @@ impl Cluster {
         };
         cluster.settle();
         Ok(cluster)
+    }
+
+    /// In epoch 0, and serving at once.
+    #[cfg(test)]
+    pub(crate) fn new(
+        config: &Config,
+        saved: FactSet,
+        context_keys: ContextKeys,
+    ) -> Result<Cluster, DeriveError> {
+        let marks = Marks::of(&saved);
+        let mut cluster = Cluster::resume(config, (saved, marks), context_keys, None)?;
+        cluster.serve();
+        cluster.settle();
+        Ok(cluster)
+    }
+
+    /// The facts file.
+    pub(crate) fn file(&self) -> Vec<u8> {
+        self.marks.file(self.facts.set(), self.first_layout)
     }
 
     /// The cluster as it looks now.
@@ -134,7 +189,10 @@ impl Cluster {
 
     /// A peer said something on its facts stream.
     pub(crate) fn message(&mut self, from: NodeId, message: FactsMessage) {
-        self.facts.handle(from, message);
+        self.judge(from, &message);
+        if let Some(message) = self.accord.sift(from, message) {
+            self.facts.handle(from, message);
+        }
         self.settle();
     }
 
@@ -146,19 +204,25 @@ impl Cluster {
 
     /// Time has passed.
     pub(crate) fn tick(&mut self, now_ns: u64) {
-        self.facts.tick(now_ns);
-        self.has_corrected = false;
+        if self.facts.next_deadline() <= now_ns {
+            self.facts.tick(now_ns);
+            self.has_corrected = false;
+        }
+        self.accord.tick(now_ns);
         self.settle();
     }
 
     /// When [`Cluster::tick`] wants to be called next.
     pub(crate) fn next_deadline(&self) -> u64 {
-        self.facts.next_deadline()
+        self.facts.next_deadline().min(self.accord.deadline_ns().unwrap_or(u64::MAX))
     }
 
     /// The last [`ClusterOutput::Save`] is on disk.
     pub(crate) fn saved(&mut self) {
         self.saved = self.saving.take().unwrap_or(self.saved);
+        if self.marked_at.take_if(|generation| *generation <= self.saved).is_some() {
+            self.outputs.push_back(ClusterOutput::Kept);
+        }
         let (ready, waiting) = std::mem::take(&mut self.waiting)
             .into_iter()
             .partition(|waiting| waiting.generation <= self.saved);
@@ -195,7 +259,8 @@ impl Cluster {
         while let Some(output) = self.facts.poll_output() {
             match output {
                 FactsOutput::Send { to, message } => {
-                    self.outputs.push_back(ClusterOutput::Send { to, message })
+                    let message = self.accord.sift(to, message);
+                    self.outputs.extend(message.map(|message| ClusterOutput::Send { to, message }));
                 }
                 FactsOutput::Announce(summary) => {
                     self.outputs.push_back(ClusterOutput::Announce(summary))
@@ -208,16 +273,14 @@ impl Cluster {
         }
         if changed {
             self.generation += 1;
-            let layout = self.view.layout().clone();
             self.access = Arc::new(AccessTokens::of(self.facts.set()));
-            let name = &self.config.cluster.name;
-            self.view = Arc::new(view::build(name, self.facts.set(), &self.context_keys, layout));
-            self.outputs.push_back(ClusterOutput::View(self.view.clone()));
+            self.show_view(&self.view.epoch.clone());
         }
+        self.weigh_accord();
         // One write at a time; what changes meanwhile is in the next one.
-        if self.generation > self.saved && self.saving.is_none() {
+        if self.generation > self.saved && self.saving.is_none() && self.accord.may_save() {
             self.saving = Some(self.generation);
-            self.outputs.push_back(ClusterOutput::Save(encode_file(self.facts.set())));
+            self.outputs.push_back(ClusterOutput::Save(self.file()));
         }
     }
 }

@@ -6,10 +6,10 @@
 //! store of its own which it has not made good for yet begins to refill. Before, for some milliseconds after the first other node has
 //! connected, its absences do count.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_gossip::{Fact, FactKey, FactKind};
+use kvorum_gossip::{Fact, FactKey, FactKind, FactSet};
 use kvorum_ring::NodeId;
 
 use crate::runtime::cluster::Cluster;
@@ -33,6 +33,18 @@ fn number(me: NodeId, fact: &Fact) -> Option<u128> {
 fn made_good(fact: &Fact, other: u128) -> bool {
     let (numbers, _) = fact.body.as_chunks::<NUMBER_BYTES>();
     numbers.iter().any(|number| u128::from_be_bytes(*number) == other)
+}
+
+/// The store of each node that has had only one.
+pub(super) fn only(facts: &FactSet) -> BTreeMap<NodeId, u128> {
+    let mut stores = BTreeMap::new();
+    for fact in facts.of_kind(FactKind::STORE) {
+        if let ([node, store], []) = fact.key.name.as_chunks::<NUMBER_BYTES>() {
+            let of_node = stores.entry(NodeId::from_bytes(*node));
+            of_node.and_modify(|one| *one = None).or_insert(Some(u128::from_be_bytes(*store)));
+        }
+    }
+    stores.into_iter().filter_map(|(node, store)| Some((node, store?))).collect()
 }
 
 impl Stores<'_> {

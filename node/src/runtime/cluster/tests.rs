@@ -14,8 +14,9 @@ use crate::config::{
     StoreConfig,
 };
 use crate::runtime::access::Caller;
-use crate::runtime::cluster::{Cluster, ClusterOutput, DeriveError, Figures};
+use crate::runtime::cluster::{Cluster, ClusterOutput, DeriveError, Figures, Marks, own_member};
 use crate::runtime::listener::ClientNumber;
+use crate::runtime::peers::Answer;
 
 const CLIENT: ClientNumber = ClientNumber(1);
 
@@ -34,6 +35,7 @@ fn config(me: u128) -> Config {
     Config {
         node: NodeConfig { id: NodeId(me), name: format!("n{me}") },
         cluster: ClusterConfig {
+            joined: false,
             name: "test".to_owned(),
             partitions: PartitionCount::new(16).unwrap(),
             members: (1..=4).map(member).collect(),
@@ -243,27 +245,136 @@ fn two_processes_under_one_id_do_not_correct_each_other_without_end() {
 }
 
 #[test]
-fn settings_that_would_move_the_data_are_refused_and_inconsistent_ones_end_in_one_layout() {
+fn settings_that_would_move_the_data_are_refused_until_the_first_change_and_ignored_after_it() {
     let mut one = cluster(1, FactSet::default());
-    one.generation += 1;
-    one.settle();
-    let saved = decode_file(&save(&mut one).unwrap()).unwrap();
     let mut other = config(1);
-    other.cluster.partitions = PartitionCount::new(32).unwrap();
-    let keys = || ContextKeys { current: [7; 32], previous: None };
-    let refused = Cluster::new(&other, saved, keys());
+    other.cluster.members.pop();
+    let refused = Cluster::new(&other, decode_file(&one.file()).unwrap(), keys());
     assert!(matches!(refused, Err(DeriveError::LayoutChanged { .. })));
 
-    // Two nodes that begin with different settings still agree on one of the layouts.
-    let mut two = Cluster::new(&other, FactSet::default(), keys()).unwrap();
-    for (from, to) in [(&one.facts.set().clone(), &mut two), (&facts_of(&other), &mut one)] {
-        to.message(NodeId(9), FactsMessage::Bodies { facts: from.iter().cloned().collect() });
-    }
-    assert_eq!(one.view().layout().name(), two.view().layout().name());
+    one.note_kept(&one.view().epoch.next());
+    let restarted = with_keys(&other, decode_file(&one.file()).unwrap());
+    assert_eq!(restarted.view().layout(), one.view().layout());
 }
 
-fn facts_of(config: &Config) -> FactSet {
-    with_keys(config, FactSet::default()).facts.set().clone()
+fn keys() -> ContextKeys {
+    ContextKeys { current: [7; 32], previous: None }
+}
+
+/// As a first start begins: not serving.
+fn starting(config: &Config) -> Cluster {
+    Cluster::resume(config, Default::default(), keys(), None).unwrap()
+}
+
+#[test]
+fn a_founder_with_other_settings_spreads_nothing_saves_nothing_and_gives_up() {
+    let mut other = config(4);
+    other.cluster.members.push(MemberConfig { id: NodeId(5), ..other.me().clone() });
+    let mut wrong = starting(&other);
+    wrong.tick(0);
+    for me in 1..=3 {
+        let mut right = cluster(me, FactSet::default());
+        let before = right.facts.set().clone();
+        connect(&mut right, &mut wrong);
+        assert_eq!(*right.facts.set(), before);
+        assert!(right.is_at_odds_with(NodeId(4)) && wrong.is_at_odds_with(NodeId(me)));
+        wrong.tick(u64::MAX / 2);
+        let outputs: Vec<_> = std::iter::from_fn(|| wrong.poll_output()).collect();
+        assert_eq!(outputs.iter().any(|it| matches!(it, ClusterOutput::Outvoted)), me == 3);
+        assert!(!wrong.accord.serves() && wrong.saved == 0 && wrong.saving.is_none());
+        // With the right settings it is taken up.
+        connect(&mut right, &mut starting(&config(4)));
+        assert!(!right.is_at_odds_with(NodeId(4)));
+    }
+}
+
+#[test]
+fn a_node_serves_when_a_majority_is_in_accord_or_has_had_time_to_object() {
+    let mut one = starting(&config(1));
+    for (peer, serves) in [(2, false), (3, false), (4, true)] {
+        connect(&mut one, &mut starting(&config(peer)));
+        assert_eq!(one.accord.serves(), serves, "without facts it hears all");
+    }
+    for latest in [0, 1] {
+        let saved = (one.facts.set().clone(), Marks::default());
+        let mut one = Cluster::resume(&config(1), saved, keys(), None).unwrap();
+        one.note_stamp(latest);
+        for (peer, serves) in [(2, false), (3, latest == 0)] {
+            connect(&mut one, &mut starting(&config(peer)));
+            assert_eq!(one.accord.serves(), serves);
+        }
+        one.adopt(&one.view().epoch.next().into());
+        assert!(one.accord.serves());
+    }
+    let mut alone = starting(&config(1));
+    alone.tick(0);
+    assert!(!alone.accord.serves());
+    alone.tick(alone.next_deadline());
+    assert!(alone.accord.serves());
+}
+
+#[test]
+fn an_epoch_counts_as_kept_when_the_facts_file_tells_of_it_and_no_peer_is_told() {
+    let mut one = cluster(1, FactSet::default());
+    let first = one.view().epoch.clone();
+    for (epoch, has_changed) in [((*first).clone(), false), (first.next(), true)] {
+        let digest = one.facts.set().digest();
+        one.note_kept(&epoch);
+        let Some(ClusterOutput::Save(file)) = one.poll_output() else { panic!("a save first") };
+        assert!(one.poll_output().is_none());
+        one.saved();
+        assert!(matches!(one.poll_output(), Some(ClusterOutput::Kept)));
+        let saved = decode_file(&file).unwrap();
+        assert_eq!(Marks::of(&saved), Marks { has_kept: true, has_changed });
+        assert_eq!(with_keys(&config(1), saved).facts.set().digest(), digest);
+    }
+    // Without that epoch it does not go back to layout 1.
+    let saved = decode_file(&one.file()).unwrap();
+    let marks = Marks::of(&saved);
+    let mut forgetful = Cluster::resume(&config(1), (saved, marks), keys(), None).unwrap();
+    forgetful.tick(0);
+    forgetful.tick(u64::MAX / 2);
+    assert!(!forgetful.accord.serves());
+    forgetful.adopt(&first.next().into());
+    assert!(forgetful.accord.serves());
+}
+
+#[test]
+fn epoch_0_names_the_stores_of_those_that_have_had_only_one() {
+    let (mut one, mut two) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
+    one.note_store(11, &Default::default());
+    two.note_store(21, &Default::default());
+    two.note_store(22, &Default::default());
+    connect(&mut one, &mut two);
+    assert_eq!(one.view().epoch.stores, [(NodeId(1), 11)].into());
+}
+
+#[test]
+fn a_guest_is_let_in_under_a_free_name_when_all_members_know_epochs() {
+    let mut one = cluster(1, FactSet::default());
+    let mut guest = own_member(&config(1));
+    guest.id = NodeId(9);
+    assert_eq!(one.welcome(&guest), Answer::NameTaken);
+    guest.name = "n9".to_owned();
+    let old = |name: &str| Answer::OldMember { name: name.to_owned() };
+    assert_eq!(one.welcome(&guest), old("n2"));
+    (2..=4).for_each(|peer| connect(&mut one, &mut cluster(peer, FactSet::default())));
+    // It has gone back.
+    one.greeted(NodeId(3), Features::NONE);
+    assert_eq!(one.welcome(&guest), old("n3"));
+    one.greeted(NodeId(3), Features::KNOWN);
+    for _again in 0..2 {
+        assert!(matches!(one.welcome(&guest), Answer::Welcome { .. }));
+        assert_eq!(one.view().members.len(), 5);
+    }
+}
+
+#[test]
+fn a_lost_node_is_listed_while_the_layout_names_it() {
+    let mut one = cluster(1, FactSet::default());
+    one.adopt(&one.view().epoch.without(&[NodeId(2)], false).into());
+    assert!(one.view().member(NodeId(2)).is_none());
+    assert!(one.listed().map(|member| member.id.0).eq(1..=4));
 }
 
 #[test]

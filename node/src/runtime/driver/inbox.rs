@@ -23,6 +23,8 @@ pub(crate) enum Event {
     Question(Question),
     /// The facts file was written, or could not be.
     Saved(io::Result<()>),
+    /// The same of the epoch file.
+    Kept(io::Result<()>),
     /// The process was told to stop.
     Stop,
     /// A machine's deadline has come.
@@ -37,6 +39,7 @@ pub(crate) struct Inbox {
     pub(crate) bulk: mpsc::Receiver<BulkReport>,
     pub(crate) questions: mpsc::Receiver<Question>,
     pub(crate) saved: mpsc::Receiver<io::Result<()>>,
+    pub(crate) kept: mpsc::Receiver<io::Result<()>>,
     /// Becomes true once.
     pub(crate) stop: watch::Receiver<bool>,
 }
@@ -55,6 +58,7 @@ impl Inbox {
             biased;
             Ok(()) = self.stop.changed() => Event::Stop,
             Some(saved) = self.saved.recv() => Event::Saved(saved),
+            Some(kept) = self.kept.recv() => Event::Kept(kept),
             Some(question) = self.questions.recv() => Event::Question(question),
             Some(report) = self.workers.recv() => Event::Worker(report),
             Some(report) = self.bulk.recv() => Event::Bulk(report),
@@ -108,7 +112,8 @@ mod tests {
         let (_questions, questions) = mpsc::channel(1);
         let (_file, saved) = mpsc::channel(1);
         let (_signal, stop) = watch::channel(false);
-        let mut inbox = Inbox { peers, clients, workers, bulk, questions, saved, stop };
+        let (_epoch, kept) = mpsc::channel(1);
+        let mut inbox = Inbox { peers, clients, workers, bulk, questions, saved, kept, stop };
         while flood.try_send(message()).is_ok() {}
         while crowd.try_send(ClientEvent::Gone { client: ClientNumber(1) }).is_ok() {}
         for turn in 1..=4 {
@@ -132,7 +137,8 @@ mod tests {
         let (_questions, questions) = mpsc::channel(1);
         let (file, saved) = mpsc::channel(1);
         let (signal, stop) = watch::channel(false);
-        let mut inbox = Inbox { peers, clients, workers, bulk, questions, saved, stop };
+        let (_epoch, kept) = mpsc::channel(1);
+        let mut inbox = Inbox { peers, clients, workers, bulk, questions, saved, kept, stop };
         for _ in 0..8 {
             assert!(flood.try_send(message()).is_ok());
         }

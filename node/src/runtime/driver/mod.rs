@@ -19,6 +19,7 @@ mod checks;
 mod clients;
 mod figures;
 mod inbox;
+mod members;
 mod peers;
 
 use std::collections::BTreeSet;
@@ -36,13 +37,15 @@ use kvorum_protocol::{Request, RequestError, Response, codec};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{DamageNotice, Shard, StoreEvent};
+pub(crate) use members::seed;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::bulk::Bulk;
 use crate::engine::pace::Foreground;
-use crate::engine::{ClientId, Effect, Engine, Input, MemberView, Now};
+use crate::engine::{ClientId, Effect, Engine, Input, Now};
+use crate::epoch::Kept;
 use crate::limits::RETRY_AFTER_MS;
 use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::access::AccessTokens;
@@ -58,11 +61,13 @@ use crate::runtime::error::{Listener, RunError};
 use crate::runtime::gate::Gate;
 use crate::runtime::listener::{ClientEvent, ClientNumber};
 use crate::runtime::metrics::Meters;
-use crate::runtime::peers::{Channel, Dialler, Link, LinkId, Members, PeerEvent, Purpose};
+use crate::runtime::peers::{
+    Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose,
+};
 use crate::runtime::saver::Saver;
 use crate::runtime::security::Current;
 use crate::runtime::workers::{WorkerReport, Workers};
-use crate::runtime::{limits, telemetry};
+use crate::runtime::{epoch_file, limits, telemetry};
 
 /// What a driver is made of.
 pub(crate) struct Parts {
@@ -77,6 +82,10 @@ pub(crate) struct Parts {
     pub(crate) membership: Membership,
     pub(crate) cluster: Cluster,
     pub(crate) saver: Saver,
+    /// Writes the epoch file.
+    pub(crate) keeper: Saver,
+    /// Becomes true when clients may come in.
+    pub(crate) serves: watch::Sender<bool>,
     pub(crate) dialler: Rc<Dialler>,
     pub(crate) members: watch::Sender<Members>,
     pub(crate) access: watch::Sender<Arc<AccessTokens>>,
@@ -98,6 +107,8 @@ pub(crate) struct Driver {
     clients: Clients,
     /// Peers that a dialling task has been started for.
     dialled: BTreeSet<NodeId>,
+    /// What is being written to the epoch file.
+    keeping: Option<Arc<Kept>>,
     losses: Losses,
     wrong_clocks: WrongClocks,
     stopping: Option<Stopping>,
@@ -114,12 +125,13 @@ impl Driver {
             peers: Peers::default(),
             clients,
             dialled: BTreeSet::new(),
+            keeping: None,
             losses: Losses::default(),
             wrong_clocks: WrongClocks::default(),
             stopping: None,
             failed: None,
         };
-        driver.follow_members();
+        driver.follow_members(driver.parts.clock.now());
         driver
     }
 
@@ -176,6 +188,9 @@ impl Driver {
     }
 
     fn take(&mut self, now: Now, event: inbox::Event) {
+        if self.is_gone() {
+            return;
+        }
         match event {
             inbox::Event::Peer(event) => self.take_peer(now, event),
             inbox::Event::Client(event) => self.take_client(now, event),
@@ -193,6 +208,10 @@ impl Driver {
             }
             inbox::Event::Saved(Ok(())) => self.parts.cluster.saved(),
             inbox::Event::Saved(Err(error)) => self.fail(RunError::Facts(error)),
+            inbox::Event::Kept(Ok(())) => {
+                self.keeping.take().inspect(|kept| self.parts.cluster.note_kept(&kept.epoch));
+            }
+            inbox::Event::Kept(Err(error)) => self.fail(RunError::Epoch(error)),
             inbox::Event::Stop => self.begin_stop(now),
             inbox::Event::Deadline => {}
         }
@@ -294,7 +313,15 @@ impl Driver {
 
     fn take_peer(&mut self, now: Now, event: PeerEvent) {
         match event {
+            // It was greeted just before it was gone.
+            PeerEvent::Up { peer, link, .. } if self.parts.dialler.whereabouts.is_gone(peer) => {
+                CloseCode::Gone.close(&link.connection)
+            }
+            PeerEvent::Frame { peer, channel: Channel::Requests, .. }
+            | PeerEvent::Gone { by: peer }
+                if !self.heeds(peer) => {}
             PeerEvent::Up { peer, purpose, link } => {
+                self.parts.cluster.greeted(peer, link.features);
                 // A connection that replaces another one: what was outstanding on the other is lost.
                 if let Some(earlier) = self.peers.link(peer, purpose).map(|link| link.id) {
                     self.lost(now, peer, purpose, earlier);
@@ -303,6 +330,7 @@ impl Driver {
                 match purpose {
                     Purpose::Membership => self.parts.membership.reachable(now.mono_ns, peer),
                     Purpose::Requests => {
+                        self.show_epoch(peer);
                         self.parts.cluster.peer_up(peer);
                         self.tell_engine(now, peer);
                     }
@@ -326,6 +354,12 @@ impl Driver {
                 }
             }
             PeerEvent::Duplicate => self.fail(RunError::DuplicateNode(self.parts.me)),
+            PeerEvent::Gone { .. } => self.be_gone(),
+            PeerEvent::CameBy { peer } => self.keep_in_touch(peer),
+            PeerEvent::Knock { member, answer } => {
+                // It may have given up.
+                let _ = answer.send(self.parts.cluster.welcome(&member));
+            }
             PeerEvent::Deaf => self.fail(RunError::Deaf(Listener::Peers)),
         }
     }
@@ -333,6 +367,7 @@ impl Driver {
     fn hear(&mut self, now: Now, peer: NodeId, frame: Bytes, arrived_ns: u64) {
         match codec::decode::<PeerFrame>(frame) {
             Ok(mut frame) => {
+                self.parts.cluster.note_stamp(frame.epoch);
                 if !age_message(now, arrived_ns, &mut frame.message) {
                     self.parts.gate.expired();
                 }
@@ -358,7 +393,8 @@ impl Driver {
 
     /// Tells the engine when a peer has come up or gone down by what is known now.
     fn tell_engine(&mut self, now: Now, node: NodeId) {
-        let Some(change) = self.peers.change(node) else { return };
+        let belongs = self.heeds(node) && self.parts.cluster.view().member(node).is_some();
+        let Some(change) = self.peers.change(node, belongs) else { return };
         tracing::info!(peer = %node, ?change, "peer");
         self.parts.bulk.set_alive(node, change == Change::Up);
         let input = match change {
@@ -373,6 +409,9 @@ impl Driver {
     }
 
     fn tick(&mut self, now: Now) {
+        if self.is_gone() {
+            return;
+        }
         if self.parts.engine.next_deadline().is_some_and(|due| due <= now.mono_ns) {
             self.parts.engine.handle(now, Input::Tick);
         }
@@ -494,13 +533,19 @@ impl Driver {
             Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
                 self.parts.cluster.answered(request_id, response);
             }
+            // The client asks another node when its connection ends.
+            Effect::Reply { response: Response::Error { .. }, .. } if self.is_gone() => {}
             Effect::Reply { client, request_id, response } => {
                 self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
             Effect::Judged { number, verdict } => self.parts.bulk.judged(number, verdict),
             Effect::Send { to, frame } => self.send(to, &frame),
             Effect::Store(request) => self.parts.shard.submit(self.parts.engine.time(now), request),
-            Effect::Keep(_) | Effect::Adopted(_) => {}
+            Effect::Keep(kept) => {
+                self.parts.keeper.save(epoch_file::encode(self.parts.shard.store_id(), &kept));
+                self.keeping = Some(kept);
+            }
+            Effect::Adopted(epoch) => self.adopted(&epoch),
             Effect::KeepUp(upkeep) => self.parts.shard.keep_up(self.parts.engine.time(now), upkeep),
         }
     }
@@ -508,7 +553,10 @@ impl Driver {
     /// Encodes a message straight into the peer's buffer. Lost when there is no connection or the buffer is full: then
     /// the engine has heard, or will hear from its deadline.
     fn send(&self, to: NodeId, frame: &PeerFrame) {
-        if let Some(link) = self.peers.link(to, Purpose::Requests) {
+        // Releases without epochs read no heavy message on the bulk connection.
+        let is_heavy = frame.epoch > 0 && frame.message.is_heavy();
+        let bulk = if is_heavy { self.peers.link(to, Purpose::Bulk) } else { None };
+        if let Some(link) = bulk.or_else(|| self.peers.link(to, Purpose::Requests)) {
             let write = |out: &mut Vec<u8>| {
                 write_frame(out, PEER_FRAME_BYTES, |writer| frame.write(writer)).is_ok()
             };
@@ -587,32 +635,20 @@ impl Driver {
             ClusterOutput::View(view) => {
                 self.parts.bulk.see(Arc::clone(&view));
                 self.parts.engine.handle(now, Input::View(view));
-                self.follow_members();
+                self.follow_members(now);
                 self.losses.look_again();
                 // Greetings ask the same tokens that every request is checked against.
                 self.parts.access.send_replace(self.parts.cluster.access().clone());
             }
             ClusterOutput::Save(content) => self.parts.saver.save(content),
+            ClusterOutput::Kept => self.parts.engine.handle(now, Input::Kept),
+            ClusterOutput::Judged(peer) => self.tell_engine(now, peer),
+            ClusterOutput::Serves if self.is_gone() => {}
+            ClusterOutput::Serves => self.parts.serves.send_modify(|serves| *serves = true),
+            ClusterOutput::Outvoted if self.failed.is_some() => {}
+            ClusterOutput::Outvoted => self.fail(RunError::OtherFounders),
             ClusterOutput::Reply { client, request_id, response } => {
                 self.clients.answer(now, client, request_id, &response);
-            }
-        }
-    }
-
-    /// Tells the doors and the dialling tasks who is a member and where, and begins to keep in touch with new ones.
-    pub(super) fn follow_members(&mut self) {
-        let Parts { me, cluster, members, dialler, seed, .. } = &self.parts;
-        let listed = &cluster.view().members;
-        members.send_if_modified(|known| {
-            let address = |member: &MemberView| (member.id, member.peer_addr.clone());
-            let listed: Members = listed.iter().map(address).collect();
-            let changed = *known != listed;
-            *known = listed;
-            changed
-        });
-        for member in listed.iter().filter(|member| member.id != *me) {
-            if self.dialled.insert(member.id) {
-                dialler.keep_connected(member.id, seed.wrapping_add(member.id.0 as u64));
             }
         }
     }
@@ -715,6 +751,7 @@ impl Driver {
         self.parts.workers.stop();
         self.parts.bulk.stop();
         self.parts.saver.stop();
+        self.parts.keeper.stop();
     }
 }
 

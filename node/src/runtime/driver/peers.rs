@@ -57,10 +57,10 @@ impl Peers {
     }
 
     /// What the engine has to be told about a peer, if anything: it is up while its requests connection is open *and*
-    /// membership says that it is alive.
-    pub(crate) fn change(&mut self, node: NodeId) -> Option<Change> {
+    /// membership says that it is alive, if it `belongs` to the cluster at all.
+    pub(crate) fn change(&mut self, node: NodeId, belongs: bool) -> Option<Change> {
         let peer = self.peers.get_mut(&node)?;
-        let up = peer.alive && peer.links.contains_key(&Purpose::Requests);
+        let up = belongs && peer.alive && peer.links.contains_key(&Purpose::Requests);
         if up == peer.up {
             return None;
         }

@@ -16,6 +16,7 @@ use crate::identity::PeerName;
 use crate::runtime::clock::Clock;
 use crate::runtime::faults::{Faults, Gate, Who};
 use crate::runtime::limits;
+use crate::runtime::peers::knock::{self, is_knock};
 use crate::runtime::peers::link::PeerHello;
 use crate::runtime::peers::link::{BulkDoor, CloseCode, is_bulk};
 use crate::runtime::peers::link::{Duplex, Greeted, LinkNumbers, carry, verified_chain};
@@ -66,6 +67,7 @@ pub(crate) async fn accept(endpoint: Endpoint, acceptor: Rc<Acceptor>) {
 
 async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Stranger) {
     let address = transport::unmapped(incoming.remote_address());
+    let is_knock = is_knock(&incoming);
     let accepting = {
         // A connection is driven by the thread on which it was accepted.
         let _bulk = is_bulk(&incoming).then(|| acceptor.bulk.runtime.enter());
@@ -82,6 +84,9 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Strange
         }
         Err(error) => return tracing::debug!(%address, %error, "a connection to the peers' port"),
     };
+    if is_knock {
+        return acceptor.answer_knock(&connection, stranger).await;
+    }
     let greeted = stranger.until(acceptor.greet(&connection)).await;
     let greeted = greeted.unwrap_or(Err(CloseCode::Protocol));
     drop(stranger);
@@ -120,6 +125,20 @@ impl Acceptor {
         member.map_or(Who::Somebody(address), |(node, _)| Who::Node(*node, address))
     }
 
+    async fn answer_knock(&self, connection: &Connection, stranger: Stranger) {
+        let answering = async {
+            let peer = self.identify(connection)?;
+            drop(stranger);
+            knock::answer((peer, connection), &self.cluster, &self.events).await
+        };
+        let answered = timeout(limits::JOIN_WITHIN, answering).await;
+        if let Err(code) = answered.unwrap_or(Err(CloseCode::Protocol)) {
+            let address = transport::unmapped(connection.remote_address());
+            tracing::warn!(%address, ?code, "a node that asked to join was not answered");
+            code.close(connection);
+        }
+    }
+
     async fn greet(&self, connection: &Connection) -> Result<Greeted, CloseCode> {
         let peer = self.authorise(connection)?;
         let (hello, main) = receive_stream(connection).await?;
@@ -130,9 +149,9 @@ impl Acceptor {
             Purpose::Requests => Some(receive_stream(connection).await?.1),
             Purpose::Membership | Purpose::Bulk => None,
         };
-        let id = self.numbers.next();
+        let (id, features) = (self.numbers.next(), hello.features);
         let mut greeted =
-            Greeted { peer, purpose, id, connection: connection.clone(), main, facts };
+            Greeted { peer, purpose, id, features, connection: connection.clone(), main, facts };
         let answer = PeerHello::new(&self.cluster, self.process, purpose);
         for stream in [Some(&mut greeted.main), greeted.facts.as_mut()].into_iter().flatten() {
             answer.send(&mut stream.send).await?;
@@ -141,23 +160,33 @@ impl Acceptor {
     }
 
     /// Who is on the other side, if it may be here at all. TLS has verified the certificate against our authority.
-    fn authorise(&self, connection: &Connection) -> Result<NodeId, CloseCode> {
+    fn identify(&self, connection: &Connection) -> Result<NodeId, CloseCode> {
         let peer = match PeerName::of(&verified_chain(connection)) {
             Ok(PeerName::Node(peer)) => peer,
             Ok(PeerName::Client | PeerName::Scraper) => return Err(CloseCode::Client),
             Err(_) => return Err(CloseCode::Unnamed),
         };
-        if !self.members.borrow().contains_key(&peer) {
-            return Err(CloseCode::NotAMember);
-        }
+        if self.whereabouts.is_gone(peer) { Err(CloseCode::Gone) } else { Ok(peer) }
+    }
+
+    /// The same, if it is the one of the two that has to dial.
+    fn authorise(&self, connection: &Connection) -> Result<NodeId, CloseCode> {
+        let peer = self.identify(connection)?;
+        let address = transport::unmapped(connection.remote_address());
         match peer.cmp(&self.me) {
             Ordering::Less => Ok(peer),
             Ordering::Equal => Err(CloseCode::Duplicate),
             // This node is connected to it, and it would know.
-            Ordering::Greater if self.whereabouts.is_found(peer) => Err(CloseCode::Duplicate),
+            Ordering::Greater if self.whereabouts.is_found_elsewhere(peer, address) => {
+                Err(CloseCode::Duplicate)
+            }
             Ordering::Greater => {
                 // Nodes dial from the port at which they listen.
-                self.whereabouts.saw(peer, transport::unmapped(connection.remote_address()));
+                self.whereabouts.saw(peer, address);
+                if !self.members.borrow().contains_key(&peer) {
+                    // It comes by again.
+                    let _ = self.events.try_send(PeerEvent::CameBy { peer });
+                }
                 Err(CloseCode::WrongDirection)
             }
         }

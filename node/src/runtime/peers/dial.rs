@@ -1,7 +1,8 @@
-//! Dialling: one task for each peer with a higher id and each purpose, for as long as the process runs.
+//! Dialling: one task for each peer with a higher id and each purpose, until the peer is gone.
 //!
 //! A peer with a lower id dials this node, and cannot if this node has moved and nobody could tell it. So while such a peer stays away,
-//! this node dials it: the peer refuses, because it is the one that has to dial, but it has seen the new address.
+//! this node dials it: the peer refuses, because it is the one that has to dial, but it has seen the new address. The first visit is
+//! made at once, because it is also how a node that was away hears that it is gone.
 //!
 //! Attempts wait twice as long after each failure, up to a bound, with jitter.
 
@@ -10,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 use quinn::{Connection, Endpoint};
 use rand::rngs::StdRng;
@@ -84,10 +86,8 @@ impl Dialler {
 
     /// Comes by at a peer that does not.
     async fn keep_known(self: Rc<Dialler>, peer: NodeId, mut jitter: StdRng) {
-        let (mut wait, mut told) = (limits::RECONNECT_MAX, ToldDuplicate::default());
-        while !self.events.is_closed() {
-            sleep(wait.mul_f64(jitter.random_range(0.5..=1.0))).await;
-            wait = limits::COME_BY_EVERY;
+        let mut told = ToldDuplicate::default();
+        while self.wants(peer) {
             let mut is_duplicate = false;
             if !self.accepted.has(peer)
                 && let Some((connection, _)) = self.connect(peer, Purpose::Requests).await
@@ -96,17 +96,30 @@ impl Dialler {
                 let closed = timeout(limits::GREETING_WITHIN, connection.closed()).await;
                 is_duplicate =
                     closed.is_ok_and(|reason| CloseCode::Duplicate.is_reason_of(&reason));
+                self.heed(peer, &connection).await;
             }
             if told.for_long(is_duplicate) {
                 let _ = self.events.send(PeerEvent::Duplicate).await;
                 return;
             }
+            sleep(limits::COME_BY_EVERY.mul_f64(jitter.random_range(0.5..=1.0))).await;
+        }
+    }
+
+    fn wants(&self, peer: NodeId) -> bool {
+        !self.events.is_closed() && !self.whereabouts.is_gone(peer)
+    }
+
+    /// Tells the driver when a peer has refused this node as one that is gone.
+    async fn heed(&self, peer: NodeId, connection: &Connection) {
+        if connection.close_reason().is_some_and(|reason| CloseCode::Gone.is_reason_of(&reason)) {
+            let _ = self.events.send(PeerEvent::Gone { by: peer }).await;
         }
     }
 
     async fn keep(self: Rc<Dialler>, peer: NodeId, purpose: Purpose, mut backoff: Backoff) {
         let mut told = ToldDuplicate::default();
-        while !self.events.is_closed() {
+        while self.wants(peer) {
             let attempt = self.attempt(peer, purpose).await;
             if matches!(attempt, Attempt::Carried) {
                 backoff.reset();
@@ -186,7 +199,10 @@ impl Dialler {
             return Attempt::Failed;
         };
         let who = Who::Node(peer, address);
-        match timeout(limits::GREETING_WITHIN, self.greet(peer, &connection, purpose)).await {
+        let greeted =
+            timeout(limits::GREETING_WITHIN, self.greet(peer, &connection, purpose)).await;
+        self.heed(peer, &connection).await;
+        match greeted {
             Ok(Ok(greeted)) => {
                 self.whereabouts.found(peer, connection.clone());
                 let (security, events) = (self.security.clone(), self.events.clone());
@@ -218,11 +234,13 @@ impl Dialler {
             Purpose::Requests => Some(open(connection, &hello).await?),
             Purpose::Membership | Purpose::Bulk => None,
         };
-        let id = self.numbers.next();
+        let (id, features) = (self.numbers.next(), Features::NONE);
         let mut greeted =
-            Greeted { peer, purpose, id, connection: connection.clone(), main, facts };
+            Greeted { peer, purpose, id, features, connection: connection.clone(), main, facts };
         for stream in [Some(&mut greeted.main), greeted.facts.as_mut()].into_iter().flatten() {
-            PeerHello::receive(&mut stream.receive).await?.check(&self.cluster)?;
+            let answer = PeerHello::receive(&mut stream.receive).await?;
+            answer.check(&self.cluster)?;
+            greeted.features = answer.features;
         }
         Ok(greeted)
     }
@@ -239,6 +257,7 @@ async fn open(connection: &Connection, hello: &PeerHello) -> Result<Duplex, Clos
 fn refused(peer: NodeId, purpose: Purpose, connection: &Connection, code: CloseCode) -> Attempt {
     match connection.close_reason() {
         Some(reason) if CloseCode::Duplicate.is_reason_of(&reason) => Attempt::Duplicate,
+        Some(reason) if CloseCode::Gone.is_reason_of(&reason) => Attempt::Failed,
         Some(reason) => {
             tracing::warn!(%peer, ?purpose, %reason, "the peer refused this node");
             Attempt::Failed

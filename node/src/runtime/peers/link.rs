@@ -5,20 +5,23 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kvorum_gossip::MemberFact;
 use kvorum_protocol::codec;
 use kvorum_protocol::frame::{FrameDecoder, write_frame};
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
+use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 use quinn::{Connection, ConnectionError, ConnectionId, Incoming, RecvStream, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::outgoing::Outgoing;
+use crate::runtime::peers::knock::Answer;
 use crate::runtime::security::{Current, until_revoked};
 
 /// Bytes taken from a stream at a time, and room made for them. Frames are slices of that room, so it is left to them and
@@ -47,6 +50,8 @@ pub(crate) struct Greeted {
     pub(crate) peer: NodeId,
     pub(crate) purpose: Purpose,
     pub(crate) id: LinkId,
+    /// What the peer's greeting says that it knows.
+    pub(crate) features: Features,
     pub(crate) connection: Connection,
     pub(crate) main: Duplex,
     /// Only on the requests connection.
@@ -74,8 +79,13 @@ const BULK_MARK: [u8; 8] = *b"kv bulk\0";
 
 /// The connection id of such packets.
 pub(crate) fn bulk_connection_id() -> ConnectionId {
+    marked_connection_id(BULK_MARK)
+}
+
+/// A random connection id that begins with a mark.
+pub(crate) fn marked_connection_id(mark: [u8; 8]) -> ConnectionId {
     let mut bytes = [0; 20];
-    bytes[..8].copy_from_slice(&BULK_MARK);
+    bytes[..8].copy_from_slice(&mark);
     bytes[8..].copy_from_slice(&rand::random::<[u8; 12]>());
     ConnectionId::new(&bytes)
 }
@@ -100,6 +110,29 @@ fn open_stream(
     outgoing
 }
 
+/// Writes and reads the engine's heavy messages beside the large values of a connection. Each side writes on a stream of its own, of
+/// which the other hears with its first byte: so a release that has none never does.
+fn open_heavy_streams(
+    peer: NodeId,
+    connection: &Connection,
+    told: (Clock, mpsc::Sender<PeerEvent>),
+) -> Rc<Outgoing> {
+    let outgoing = Rc::new(Outgoing::new(limits::PEER_PENDING_BYTES));
+    let (opening, accepting, writing) = (connection.clone(), connection.clone(), outgoing.clone());
+    spawn_local(async move {
+        let Ok((send, _)) = opening.open_bi().await else { return writing.finish() };
+        // They are few and have deadlines; fragments would keep them waiting for as long as any are to be sent.
+        let _ = send.set_priority(1);
+        write(send, writing).await;
+    });
+    spawn_local(async move {
+        if let Ok((_, receive)) = accepting.accept_bi().await {
+            read(peer, Channel::Requests, receive, accepting, told).await;
+        }
+    });
+    outgoing
+}
+
 /// Carries frames until the connection is lost or the peer's certificate is revoked. Reports it up and then down. Frames of large values are
 /// carried by their own thread.
 pub(crate) async fn carry(
@@ -109,7 +142,7 @@ pub(crate) async fn carry(
     events: mpsc::Sender<PeerEvent>,
     bulk: BulkDoor,
 ) {
-    let Greeted { peer, purpose, id, connection, main, facts } = greeted;
+    let Greeted { peer, purpose, id, features, connection, main, facts } = greeted;
     let stream =
         |duplex, channel| open_stream((peer, channel), duplex, &connection, clock, &events);
     let main = match purpose {
@@ -119,21 +152,29 @@ pub(crate) async fn carry(
             let link = BulkLink { peer, id, connection: connection.clone(), main };
             // A thread that is gone has reported its death.
             let _ = bulk.links.send(link).await;
-            Rc::new(Outgoing::ended())
+            open_heavy_streams(peer, &connection, (clock, events.clone()))
         }
     };
     let facts = facts.map(|facts| stream(facts, Channel::Facts));
     if purpose == Purpose::Membership {
         spawn_local(read_datagrams(peer, connection.clone(), events.clone()));
     }
-    let link =
-        Link { id, main: main.clone(), facts: facts.clone(), connection: connection.clone() };
+    let link = Link {
+        id,
+        features,
+        main: main.clone(),
+        facts: facts.clone(),
+        connection: connection.clone(),
+    };
     tracing::debug!(%peer, ?purpose, "connection up");
     if events.send(PeerEvent::Up { peer, purpose, link }).await.is_ok() {
         let shown = verified_chain(&connection).into_iter().next();
         tokio::select! {
             reason = connection.closed() => {
                 tracing::debug!(%peer, ?purpose, %reason, "connection lost");
+                if CloseCode::Gone.is_reason_of(&reason) {
+                    let _ = events.send(PeerEvent::Gone { by: peer }).await;
+                }
             }
             () = until_revoked(security, shown) => {
                 tracing::warn!(%peer, ?purpose, "closing a connection: the peer's certificate is revoked");
@@ -249,7 +290,7 @@ pub(crate) struct LinkId(pub(crate) u64);
 /// Which stream a frame came on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Channel {
-    /// The first stream of the requests connection.
+    /// The engine's: the first stream of the requests connection, and those for heavy messages.
     Requests,
     /// Cluster facts, on the requests connection.
     Facts,
@@ -263,6 +304,9 @@ pub(crate) enum Channel {
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) id: LinkId,
+    /// What the peer's greeting says that it knows.
+    pub(crate) features: Features,
+    /// Of the bulk connection: the stream for the engine's heavy messages.
     pub(crate) main: Rc<Outgoing>,
     /// Only on the requests connection.
     pub(crate) facts: Option<Rc<Outgoing>>,
@@ -281,6 +325,12 @@ pub(crate) enum PeerEvent {
     Datagram { peer: NodeId, datagram: Bytes },
     /// A peer has said for long that another process has this node's id.
     Duplicate,
+    /// A peer says that this node is no member any more.
+    Gone { by: NodeId },
+    /// A node came by that this one has to dial, and does not know as a member.
+    CameBy { peer: NodeId },
+    /// An invited node asks to be let in.
+    Knock { member: Box<MemberFact>, answer: oneshot::Sender<Answer> },
     /// The port for peers has failed, and hears nothing any more.
     Deaf,
 }
@@ -295,8 +345,8 @@ kvorum_protocol::wire_struct! {
         pub(crate) version_min: u16,
         /// The highest.
         pub(crate) version_max: u16,
-        /// Optional features, one bit each; none is defined yet.
-        pub(crate) features: u64,
+        /// Optional features, one bit each; none from releases without epochs.
+        pub(crate) features: Features,
         /// The sender's cluster.
         pub(crate) cluster: String,
         /// Drawn anew by each process: tells a reconnection from a second process with the same node id.
@@ -311,7 +361,7 @@ impl PeerHello {
         PeerHello {
             version_min: *VERSIONS.start(),
             version_max: *VERSIONS.end(),
-            features: 0,
+            features: Features::KNOWN,
             cluster: cluster.to_owned(),
             process,
             purpose,
@@ -357,7 +407,7 @@ pub(crate) enum CloseCode {
     Stopping = 1,
     /// The certificate is a client's: clients do not speak the peer protocol.
     Client = 2,
-    /// The node is not a member of this cluster.
+    /// The node is not a member of this cluster. Only releases without epochs say so.
     NotAMember = 3,
     /// The certificate stands for nobody.
     Unnamed = 4,
@@ -375,6 +425,8 @@ pub(crate) enum CloseCode {
     WrongDirection = 10,
     /// The authority has revoked the certificate.
     Revoked = 11,
+    /// The node has left the cluster, or was declared lost.
+    Gone = 12,
 }
 
 impl CloseCode {

@@ -402,12 +402,52 @@ fn a_client_certificate_is_refused_on_the_peers_port() {
 }
 
 #[test]
-fn a_node_with_our_certificate_that_is_no_member_is_refused() {
+fn a_certified_node_is_accepted_before_it_is_known_and_told_when_it_is_gone() {
     run(async {
         let authority = authority();
-        let high = peer(HIGH, 2, node(&authority, HIGH));
-        let error = ended(&high, HIGH, &node(&authority, STRANGER)).await;
-        assert!(CloseCode::NotAMember.is_reason_of(&error), "{error}");
+        let mut high = peer(HIGH, 2, node(&authority, HIGH));
+        let mut new = peer(STRANGER, 1, node(&authority, STRANGER));
+        new.dial(HIGH, &high);
+        let (from, link) = high.all_up().await;
+        assert_eq!(from, STRANGER);
+        high.dialler.whereabouts.forget(STRANGER);
+        CloseCode::Protocol.close(&link.connection);
+        while !matches!(new.next().await, PeerEvent::Gone { by: HIGH }) {}
+    });
+}
+
+#[test]
+fn an_unknown_node_that_has_to_be_dialled_is_reported_and_found_where_it_came_from() {
+    run(async {
+        let (authority, highest) = (authority(), NodeId(3));
+        let mut low = peer(LOW, 1, node(&authority, LOW));
+        let mut new = peer(highest, 2, node(&authority, highest));
+        new.dial(LOW, &low);
+        assert!(matches!(low.next().await, PeerEvent::CameBy { peer } if peer == highest));
+        low.dialler.keep_connected(highest, 7);
+        assert_eq!(new.all_up().await.0, LOW);
+    });
+}
+
+#[test]
+fn heavy_messages_travel_on_the_bulk_connection_both_ways_and_arrive_as_the_engines() {
+    async fn bulk(peer: &mut Peer) -> Link {
+        loop {
+            if let PeerEvent::Up { purpose: Purpose::Bulk, link, .. } = peer.next().await {
+                return link;
+            }
+        }
+    }
+    run(async {
+        let authority = authority();
+        let (mut low, mut high) =
+            (peer(LOW, 1, node(&authority, LOW)), peer(HIGH, 2, node(&authority, HIGH)));
+        low.dial(HIGH, &high);
+        let (outward, inward) = (bulk(&mut low).await, bulk(&mut high).await);
+        push(&inward.main, b"page");
+        assert_eq!(low.frame().await, (HIGH, Channel::Requests, b"page".to_vec()));
+        push(&outward.main, b"stray");
+        assert_eq!(high.frame().await, (LOW, Channel::Requests, b"stray".to_vec()));
     });
 }
 

@@ -7,7 +7,7 @@
 //! A name is looked up anew for every attempt, and stands for all of its addresses.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -21,6 +21,7 @@ use tokio::time::sleep;
 
 use crate::runtime::limits;
 use crate::runtime::peers::link::Members;
+use crate::runtime::transport::unmapped;
 
 /// The addresses that a `host:port` stands for, once they are known.
 pub(crate) type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>>>;
@@ -45,6 +46,8 @@ pub(crate) struct Whereabouts {
     seen: RefCell<BTreeMap<NodeId, SocketAddr>>,
     /// The last connection to each peer that was dialled.
     found: RefCell<BTreeMap<NodeId, Connection>>,
+    /// Those that are looked for no more.
+    gone: RefCell<BTreeSet<NodeId>>,
     lookup: Lookup,
 }
 
@@ -55,7 +58,19 @@ impl Whereabouts {
         lookup: Lookup,
     ) -> Whereabouts {
         let (seen, found) = (RefCell::default(), RefCell::default());
-        Whereabouts { members, settings, seen, found, lookup }
+        Whereabouts { members, settings, seen, found, gone: RefCell::default(), lookup }
+    }
+
+    /// A peer has left the cluster, or is lost, for good. Returns whether that is news.
+    pub(crate) fn forget(&self, peer: NodeId) -> bool {
+        self.seen.borrow_mut().remove(&peer);
+        self.found.borrow_mut().remove(&peer);
+        self.gone.borrow_mut().insert(peer)
+    }
+
+    /// Whether it has.
+    pub(crate) fn is_gone(&self, peer: NodeId) -> bool {
+        self.gone.borrow().contains(&peer)
     }
 
     /// A peer was dialled and has answered.
@@ -63,9 +78,11 @@ impl Whereabouts {
         self.found.borrow_mut().insert(peer, connection);
     }
 
-    /// Whether it still does.
-    pub(crate) fn is_found(&self, peer: NodeId) -> bool {
-        self.found.borrow().get(&peer).is_some_and(|found| found.close_reason().is_none())
+    /// Whether it still does, at another address than this one.
+    pub(crate) fn is_found_elsewhere(&self, peer: NodeId, address: SocketAddr) -> bool {
+        let is_elsewhere = |found: &Connection| unmapped(found.remote_address()) != address;
+        let found = self.found.borrow();
+        found.get(&peer).is_some_and(|found| found.close_reason().is_none() && is_elsewhere(found))
     }
 
     /// A peer has shown itself at an address.

@@ -1,0 +1,87 @@
+//! The public half of a node's key: all that the authority needs to certify it, so that the private half can stay where it was made.
+
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
+use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, pem::PemObject};
+use webpki::EndEntityCert;
+
+use crate::identity::authority::IssueError;
+
+/// Bytes of a point on P-256, uncompressed. They end a `SubjectPublicKeyInfo`.
+const POINT_BYTES: usize = 65;
+
+/// A public key on P-256, the curve of all keys that are made here.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PublicKey([u8; POINT_BYTES]);
+
+impl PublicKey {
+    /// Reads a `PUBLIC KEY` in PEM; `None` when there is none, or one of another kind.
+    pub fn from_pem(pem: &str) -> Option<PublicKey> {
+        PublicKey::from_der(&SubjectPublicKeyInfoDer::from_pem_slice(pem.as_bytes()).ok()?)
+    }
+
+    /// The key that the first certificate of a PEM text is for.
+    pub fn of_certificate(pem: &str) -> Option<PublicKey> {
+        let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        PublicKey::from_der(&EndEntityCert::try_from(&certificate).ok()?.subject_public_key_info())
+    }
+
+    /// The public half of a private key in PEM.
+    pub fn of_private(pem: &str) -> Option<PublicKey> {
+        PublicKey::from_der(&KeyPair::from_pem(pem).ok()?.subject_public_key_info())
+    }
+
+    fn from_der(der: &[u8]) -> Option<PublicKey> {
+        let key = PublicKey(*der.last_chunk()?);
+        (key.subject_public_key_info() == der).then_some(key)
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+/// A fresh private key in PEM. Secret.
+///
+/// # Errors
+/// [`IssueError`] when the system gives no random numbers.
+pub fn make_key() -> Result<String, IssueError> {
+    Ok(KeyPair::generate()?.serialize_pem())
+}
+
+/// The public half of a private key, both in PEM.
+///
+/// # Errors
+/// [`IssueError`] when the key does not parse.
+pub fn public_half(key_pem: &str) -> Result<String, IssueError> {
+    Ok(KeyPair::from_pem(key_pem)?.public_key_pem())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use kvorum_ring::NodeId;
+
+    use super::{PublicKey, make_key, public_half};
+    use crate::identity::{CERTIFICATE_VALID, ClusterAuthority};
+
+    #[test]
+    fn a_key_is_certified_by_its_public_half_alone() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let private = make_key().unwrap();
+        let public = PublicKey::from_pem(&public_half(&private).unwrap()).unwrap();
+        assert_eq!(PublicKey::of_private(&private), Some(public));
+        let authority = ClusterAuthority::create("test", now).unwrap();
+        let both = authority.certify_node(NodeId(4), &public, CERTIFICATE_VALID, now).unwrap();
+        for certificate in [both.node_pem, both.metrics_pem] {
+            assert_eq!(PublicKey::of_certificate(&certificate), Some(public));
+        }
+        assert_eq!(PublicKey::from_pem(&private), None);
+    }
+}

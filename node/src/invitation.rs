@@ -1,0 +1,244 @@
+//! An invitation: what a machine needs to become a member of a cluster that runs.
+//!
+//! It is made where the authority's key lies, and names the new node, certifies it, and says where members were at that time. The node
+//! gets all else from one of these (`runtime::peers::knock`), so an invitation stays good while any of them is a member.
+//!
+//! The file is TOML. The node's certificate is its first PEM block, so whatever takes a certificate's file takes an invitation, too.
+
+use std::time::SystemTime;
+
+use kvorum_gossip::facts::NodeAddresses;
+use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
+use serde::{Deserialize, Serialize};
+
+use crate::config::{
+    ClusterConfig, Config, Invalid, ListenConfig, LogConfig, MemberConfig, NodeConfig, PathsConfig,
+    StoreConfig,
+};
+use crate::identity::{CERTIFICATE_VALID, ClusterAuthority, IssueError, PublicKey, make_key};
+
+/// The version of the file.
+const FORMAT: u32 = 1;
+
+/// A text that is no invitation. The message repeats nothing of it, because it may hold a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvitationError {
+    /// It is something else, or cut off.
+    #[error("not a whole invitation of kv cluster invite")]
+    Malformed,
+    /// It was written by a later version.
+    #[error("an invitation of format {0}; this version reads up to {FORMAT}")]
+    Format(u32),
+}
+
+/// Who is invited.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Guest {
+    /// Its id, which no node has had.
+    #[serde(with = "as_text")]
+    pub id: NodeId,
+    /// What people call it.
+    pub name: String,
+    /// Its failure domain.
+    pub zone: Zone,
+    /// How much it is to carry.
+    pub weight: Weight,
+}
+
+/// A member at the time of the invitation.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Host {
+    #[serde(flatten)]
+    node: Guest,
+    peers: String,
+    clients: String,
+    admin: String,
+}
+
+/// The files of the node's `certificates`, PEM.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Papers {
+    pub(crate) node: String,
+    pub(crate) metrics: String,
+    pub(crate) authority: String,
+    pub(crate) revoked: Option<String>,
+    /// Absent when the machine has made its key itself.
+    pub(crate) key: Option<String>,
+}
+
+/// See the module's page. Secret when it holds the node's key: nothing prints it but [`Invitation::render`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    format: u32,
+    cluster: String,
+    partitions: PartitionCount,
+    node: Guest,
+    members: Vec<Host>,
+    pub(crate) certificates: Papers,
+}
+
+impl Invitation {
+    /// Invites a node into a cluster with these members. Without a `key` of the node's own one is made, and the invitation holds it.
+    /// `revoked` is the authority's list, if it has one.
+    ///
+    /// # Errors
+    /// [`IssueError`] when no certificate could be made.
+    pub fn new(
+        cluster: ClusterConfig,
+        (guest, key): (Guest, Option<PublicKey>),
+        (authority, revoked): (&ClusterAuthority, Option<String>),
+        now: SystemTime,
+    ) -> Result<Invitation, IssueError> {
+        let private = key.is_none().then(make_key).transpose()?;
+        let public = key.or_else(|| PublicKey::of_private(private.as_ref()?));
+        let public = public.ok_or(IssueError::Certificate)?;
+        let certified = authority.certify_node(guest.id, &public, CERTIFICATE_VALID, now)?;
+        let host = |MemberConfig { id, name, addresses, zone, weight }| {
+            let NodeAddresses { peers, clients, admin } = addresses;
+            Host { node: Guest { id, name, zone, weight }, peers, clients, admin }
+        };
+        Ok(Invitation {
+            format: FORMAT,
+            cluster: cluster.name,
+            partitions: cluster.partitions,
+            node: guest,
+            members: cluster.members.into_iter().map(host).collect(),
+            certificates: Papers {
+                node: certified.node_pem,
+                metrics: certified.metrics_pem,
+                authority: authority.certificate_pem().to_owned(),
+                revoked,
+                key: private,
+            },
+        })
+    }
+
+    /// Reads what [`Invitation::render`] wrote.
+    ///
+    /// # Errors
+    /// [`InvitationError`].
+    pub fn parse(text: &str) -> Result<Invitation, InvitationError> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            format: u32,
+        }
+        let text = text.replace("\r\n", "\n");
+        let Versioned { format } = toml::from_str(&text).or(Err(InvitationError::Malformed))?;
+        if format > FORMAT {
+            return Err(InvitationError::Format(format));
+        }
+        toml::from_str(&text).or(Err(InvitationError::Malformed))
+    }
+
+    /// The file.
+    pub fn render(&self) -> String {
+        let secret = match self.certificates.key {
+            Some(_) => "Secret: whoever has this file can read all data of the cluster.",
+            None => "It is of use only in the directory of kv node request.",
+        };
+        let body = toml::to_string(self).expect("texts and numbers are TOML");
+        format!("# An invitation to a Kvorum cluster, for kv node join.\n# {secret}\n{body}")
+    }
+
+    /// Who is invited.
+    pub fn guest(&self) -> &Guest {
+        &self.node
+    }
+
+    /// Where the members listen for nodes.
+    pub fn peer_addresses(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().map(|host| host.peers.as_str())
+    }
+
+    /// The settings of the invited node, which the others reach at `addresses`.
+    ///
+    /// # Errors
+    /// [`Invalid`] when a node would not start with them.
+    pub fn settings(
+        &self,
+        addresses: NodeAddresses,
+        listen: ListenConfig,
+    ) -> Result<Config, Invalid> {
+        let member = |Guest { id, name, zone, weight }, addresses| MemberConfig {
+            id,
+            name,
+            addresses,
+            zone,
+            weight,
+        };
+        let hosts = self.members.iter().cloned().map(|Host { node, peers, clients, admin }| {
+            member(node, NodeAddresses { peers, clients, admin })
+        });
+        let members = hosts.chain([member(self.node.clone(), addresses)]).collect();
+        let (name, partitions) = (self.cluster.clone(), self.partitions);
+        let config = Config {
+            node: NodeConfig { id: self.node.id, name: self.node.name.clone() },
+            cluster: ClusterConfig { name, partitions, joined: true, members },
+            listen,
+            paths: PathsConfig::default(),
+            store: StoreConfig::default(),
+            log: LogConfig::default(),
+        };
+        Config::parse(&config.render())
+    }
+}
+
+/// An id as its 32 hex digits: TOML has no numbers that large.
+mod as_text {
+    use kvorum_ring::NodeId;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(id)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
+        String::deserialize(from)?.parse().map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use kvorum_gossip::facts::NodeAddresses;
+    use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
+    use rustls::pki_types::{CertificateDer, pem::PemObject};
+
+    use super::{Guest, Invitation, InvitationError};
+    use crate::config::{ClusterConfig, MemberConfig};
+    use crate::identity::{ClusterAuthority, PeerName};
+
+    fn invitation() -> Invitation {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let (zone, weight) = (Zone::default(), Weight::default());
+        let addresses = NodeAddresses::from_base(([10, 0, 0, 1], 7_400).into());
+        let name = "n1".to_owned();
+        let members =
+            vec![MemberConfig { id: NodeId(9), name, addresses, zone: zone.clone(), weight }];
+        let (name, partitions) = ("test".to_owned(), PartitionCount::default());
+        let cluster = ClusterConfig { name, partitions, joined: true, members };
+        let guest = Guest { id: NodeId(4), name: "n4".to_owned(), zone, weight };
+        let authority = ClusterAuthority::create("test", now).unwrap();
+        Invitation::new(cluster, (guest, None), (&authority, None), now).unwrap()
+    }
+
+    #[test]
+    fn an_invitation_reads_back_whatever_its_line_ends_and_is_the_nodes_certificate_too() {
+        let invitation = invitation();
+        let text = invitation.render();
+        assert!(Invitation::parse(&text) == Ok(invitation.clone()));
+        assert!(Invitation::parse(&text.replace('\n', "\r\n")) == Ok(invitation));
+        let first = CertificateDer::from_pem_slice(text.as_bytes()).unwrap();
+        assert_eq!(PeerName::of(&[first]), Ok(PeerName::Node(NodeId(4))));
+    }
+
+    #[test]
+    fn what_is_cut_off_or_of_a_later_version_is_refused() {
+        let text = invitation().render();
+        let error = |text: &str| Invitation::parse(text).err();
+        assert_eq!(error(&text[..text.len() - 20]), Some(InvitationError::Malformed));
+        assert_eq!(error(""), Some(InvitationError::Malformed));
+        assert_eq!(error("format = 2"), Some(InvitationError::Format(2)));
+    }
+}

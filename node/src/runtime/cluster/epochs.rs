@@ -1,0 +1,66 @@
+//! What the cluster's facts have to do with the engine's epochs: the view follows them, and the facts file tells of them (`founding`).
+
+use std::sync::Arc;
+
+use kvorum_protocol::message::Features;
+use kvorum_ring::NodeId;
+
+use crate::engine::MemberView;
+use crate::epoch::Epoch;
+use crate::runtime::cluster::{Cluster, ClusterOutput, view};
+
+impl Cluster {
+    /// The epoch file is on disk, with this epoch. [`ClusterOutput::Kept`] follows when the facts file tells of it.
+    pub(crate) fn note_kept(&mut self, epoch: &Epoch) {
+        let marks = self.marks.with(epoch);
+        if marks == self.marks {
+            return self.outputs.push_back(ClusterOutput::Kept);
+        }
+        self.marks = marks;
+        self.generation += 1;
+        self.marked_at = Some(self.generation);
+        self.settle();
+    }
+
+    /// The engine acts by this epoch from now on.
+    pub(crate) fn adopt(&mut self, epoch: &Arc<Epoch>) {
+        self.show_view(epoch);
+        self.settle();
+    }
+
+    /// A peer has greeted with these features. Its fact goes on naming all that it has ever known, also after it went back to an earlier
+    /// release, with which no change must begin.
+    pub(crate) fn greeted(&mut self, peer: NodeId, features: Features) {
+        let is_news = match features.contains(Features::EPOCHS) {
+            true => self.without_epochs.remove(&peer),
+            false => self.without_epochs.insert(peer),
+        };
+        if is_news {
+            self.show_view(&self.view.epoch.clone());
+        }
+    }
+
+    /// Makes the view anew.
+    pub(super) fn show_view(&mut self, epoch: &Arc<Epoch>) {
+        let name = &self.config.cluster.name;
+        let mut view = view::build(name, self.facts.set(), &self.context_keys, epoch);
+        for member in view.members.iter_mut().filter(|it| self.without_epochs.contains(&it.id)) {
+            member.features.0 &= !Features::EPOCHS.0;
+        }
+        self.view = Arc::new(view);
+        self.outputs.push_back(ClusterOutput::View(self.view.clone()));
+    }
+
+    /// The nodes that clients are told of, ascending by id: the members, and those that are lost while the layout names them.
+    pub(super) fn listed(&self) -> impl Iterator<Item = &MemberView> {
+        let named = self.view.gone.iter().filter(|it| self.view.layout().member(it.id).is_some());
+        let mut listed: Vec<&MemberView> = self.view.members.iter().chain(named).collect();
+        listed.sort_by_key(|member| member.id);
+        listed.into_iter()
+    }
+
+    /// What people call this node.
+    pub(crate) fn own_name(&self) -> String {
+        self.config.node.name.clone()
+    }
+}

@@ -1,0 +1,163 @@
+//! Layout 1, which the founders derive from their settings, and what only this node's facts file says of later ones.
+//!
+//! Layout 1 is planned at a founder's first start, and read from the facts ever after: data lies by it, whatever a later planner would make
+//! of the same members. The fact that calls it current never changes. It tells nodes with other settings apart (`accord`), while the
+//! epoch says which layout holds.
+//!
+//! Releases without epochs would serve by layout 1 for ever. They refuse to start when the saved fact names another layout than they
+//! derive, so from the first change on the file names one that no settings make.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvorum_gossip::facts::encode_file;
+use kvorum_gossip::{Fact, FactKey, FactKind, FactSet, FactVersion, Facts};
+use kvorum_protocol::BucketSettings;
+use kvorum_ring::{Layout, LayoutError, LayoutInput, LayoutName, Member, ReplicationClass};
+
+use crate::config::Config;
+use crate::epoch::Epoch;
+use crate::runtime::cluster::view::member_fact;
+
+/// The bucket that every cluster begins with.
+const DEFAULT_BUCKET: &str = "default";
+
+/// The version of layout 1, and the one that stands for "some later layout" in the file.
+const FIRST: u64 = 1;
+const LATER: u64 = 2;
+
+/// The settings do not fit this node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DeriveError {
+    /// The members do not make a layout.
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    /// The data lies by another layout than follows from the settings.
+    #[error("layout {derived} follows from the settings, and the data lies by {held}")]
+    LayoutChanged { held: LayoutName, derived: LayoutName },
+}
+
+/// What the facts file says of the epoch file beside it. No other node is told.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Marks {
+    /// There has been one.
+    pub(crate) has_kept: bool,
+    /// It has held an epoch above 0.
+    pub(crate) has_changed: bool,
+}
+
+impl Marks {
+    /// As they were saved.
+    pub(crate) fn of(saved: &FactSet) -> Marks {
+        Marks {
+            has_kept: saved.get(&kept_key()).is_some(),
+            has_changed: saved_name(saved).is_some_and(|name| name.version != FIRST),
+        }
+    }
+
+    /// After an epoch was kept.
+    pub(crate) fn with(self, kept: &Epoch) -> Marks {
+        Marks { has_kept: true, has_changed: self.has_changed || kept.number > 0 }
+    }
+
+    /// The facts file.
+    pub(super) fn file(self, facts: &FactSet, first: LayoutName) -> Vec<u8> {
+        if self == Marks::default() {
+            return encode_file(facts);
+        }
+        let mut marked = FactSet::default();
+        let version = if self.has_changed { LATER } else { FIRST };
+        let name = encoded(LayoutName { version, ..first });
+        marked.merge(Fact::new(current_layout_key(), FactVersion::DERIVED, name));
+        marked.merge(Fact::new(kept_key(), FactVersion::DERIVED, Bytes::new()));
+        for fact in facts.iter().filter(|fact| fact.key.kind != FactKind::CURRENT_LAYOUT) {
+            marked.merge(fact.clone());
+        }
+        encode_file(&marked)
+    }
+}
+
+/// What of the saved facts still holds: what was written by somebody, and the layout. Everything else was derived, and is derived again.
+pub(super) fn lasting(saved: &FactSet) -> FactSet {
+    let lasts = |fact: &&Fact| match fact.key.kind {
+        FactKind::LAYOUT => true,
+        FactKind::CURRENT_LAYOUT => false,
+        _ => fact.version != FactVersion::DERIVED,
+    };
+    let mut lasting = FactSet::default();
+    for fact in saved.iter().filter(lasts) {
+        lasting.merge(fact.clone());
+    }
+    lasting
+}
+
+/// Layout 1, if it is among these facts.
+pub(crate) fn saved_layout(saved: &FactSet) -> Option<Layout> {
+    let name = LayoutName { version: FIRST, ..saved_name(saved)? };
+    let layout: Layout = rmp_serde::from_slice(saved.body(&layout_key(encoded(name)))?).ok()?;
+    layout.check_name(name).ok().map(|()| layout)
+}
+
+/// Layout 1: as it was saved, or as the settings make it. A node that has joined has it among its facts.
+pub(super) fn layout(
+    config: &Config,
+    (held, saved): (Option<Layout>, &FactSet),
+    marks: Marks,
+) -> Result<Arc<Layout>, DeriveError> {
+    let members = config.cluster.members.iter().map(|member| member_fact(member).placement());
+    let members: Vec<Member> = members.collect();
+    let partitions = config.cluster.partitions;
+    if let Some(held) = held {
+        if config.cluster.joined || (held.members() == members && held.partitions() == partitions) {
+            return Ok(Arc::new(held));
+        }
+        if marks.has_changed {
+            tracing::warn!(
+                "kvorum.toml names other members, zones or weights than the cluster began with. That changes nothing: `kv cluster \
+                 status` shows them, and the other verbs of `kv cluster` change them"
+            );
+            return Ok(Arc::new(held));
+        }
+    }
+    let classes = vec![ReplicationClass::default()];
+    let input = LayoutInput { lineage: 0, version: FIRST, partitions, classes, members };
+    let layout = Layout::plan(input, None)?;
+    match saved_name(saved).map(|name| LayoutName { version: FIRST, ..name }) {
+        Some(held) if held != layout.name() => {
+            Err(DeriveError::LayoutChanged { held, derived: layout.name() })
+        }
+        _ => Ok(Arc::new(layout)),
+    }
+}
+
+/// Adds what all founders derive alike: the founders, layout 1, the first bucket.
+pub(super) fn derive(config: &Config, layout: &Layout, facts: &mut Facts) {
+    for member in config.cluster.members.iter().filter(|it| layout.member(it.id).is_some()) {
+        facts.derive(FactKey::member(member.id), member_fact(member).encode());
+    }
+    facts.derive(FactKey::bucket(DEFAULT_BUCKET), BucketSettings::default().to_bytes());
+    let name = encoded(layout.name());
+    let body = rmp_serde::to_vec(layout).expect("a layout always encodes");
+    facts.derive(layout_key(name.clone()), body);
+    facts.derive(current_layout_key(), name);
+}
+
+fn saved_name(saved: &FactSet) -> Option<LayoutName> {
+    rmp_serde::from_slice(saved.body(&current_layout_key())?).ok()
+}
+
+fn encoded(name: LayoutName) -> Bytes {
+    rmp_serde::to_vec(&name).expect("a layout's name always encodes").into()
+}
+
+fn layout_key(name: Bytes) -> FactKey {
+    FactKey { kind: FactKind::LAYOUT, name }
+}
+
+pub(super) fn current_layout_key() -> FactKey {
+    FactKey { kind: FactKind::CURRENT_LAYOUT, name: Bytes::new() }
+}
+
+fn kept_key() -> FactKey {
+    FactKey { kind: FactKind::KEPT, name: Bytes::new() }
+}

@@ -1,0 +1,112 @@
+//! Following who is a member: whom to dial, probe and tell the engine of, whom to shut out, and when this node itself is out.
+//!
+//! A node that learns that it is gone ends at once, as if it were killed: what it could still answer would be an error or out of date,
+//! and clients that lose a connection ask the others.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use kvorum_gossip::Seed;
+use kvorum_ring::NodeId;
+
+use crate::engine::{MemberView, Now};
+use crate::epoch::Epoch;
+use crate::peer_message::{PeerFrame, PeerMessage};
+use crate::runtime::driver::{Driver, Parts};
+use crate::runtime::error::RunError;
+use crate::runtime::peers::{CloseCode, Members, Purpose};
+
+/// Membership only passes addresses on; connections are dialled by name each time. So names are not looked up for it.
+pub(crate) fn seed(node: NodeId, address: &str) -> Seed {
+    Seed { node, address: address.parse().unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))) }
+}
+
+impl Driver {
+    /// Tells the doors, the dialling tasks and membership who is a member and where. Begins to keep in touch with new ones, and ends that
+    /// with those that are gone.
+    pub(super) fn follow_members(&mut self, now: Now) {
+        let view = Arc::clone(self.parts.cluster.view());
+        let address = |member: &MemberView| (member.id, member.peer_addr.clone());
+        let listed: Members = view.members.iter().map(address).collect();
+        let mut is_news = *self.parts.members.borrow() != listed;
+        for node in &view.epoch.gone {
+            is_news |= self.shut_out(now, *node);
+        }
+        if !is_news {
+            return;
+        }
+        let seeds = listed.iter().map(|(node, address)| seed(*node, address)).collect();
+        self.parts.membership.expect(now.mono_ns, seeds, |node| view.epoch.gone.contains(&node));
+        self.parts.members.send_replace(listed);
+        for member in &view.members {
+            self.keep_in_touch(member.id);
+            if self.peers.link(member.id, Purpose::Membership).is_some() {
+                self.parts.membership.reachable(now.mono_ns, member.id);
+            }
+            self.tell_engine(now, member.id);
+        }
+    }
+
+    /// Dials a node from now on, or lets it know where this one is.
+    pub(super) fn keep_in_touch(&mut self, node: NodeId) {
+        let Parts { me, dialler, seed, .. } = &self.parts;
+        if node != *me && self.dialled.insert(node) {
+            dialler.keep_connected(node, seed.wrapping_add(node.0 as u64));
+        }
+    }
+
+    /// Whether what a peer says counts: it is not gone, and began as the same cluster.
+    pub(super) fn heeds(&self, peer: NodeId) -> bool {
+        let cluster = &self.parts.cluster;
+        !cluster.view().epoch.gone.contains(&peer) && !cluster.is_at_odds_with(peer)
+    }
+
+    /// Closes the connections of a node that is gone. Returns whether that is news.
+    fn shut_out(&mut self, now: Now, node: NodeId) -> bool {
+        if !self.parts.dialler.whereabouts.forget(node) {
+            return false;
+        }
+        for link in Purpose::ALL.into_iter().filter_map(|purpose| self.peers.link(node, purpose)) {
+            CloseCode::Gone.close(&link.connection);
+        }
+        self.tell_engine(now, node);
+        true
+    }
+
+    /// Tells a peer the number of the epoch before any facts, by which one that starts might think that it can serve.
+    pub(super) fn show_epoch(&self, peer: NodeId) {
+        let epoch = self.parts.cluster.view().epoch.number;
+        if epoch > 0 {
+            self.send(peer, &PeerFrame { token: 0, epoch, message: PeerMessage::Hello });
+        }
+    }
+
+    /// The engine acts by this epoch from now on.
+    pub(super) fn adopted(&mut self, epoch: &Arc<Epoch>) {
+        tracing::info!(epoch = epoch.number, layout = %epoch.layout.name(), "a new epoch");
+        if epoch.gone.contains(&self.parts.me) {
+            return self.be_gone();
+        }
+        self.parts.cluster.adopt(epoch);
+    }
+
+    /// This node is no member any more. It has left if it had nothing to look after by the last epoch in which it was one.
+    pub(super) fn be_gone(&mut self) {
+        if self.is_gone() {
+            return;
+        }
+        let Parts { me, cluster, .. } = &self.parts;
+        let (name, epoch) = (cluster.own_name(), &cluster.view().epoch);
+        let is_awaited = epoch.target().is_some_and(|target| target.member(*me).is_some());
+        self.failed = Some(match is_awaited || epoch.layout.member(*me).is_some() {
+            true => RunError::Gone { name },
+            false => RunError::Left { name },
+        });
+        tracing::info!("this node is no member of the cluster any more, and stops");
+    }
+
+    /// Whether it has learnt so. Nothing more is taken up then.
+    pub(super) fn is_gone(&self) -> bool {
+        matches!(self.failed, Some(RunError::Gone { .. } | RunError::Left { .. }))
+    }
+}

@@ -1,0 +1,159 @@
+//! The file `epoch`: what the engine keeps of the cluster's epochs, its promises as a voter among that.
+//!
+//! `KVORUMEPOCH`, a format byte, the number of the store that it was written beside (16 bytes), the engine's [`Kept`], and BLAKE3 over
+//! all before it. It is replaced as a whole. There is none while a cluster stays as it was founded.
+//!
+//! A voter that has forgotten its promises must not vote under the number that it gave them under. So when the file is damaged, or missing
+//! though the facts tell of one, the node goes on under a random number and refills, as after a wipe.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvorum_protocol::codec;
+
+use crate::epoch::{Epoch, Kept};
+use crate::runtime::error::RunError;
+
+const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
+const FORMAT: u8 = 1;
+
+/// What a start finds.
+#[derive(Debug)]
+pub(crate) enum Found {
+    /// There has never been a file.
+    Nothing,
+    /// There has been one.
+    Lost,
+    /// It is there.
+    Kept {
+        /// The store that it was written beside.
+        store: u128,
+        /// What it holds.
+        kept: Box<Kept>,
+    },
+}
+
+/// The file.
+pub(crate) fn encode(store: u128, kept: &Kept) -> Vec<u8> {
+    let mut out = [&MAGIC[..], &[FORMAT], &store.to_be_bytes(), &codec::encode(kept)].concat();
+    out.extend_from_slice(blake3::hash(&out).as_bytes());
+    out
+}
+
+/// Reads the file, of which the facts may say that there has been one. A damaged one stays until the next one replaces it.
+///
+/// # Errors
+/// [`RunError::File`] when it cannot be read, or is of a later release.
+pub(crate) fn load(path: &Path, has_been: bool) -> Result<Found, RunError> {
+    let trouble = match fs::read(path) {
+        Ok(bytes) => match decode(&bytes).map_err(RunError::file(path))? {
+            Some(found) => return Ok(found),
+            None => "damaged",
+        },
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(RunError::file(path)(error));
+        }
+        Err(_) if has_been => "missing",
+        Err(_) => return Ok(Found::Nothing),
+    };
+    tracing::error!(
+        path = %path.display(),
+        "the epoch file is {trouble}: this node has forgotten what it promised. It goes on as after a wipe: it learns the epoch from \
+         another member, votes under a new number, and refills"
+    );
+    Ok(Found::Lost)
+}
+
+/// `None` when it is damaged.
+fn decode(bytes: &[u8]) -> io::Result<Option<Found>> {
+    let whole = bytes.split_last_chunk().filter(|(content, sum)| blake3::hash(content) == **sum);
+    let Some(content) = whole.and_then(|(content, _)| content.strip_prefix(MAGIC)) else {
+        return Ok(None);
+    };
+    let read = content.strip_prefix(&[FORMAT]).and_then(|content| {
+        let (store, kept) = content.split_first_chunk()?;
+        let kept = Box::new(codec::decode(Bytes::copy_from_slice(kept)).ok()?);
+        Some(Found::Kept { store: u128::from_be_bytes(*store), kept })
+    });
+    let later = "written by a later release: start the node with that one";
+    read.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, later))
+}
+
+impl Found {
+    /// The epoch that was kept.
+    pub(crate) fn epoch(&self) -> Option<&Arc<Epoch>> {
+        match self {
+            Found::Kept { kept, .. } => Some(&kept.epoch),
+            Found::Nothing | Found::Lost => None,
+        }
+    }
+
+    /// What the engine goes on with beside the store in use, if the node acts by `epoch`.
+    pub(crate) fn resume(self, in_use: u128, epoch: Arc<Epoch>) -> Kept {
+        match self {
+            Found::Nothing => Kept::new(in_use, epoch),
+            Found::Kept { store, kept } if store == in_use => *kept,
+            // A store that is put back may have voted before, so its own number will not do either.
+            Found::Kept { .. } | Found::Lost => {
+                Kept { lacks: true, ..Kept::new(rand::random(), epoch) }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::Arc;
+
+    use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
+
+    use super::{MAGIC, encode, load};
+    use crate::epoch::{Epoch, Kept};
+
+    fn kept() -> Kept {
+        let member = Member { id: NodeId(1), zone: Default::default(), weight: Default::default() };
+        let (partitions, classes) =
+            (PartitionCount::new(1).unwrap(), vec![ReplicationClass::default()]);
+        let input =
+            LayoutInput { lineage: 0, version: 1, partitions, classes, members: vec![member] };
+        let epoch = Epoch::first(Arc::new(Layout::plan(input, None).unwrap())).next();
+        Kept { done: Some(1), ..Kept::new(5, Arc::new(epoch)) }
+    }
+
+    #[test]
+    fn promises_hold_beside_the_same_store_and_whoever_may_have_forgotten_any_has_a_new_number() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, kept) = (directory.path().join("epoch"), kept());
+        let resumed =
+            |has_been, store| load(&path, has_been).unwrap().resume(store, kept.epoch.clone());
+        let is_anew = |resumed: Kept| resumed.store > 8 && resumed.lacks && resumed.done.is_none();
+        assert_eq!(resumed(false, 7), Kept::new(7, kept.epoch.clone()));
+        assert!(is_anew(resumed(true, 7)));
+        let file = encode(7, &kept);
+        fs::write(&path, &file).unwrap();
+        assert_eq!(resumed(true, 7), kept);
+        assert!(is_anew(resumed(true, 8)));
+        for at in 0..file.len() {
+            let mut flipped = file.clone();
+            flipped[at] ^= 1;
+            for damaged in [&flipped, &file[..at]] {
+                fs::write(&path, damaged).unwrap();
+                assert!(is_anew(resumed(false, 7)), "{at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_file_of_a_later_release_is_not_taken_for_a_damaged_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("epoch");
+        let mut file = [&MAGIC[..], &[2]].concat();
+        file.extend_from_slice(blake3::hash(&file).as_bytes());
+        fs::write(&path, file).unwrap();
+        assert!(load(&path, true).unwrap_err().to_string().contains("later release"));
+    }
+}

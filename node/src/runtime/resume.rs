@@ -1,0 +1,117 @@
+//! What a node goes on with at a start: the facts and the epoch that it saved, or those that a member gives to an invited node.
+//!
+//! The epoch file is written before the facts that tell of it, here as while the node runs. So a crash between the two loses nothing.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kvorum_gossip::FactSet;
+use kvorum_gossip::facts::decode_file;
+use kvorum_protocol::{ContextKeys, text};
+use quinn::Endpoint;
+
+use crate::config::Config;
+use crate::epoch::{Epoch, Kept};
+use crate::identity::{parse_context_keys, write_private};
+use crate::runtime::cluster::{Cluster, Marks, own_member, saved_layout};
+use crate::runtime::directory::{self, Directory};
+use crate::runtime::epoch_file::{self, Found};
+use crate::runtime::error::{JoinError, RunError};
+use crate::runtime::peers::{Welcome, knock};
+use crate::runtime::security::Current;
+
+/// All that is known before the store is open.
+pub(crate) struct Known {
+    pub(crate) context_keys: ContextKeys,
+    facts: FactSet,
+    marks: Marks,
+    found: Found,
+    /// The epoch of the member that has let this node in at this start, if it is above 0.
+    given: Option<Arc<Epoch>>,
+}
+
+impl Known {
+    /// Reads the directory. An invited node that lacks something asks a member for it.
+    ///
+    /// # Errors
+    /// [`RunError::Gone`] and [`RunError::Join`], and whatever keeps a file from being read.
+    pub(crate) async fn gather(
+        directory: &Directory,
+        config: &Config,
+        way_out: (&Endpoint, &Current),
+    ) -> Result<Known, RunError> {
+        let mut facts = directory.load_facts()?;
+        let marks = Marks::of(&facts);
+        let found = epoch_file::load(&directory.epoch_path(), marks.has_kept)?;
+        let is_gone = found.epoch().is_some_and(|epoch| epoch.gone.contains(&config.node.id));
+        if is_gone || directory.is_gone() {
+            return Err(RunError::Gone { name: config.node.name.clone() });
+        }
+        let keys = directory.path(&config.paths.context_keys);
+        let mut given = None;
+        if config.cluster.joined && (saved_layout(&facts).is_none() || !keys.exists()) {
+            let Welcome { context_keys, facts: theirs, epoch } =
+                knock(config, own_member(config), way_out).await?;
+            let theirs = decode_file(&theirs).ok().filter(|facts| saved_layout(facts).is_some());
+            for fact in theirs.ok_or(JoinError::Unreadable)?.iter() {
+                facts.merge(fact.clone());
+            }
+            if !keys.exists() {
+                save_context_keys(&keys, &context_keys).map_err(RunError::file(&keys))?;
+            }
+            tracing::info!(epoch = epoch.number, "a member has let this node in");
+            given = Some(epoch).filter(|epoch| epoch.number > 0);
+        }
+        Ok(Known { context_keys: load_context_keys(&keys)?, facts, marks, found, given })
+    }
+
+    /// The cluster, and what the engine begins with beside this store.
+    ///
+    /// # Errors
+    /// When the settings do not fit, or a file cannot be written.
+    pub(crate) fn resume(
+        self,
+        directory: &Directory,
+        config: &Config,
+        store: u128,
+    ) -> Result<(Cluster, Kept), RunError> {
+        let Known { context_keys, facts, marks: saved_marks, found, given } = self;
+        let has_forgotten = matches!(found, Found::Lost);
+        let epoch = found.epoch().or(given.as_ref()).cloned();
+        let marks = match &epoch {
+            Some(epoch) => saved_marks.with(epoch),
+            None => Marks { has_kept: has_forgotten, ..saved_marks },
+        };
+        let is_unsaved = matches!(found, Found::Nothing) && given.is_some();
+        let cluster = Cluster::resume(config, (facts, marks), context_keys, epoch);
+        let cluster = cluster.map_err(RunError::derive)?;
+        let kept = found.resume(store, cluster.view().epoch.clone());
+        let save = |path: PathBuf, content: Vec<u8>| {
+            directory::replace(&path, &content).map_err(RunError::file(&path))
+        };
+        if is_unsaved {
+            save(directory.epoch_path(), epoch_file::encode(store, &kept))?;
+        }
+        if marks != saved_marks {
+            save(directory.facts_path(), cluster.file())?;
+        }
+        Ok((cluster, kept))
+    }
+}
+
+fn load_context_keys(path: &Path) -> Result<ContextKeys, RunError> {
+    let bytes = std::fs::read(path).map_err(RunError::file(path))?;
+    // What is no text has no key, and is refused in its first line.
+    let text = text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
+    parse_context_keys(&text).map_err(|error| RunError::ContextKeys { path: path.into(), error })
+}
+
+/// Whole or not at all, and for the owner alone.
+fn save_context_keys(path: &Path, text: &str) -> std::io::Result<()> {
+    let next = path.with_extension("next");
+    // What a start that was cut off left behind.
+    let _ = std::fs::remove_file(&next);
+    write_private(&next, text.as_bytes())?;
+    std::fs::rename(&next, path)?;
+    directory::sync_directory(path.parent())
+}
