@@ -18,8 +18,13 @@ use crate::three_machines::three_free_bases;
 use crate::until::until;
 
 /// Pages that go on where the one before them ends, with the cluster that it made.
-const DEPLOYED: [&str; 4] =
-    ["docs/deploy.md", "docs/certificates.md", "docs/monitoring.md", "docs/operate.md"];
+const DEPLOYED: [&str; 5] = [
+    "docs/deploy.md",
+    "docs/certificates.md",
+    "docs/monitoring.md",
+    "docs/operate.md",
+    "docs/upgrade.md",
+];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the repository")

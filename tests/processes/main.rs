@@ -22,6 +22,7 @@ mod five;
 mod hints;
 #[cfg(target_os = "linux")]
 mod hostile;
+mod joining;
 mod kv;
 mod large;
 mod lifecycle;
@@ -36,6 +37,7 @@ mod scripts;
 mod siblings;
 mod signals;
 mod simulations;
+mod site;
 mod three_machines;
 mod transfer;
 mod until;

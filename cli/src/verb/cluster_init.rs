@@ -24,6 +24,9 @@ pub(crate) enum ClusterVerb {
     /// Make certificates and one directory for each node, to be copied to its machine
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArguments),
+    /// Certify a new node, and write the invitation with which its machine joins
+    #[command(after_help = super::cluster_invite::EXAMPLES)]
+    Invite(super::cluster_invite::InviteArguments),
     #[command(flatten)]
     Change(ChangeVerb),
 }
@@ -100,20 +103,24 @@ impl NodeSpec {
     }
 }
 
+/// Reads the name of a new node.
+pub(crate) fn node_name(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    if name.is_empty() || name.len() > 63 || !name.bytes().all(is_allowed) {
+        return Err("a node's name is 1 to 63 letters, digits, '-' and '_': it names a directory"
+            .to_owned());
+    }
+    Ok(name.to_owned())
+}
+
 impl FromStr for NodeSpec {
     type Err = String;
 
     fn from_str(text: &str) -> Result<NodeSpec, String> {
         let (name, rest) =
             text.split_once('=').ok_or("write NAME=HOST:PORT[,zone=ZONE][,weight=WEIGHT]")?;
-        let name = name.trim();
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        if name.is_empty() || name.len() > 63 || !name.bytes().all(is_allowed) {
-            return Err(
-                "a node's name is 1 to 63 letters, digits, '-' and '_': it names a directory"
-                    .to_owned(),
-            );
-        }
+        let name = node_name(name)?;
         let mut fields = rest.split(',');
         let endpoint: kvorum_client::Endpoint =
             fields.next().unwrap_or_default().parse().map_err(|error| format!("{error}"))?;
@@ -124,7 +131,7 @@ impl FromStr for NodeSpec {
             return Err("the port and the two after it must exist: at most 65533".to_owned());
         }
         let mut spec = NodeSpec {
-            name: name.to_owned(),
+            name,
             host: endpoint.host,
             port_base: endpoint.port,
             zone: Zone::default(),

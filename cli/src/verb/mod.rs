@@ -17,6 +17,7 @@ mod bucket;
 mod cert;
 mod cluster_change;
 pub(crate) mod cluster_init;
+mod cluster_invite;
 mod conflicts;
 mod delete;
 mod delete_prefix;
@@ -30,6 +31,7 @@ mod import;
 mod key_why;
 mod ls;
 mod merged;
+mod node_join;
 mod node_start;
 mod put;
 mod repair;
@@ -266,7 +268,10 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Cluster(cluster_init::ClusterVerb::Change(verb)) => {
             wait(cluster_change::run(verb, output))
         }
-        Verb::Node(node_start::NodeVerb::Start(options)) => node_start::run_node(&options, output),
+        Verb::Cluster(cluster_init::ClusterVerb::Invite(options)) => {
+            wait(cluster_invite::run(&options, output))
+        }
+        Verb::Node(verb) => node_start::run_verb(&verb, output),
         Verb::Sim(verb) => sim::run(verb, output),
         Verb::Demo(options) => wait(demo::run(&options, output)),
         Verb::Dev(options) => wait(dev::run(&options, output)),

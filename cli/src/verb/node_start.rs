@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand, ValueEnum};
 use kvorum_node::config::{self, Config, LogConfig};
-use kvorum_node::runtime::{RunError, recent, run, run_until, told_to_stop};
+use kvorum_node::runtime::{JoinError, RunError, recent, run, run_until, told_to_stop};
 use tokio::sync::oneshot;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
@@ -23,6 +23,7 @@ use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome, without_context_keys};
 use crate::local::Occupant;
 use crate::output::Output;
+use crate::verb::node_join::{self, JoinArguments, RequestArguments};
 
 /// The verbs of `kv node`.
 #[derive(Debug, Clone, Subcommand)]
@@ -30,6 +31,21 @@ pub(crate) enum NodeVerb {
     /// Run the node of a directory until SIGTERM or Ctrl-C
     #[command(after_help = START_EXAMPLES)]
     Start(StartArguments),
+    /// Make the directory of an invited node, and run it as a new member of its cluster
+    #[command(after_help = node_join::JOIN_EXAMPLES)]
+    Join(JoinArguments),
+    /// Make the key of a node that is yet to be invited, and print its public half
+    #[command(after_help = node_join::REQUEST_EXAMPLES)]
+    Request(RequestArguments),
+}
+
+/// Runs one of the verbs.
+pub(super) fn run_verb(verb: &NodeVerb, output: Output) -> Outcome<ExitCode> {
+    match verb {
+        NodeVerb::Start(options) => run_node(options, output),
+        NodeVerb::Join(options) => node_join::join(options, output),
+        NodeVerb::Request(options) => node_join::request(options, output),
+    }
 }
 
 const START_EXAMPLES: &str = "\
@@ -41,7 +57,7 @@ Examples:
 /// Arguments of `kv node start`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct StartArguments {
-    /// The node's directory, as kv cluster init made it
+    /// The node's directory, as kv cluster init or kv node join made it
     pub(crate) dir: PathBuf,
     /// Listen at this port and the two after it, instead of where kvorum.toml says
     ///
@@ -95,7 +111,12 @@ pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<Exit
     } else {
         run(&options.dir, config)
     };
-    ended.map(|()| ExitCode::Success).map_err(|error| explain(&error))
+    match ended {
+        Ok(()) => {}
+        Err(left @ RunError::Left { .. }) => output.remark(&left.to_string()),
+        Err(error) => return Err(explain(&error)),
+    }
+    Ok(ExitCode::Success)
 }
 
 /// The settings of the directory, with what the options say about them.
@@ -188,7 +209,11 @@ fn explain(error: &RunError) -> Failure {
             ExitCode::Usage
         }
         RunError::Locked { .. } | RunError::DuplicateNode(_) => ExitCode::Refused,
-        RunError::OtherOwner { .. } => ExitCode::Refused,
+        RunError::OtherOwner { .. } | RunError::Gone { .. } => ExitCode::Refused,
+        RunError::Join(JoinError::NameTaken { .. } | JoinError::OldMember { .. }) => {
+            ExitCode::Refused
+        }
+        RunError::OtherFounders => ExitCode::Usage,
         RunError::Poisoned(_) | RunError::TooManySetAside { .. } => ExitCode::Damaged,
         _ => ExitCode::Unavailable,
     };
@@ -198,6 +223,9 @@ fn explain(error: &RunError) -> Failure {
         RunError::DuplicateNode(_) => {
             failure.advise("A copy of a node's directory must never run: make a new node instead.")
         }
+        RunError::Gone { .. } => failure.advise(
+            "Its data is out of date and is served no more. To use this machine again, empty the directory and invite a new node: kv cluster invite.",
+        ),
         _ => failure,
     }
 }

@@ -1,0 +1,231 @@
+//! Machines that come to a cluster, go from it, and come back when they should not.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::dev::directory;
+use crate::site::Site;
+use crate::until::until;
+
+/// Exit codes.
+const USAGE: i32 = 2;
+const REFUSED: i32 = 5;
+
+fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(copied.expect("cp runs").success());
+}
+
+fn edit(path: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(path).expect("readable");
+    assert!(text.contains(from), "{text}");
+    fs::write(path, text.replace(from, to)).expect("written");
+}
+
+#[track_caller]
+fn is_logged(site: &Site, name: &str, words: &str) {
+    until(words, || site.log(name).contains(words).then_some(()));
+}
+
+/// The keys of a bucket, as this node lists them: a listing is coordinated by whoever is asked.
+fn listed_by(site: &Site, name: &str, bucket: &str) -> String {
+    site.patiently(&["ls", "--bucket", bucket, "--endpoint", &site.endpoint(name)]).text()
+}
+
+#[test]
+fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data() {
+    let home = directory();
+    let mut site = Site::start(home.path(), 40);
+    site.patiently(&["bucket", "create", "early"]);
+    site.patiently(&["put", "greeting", "hello", "--bucket", "early", "-w", "3"]);
+    site.add("n4");
+    assert_eq!(listed_by(&site, "n4", "early"), "greeting");
+    let keys = |name| fs::read(site.directory(name).join("context.keys")).expect("readable");
+    assert!(keys("n4") == keys("n1"));
+    assert!(!site.kv(&["ring", "where", "greeting"]).expect(0).text().contains("n4"));
+
+    // It is known again after everybody's restart, though no settings name it; and so it is without its facts.
+    for name in ["n1", "n2", "n3", "n4"] {
+        site.kill(name);
+    }
+    fs::remove_file(site.directory("n4").join("facts")).expect("removed");
+    ["n1", "n2", "n3", "n4"].into_iter().for_each(|name| site.start_node(name));
+    assert!(site.patiently(&["status"]).text().contains("n4"));
+    assert_eq!(listed_by(&site, "n4", "early"), "greeting");
+    assert!(!site.directory("n1").join("epoch").exists(), "the release before could go on");
+}
+
+#[test]
+fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refused() {
+    let home = directory();
+    let mut site = Site::start(home.path(), 41);
+    let invite = |name, ca| site.kv(&["cluster", "invite", name, "--ca", ca, "--timeout", "60s"]);
+    invite("n2", "cluster/authority").expect(REFUSED);
+    site.kv(&["cluster", "init", "--node", "x=127.0.0.1:1", "--out", "other"]).expect(0);
+    invite("n4", "other/authority").expect(REFUSED);
+
+    let request = site.kv(&["node", "request", "cluster/n4"]).expect(0).stdout;
+    assert_eq!(site.kv(&["node", "request", "cluster/n4"]).expect(0).stdout, request);
+    fs::write(home.path().join("n4.request"), request).expect("written");
+    fs::rename(home.path().join(site.invite("n4", &[])), home.path().join("twin")).expect("moved");
+    let invitation = site.invite("n4", &["--request", "n4.request"]);
+    let text = fs::read_to_string(home.path().join(&invitation)).expect("readable");
+    assert!(!text.contains("PRIVATE KEY"));
+    let place = site.place("twin");
+    let make = |file, into| site.kv(&["node", "join", file, "--at", &place, into, "--no-start"]);
+    make(&invitation, "elsewhere").expect(USAGE);
+    make("twin", "cluster/n4").expect(USAGE);
+    make("n4.request", "elsewhere").expect(USAGE);
+    make("twin", "cluster/n1").expect(REFUSED);
+    assert!(!home.path().join("elsewhere").exists());
+
+    site.join("n4", &invitation);
+    is_logged(&site, "n4", "ready");
+    until("n4 is a member", || site.patiently(&["status"]).text().contains("n4").then_some(()));
+    // Both were invited while the name was free.
+    site.join("twin", "twin");
+    assert_eq!(site.ended("twin"), Some(REFUSED));
+    assert!(site.log("twin").contains("has a node called n4"));
+
+    // Its certificate is renewed without its key, too.
+    copy(&site.directory("n4").join("kvorum.toml"), &site.directory("twin"));
+    let certificates = site.directory("twin").join("certificates");
+    copy(&site.directory("n4").join("certificates/node.pem"), &certificates);
+    fs::remove_file(certificates.join("node.key")).expect("removed");
+    site.kv(&["cert", "renew", "--dir", "cluster/twin", "--ca", "cluster/authority"]).expect(0);
+    site.kill("n4");
+    for file in ["node.pem", "metrics.pem"] {
+        copy(&certificates.join(file), &site.directory("n4").join("certificates"));
+    }
+    site.start_node("n4");
+    site.is_healthy();
+}
+
+#[test]
+fn a_founder_with_other_settings_stops_and_leaves_no_trace_of_them() {
+    let home = directory();
+    let mut site = Site::make(home.path(), 42);
+    ["n1", "n2"].into_iter().for_each(|name| site.start_node(name));
+    site.patiently(&["put", "greeting", "hello"]);
+    let layout = site.kv(&["ring", "show", "--json"]).expect(0).json()["layout"].clone();
+    assert!(!layout.is_null());
+    let settings = site.directory("n3").join("kvorum.toml");
+    edit(&settings, "partitions = 32", "partitions = 64");
+    site.start_node("n3");
+    assert_eq!(site.ended("n3"), Some(USAGE));
+    edit(&settings, "partitions = 64", "partitions = 32");
+    // A busy machine may have had it wait in vain first, and save what it had derived.
+    let _ = fs::remove_file(site.directory("n3").join("facts"));
+    site.start_node("n3");
+    site.is_healthy();
+    assert_eq!(site.kv(&["ring", "show", "--json"]).expect(0).json()["layout"], layout);
+}
+
+#[test]
+fn a_copy_of_a_joined_nodes_directory_stops_while_the_node_runs() {
+    let home = directory();
+    let mut site = Site::start(home.path(), 43);
+    site.add("n4");
+    site.kill("n4");
+    copy(&site.directory("n4"), &site.directory("clone"));
+    site.start_node("n4");
+    site.is_healthy();
+    let place = site.place("clone");
+    let (_, port) = place.split_once(':').expect("a port");
+    site.spawn("clone", &["node", "start", "cluster/clone", "--port-base", port]);
+    assert_eq!(site.ended("clone"), Some(REFUSED));
+    assert!(site.log("clone").contains("another process runs as node"));
+    site.is_healthy();
+}
+
+/// Has a change made, and waits until it is over.
+#[track_caller]
+fn change(site: &Site, words: &[&str]) {
+    site.kv(&[&["cluster"], words, &["--yes", "--wait", "--timeout", "60s"]].concat()).expect(0);
+}
+
+#[test]
+fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_deleted() {
+    let home = directory();
+    let mut site = Site::start(home.path(), 44);
+    for key in ["deleted", "kept"] {
+        site.patiently(&["put", key, "value", "-w", "3"]);
+    }
+    site.add("n4");
+    site.kill("n3");
+    copy(&site.directory("n3"), &site.directory("disk"));
+    until("n3 is replaced", || {
+        let replace = ["cluster", "replace", "n3", "n4", "--lost", "--yes", "--wait"];
+        (site.kv(&replace).code == Some(0)).then_some(())
+    });
+    site.patiently(&["delete", "deleted", "-w", "3"]);
+    assert!(!site.patiently(&["status"]).text().contains("n3"));
+
+    site.start_node("n3");
+    assert_eq!(site.ended("n3"), Some(REFUSED));
+    assert!(site.log("n3").contains("no member of the cluster any more"));
+    // So it is with its disk as it was, and with the directory of `kv cluster init`.
+    site.spawn("n3", &["node", "start", "cluster/disk"]);
+    assert_eq!(site.ended("n3"), Some(REFUSED));
+    wipe(&site.directory("disk"));
+    site.spawn("n3", &["node", "start", "cluster/disk"]);
+    assert_eq!(site.ended("n3"), Some(REFUSED));
+    assert_eq!(listed_by(&site, "n4", "default"), "kept");
+
+    // Once it knows, it needs nobody to tell it.
+    ["n1", "n2", "n4"].into_iter().for_each(|name| site.kill(name));
+    let refused = site.kv(&["node", "start", "cluster/n3"]).expect(REFUSED);
+    assert!(refused.stderr.contains("kv cluster invite"), "{refused:?}");
+}
+
+/// Leaves what a node had before its first start.
+fn wipe(directory: &Path) {
+    for entry in fs::read_dir(directory).expect("readable").flatten() {
+        if !["kvorum.toml", "certificates", "context.keys"]
+            .iter()
+            .any(|it| entry.file_name() == *it)
+        {
+            let removed = fs::remove_dir_all(entry.path());
+            removed.or_else(|_| fs::remove_file(entry.path())).expect("removed");
+        }
+    }
+}
+
+#[test]
+fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again() {
+    let home = directory();
+    let mut site = Site::start(home.path(), 45);
+    site.patiently(&["put", "greeting", "hello", "-w", "3"]);
+    ["n4", "n5"].into_iter().for_each(|name| site.add(name));
+    change(&site, &["join", "n4", "n5"]);
+    change(&site, &["leave", "n2", "n3"]);
+    for name in ["n2", "n3"] {
+        assert_eq!(site.ended(name), Some(0));
+        assert!(site.log(name).contains("has left the cluster"));
+        site.kv(&["node", "start", &format!("cluster/{name}")]).expect(REFUSED);
+    }
+
+    // The settings of n1 name nobody who is left. The others tell it what its disk does not.
+    let harms: [fn(&Path); 3] =
+        [|_| (), |directory| fs::write(directory.join("epoch"), "torn").expect("written"), wipe];
+    for (number, harm) in harms.into_iter().enumerate() {
+        site.kill("n1");
+        harm(&site.directory("n1"));
+        site.start_node("n1");
+        site.is_healthy();
+        assert_eq!(site.log("n1").contains("forgotten what it promised"), number == 1);
+        assert_eq!(site.patiently(&["get", "greeting", "-r", "3"]).text(), "hello");
+    }
+
+    site.add("n6");
+    change(&site, &["replace", "n1", "n6"]);
+    assert_eq!(site.ended("n1"), Some(0));
+    // The name is free again, and the operator's settings name only nodes that are gone.
+    let endpoint = site.endpoint("n4");
+    let invitation = site.invite("n2", &["--endpoint", &endpoint]);
+    fs::remove_dir_all(site.directory("n2")).expect("removed");
+    site.join("n2", &invitation);
+    is_logged(&site, "n2", "ready");
+    assert_eq!(listed_by(&site, "n2", "default"), "greeting");
+}
