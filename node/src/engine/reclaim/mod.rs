@@ -234,7 +234,11 @@ impl Reclaims {
         if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
             return Vec::new();
         }
-        let owned = self.owned.get_or_insert_with(|| owned_by(me, view));
+        let owned = self.owned.get_or_insert_with(|| {
+            // Tombstones of partitions that were handed over wait for their new owners.
+            self.found.retain(|(class, partition), _| view.owns(me, *class, *partition));
+            owned_by(me, view)
+        });
         // A sweep has so many steps, so that each is short and an idle node wakes up seldom.
         let steps = owned.len().clamp(1, limits::RECLAIM_STEPS);
         let share = owned.len().div_ceil(steps);
