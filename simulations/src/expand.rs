@@ -6,6 +6,7 @@
 //!
 //! A setting that is drawn from a stream of its own can be added without changing the other settings of any seed.
 
+mod changes;
 mod episodes;
 mod large;
 
@@ -103,6 +104,7 @@ pub fn expand(seed: u64) -> Plan {
         expect: None,
         rule: rule(seed),
         topology,
+        spares: 0,
         network,
         disk,
         detector,
@@ -125,9 +127,18 @@ pub fn expand(seed: u64) -> Plan {
         events,
     };
     set_one_clock_wrong(&mut plan);
-    episodes::relive(&mut plan);
-    large::store(&mut plan);
+    specialise(&mut plan);
     plan
+}
+
+/// Some seeds play an episode, some store large values, and some change the cluster.
+fn specialise(plan: &mut Plan) {
+    let is_episode = episodes::relive(plan);
+    large::store(plan);
+    // Operators and large values are kept apart, here and nowhere else.
+    if !is_episode && plan.large.is_none() {
+        changes::operate(plan);
+    }
 }
 
 fn topology(stream: &mut Stream) -> Topology {
@@ -579,7 +590,7 @@ mod tests {
         for seed in 0..100 {
             let mut ids = Vec::new();
             for event in expand(seed).events {
-                if let Action::Operation(operation) = event.action {
+                if let Action::Operation(operation) = event.action.bare() {
                     ids.extend(
                         (0..operation.keys().len().max(1) as u32).map(|item| operation.id + item),
                     );

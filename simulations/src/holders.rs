@@ -10,40 +10,98 @@ use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
+/// What a node has of one key. When owners change, it may have a record and a hint at once.
+#[derive(Clone, Debug, Default)]
+struct Copies {
+    owned: Bits,
+    hinted: Bits,
+    /// Both together.
+    all: Bits,
+}
+
+impl Copies {
+    fn add(&mut self, shelf: Shelf, versions: &Bits) {
+        self.all.union_with(versions);
+        match shelf {
+            Shelf::Owned => self.owned.union_with(versions),
+            Shelf::Hinted => self.hinted.union_with(versions),
+        }
+    }
+
+    fn clear(&mut self, shelf: Shelf) {
+        match shelf {
+            Shelf::Owned => (self.owned, self.all) = (Bits::new(), self.hinted.clone()),
+            Shelf::Hinted => (self.hinted, self.all) = (Bits::new(), self.owned.clone()),
+        }
+    }
+
+    const fn on(&self, shelf: Shelf) -> &Bits {
+        match shelf {
+            Shelf::Owned => &self.owned,
+            Shelf::Hinted => &self.hinted,
+        }
+    }
+}
+
+/// As what a node holds a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shelf {
+    /// As an owner, or a former one.
+    Owned,
+    /// For others.
+    Hinted,
+}
+
 /// The versions that each node holds durably, for each key.
 #[derive(Clone, Debug, Default)]
 pub struct Holders {
-    durable: BTreeMap<(u16, u16), Bits>,
+    durable: BTreeMap<(u16, u16), Copies>,
     /// What each node ever held durably, including what it has lost or delivered since.
-    ever: BTreeMap<(u16, u16), Bits>,
+    ever: BTreeMap<(u16, u16), Copies>,
     /// Copies that have rotted. They do not count until they are written anew, whatever their node reports.
     rotten: BTreeSet<(u16, u16)>,
     /// For each key the writes whose last durable copy a plan has destroyed.
     lost: BTreeMap<u16, Bits>,
+    /// What each node had applied when it died. Its disk may have kept that.
+    perhaps: BTreeMap<(u16, u16), Bits>,
+    /// Nodes that are gone, or will be. Nothing that they hold counts.
+    written_off: BTreeSet<u16>,
 }
 
 impl Holders {
     /// Notes that `node` has `versions` of `key` on its disk.
-    pub fn hold(&mut self, node: u16, key: u16, versions: &Bits) {
-        if !self.rotten.contains(&(node, key)) {
-            self.durable.entry((node, key)).or_default().union_with(versions);
+    pub fn hold(&mut self, node: u16, key: u16, shelf: Shelf, versions: &Bits) {
+        let is_rotten = shelf == Shelf::Owned && self.rotten.contains(&(node, key));
+        if !is_rotten && !self.written_off.contains(&node) {
+            self.durable.entry((node, key)).or_default().add(shelf, versions);
         }
-        self.ever.entry((node, key)).or_default().union_with(versions);
+        self.ever.entry((node, key)).or_default().add(shelf, versions);
     }
 
     /// Notes that `node` has ended its hint or removed its record of `key`.
-    pub fn let_go(&mut self, node: u16, key: u16) {
-        self.durable.remove(&(node, key));
+    pub fn let_go(&mut self, node: u16, key: u16, shelf: Shelf) {
+        if let Some(copies) = self.durable.get_mut(&(node, key)) {
+            copies.clear(shelf);
+        }
     }
 
     /// The versions of `key` that `node` holds durably.
     pub fn now(&self, node: u16, key: u16) -> Bits {
-        self.durable.get(&(node, key)).cloned().unwrap_or_default()
+        self.held(node, key).cloned().unwrap_or_default()
+    }
+
+    /// Those of them that are on one shelf.
+    pub fn now_on(&self, node: u16, key: u16, shelf: Shelf) -> Bits {
+        self.durable.get(&(node, key)).map(|copies| copies.on(shelf).clone()).unwrap_or_default()
+    }
+
+    fn held(&self, node: u16, key: u16) -> Option<&Bits> {
+        self.durable.get(&(node, key)).map(|copies| &copies.all).filter(|all| !all.is_empty())
     }
 
     /// Notes that what `node` has of `key` on its disk has rotted.
     pub fn rot(&mut self, node: u16, key: u16) {
-        self.durable.remove(&(node, key));
+        self.let_go(node, key, Shelf::Owned);
         self.rotten.insert((node, key));
     }
 
@@ -54,7 +112,7 @@ impl Holders {
 
     /// Whether what `node` has of `key` may rot: every version of it that is durable there is durable elsewhere, too.
     pub fn may_rot(&self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) -> bool {
-        let Some(held) = self.durable.get(&(node, key)) else { return false };
+        let Some(held) = self.held(node, key) else { return false };
         held.iter().all(|version| {
             let write = oracle.versions()[version].write;
             self.copies(key, oracle, write, nodes, Some(node)) > 0
@@ -63,12 +121,29 @@ impl Holders {
 
     /// The versions of `key` that `node` ever held durably.
     pub fn ever(&self, node: u16, key: u16) -> Bits {
-        self.ever.get(&(node, key)).cloned().unwrap_or_default()
+        self.ever.get(&(node, key)).map(|copies| copies.all.clone()).unwrap_or_default()
+    }
+
+    /// Those of them that were on one shelf.
+    pub fn ever_on(&self, node: u16, key: u16, shelf: Shelf) -> Bits {
+        self.ever.get(&(node, key)).map(|copies| copies.on(shelf).clone()).unwrap_or_default()
+    }
+
+    /// Notes that `node` has died with `versions` of `key` in its record that it had not called durable yet.
+    pub fn hold_perhaps(&mut self, node: u16, key: u16, versions: &Bits) {
+        self.perhaps.entry((node, key)).or_default().union_with(versions);
+    }
+
+    /// The versions of `key` that `node` ever held durably as an owner, or may have found again after a death.
+    pub fn given(&self, node: u16, key: u16) -> Bits {
+        let mut given = self.ever_on(node, key, Shelf::Owned);
+        self.perhaps.get(&(node, key)).inspect(|perhaps| given.union_with(perhaps));
+        given
     }
 
     /// How many nodes ever held `write` durably.
     pub fn ever_copies(&self, key: u16, oracle: &KeyOracle, write: WriteId, nodes: u16) -> usize {
-        let held = |node: &u16| self.ever.get(&(*node, key));
+        let held = |node: &u16| self.ever.get(&(*node, key)).map(|copies| &copies.all);
         (0..nodes)
             .filter(|node| held(node).is_some_and(|held| oracle.write_is_in(write, held)))
             .count()
@@ -76,15 +151,16 @@ impl Holders {
 
     /// The versions of `key` that all of `owners` hold durably.
     pub fn held_by_all(&self, owners: &[u16], key: u16) -> Bits {
-        let mut held = owners.iter().map(|owner| self.durable.get(&(*owner, key)));
-        let mut common = held.next().flatten().cloned().unwrap_or_default();
-        held.for_each(|held| common.intersect_with(held.unwrap_or(&Bits::new())));
+        let mut held = owners.iter().map(|owner| self.now_on(*owner, key, Shelf::Owned));
+        let mut common = held.next().unwrap_or_default();
+        held.for_each(|held| common.intersect_with(&held));
         common
     }
 
     /// The versions of `key` that more than half of `owners` hold durably.
     pub fn held_by_most(&self, owners: &[u16], key: u16) -> Bits {
-        let held = || owners.iter().filter_map(|owner| self.durable.get(&(*owner, key)));
+        let held =
+            || owners.iter().filter_map(|owner| Some(&self.durable.get(&(*owner, key))?.owned));
         let copies = |version| held().filter(|held| held.contains(version)).count();
         held().flat_map(Bits::iter).filter(|version| copies(*version) > owners.len() / 2).collect()
     }
@@ -99,7 +175,7 @@ impl Holders {
     /// Notes which writes to `key` lose their last durable copy at `node`. A dropped hint may be the last copy if the
     /// disks of the owners that had the write were wiped.
     pub fn lose_key(&mut self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) {
-        let here = self.durable.get(&(node, key)).into_iter().flat_map(Bits::iter);
+        let here = self.held(node, key).into_iter().flat_map(Bits::iter);
         let here = here.map(|version| oracle.versions()[version].write);
         let last = |write: &WriteId| self.copies(key, oracle, *write, nodes, Some(node)) == 0;
         let lost: Bits = here.filter(last).map(|write| write as usize).collect();
@@ -118,6 +194,12 @@ impl Holders {
         self.rotten.retain(|(holder, _)| *holder != node);
     }
 
+    /// Notes that nothing counts any more that `node` holds, or will hold.
+    pub fn write_off(&mut self, node: u16) {
+        self.wipe(node);
+        self.written_off.insert(node);
+    }
+
     /// How many nodes hold `write` durably, not counting `without`.
     pub fn copies(
         &self,
@@ -130,7 +212,7 @@ impl Holders {
         (0..nodes)
             .filter(|node| Some(*node) != without)
             .filter(|node| {
-                self.durable.get(&(*node, key)).is_some_and(|held| oracle.write_is_in(write, held))
+                self.held(*node, key).is_some_and(|held| oracle.write_is_in(write, held))
             })
             .count()
     }
@@ -139,14 +221,13 @@ impl Holders {
     /// reclaimed since.
     pub fn check_kept(
         &self,
-        node: u16,
-        key: u16,
+        (node, key, shelf): (u16, u16, Shelf),
         oracle: &KeyOracle,
         seen: &Seen,
     ) -> Result<(), Violation> {
         let Some(durable) = self.durable.get(&(node, key)) else { return Ok(()) };
         let known = oracle.with_reclaimed(oracle.recorded(seen));
-        match durable.first_missing_from(&known) {
+        match durable.on(shelf).first_missing_from(&known) {
             None => Ok(()),
             Some(version) => Err(Violation::new(
                 Property::P1,
@@ -163,7 +244,7 @@ impl Holders {
     /// other owners reply. What was reclaimed needs no copy.
     pub fn may_lose(&self, node: u16, nodes: u16, keys: &[KeyOracle]) -> bool {
         keys.iter().zip(0..).all(|(oracle, key)| {
-            let held = self.durable.get(&(node, key));
+            let held = self.held(node, key);
             let here = held.into_iter().flat_map(Bits::iter);
             let here = here.filter(|version| !oracle.reclaimed().contains(*version));
             let here = here.map(|version| oracle.versions()[version].write);
@@ -180,7 +261,7 @@ impl Holders {
 
 #[cfg(test)]
 mod tests {
-    use super::Holders;
+    use super::{Holders, Shelf};
     use crate::bits::Bits;
     use crate::oracle::{KeyOracle, Seen, ShadowDot};
 
@@ -189,13 +270,13 @@ mod tests {
         let mut key = KeyOracle::default();
         let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, false, Bits::new());
         let mut holders = Holders::default();
-        holders.hold(0, 0, &[version].into_iter().collect());
+        holders.hold(0, 0, Shelf::Owned, &[version].into_iter().collect());
         assert!(!holders.may_lose(0, 3, std::slice::from_ref(&key)), "it may count already");
         assert!(holders.may_lose(1, 3, std::slice::from_ref(&key)), "nothing is there");
         key.acknowledge(1);
         assert!(!holders.may_lose(0, 3, std::slice::from_ref(&key)));
         assert!(holders.may_lose(1, 3, std::slice::from_ref(&key)));
-        holders.hold(2, 0, &[version].into_iter().collect());
+        holders.hold(2, 0, Shelf::Owned, &[version].into_iter().collect());
         assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)));
         holders.wipe(0);
         assert!(!holders.may_lose(2, 3, std::slice::from_ref(&key)));
@@ -207,15 +288,29 @@ mod tests {
         let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, true, Bits::new());
         let copy: Bits = [version].into_iter().collect();
         let mut holders = Holders::default();
-        holders.hold(0, 0, &copy);
+        holders.hold(0, 0, Shelf::Owned, &copy);
         key.acknowledge(1);
         key.reclaim(&copy);
         assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)), "the others have removed it");
-        holders.let_go(0, 0);
+        holders.let_go(0, 0, Shelf::Owned);
         assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)), "all have");
         let twin = key.register(1, ShadowDot { actor: 8, counter: 1 }, true, Bits::new());
-        holders.hold(0, 0, &[twin].into_iter().collect());
+        holders.hold(0, 0, Shelf::Owned, &[twin].into_iter().collect());
         assert!(!holders.may_lose(0, 3, std::slice::from_ref(&key)), "a late retry may count");
+    }
+
+    #[test]
+    fn a_record_outlasts_the_hint_beside_it_and_nothing_counts_on_a_node_that_is_gone() {
+        let [first, second]: [Bits; 2] = [0, 1].map(|version| [version].into_iter().collect());
+        let mut holders = Holders::default();
+        holders.hold(0, 0, Shelf::Hinted, &first);
+        holders.hold(0, 0, Shelf::Owned, &second);
+        holders.let_go(0, 0, Shelf::Hinted);
+        assert_eq!(holders.now(0, 0), second);
+        holders.write_off(0);
+        holders.hold(0, 0, Shelf::Owned, &first);
+        assert!(holders.now(0, 0).is_empty());
+        assert_eq!(holders.ever_on(0, 0, Shelf::Hinted), first);
     }
 
     #[test]
@@ -224,15 +319,15 @@ mod tests {
         let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, false, Bits::new());
         let copy: Bits = [version].into_iter().collect();
         let mut holders = Holders::default();
-        holders.hold(0, 0, &copy);
+        holders.hold(0, 0, Shelf::Owned, &copy);
         assert!(!holders.may_rot(0, 3, 0, &key), "it is the only one");
-        holders.hold(1, 0, &copy);
+        holders.hold(1, 0, Shelf::Owned, &copy);
         assert!(holders.may_rot(0, 3, 0, &key));
         holders.rot(0, 0);
-        holders.hold(0, 0, &copy);
+        holders.hold(0, 0, Shelf::Owned, &copy);
         assert!(!holders.may_rot(1, 3, 0, &key), "what node 0 says of it is not so");
         holders.write_anew(0, 0);
-        holders.hold(0, 0, &copy);
+        holders.hold(0, 0, Shelf::Owned, &copy);
         assert!(holders.may_rot(1, 3, 0, &key));
     }
 
@@ -243,8 +338,8 @@ mod tests {
         let keys = std::slice::from_ref(&key);
         let [owed, copy]: [Bits; 2] = [[1].into_iter().collect(), [version].into_iter().collect()];
         let mut holders = Holders::default();
-        holders.hold(0, 0, &copy);
-        holders.hold(1, 0, &copy);
+        holders.hold(0, 0, Shelf::Owned, &copy);
+        holders.hold(1, 0, Shelf::Owned, &copy);
         assert_eq!(holders.held_by_all(&[0, 1], 0), copy);
         assert!(holders.held_by_all(&[0, 1, 2], 0).is_empty());
         holders.lose(0, 3, keys);
@@ -261,10 +356,10 @@ mod tests {
         let mut key = KeyOracle::default();
         let version = key.register(1, dot, false, Bits::new());
         let mut holders = Holders::default();
-        holders.hold(0, 0, &[version].into_iter().collect());
+        holders.hold(0, 0, Shelf::Owned, &[version].into_iter().collect());
         let kept = Seen { clock: vec![(9, 1)], live: vec![dot] };
-        assert_eq!(holders.check_kept(0, 0, &key, &kept), Ok(()));
-        assert!(holders.check_kept(0, 0, &key, &Seen::default()).is_err());
-        assert_eq!(holders.check_kept(1, 0, &key, &Seen::default()), Ok(()));
+        assert_eq!(holders.check_kept((0, 0, Shelf::Owned), &key, &kept), Ok(()));
+        assert!(holders.check_kept((0, 0, Shelf::Owned), &key, &Seen::default()).is_err());
+        assert_eq!(holders.check_kept((1, 0, Shelf::Owned), &key, &Seen::default()), Ok(()));
     }
 }

@@ -22,6 +22,9 @@ pub const VAIN_TICKS: u64 = 1_000;
 /// periods until it is probed, the probe, three periods of suspicion, and as much again for the news.
 pub const NOTICE_WITHIN_MS: u64 = 30_000;
 
+/// Seconds after healing within which every change must have ended. One takes a few, and on the slowest links and disks some tens.
+pub const SETTLE_WITHIN_S: u64 = 180;
+
 /// A swarm is broken if it misses a rare state in this many times the seeds that the state needs on average. By chance
 /// that happens once in 485 million swarms.
 pub const MISSED_AFTER: u64 = 20;

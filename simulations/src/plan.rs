@@ -5,8 +5,12 @@
 //! random streams of the run (message delays, what a crashed disk keeps), so a plan and the code together determine
 //! every bit of the run.
 
+mod changes;
+
 use kvorum_protocol::limits::SESSION_VERSIONS;
 use serde::{Deserialize, Serialize};
+
+pub use changes::{Ambush, Moment, Move, Operator, Step};
 
 use crate::violation::Property;
 
@@ -34,6 +38,9 @@ pub struct Plan {
     pub rule: Rule,
     /// The size of the cluster.
     pub topology: Topology,
+    /// How many of the last nodes are in no layout at the start. They serve clients, and hold nothing until they join.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub spares: u16,
     /// How links behave while no fault touches them.
     pub network: NetworkPlan,
     /// How disks behave.
@@ -115,8 +122,8 @@ impl Rule {
     }
 }
 
-const fn is_zero(number: &u64) -> bool {
-    *number == 0
+fn is_zero<Number: Default + PartialEq>(number: &Number) -> bool {
+    *number == Number::default()
 }
 
 /// The size of the cluster.
@@ -236,6 +243,10 @@ pub enum Action {
     Operation(Operation),
     /// A fault begins.
     Fault(Fault),
+    /// An operator asks for a change of the cluster.
+    Operator(Operator),
+    /// An action begins to wait for a moment of a change.
+    Ambush(Ambush),
 }
 
 /// An operation of a client.
@@ -436,13 +447,18 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Whether some operator asks for a change.
+    pub fn has_operators(&self) -> bool {
+        self.events.iter().any(|event| matches!(event.action.bare(), Action::Operator(_)))
+    }
+
     /// Checks the topology, and that every node, key and client of an event exists.
     pub fn validate(&self) -> Result<(), PlanError> {
         let topology = &self.topology;
         if self.format != PLAN_FORMAT {
             return Err(PlanError::Format(self.format));
         }
-        let sound = topology.nodes > 0
+        let sound = topology.nodes > self.spares
             && topology.nodes <= crate::limits::MAX_NODES
             && topology.keys > 0
             && topology.clients > 0
@@ -455,7 +471,7 @@ impl Plan {
             return Err(PlanError::Topology);
         }
         for (index, event) in self.events.iter().enumerate() {
-            let fits = match &event.action {
+            let fits = match event.action.bare() {
                 Action::Operation(operation) => {
                     operation.node < topology.nodes
                         && (self.large.is_some() || !operation.is_large())
@@ -465,6 +481,10 @@ impl Plan {
                 }
                 Action::Fault(Fault::OwnersAway { key, .. }) => *key < topology.keys,
                 Action::Fault(fault) => fault.nodes().iter().all(|node| *node < topology.nodes),
+                Action::Operator(operator) => {
+                    operator.nodes().iter().all(|node| *node < topology.nodes)
+                }
+                Action::Ambush(_) => true,
             };
             if !fits {
                 return Err(PlanError::Event(index));
@@ -485,7 +505,7 @@ pub enum PlanError {
     Format(u32),
     /// The topology cannot be built.
     #[error(
-        "the plan's topology needs nodes, keys, clients, replicas and a power of two of partitions"
+        "the plan's topology needs nodes that are no spares, keys, clients, replicas and a power of two of partitions"
     )]
     Topology,
     /// An event names a node, key or client that does not exist.

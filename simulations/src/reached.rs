@@ -212,11 +212,63 @@ pub enum Rare {
     RangeReadDirectly,
     /// A disk was wiped after something had been reclaimed.
     WipedAfterReclaim,
+    /// An epoch with two layouts was chosen.
+    CopyingBegan,
+    /// The new layout began to serve alone.
+    Switched,
+    /// A change ended while faults ran.
+    ChangeEnded,
+    /// A change was cancelled.
+    ChangeCancelled,
+    /// An operator was refused.
+    ChangeRefused,
+    /// An operator asked a node that did not know the newest epoch.
+    OperatorAtLaggingNode,
+    /// A node went after it had handed everything over.
+    NodeLeft,
+    /// A node was named lost.
+    NamedLost,
+    /// The same while data was copied.
+    LostWhileCopying,
+    /// A node that was named lost ran again with its old disk.
+    LostNodeReturned,
+    /// A wipe or a loss was left out because the cluster does not promise to bear it.
+    HarmOverBudget,
+    /// Those who were left began a new lineage.
+    NewLineage,
+    /// A layout with fewer members than copies began to serve.
+    FewerMembersThanCopies,
+    /// A disk was wiped while data was copied.
+    WipedWhileCopying,
+    /// A disk was wiped while former owners handed over.
+    WipedWhileHandingOver,
+    /// A disk was wiped at rest, after a change.
+    WipedAfterChange,
+    /// An epoch was chosen only to name a new store.
+    StoreNamedAnew,
+    /// A node died before its epoch or its vote was on its disk.
+    KeepLost,
+    /// A proposer gave way to a higher ballot.
+    VoteContested,
+    /// A proposer went on with what another had got accepted.
+    AcceptedValueFound,
+    /// A node was asked something in an earlier epoch than its own.
+    EarlierEpochRefused,
+    /// A request was begun again, because its coordinator had adopted an epoch.
+    BegunAgain,
+    /// A write was acknowledged while its key had two different rows of owners.
+    AcknowledgedInBothRows,
+    /// A hint for a node that no longer owns its key was given to the owners.
+    HintReaddressed,
+    /// A former owner removed a record that it had handed over.
+    StrayHandedOver,
+    /// A tombstone was reclaimed after a change.
+    ReclaimedAfterChange,
 }
 
 impl Rare {
     /// All states in the order of their numbers.
-    pub const ALL: [Self; 99] = [
+    pub const ALL: [Self; 125] = [
         Self::CrashBetweenMintAndSync,
         Self::DotOutlivedItsMinter,
         Self::CrashWithinDiskOperation,
@@ -316,6 +368,32 @@ impl Rare {
         Self::FellBackInMidPart,
         Self::RangeReadDirectly,
         Self::WipedAfterReclaim,
+        Self::CopyingBegan,
+        Self::Switched,
+        Self::ChangeEnded,
+        Self::ChangeCancelled,
+        Self::ChangeRefused,
+        Self::OperatorAtLaggingNode,
+        Self::NodeLeft,
+        Self::NamedLost,
+        Self::LostWhileCopying,
+        Self::LostNodeReturned,
+        Self::HarmOverBudget,
+        Self::NewLineage,
+        Self::FewerMembersThanCopies,
+        Self::WipedWhileCopying,
+        Self::WipedWhileHandingOver,
+        Self::WipedAfterChange,
+        Self::StoreNamedAnew,
+        Self::KeepLost,
+        Self::VoteContested,
+        Self::AcceptedValueFound,
+        Self::EarlierEpochRefused,
+        Self::BegunAgain,
+        Self::AcknowledgedInBothRows,
+        Self::HintReaddressed,
+        Self::StrayHandedOver,
+        Self::ReclaimedAfterChange,
     ];
 
     /// At least one run in this many reaches the state. Measured over some ten thousand seeds, and rounded up. A
@@ -368,6 +446,34 @@ impl Rare {
             | Self::SessionUnmet
             | Self::WrongClockKnown
             | Self::PassedOver => 20,
+            _ => self.one_in_of_changes(),
+        }
+    }
+
+    /// The same of the states that need operators.
+    const fn one_in_of_changes(self) -> u64 {
+        match self {
+            Self::NewLineage => 400,
+            Self::LostWhileCopying | Self::LostNodeReturned | Self::AcceptedValueFound => 150,
+            Self::WipedWhileCopying
+            | Self::WipedWhileHandingOver
+            | Self::WipedAfterChange
+            | Self::KeepLost
+            | Self::HintReaddressed
+            | Self::ReclaimedAfterChange => 100,
+            Self::ChangeCancelled
+            | Self::OperatorAtLaggingNode
+            | Self::FewerMembersThanCopies
+            | Self::StoreNamedAnew => 64,
+            Self::NamedLost | Self::HarmOverBudget | Self::VoteContested => 40,
+            Self::ChangeEnded
+            | Self::ChangeRefused
+            | Self::NodeLeft
+            | Self::EarlierEpochRefused
+            | Self::BegunAgain
+            | Self::AcknowledgedInBothRows
+            | Self::StrayHandedOver => 20,
+            Self::CopyingBegan | Self::Switched => 10,
             // All others are common. A rarer one that is not named above makes a swarm fail.
             _ => 5,
         }

@@ -4,7 +4,7 @@
 //! and simpler settings, repeated until nothing more can be removed. Random streams are named by their purpose, so a
 //! run without one event is otherwise the same run.
 
-use crate::plan::{Action, Fault, NetworkPlan, OperationKind, Plan, PlanEvent};
+use crate::plan::{Action, Fault, Move, NetworkPlan, OperationKind, Plan, PlanEvent, Step};
 use crate::violation::Property;
 
 /// A smaller plan, and the runs that it took.
@@ -86,9 +86,10 @@ impl Search<'_> {
             let mut candidate = self.best.clone();
             let nodes = candidate.topology.nodes - 1;
             candidate.topology.nodes = nodes;
+            candidate.spares = candidate.spares.saturating_sub(1);
             candidate.clocks.truncate(nodes.into());
             candidate.reach.iter_mut().for_each(|reach| reach.retain(|node| *node < nodes));
-            candidate.events.retain_mut(|event| keep_within(event, nodes));
+            candidate.events.retain_mut(|event| keep_within(&mut event.action, nodes));
             if !self.accepts(candidate) {
                 return;
             }
@@ -114,7 +115,7 @@ impl Search<'_> {
 
     /// Removes settings that the failure does not need.
     fn quieten(&mut self) {
-        let changes: [fn(&mut Plan); 11] = [
+        let changes: [fn(&mut Plan); 16] = [
             |plan| {
                 (plan.network.loss_ppm, plan.network.duplicate_ppm, plan.network.reorder_ppm) =
                     (0, 0, 0)
@@ -127,6 +128,11 @@ impl Search<'_> {
             |plan| plan.through_codec = false,
             |plan| plan.sessions = None,
             |plan| plan.buggify = 0,
+            |plan| plan.gossip = None,
+            |plan| plan.explain_at_us.clear(),
+            |plan| plan.exchange_every_ms = 0,
+            |plan| plan.ask_clock_every_ms = 0,
+            |plan| plan.patience_us = 0,
             |plan| plan.topology.partitions = 1,
             |plan| {
                 plan.network = NetworkPlan { minimum_us: 20, mean_us: 50, ..plan.network.clone() }
@@ -140,9 +146,9 @@ impl Search<'_> {
     }
 }
 
-/// Moves an event to the nodes below `nodes`; false if it needs the others.
-fn keep_within(event: &mut PlanEvent, nodes: u16) -> bool {
-    match &mut event.action {
+/// Moves an action to the nodes below `nodes`; false if it needs the others.
+fn keep_within(action: &mut Action, nodes: u16) -> bool {
+    match action {
         Action::Operation(operation) => {
             operation.node %= nodes;
             true
@@ -152,15 +158,27 @@ fn keep_within(event: &mut PlanEvent, nodes: u16) -> bool {
             !side.is_empty()
         }
         Action::Fault(fault) => fault.nodes().iter().all(|node| *node < nodes),
+        Action::Operator(operator) => {
+            operator.node %= nodes;
+            if let Step::Move(Move { join, leave, weights, zones }) = &mut operator.step {
+                join.retain(|node| *node < nodes);
+                leave.retain(|node| *node < nodes);
+                weights.retain(|(node, _)| *node < nodes);
+                zones.retain(|(node, _)| *node < nodes);
+            }
+            operator.nodes().iter().all(|node| *node < nodes)
+        }
+        Action::Ambush(ambush) => keep_within(&mut ambush.action, nodes),
     }
 }
 
 fn merge_event_keys(event: &mut PlanEvent, keys: u16) {
-    if let Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. }) = &mut event.action
+    if let Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. }) =
+        event.action.bare_mut()
     {
         *key %= keys;
     }
-    let Action::Operation(operation) = &mut event.action else { return };
+    let Action::Operation(operation) = event.action.bare_mut() else { return };
     match &mut operation.kind {
         OperationKind::Get { key }
         | OperationKind::Put { key, .. }
@@ -202,7 +220,7 @@ mod tests {
             .iter()
             .any(|event| match &event.action {
                 Action::Operation(operation) => matches!(operation.kind, OperationKind::Put { .. }),
-                Action::Fault(_) => false,
+                _ => false,
             })
             .then_some(Property::P1)
     }

@@ -44,6 +44,14 @@ pub enum Purpose {
     FragmentLatency = 15,
     /// The seed of a machine of large values, one for each run of a node.
     BulkSeed = 16,
+    /// What the operators of a seed's plan want, and its ambushes.
+    Operators = 17,
+    /// How long a node takes to write its epoch and its vote.
+    KeepLatency = 18,
+    /// How long an operator waits before the next try.
+    OperatorPause = 19,
+    /// Whether a node that dies while it writes its epoch and its vote finds them again.
+    KeepRemains = 20,
 }
 
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -23,6 +23,10 @@ pub enum Property {
     P8,
     /// A hint ends only when its owner has it, and is dropped only when as many owners have it as the write needs.
     P9,
+    /// All nodes agree on each epoch, every change ends, and records follow their owners.
+    P10,
+    /// While owners change, a write has its copies among the old and the new ones, and no earlier epoch is served.
+    P11,
     /// Hash trees match the records, and exchanges come to rest.
     P12,
     /// Reads return the bytes that were written.
@@ -92,6 +96,8 @@ impl Property {
             | Self::P7
             | Self::P8
             | Self::P9
+            | Self::P10
+            | Self::P11
             | Self::P12
             | Self::P13
             | Self::P14

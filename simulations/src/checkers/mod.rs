@@ -3,6 +3,8 @@
 //! A checker judges plain ids, clocks and bits. It shares no code with the engine or the store, so that a bug there
 //! cannot hide in the checker as well.
 
+pub mod p10_epochs;
+pub mod p11_transitions;
 pub mod p12_trees;
 pub mod p13_integrity;
 pub mod p14_honest_results;

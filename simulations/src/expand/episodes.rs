@@ -9,16 +9,17 @@ use crate::plan::{
 };
 use crate::streams::{Purpose, Stream};
 
-/// Replaces the plan of one seed in ten by an episode.
-pub(super) fn relive(plan: &mut Plan) {
+/// Replaces the plan of one seed in ten by an episode, and says whether it did.
+pub(super) fn relive(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 62);
     let rare = own.below(256);
     if rare < 5 {
-        return relive_rarely(plan, own, rare);
+        relive_rarely(plan, own, rare);
+        return true;
     }
     let mut own = Stream::new(plan.seed, Purpose::Topology, 61);
     if own.below(12) > 0 {
-        return;
+        return false;
     }
     calm(plan);
     let mut story = Story { own, events: Vec::new(), next_id: 1 };
@@ -47,6 +48,7 @@ pub(super) fn relive(plan: &mut Plan) {
         }
     }
     story.end(plan);
+    true
 }
 
 /// Episodes for few seeds: either most runs of them reach what they are for, or each takes as long as ten other runs.

@@ -39,7 +39,7 @@ pub(super) fn store(plan: &mut Plan) {
             left = left.saturating_sub(1);
             stays
         }
-        Action::Fault(_) => true,
+        _ => true,
     });
     let mut next_id = 1;
     for event in &mut plan.events {
@@ -50,7 +50,7 @@ pub(super) fn store(plan: &mut Plan) {
                 next_id += operation.keys().len().max(1) as u32;
             }
             Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. }) => *key %= keys,
-            Action::Fault(_) => {}
+            _ => {}
         }
     }
     damage_fragments(&mut own, plan);
@@ -80,7 +80,7 @@ fn disturb_holders(own: &mut Stream, plan: &mut Plan) {
     let begun_us = plan.disk.commit_us + 2 * (plan.network.minimum_us + plan.network.mean_us);
     let is_direct = |event: &&PlanEvent| match &event.action {
         Action::Operation(one) => matches!(one.kind, OperationKind::Upload { direct: true, .. }),
-        Action::Fault(_) => false,
+        _ => false,
     };
     let times: Vec<u64> = plan.events.iter().filter(is_direct).map(|event| event.at_us).collect();
     for at_us in times {

@@ -105,7 +105,7 @@ impl World {
         let held = open_fragments(&*files)?;
         self.judge_start(number, &held);
         let node = &self.nodes[usize::from(number)];
-        let (seed, view) = (node.draw(Purpose::BulkSeed), Arc::clone(&self.view));
+        let (seed, view) = (node.draw(Purpose::BulkSeed), self.view_of(number));
         // Begun anew within one run, a machine must not use the same numbers.
         let seed = seed ^ self.schedule.now_ns();
         let kept = FragmentOptions {

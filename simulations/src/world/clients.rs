@@ -270,13 +270,17 @@ impl World {
 
     /// The first node from `node` on that the client reaches.
     fn reachable_from(&mut self, client: u16, node: u16) -> u16 {
+        // Clients are told of members that are gone.
+        let nodes = self.plan.topology.nodes;
+        let is_known =
+            |node: &u16| !self.epochs.off.contains(node) || !self.is_gone(&self.view.epoch, *node);
+        let node = (node..node + nodes).map(|node| node % nodes).find(is_known).unwrap_or(node);
         let reach = self.plan.reach.get(usize::from(client)).filter(|reach| !reach.is_empty());
         let Some(reach) = reach.filter(|_| !self.healed) else { return node };
         if reach.contains(&node) {
             return node;
         }
         self.reached.mark(Rare::OutOfReach);
-        let nodes = self.plan.topology.nodes;
         (node..node + nodes)
             .map(|node| node % nodes)
             .find(|node| reach.contains(node))
@@ -326,7 +330,9 @@ impl World {
         let operation = &running.operation;
         let writes =
             !matches!(operation.kind, OperationKind::Get { .. } | OperationKind::BatchGet { .. });
-        let quorum = Some(operation.quorum);
+        // Where rows may be shorter than the copies that are wanted, a majority is left to the bucket.
+        let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
+        let quorum = Some(operation.quorum).filter(|_| !(self.epochs.may_change && is_majority));
         let options = RequestOptions {
             r: if writes { None } else { quorum },
             w: if writes { quorum } else { None },
@@ -414,7 +420,7 @@ impl World {
         }
         let client = ClientId(running.operation.client.into());
         let request_id = u64::from(attempt.slot) << 8 | u64::from(attempt.number);
-        self.note_arrival(attempt);
+        self.note_arrival(number, attempt);
         self.feed(number, Input::Client { client, request_id, request });
         self.arriving = None;
     }

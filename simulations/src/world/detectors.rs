@@ -333,6 +333,11 @@ impl World {
 
     /// Begins the phase in which a node goes and returns. False without machines.
     pub(super) fn begin_absence(&mut self) -> bool {
+        if let Some(gossip) = self.plan.gossip.filter(|it| self.epochs.off.contains(&it.node)) {
+            // That one has gone for good, so it is another's turn.
+            let node = self.present()[0];
+            self.plan.gossip = Some(GossipPlan { node, ..gossip });
+        }
         let watched = self.plan.gossip.is_some() && !self.detectors_stopped;
         if watched {
             let bound_ns = limits::NOTICE_WITHIN_MS * 1_000_000;
@@ -382,7 +387,9 @@ impl World {
                     if self.is_thought_alive(observer, other) {
                         seen.push(other);
                     }
-                    if gone.is_none_or(|gone| gone != other && gone != observer) {
+                    if gone.is_none_or(|gone| gone != other && gone != observer)
+                        && !self.epochs.off.contains(&other)
+                    {
                         expected.push(other);
                     }
                     (seen, expected)

@@ -50,16 +50,16 @@ impl World {
         }
     }
 
-    /// Notes which versions of a key have expired by the clocks of all owners.
+    /// Notes which versions of a key have expired by the clocks of all its owners in some epoch.
     pub(super) fn note_lapses(&mut self, key: u16) {
         let now_ns = self.schedule.now_ns();
-        let oracle = &mut self.oracle[usize::from(key)];
-        if !oracle.has_expiries() {
+        if !self.oracle[usize::from(key)].has_expiries() {
             return;
         }
         let clock = |node: &u16| self.nodes[usize::from(*node)].now(now_ns).wall_ms;
-        let earliest_ms = self.owners[usize::from(key)].iter().map(clock).min();
-        oracle.lapse(earliest_ms.unwrap_or(0));
+        let earliest = |epoch| self.left_of(epoch, &epoch.layout, key).iter().map(clock).min();
+        let earliest_ms = self.epochs_since(0).filter_map(earliest).max();
+        self.oracle[usize::from(key)].lapse(earliest_ms.unwrap_or(0));
     }
 
     /// Judges the expiry of a minted version, and notes it.

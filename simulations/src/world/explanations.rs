@@ -47,6 +47,8 @@ struct Mint {
     token: u64,
     invoked_ns: u64,
     deadline_ns: u64,
+    /// The number of the minter's epoch.
+    epoch: u64,
 }
 
 /// A `why` request.
@@ -152,7 +154,8 @@ impl World {
         // The coordinator's deadline, which is before the client gives up.
         let (invoked_ns, deadline_ns) = (row.invoked_ns, row.deadline_ns - GRACE_NS);
         let at_ns = self.schedule.now_ns();
-        let mint = Mint { node: number, at_ns, token, invoked_ns, deadline_ns };
+        let epoch = self.epoch_of(number).number;
+        let mint = Mint { node: number, at_ns, token, invoked_ns, deadline_ns, epoch };
         self.explanations.mints.insert((key, shadow(dot)), mint);
     }
 
@@ -257,6 +260,12 @@ impl World {
                 return Err(Violation::new(Property::P24, what));
             };
             let claim = self.claim_of(&lack.reason);
+            if matches!(claim, Claim::Nothing | Claim::OneOf(_))
+                && self.has_moved(of.0, owner, mint)
+            {
+                // A change of the layout is not among the reasons that `why` can give.
+                continue;
+            }
             p24_explanations::check(&claim, &self.truth_of(owner, question.key, mint), span)?;
             self.explanations.explained += 1;
             self.reached.mark(match claim {
@@ -269,6 +278,16 @@ impl World {
             });
         }
         Ok(())
+    }
+
+    /// Whether in some epoch since a mint the owner was none, or the minter was not in the key's row.
+    fn has_moved(&self, key: u16, owner: u16, mint: Mint) -> bool {
+        self.epochs_since(mint.epoch).any(|epoch| {
+            let owners = self.owners_in(epoch, key);
+            let is_asked =
+                owners.contains(&mint.node) || self.others_in(epoch, key).contains(&mint.node);
+            !owners.contains(&owner) || !is_asked
+        })
     }
 
     fn truth_of(&self, owner: u16, key: u16, mint: Mint) -> Truth {

@@ -222,15 +222,19 @@ impl World {
         if !self.holders.may_lose(node, nodes, &self.oracle) {
             self.reached.mark(Rare::WipeOverBudget);
             // A rotten record without another copy could never be healed.
-            if !self.plan.over_budget || self.has_rotted {
+            if !self.plan.over_budget || self.has_rotted || self.epochs.may_change {
                 return;
             }
             self.holders.lose(node, nodes, &self.oracle);
             self.reached.mark(Rare::LastCopyDestroyed);
         }
+        if self.epochs.may_change && !self.allow_wipe(node) {
+            return;
+        }
         let death = Death { within_io: false, index: IndexDamage::Whole, power: true };
         self.die(node, death, down_ns);
         self.nodes[usize::from(node)].wipe();
+        self.epochs.name_store(self.nodes[usize::from(node)].id, None);
         self.holders.wipe(node);
         self.fragments.wipe(node);
         self.lose_uploads(node, None);
@@ -278,7 +282,8 @@ impl World {
     fn rot(&mut self, number: u16, key: u16, bit: u32) {
         let nodes = self.plan.topology.nodes;
         let oracle = &self.oracle[usize::from(key)];
-        if !self.holders.may_rot(number, nodes, key, oracle) {
+        let is_borne = !self.epochs.may_change || self.keeps_copies(number, key);
+        if !is_borne || !self.holders.may_rot(number, nodes, key, oracle) {
             return;
         }
         // Owners remove a tombstone each by itself, so any copy may become the last one. That would stay damaged until the key is written.

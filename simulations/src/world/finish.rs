@@ -2,7 +2,7 @@
 //!
 //! Safety is checked while faults run, liveness after all of them have ended at one moment:
 //!
-//! 1. All operations end, hints are delivered, scrubs and refills complete.
+//! 1. All operations end, and every change of the cluster (see `operators`). Hints are delivered, scrubs and refills complete.
 //! 2. In plans with membership machines, a node goes and returns (see `detectors`).
 //! 3. Owners exchange until nothing is left to repair. All owners of a key must then hold the same live versions, and
 //!    each hash tree must match its owner's records.
@@ -26,8 +26,9 @@ use super::tending::{Tending, parts_of};
 use super::{Happening, World};
 use crate::checkers::{
     p1_acknowledged_writes, p2_convergence, p3_siblings, p4_domination, p8_resurrection, p9_hints,
-    p12_trees, p13_integrity, p14_honest_results, p18_reclaim, p19_liveness,
+    p10_epochs, p12_trees, p13_integrity, p14_honest_results, p18_reclaim, p19_liveness,
 };
+use crate::holders::Shelf;
 use crate::limits;
 use crate::oracle::Seen;
 use crate::plan::{IndexDamage, Operation, OperationKind};
@@ -50,6 +51,9 @@ const STRETCH_NS: u64 = 4_000_000_000;
 /// Stretches within which exchanges, and later reclaim rounds, must have nothing left to do. What a small queue
 /// refused is tried again in each.
 const STRETCHES: u32 = 40;
+
+/// The place among a key's owners that stands for all other nodes.
+const STRAY: usize = 0xff;
 
 /// Tokens of requests for leaves, plus the partition.
 const LEAVES_TOKENS: u64 = OWN_TOKENS + (1 << 30);
@@ -175,6 +179,7 @@ impl World {
         self.log(None, None, || "all faults end".to_owned());
         self.network.heal();
         self.peer_views.trust();
+        self.harm.doomed.clone().into_iter().for_each(|node| self.switch_off(node));
         for number in 0..self.plan.topology.nodes {
             let node = &mut self.nodes[usize::from(number)];
             node.planned = None;
@@ -191,6 +196,9 @@ impl World {
         self.exchange_every(0);
         self.pause_reclaims(true);
         self.restart_bulk(false);
+        if self.epochs.may_change {
+            self.settle(0);
+        }
     }
 
     /// Begins the next phase. False when the run is over.
@@ -234,8 +242,8 @@ impl World {
     }
 
     fn check_all_up(&mut self) {
-        let down = (0..self.plan.topology.nodes)
-            .find(|number| !self.nodes[usize::from(*number)].is_awake());
+        let down =
+            self.present().into_iter().find(|number| !self.nodes[usize::from(*number)].is_awake());
         if let Some(number) = down {
             let what = format!("node {number} is not up after all faults have ended");
             self.report(Err(Violation::new(Property::P19, what)), Some(number), None);
@@ -377,6 +385,17 @@ impl World {
         }
     }
 
+    /// Asks all that do not own a key whether they have a record of it.
+    fn look_for_strays(&mut self, key: u16) {
+        for number in self.present() {
+            if !self.owners[usize::from(key)].contains(&number) {
+                let token = Token(OWN_TOKENS + (u64::from(key) << 8 | STRAY as u64));
+                let key = self.record_of(self.keys[usize::from(key)].clone());
+                self.submit_own(number, StoreRequest::Read { token, key });
+            }
+        }
+    }
+
     /// Asks every owner for the leaves of each partition.
     fn compare_trees(&mut self, comparison: Comparison) -> bool {
         self.phase = Phase::Comparing(comparison);
@@ -400,7 +419,13 @@ impl World {
 
     /// Judges the leaves that an owner keeps of a partition by those of its records.
     fn judge_leaves(&mut self, number: u16, asked: u64, leaves: Option<&[Sum; LEAVES]>) {
-        if leaves.is_none() && matches!(self.phase, Phase::Comparing(Comparison::Started)) {
+        // A tree is counted when it is first asked for, and an only owner has nobody who would have asked.
+        let is_first_look = match self.phase {
+            Phase::Comparing(Comparison::Exchanged) => self.pairs() == 0,
+            Phase::Comparing(Comparison::Started) => true,
+            _ => false,
+        };
+        if leaves.is_none() && is_first_look {
             return;
         }
         let partition = PartitionId((OWN_TOKENS + asked - LEAVES_TOKENS) as u32);
@@ -469,6 +494,9 @@ impl World {
         for place in 0..self.owners[key].len() {
             self.ask_store(key, place, |token, key| StoreRequest::Read { token, key });
         }
+        if self.epochs.may_change {
+            self.look_for_strays(key as u16);
+        }
         true
     }
 
@@ -536,7 +564,7 @@ impl World {
             p4_domination::check(oracle, seen)?;
             p3_siblings::check(oracle, seen)?;
             p14_honest_results::check_seen(oracle, seen)?;
-            self.judge_kept(*owner, key, seen)?;
+            self.judge_kept((*owner, key, Shelf::Owned), seen)?;
         }
         if !held.iter().any(|(owner, _)| self.removed.contains(&(*owner, key))) {
             let seen: Vec<Seen> = held.iter().map(|(_, seen)| seen.clone()).collect();
@@ -548,10 +576,15 @@ impl World {
     }
 
     /// Judges that a node still has what was durable there, and nothing that it removed.
-    pub(super) fn judge_kept(&self, number: u16, key: u16, seen: &Seen) -> Result<(), Violation> {
+    pub(super) fn judge_kept(
+        &self,
+        place: (u16, u16, Shelf),
+        seen: &Seen,
+    ) -> Result<(), Violation> {
+        let (number, key, _) = place;
         match self.removed.contains(&(number, key)) {
             true => p8_resurrection::check_removed(number, seen),
-            false => self.holders.check_kept(number, key, &self.oracle[usize::from(key)], seen),
+            false => self.holders.check_kept(place, &self.oracle[usize::from(key)], seen),
         }
     }
 
@@ -660,7 +693,7 @@ impl World {
     fn churn(&mut self, left: u32) -> bool {
         self.phase = Phase::Churning { left };
         let key = Key::new(Bytes::from_static(CHURNED)).expect("the key is short and not empty");
-        for number in 0..self.plan.topology.nodes {
+        for number in self.present() {
             let write = StoreWrite::update(
                 Replaces::Latest,
                 Change::Value { bytes: vec![0; CHURN_BYTES].into(), expires_at_ms: None },
@@ -725,6 +758,10 @@ impl World {
         }
         let (key, place) = ((asked >> 8) as usize, (asked & 0xff) as usize);
         match (event, &mut self.phase) {
+            (StoreEvent::Read { result, .. }, _) if place == STRAY => {
+                let judgement = p10_epochs::check_stray(number, !matches!(result, Ok(None)));
+                self.report(judgement, Some(number), Some(key as u16));
+            }
             (StoreEvent::Read { result: Ok(held), .. }, Phase::Looking { found, .. }) => {
                 let digest = held.as_ref().map_or(0, |set| set.live_digest().0);
                 self.digests.insert((number, key as u16), digest);

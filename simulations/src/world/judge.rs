@@ -26,6 +26,7 @@ use crate::checkers::{
     p1_acknowledged_writes, p3_siblings, p4_domination, p5_dots, p6_contexts, p8_resurrection,
     p9_hints, p14_honest_results,
 };
+use crate::holders::Shelf;
 use crate::oracle::{Seen, ShadowDot, WriteId};
 use crate::plan::Rule;
 use crate::reached::Rare;
@@ -49,6 +50,8 @@ pub(super) struct Owed {
     key: u16,
     other: u16,
     held: Bits,
+    /// The newest epoch then.
+    epoch: u64,
 }
 
 impl World {
@@ -65,6 +68,7 @@ impl World {
             }
             StoreRequest::EndHint { token, key, .. }
             | StoreRequest::Reclaim { token, key, .. }
+            | StoreRequest::Release { token, key, .. }
             | StoreRequest::Remove { token, key } => (token, key, None),
             _ => return,
         };
@@ -88,18 +92,8 @@ impl World {
             self.explanations.note_reclaiming(number, key);
         }
         let is_of_upload = change.is_some_and(begins_or_aborts);
-        let write = match change {
-            _ if is_of_upload => None,
-            Some(StoreWrite::Update { operation, change, .. }) => {
-                let write = write_of(*operation);
-                if let Change::Stamped(stamping) = change {
-                    let judgement = self.judge_stamp(key, write, stamping.wall_ms);
-                    self.report(judgement, Some(number), Some(key));
-                }
-                Some(write)
-            }
-            Some(StoreWrite::Merge { .. } | StoreWrite::Heal { .. }) | None => None,
-        };
+        let write =
+            change.filter(|_| !is_of_upload).and_then(|it| self.note_update(number, key, it));
         self.log(Some(number), Some(key), || match write {
             Some(write) => format!("asks its store to mint write {write}"),
             None if change.is_none() => "asks its store to let go of it".to_owned(),
@@ -109,7 +103,10 @@ impl World {
         let released = (change.is_none() && spent.is_none()).then(|| record.clone());
         spent.inspect(|spent| self.note_spent(key, spent));
         let (token, minted, changed, uploads) = (*token, None, false, Vec::new());
+        let is_handed = matches!(request, StoreRequest::Release { .. });
         let pending = Pending {
+            handed_to: is_handed.then(|| self.owners_in(self.epoch_of(number), key)),
+            shelf: shelf_of(record),
             token,
             key,
             write,
@@ -123,6 +120,17 @@ impl World {
         if let Some(life) = &mut self.nodes[usize::from(number)].life {
             life.pending.push(pending);
         }
+    }
+
+    /// The write that a store is to mint, if it is to, with its stamp judged.
+    fn note_update(&mut self, number: u16, key: u16, update: &StoreWrite) -> Option<WriteId> {
+        let StoreWrite::Update { operation, change, .. } = update else { return None };
+        let write = write_of(*operation);
+        if let Change::Stamped(stamping) = change {
+            let judgement = self.judge_stamp((number, key), write, stamping.wall_ms);
+            self.report(judgement, Some(number), Some(key));
+        }
+        Some(write)
     }
 
     /// Judges an event of a node's store.
@@ -139,19 +147,24 @@ impl World {
                     .iter()
                     .position(|one| one.token == *token && one.covered.is_some());
                 let Some(index) = waiting else { return };
-                let Pending { key, covered, changed, released, uploads, .. } =
+                let Pending { key, covered, changed, released, uploads, handed_to, shelf, .. } =
                     life.pending.remove(index);
                 if let Some(record) = released {
-                    if record.space == Space::Owned {
-                        self.note_reclaimed(number, key);
+                    match handed_to {
+                        Some(owners) => self.judge_handed((number, key, shelf), &owners),
+                        None if shelf == Shelf::Owned => self.note_reclaimed(number, key),
+                        None => {}
+                    }
+                    if shelf == Shelf::Owned {
+                        self.holders.write_anew(number, key);
                     }
                     return self.let_go(number, key, &record);
                 }
                 self.judge_hoard(number);
-                if changed {
+                if changed && shelf == Shelf::Owned {
                     self.holders.write_anew(number, key);
                 }
-                self.holders.hold(number, key, &covered.unwrap_or_default());
+                self.holders.hold(number, key, shelf, &covered.unwrap_or_default());
                 self.hold_uploads(number, &uploads);
                 self.log(Some(number), Some(key), || "what it applied is durable".to_owned());
             }
@@ -332,7 +345,8 @@ impl World {
         }
         *last = Some(dot.actor);
         oracle.register(write, dot, !seen.live.contains(&dot), past);
-        if !self.owners[usize::from(key)].contains(&number) {
+        self.note_minted_in(number, write);
+        if !self.owners_in(self.epoch_of(number), key).contains(&number) {
             self.reached.mark(Rare::FallbackMinted);
         }
         self.count_mint(number);
@@ -340,15 +354,21 @@ impl World {
     }
 
     /// Judges the stamp of a write in a bucket in which the last write wins.
-    fn judge_stamp(&self, key: u16, write: WriteId, stamp_ms: u64) -> Result<(), Violation> {
+    fn judge_stamp(
+        &self,
+        (number, key): (u16, u16),
+        write: WriteId,
+        stamp_ms: u64,
+    ) -> Result<(), Violation> {
         let now_ns = self.schedule.now_ns();
         let invoked_ns = self.history.row(write).map_or(0, |row| row.invoked_ns);
         if self.jumped_ns >= invoked_ns {
             return Ok(());
         }
         let wall_ms = |node: &u16| self.nodes[usize::from(*node)].now(now_ns).wall_ms;
-        let owners_ms: Vec<u64> = self.owners[usize::from(key)].iter().map(wall_ms).collect();
-        let fallbacks_ms: Vec<u64> = self.fallbacks(key).iter().map(wall_ms).collect();
+        let epoch = self.epoch_of(number);
+        let owners_ms: Vec<u64> = self.owners_in(epoch, key).iter().map(wall_ms).collect();
+        let fallbacks_ms: Vec<u64> = self.others_in(epoch, key).iter().map(wall_ms).collect();
         let most_ms = limits::CLOCK_SKEW_MS + SLACK_MS;
         p14_honest_results::check_stamp(stamp_ms, &owners_ms, &fallbacks_ms, most_ms)
     }
@@ -367,15 +387,18 @@ impl World {
         let mut copy = opened.clone();
         for key in keys {
             self.note_lapses(key);
-            let is_owner = self.owners[usize::from(key)].contains(&number);
-            let space = if is_owner { Space::Owned } else { Space::Hinted };
-            let record = self.record_of(self.keys[usize::from(key)].clone()).in_space(space);
-            // Unreadable records are judged when they are read.
-            let Some(held) = read(&mut copy, now, record) else { continue };
-            let held = held.map(|set| seen(&set)).unwrap_or_else(Seen::default);
-            self.report(self.judge_kept(number, key, &held), Some(number), Some(key));
-            let found = self.oracle[usize::from(key)].covered(&held.clock);
-            self.recovered.insert((number, key), found);
+            let mut found: Option<Bits> = None;
+            for space in [Space::Owned, Space::Hinted] {
+                let record = self.record_of(self.keys[usize::from(key)].clone()).in_space(space);
+                let place = (number, key, shelf_of(&record));
+                // Unreadable records are judged when they are read.
+                let Some(held) = read(&mut copy, now, record) else { continue };
+                let held = held.map(|set| seen(&set)).unwrap_or_else(Seen::default);
+                self.report(self.judge_kept(place, &held), Some(number), Some(key));
+                let covered = self.oracle[usize::from(key)].covered(&held.clock);
+                found.get_or_insert_default().union_with(&covered);
+            }
+            self.recovered.extend(found.map(|found| ((number, key), found)));
         }
     }
 
@@ -392,10 +415,12 @@ impl World {
     /// A node has durably ended a hint. The record counts as gone unless the node holds it for another owner or again.
     fn let_go(&mut self, number: u16, key: u16, record: &RecordKey) {
         let Some(life) = &self.nodes[usize::from(number)].life else { return };
-        let is_held_again = life.pending.iter().any(|one| one.key == key && one.released.is_none());
-        if !life.shard.holds_hint(record) || is_held_again {
+        let shelf = shelf_of(record);
+        let is_again =
+            |one: &Pending| (one.key, one.shelf) == (key, shelf) && one.released.is_none();
+        if !life.shard.holds_hint(record) || life.pending.iter().any(is_again) {
             // A remaining copy that is uncertain does not count.
-            self.holders.let_go(number, key);
+            self.holders.let_go(number, key, shelf);
             self.lose_uploads(number, Some(key));
             self.log(Some(number), Some(key), || "has let go of it".to_owned());
         }
@@ -404,13 +429,18 @@ impl World {
     /// A node died while it ended hints or removed tombstones. Whether that was durable is unknown, so the copies do
     /// not count.
     pub(super) fn forget_released(&mut self, number: u16, pending: &[Pending]) {
+        for applied in pending.iter().filter(|one| one.shelf == Shelf::Owned) {
+            applied
+                .covered
+                .as_ref()
+                .inspect(|it| self.holders.hold_perhaps(number, applied.key, it));
+        }
         for released in pending.iter().filter(|one| one.released.is_some()) {
-            let is_owned = |record: &RecordKey| record.space == Space::Owned;
-            if released.released.as_ref().is_some_and(is_owned) {
+            if released.shelf == Shelf::Owned && released.handed_to.is_none() {
                 self.note_perhaps_reclaimed(number, released.key);
                 continue;
             }
-            self.holders.let_go(number, released.key);
+            self.holders.let_go(number, released.key, released.shelf);
         }
     }
 
@@ -419,9 +449,12 @@ impl World {
         self.reached.mark(Rare::HintDropped);
         let Ok(key) = Self::number_of_key(&record.key) else { return };
         let oracle = &self.oracle[usize::from(key)];
-        let owners = &self.owners[usize::from(key)];
-        let ever: Vec<_> = owners.iter().map(|owner| self.holders.ever(*owner, key)).collect();
-        let held = self.holders.ever(number, key);
+        // Whoever has had it as an owner: former ones have handed it over.
+        let as_owner = |node| self.holders.ever_on(node, key, Shelf::Owned);
+        let ever: Vec<_> = (0..self.plan.topology.nodes).map(as_owner).collect();
+        let held = self.holders.ever_on(number, key, Shelf::Hinted);
+        let rows = self.epochs.chosen.values().map(|epoch| self.row(&epoch.layout, key).0.len());
+        let shortest = rows.min().unwrap_or(0);
         // A version that another one here replaced is not held any more, so it is not lost.
         let is_replaced =
             |version| held.iter().any(|later| oracle.versions()[later].past.contains(version));
@@ -432,16 +465,21 @@ impl World {
         let counted = held.map(|version| {
             let write = oracle.versions()[version].write;
             let needed = self.history.row(write).map_or(0, |row| usize::from(row.quorum));
-            (version, ever.iter().filter(|ever| ever.contains(version)).count(), needed)
+            (
+                version,
+                ever.iter().filter(|ever| ever.contains(version)).count(),
+                needed.min(shortest),
+            )
         });
         let judgement = p9_hints::check_dropped(oracle, counted);
         self.report(judgement, Some(number), Some(key));
         let (oracle, nodes) = (&self.oracle[usize::from(key)], self.plan.topology.nodes);
         self.holders.lose_key(number, nodes, key, oracle);
-        self.holders.let_go(number, key);
+        self.holders.let_go(number, key, Shelf::Hinted);
         if let Some(life) = &mut self.nodes[usize::from(number)].life {
             // Changes applied before the drop precede it in the log, so they are void once durable.
-            let applied = life.pending.iter_mut().filter(|one| one.key == key);
+            let applied =
+                life.pending.iter_mut().filter(|one| (one.key, one.shelf) == (key, Shelf::Hinted));
             applied
                 .filter_map(|one| one.covered.as_mut())
                 .for_each(|covered| *covered = Bits::new());
@@ -457,8 +495,8 @@ impl World {
             return;
         }
         for key in 0..self.plan.topology.keys {
-            let durable = self.holders.now(number, key);
-            if self.owners[usize::from(key)].contains(&number) || durable.is_empty() {
+            let durable = self.holders.now_on(number, key, Shelf::Hinted);
+            if durable.is_empty() {
                 continue;
             }
             let record = self.record_of(self.keys[usize::from(key)].clone());
@@ -485,7 +523,10 @@ impl World {
     /// A reclaim round has durably removed a tombstone from a node.
     fn note_reclaimed(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
-        let covered = self.holders.now(number, key);
+        let covered = self.holders.now_on(number, key, Shelf::Owned);
+        if self.epoch_of(number).since > 0 {
+            self.reached.mark(Rare::ReclaimedAfterChange);
+        }
         let judgement = p8_resurrection::check_reclaimed(&self.oracle[usize::from(key)], &covered);
         self.report(judgement, Some(number), Some(key));
         self.reclaimed_ms.extend(self.deleted_ms_ago(key, &covered));
@@ -497,11 +538,11 @@ impl World {
     /// stays.
     fn note_perhaps_reclaimed(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
-        let covered = self.holders.now(number, key);
+        let covered = self.holders.now_on(number, key, Shelf::Owned);
         let oracle = &mut self.oracle[usize::from(key)];
         if !covered.iter().any(|version| oracle.is_undeleted(version)) {
             oracle.reclaim(&covered);
-            self.holders.let_go(number, key);
+            self.holders.let_go(number, key, Shelf::Owned);
         }
     }
 
@@ -545,7 +586,12 @@ impl World {
                 let mut owed = self.losses.remove(&number).unwrap_or_default();
                 owed.retain(|owed| {
                     let here = self.holders.now(number, owed.key);
-                    owed.held.first_missing_from(&here).is_some()
+                    // A node that has not heard of a change refills again when it does.
+                    let epoch = self.epoch_of(number);
+                    let serves = self.left_of(epoch, &epoch.layout, owed.key).contains(&number);
+                    serves
+                        && epoch.number >= owed.epoch
+                        && owed.held.first_missing_from(&here).is_some()
                 });
                 let keys: BTreeSet<u16> = owed.iter().map(|owed| owed.key).collect();
                 self.losses.insert(number, owed);
@@ -597,7 +643,8 @@ impl World {
                 owed.extend(others.map(|other| Owed {
                     key,
                     other: *other,
-                    held: self.holders.now(*other, key),
+                    held: self.holders.now_on(*other, key, Shelf::Owned),
+                    epoch: self.view.epoch.number,
                 }));
             }
         }
@@ -610,6 +657,10 @@ impl World {
             owed.held.intersect_with(&self.holders.now(number, owed.key));
         }
     }
+}
+
+fn shelf_of(record: &RecordKey) -> Shelf {
+    if record.space == Space::Owned { Shelf::Owned } else { Shelf::Hinted }
 }
 
 /// Whether a write begins an upload, or ends one without a value.

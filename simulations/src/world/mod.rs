@@ -10,6 +10,8 @@
 //! - `expiries`: values that expire, and the clocks by which they do;
 //! - `transfers`: clients that store and read large values; `bulk`: the machine of a node that serves them; `fragments`: what disks do with them;
 //! - `faults`: the faults of the plan; `detectors`: which peers a node considers up;
+//! - `epochs`: what each node keeps and acts by; `operators`: who changes the cluster; `ambushes`: what waits for a moment of a change;
+//!   `harm`: what a changing cluster has to bear; `transitions`: what is judged of it;
 //! - `explanations`: `why` requests while faults run, and whether the reasons in their responses are true;
 //! - `finish`: the phases after healing; `tending`: the last one of plans with large values.
 //!
@@ -18,19 +20,24 @@
 //! The trace hash covers time, node, input bytes and effect bytes. A message between nodes is hashed when it is sent;
 //! when it arrives, that hash stands for it.
 
+mod ambushes;
 mod bulk;
 mod clients;
 mod detectors;
+mod epochs;
 mod expiries;
 mod explanations;
 mod faults;
 mod finish;
 mod fragments;
+mod harm;
 mod judge;
 mod node;
+mod operators;
 mod responses;
 mod tending;
 mod transfers;
+mod transitions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,21 +62,25 @@ use crate::holders::Holders;
 use crate::limits;
 use crate::network::Network;
 use crate::oracle::KeyOracle;
-use crate::plan::{Action, Plan, PlanError, Rule, Topology};
+use crate::plan::{Action, Ambush, Plan, PlanError, Rule, Topology};
 use crate::reached::Reached;
 use crate::schedule::Schedule;
 use crate::trace::{Trace, TraceHash, TraceLine};
 use crate::violation::{Property, Violation};
 use clients::{Client, Running};
 use detectors::{Absence, PeerViews};
+use epochs::Epochs;
 use expiries::Clocks;
 use explanations::Explanations;
 use finish::Phase;
+use harm::Harm;
 use judge::Owed;
 use node::{Node, PlannedDeath};
+use operators::{Errand, Question};
 use responses::Told;
 use tending::Live;
 use transfers::Transfers;
+use transitions::Transitions;
 
 /// A message between nodes in transit, as a value or as bytes.
 #[derive(Debug, Clone)]
@@ -121,6 +132,20 @@ enum Happening {
     Start { node: u16 },
     /// A node goes on after a pause.
     Wake { node: u16 },
+    /// What a node keeps about epochs is on its disk.
+    Kept { node: u16, run: u32 },
+    /// A node that is gone stops.
+    SwitchOff { node: u16 },
+    /// A machine that was dead for good is to run again.
+    Return { node: u16 },
+    /// The action of an ambush is due.
+    Sprung(Box<Action>),
+    /// An operator's request reaches its node.
+    Order { question: Question, request: Request },
+    /// An operator has waited for an answer for long enough.
+    Unheard { question: Question },
+    /// The last operator looks at the cluster, so many seconds after healing.
+    Settle { seconds: u64 },
     /// A `why` request for a key is sent.
     Explain { key: u16 },
     /// All faults end.
@@ -201,10 +226,17 @@ pub(crate) struct World {
     network: Network,
     nodes: Vec<Node>,
     peer_views: PeerViews,
+    /// The cluster in the newest epoch that any node has acted by.
     view: Arc<ClusterView>,
+    epochs: Epochs,
+    errands: Vec<Errand>,
+    /// Those that wait for their moment.
+    ambushes: Vec<Ambush>,
+    harm: Harm,
+    transitions: Transitions,
     bucket: BucketName,
     keys: Vec<Key>,
-    /// The owners of each key.
+    /// The owners of each key by the layout that serves in that view, without those that are gone.
     owners: Vec<Vec<u16>>,
     clients: Vec<Client>,
     running: Vec<Running>,
@@ -249,13 +281,26 @@ impl World {
     /// The cluster of `plan`, started. `text` asks for the trace's text.
     pub(crate) fn new(plan: Plan, text: bool) -> Result<Self, PlanError> {
         plan.validate()?;
-        let view = Arc::new(view(&plan.topology, plan.rule).ok_or(PlanError::Topology)?);
+        let view = view(&plan.topology, plan.spares, plan.rule).ok_or(PlanError::Topology)?;
+        let mut world = Self::before_start(plan, Arc::new(view), text);
+        for node in 0..world.plan.topology.nodes {
+            world.note_clock(node);
+            world.start(node);
+        }
+        if world.epochs.may_change {
+            world.introduce_stores();
+        }
+        world.introduce_all();
+        Ok(world)
+    }
+
+    fn before_start(plan: Plan, view: Arc<ClusterView>, text: bool) -> Self {
         let ids: Vec<NodeId> = view.members.iter().map(|member| member.id).collect();
         let bucket = bucket();
         let keys: Vec<Key> = (0..plan.topology.keys).map(key).collect();
         let owners = keys.iter().map(|key| owners(&view, &bucket, key, &ids)).collect();
         let nodes = ids.iter().zip(0..).map(|(id, number)| Node::new(&plan, *id, number)).collect();
-        let mut world = Self {
+        Self {
             schedule: Schedule::default(),
             background: 0,
             detectors_stopped: false,
@@ -272,6 +317,11 @@ impl World {
             network: Network::new(plan.seed, plan.topology.nodes, &plan.network),
             nodes,
             peer_views: PeerViews::new(plan.seed, plan.topology.nodes, &plan.detector),
+            epochs: Epochs::new(view.epoch.clone(), plan.has_operators()),
+            errands: Vec::new(),
+            ambushes: Vec::new(),
+            harm: Harm::default(),
+            transitions: Transitions::default(),
             view,
             bucket,
             owners,
@@ -304,13 +354,7 @@ impl World {
             buffer: Vec::new(),
             keys,
             plan,
-        };
-        for node in 0..world.plan.topology.nodes {
-            world.note_clock(node);
-            world.start(node);
         }
-        world.introduce_all();
-        Ok(world)
     }
 
     /// Plays the plan to its end or to the first violation.
@@ -372,10 +416,14 @@ impl World {
 
     fn happen(&mut self, happening: Happening) {
         match happening {
-            Happening::Plan(index) => match self.plan.events[index].action.clone() {
-                Action::Operation(operation) => self.invoke(operation),
-                Action::Fault(fault) => self.begin_fault(&fault),
-            },
+            Happening::Plan(index) => self.act(self.plan.events[index].action.clone()),
+            Happening::Sprung(action) => self.act(*action),
+            Happening::Kept { node, run } => self.end_keeping(node, run),
+            Happening::SwitchOff { node } => self.switch_off(node),
+            Happening::Return { node } => self.bring_back(node),
+            Happening::Order { question, request } => self.arrive_order(question, request),
+            Happening::Unheard { question } => self.ask_elsewhere(question),
+            Happening::Settle { seconds } => self.settle(seconds),
             Happening::Message { from, to, connection, digest, packet } => {
                 self.deliver(from, to, connection, digest, packet);
             }
@@ -471,13 +519,6 @@ impl World {
             .ok()
             .and_then(|name| name.strip_prefix('k')?.parse().ok());
         number.ok_or_else(|| Violation::new(Property::P13, format!("{key} is no key of this run")))
-    }
-
-    /// The fallbacks of a key.
-    fn fallbacks(&self, key: u16) -> Vec<u16> {
-        let preference = preference(&self.view, &self.bucket, &self.keys[usize::from(key)]);
-        let fallbacks = preference.into_iter().flat_map(|preference| preference.fallbacks());
-        fallbacks.map(|node| self.number_of(node)).collect()
     }
 
     fn digest_place(&mut self, number: u16, kind: u64) {
@@ -604,7 +645,7 @@ fn preference<'a>(view: &'a ClusterView, bucket: &BucketName, key: &Key) -> Opti
 
 /// The owners of the first key, then its fallbacks, then the other nodes.
 pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
-    let view = view(topology, Rule::Siblings)?;
+    let view = view(topology, 0, Rule::Siblings)?;
     let row = preference(&view, &bucket(), &key(0))?;
     let row: Vec<NodeId> = row.owners().chain(row.fallbacks()).collect();
     let place = |node: &u16| row.iter().position(|id| *id == view.members[usize::from(*node)].id);
@@ -613,8 +654,8 @@ pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
     Some(nodes)
 }
 
-/// The view that all nodes have of the cluster. Node ids ascend with the nodes' numbers.
-fn view(topology: &Topology, rule: Rule) -> Option<ClusterView> {
+/// The view that all nodes have of the cluster at first. Node ids ascend with the nodes' numbers.
+fn view(topology: &Topology, spares: u16, rule: Rule) -> Option<ClusterView> {
     let ids: Vec<NodeId> =
         (1..=u128::from(topology.nodes)).map(|number| NodeId(number << 64 | 0x5eed)).collect();
     let replicas = topology.replicas.min(u8::try_from(topology.nodes).ok()?);
@@ -623,7 +664,11 @@ fn view(topology: &Topology, rule: Rule) -> Option<ClusterView> {
         lineage: 1,
         version: 1,
         partitions: PartitionCount::new(topology.partitions).ok()?,
-        members: ids.iter().map(|id| Member::new(*id)).collect(),
+        members: ids
+            .iter()
+            .take((topology.nodes - spares).into())
+            .map(|id| Member::new(*id))
+            .collect(),
         classes: vec![class],
     };
     let layout = Arc::new(Layout::plan(input, None).ok()?);

@@ -1,6 +1,6 @@
 //! A node's life: start, inputs, effects, disk jobs and death.
 //!
-//! A node that is down consists of its disk and its index image. A start opens the production store on them, which
+//! A node that is down consists of its disk, what it keeps about epochs, and its index image. A start opens the production store on them, which
 //! recovers, and creates a new engine. Death discards everything else: engine, memory table, queues, and jobs under
 //! way.
 //!
@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
 use kvorum_node::engine::{ClientId, Effect, Engine, EngineOptions, Input, Now, PaceOptions};
+use kvorum_node::epoch::Kept;
 use kvorum_node::peer_message::PeerFrame;
 use kvorum_protocol::codec::{Wire, Writer, decode};
 use kvorum_protocol::message::TaskKind;
@@ -31,6 +32,7 @@ use super::detectors::Detector;
 use super::{Happening, Packet, World};
 use crate::bits::Bits;
 use crate::checkers::p19_liveness;
+use crate::holders::Shelf;
 use crate::limits;
 use crate::network::Arrival;
 use crate::oracle::WriteId;
@@ -66,6 +68,9 @@ pub(super) struct Pending {
     pub(super) uploads: Vec<Actor>,
     /// The record, if this ends a hint or removes a tombstone.
     pub(super) released: Option<RecordKey>,
+    /// The owners, if the record is removed because it was handed over to them.
+    pub(super) handed_to: Option<Vec<u16>>,
+    pub(super) shelf: Shelf,
 }
 
 /// The state of a running process.
@@ -84,6 +89,8 @@ pub(super) struct Life {
     /// When the next tick is scheduled.
     pub(super) tick_ns: Option<u64>,
     pub(super) pending: Vec<Pending>,
+    /// What is being written about epochs.
+    pub(super) keeping: Option<Arc<Kept>>,
     pub(super) served: bool,
     /// The number of hinted keys at the last check.
     pub(super) hinted: usize,
@@ -107,6 +114,7 @@ impl Life {
             free_ns: [0; 4],
             tick_ns: None,
             pending: Vec::new(),
+            keeping: None,
             served: false,
             // So that the first check covers all keys.
             hinted: usize::MAX,
@@ -139,6 +147,13 @@ pub(super) struct Node {
     seed: u64,
     pub(super) files: SimFiles,
     pub(super) index: MemoryDisk,
+    /// What its disk holds about epochs.
+    pub(super) kept: Option<Arc<Kept>>,
+    /// The number of its store; none before its first start with this disk.
+    pub(super) store: Option<u128>,
+    /// The number of the last epoch that it has acted by with this disk.
+    pub(super) acts_by: u64,
+    pub(super) keep_latency: Stream,
     shard_options: ShardOptions,
     engine_options: EngineOptions,
     pub(super) life: Option<Life>,
@@ -176,6 +191,10 @@ impl Node {
             seed: plan.seed,
             files: SimFiles::new(),
             index: MemoryDisk::new(),
+            kept: None,
+            store: None,
+            acts_by: 0,
+            keep_latency: Stream::new(plan.seed, Purpose::KeepLatency, number.into()),
             shard_options: shard_options(plan),
             engine_options: engine_options(plan),
             life: None,
@@ -227,11 +246,22 @@ impl Node {
         Now { mono_ns: at_ns, wall_ms: wall_ms.max(0) as u64 }
     }
 
+    /// How long a disk operation takes that begins now. One that `ends_in_time` does not outlast the slowness of the disk, as others may by
+    /// minutes: nothing tells when such a cluster should have settled.
+    pub(super) fn slowed(&self, usual_ns: u64, now_ns: u64, ends_in_time: bool) -> u64 {
+        let (factor, until_ns) = self.slow_disk;
+        match until_ns.saturating_sub(now_ns) {
+            0 => usual_ns,
+            left_ns if ends_in_time => (usual_ns * factor).min(left_ns + usual_ns),
+            _ => usual_ns * factor,
+        }
+    }
+
     /// Empties its disk. The node must be down.
     pub(super) fn wipe(&mut self) {
         self.files = SimFiles::new();
         self.index = MemoryDisk::new();
-        self.starts = 0;
+        (self.starts, self.kept, self.store, self.acts_by) = (0, None, None, 0);
     }
 
     /// A random number for the present run.
@@ -272,11 +302,12 @@ impl World {
 
     /// Starts a node that is down: its store recovers, and a new engine begins.
     pub(super) fn start(&mut self, number: u16) {
-        let view = self.view.clone();
-        let node = &mut self.nodes[usize::from(number)];
-        if node.is_up() {
+        let is_off = self.epochs.off.contains(&number);
+        if is_off || self.nodes[usize::from(number)].is_up() || !self.resume_epoch(number) {
             return;
         }
+        let view = self.view_of(number);
+        let node = &mut self.nodes[usize::from(number)];
         node.run += 1;
         node.starts += 1;
         let mut options = node.shard_options.clone();
@@ -300,8 +331,11 @@ impl World {
         };
         self.judge_opened(number, &opened);
         let node = &mut self.nodes[usize::from(number)];
-        let mut engine =
-            Engine::new(node.id, node.engine_options, node.draw(Purpose::EngineSeed), view);
+        let store = *node.store.insert(opened.shard.store_id());
+        let kept = node.kept.as_deref().cloned();
+        let kept = kept.unwrap_or_else(|| Kept::new(store, view.epoch.clone()));
+        let seed = node.draw(Purpose::EngineSeed);
+        let mut engine = Engine::new(node.id, node.engine_options, seed, view).resume(kept);
         if self.reclaims_paused {
             let (kind, paused) = (TaskKind::Reclaims, true);
             engine.handle(node.now(self.schedule.now_ns()), Input::TaskPaused { kind, paused });
@@ -318,6 +352,7 @@ impl World {
             life.detector = detector;
             life.bulk = bulk;
         }
+        self.report_fragments(number);
         self.pump(number);
         self.pump_detector(number);
         self.notice(number);
@@ -375,6 +410,7 @@ impl World {
         node.unreadable_until_ns = 0;
         node.deferred.clear();
         self.note_death(number);
+        life.keeping.take().into_iter().for_each(|kept| self.interrupt_keeping(number, kept));
         fragment_job.inspect(|job| self.note_fragment_job(number, job));
         self.log(Some(number), None, || format!("dies ({death:?})"));
         if within_io {
@@ -441,6 +477,9 @@ impl World {
             (stats.reclaim_rounds_broken, Rare::ReclaimBrokenOff),
             (stats.clock_off_ms.unsigned_abs(), Rare::WrongClockKnown),
             (stats.clocks_refused, Rare::ClockRefused),
+            (stats.begun_again, Rare::BegunAgain),
+            (stats.ballots_outbid, Rare::VoteContested),
+            (stats.proposals_found, Rare::AcceptedValueFound),
         ];
         for (_, state) in counts.into_iter().filter(|(count, _)| *count > 0) {
             self.reached.mark(state);
@@ -529,7 +568,8 @@ impl World {
                     life.shard.submit(life.time(now), request);
                 }
             }
-            Effect::Keep(_) | Effect::Adopted(_) => {}
+            Effect::Keep(kept) => self.begin_keeping(number, kept),
+            Effect::Adopted(epoch) => self.adopt(number, &epoch),
             Effect::KeepUp(upkeep) => {
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 if let Some(life) = self.life(number) {
@@ -572,9 +612,8 @@ impl World {
         let worker = worker_of(&job);
         let mean_us = [disk.commit_us, disk.load_us, disk.index_us, disk.compact_us][worker];
         let node = &mut self.nodes[usize::from(number)];
-        let (factor, until_ns) = node.slow_disk;
-        let factor = if now_ns < until_ns { factor } else { 1 };
-        let took_ns = node.latency[worker].exponential(5_000, mean_us * 1_000) * factor;
+        let usual_ns = node.latency[worker].exponential(5_000, mean_us * 1_000);
+        let took_ns = node.slowed(usual_ns, now_ns, self.epochs.may_change);
         let run = node.run;
         let Some(life) = &mut node.life else { return };
         let free_ns = &mut life.free_ns[worker];
@@ -650,6 +689,7 @@ impl World {
 
     /// Sends a message.
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
+        self.judge_served(from, to, &frame);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));
@@ -711,6 +751,7 @@ impl World {
             },
         };
         self.trace.hash.word(digest);
+        self.note_asked(to, from, &frame);
         let from = self.nodes[usize::from(from)].id;
         self.feed(to, Input::Peer { from, frame });
     }

@@ -32,10 +32,12 @@ use kvorum_store::StoreRequest;
 use super::clients::Held;
 use super::explanations::EXPLAINER;
 use super::judge::{describe, shadow};
+use super::operators::OPERATORS;
 use super::transfers::TRANSFERS;
 use super::{Attempt, Happening, World};
 use crate::bits::Bits;
 use crate::checkers::p1_acknowledged_writes::Page;
+use crate::checkers::p11_transitions::Row;
 use crate::checkers::{
     p1_acknowledged_writes, p3_siblings, p6_contexts, p7_sessions, p13_integrity,
     p14_honest_results, p23_one_effect,
@@ -53,7 +55,9 @@ const REMOVED: u32 = 4;
 #[derive(Debug)]
 pub(super) struct Arrival {
     attempt: u8,
-    /// For each of its keys, the durable versions of each owner and fallback.
+    /// The number of the coordinator's epoch.
+    epoch: u64,
+    /// For each of its keys, the durable versions of each node that has to be asked.
     held: Vec<Vec<(u16, Bits)>>,
     /// The coordinator's machines that began to read, by key and token.
     machines: Vec<(u16, u64)>,
@@ -87,6 +91,9 @@ impl World {
         if client == TRANSFERS {
             return self.answer_transfer(number, request_id, response);
         }
+        if client == OPERATORS {
+            return self.answer_operator(number, request_id, response);
+        }
         let attempt = Attempt { slot: (request_id >> 8) as u32, number: request_id as u8 };
         let id = self.running[attempt.slot as usize].operation.id;
         self.judge_claims(number, attempt, response.bare());
@@ -103,6 +110,10 @@ impl World {
                         self.note_acknowledged(number, id, done.acked_owners, done.acked_fallbacks);
                     }
                 }
+            }
+            Response::Error { error } => {
+                let began_in = self.arrival(attempt).map_or(0, |arrival| arrival.epoch);
+                self.judge_refusal(id, began_in, error);
             }
             _ => {}
         }
@@ -123,7 +134,9 @@ impl World {
         let nodes = self.plan.topology.nodes;
         let oracle = &mut self.oracle[usize::from(key)];
         oracle.acknowledge(write);
-        if owners >= quorum {
+        // A write with one copy bears no wipe, not even one just before it.
+        let is_astray = quorum == 1 && self.transitions.fallen_back.contains(write as usize);
+        if (owners >= quorum || fallbacks == 0) && !is_astray {
             self.acked_by_owners[usize::from(key)].insert(write as usize);
         }
         if fallbacks > 0 {
@@ -144,6 +157,7 @@ impl World {
             }
         };
         self.report(judgement, Some(number), Some(key));
+        self.judge_rows(number, write);
     }
 
     /// A response reaches its client.
@@ -368,7 +382,7 @@ impl World {
     /// that overlaps its own.
     pub(super) fn owed(&self, read: WriteId, r: u8) -> Bits {
         let Some(row) = self.history.row(read) else { return Bits::new() };
-        let n = self.owners[usize::from(row.key)].len();
+        let n = self.copies();
         let meets = |write: &usize| {
             let w = self.history.row(*write as WriteId).map_or(0, |row| row.quorum);
             usize::from(w) + usize::from(r) > n
@@ -377,21 +391,28 @@ impl World {
     }
 
     /// Notes what replicas durably hold when a request reaches its coordinator.
-    pub(super) fn note_arrival(&mut self, attempt: Attempt) {
+    pub(super) fn note_arrival(&mut self, number: u16, attempt: Attempt) {
         let keys = self.running[attempt.slot as usize].operation.keys().to_vec();
         let held = keys.into_iter().map(|key| {
-            let nodes = self.known_by(key).into_iter();
+            let nodes = self.known_by(number, key).into_iter();
             nodes.map(|node| (node, self.holders.now(node, key))).collect()
         });
         let held = held.collect();
-        let arrival = Arrival { attempt: attempt.number, held, machines: Vec::new() };
+        let epoch = self.epoch_of(number).number;
+        let arrival = Arrival { attempt: attempt.number, epoch, held, machines: Vec::new() };
         self.running[attempt.slot as usize].arrivals.push(arrival);
         self.arriving = Some(attempt.slot);
     }
 
-    /// The owners and fallbacks of a key.
-    fn known_by(&self, key: u16) -> Vec<u16> {
-        self.owners[usize::from(key)].iter().copied().chain(self.fallbacks(key)).collect()
+    /// The owners, fallbacks and former owners of a key in a node's epoch.
+    fn known_by(&self, number: u16, key: u16) -> Vec<u16> {
+        let epoch = self.epoch_of(number);
+        [self.owners_in(epoch, key), self.others_in(epoch, key)].concat()
+    }
+
+    /// Whether a node has adopted an epoch since an attempt arrived. Another machine answers then, of which nothing was noted.
+    fn is_begun_again(&self, number: u16, attempt: Attempt) -> bool {
+        self.arrival(attempt).is_some_and(|arrival| arrival.epoch != self.epoch_of(number).number)
     }
 
     /// Notes the coordinator's machine for a key: the first read that its node makes while it handles the request.
@@ -449,7 +470,7 @@ impl World {
             let judgement = match claim {
                 Claim::Read(done) => self
                     .judge_read_claim(number, attempt, index, done)
-                    .and_then(|()| self.judge_lasting(id + index as u32, done)),
+                    .and_then(|()| self.judge_lasting(attempt, id + index as u32, done)),
                 Claim::Checked(dot) => self.judge_checked(number, attempt, index, dot),
             };
             self.report(judgement, Some(number), Some(key));
@@ -475,7 +496,7 @@ impl World {
 
     /// The owners and fallbacks of a key that have not replied to a machine. Its own node's copy it reads itself.
     fn silent(&self, number: u16, token: u64, key: u16) -> Vec<u16> {
-        let mut nodes = self.known_by(key);
+        let mut nodes = self.known_by(number, key);
         nodes.retain(|node| *node != number && !self.replies.contains(&(number, token, *node)));
         nodes
     }
@@ -493,19 +514,36 @@ impl World {
         let strict = running.operation.strict || running.in_session;
         let machines = self.arrival(attempt).map_or(&[][..], |arrival| &arrival.machines);
         let Some((_, token)) = machines.iter().find(|(of, _)| *of == key) else { return Ok(()) };
+        if self.is_begun_again(number, attempt) {
+            let is_denied = !strict && !done.is_found() && done.complete;
+            return if is_denied { self.judge_complete(attempt, index) } else { Ok(()) };
+        }
         let silent = self.silent(number, *token, key);
-        let owners = &self.owners[usize::from(key)];
+        let owners = self.owners_in(self.epoch_of(number), key);
         let replies = owners.iter().filter(|owner| !silent.contains(owner)).count();
-        p14_honest_results::check_replies(replies, done.owners.into())?;
+        // While owners change, a response counts them as if each row were as long as the old one.
+        if self.epoch_of(number).target().is_none() {
+            p14_honest_results::check_replies(replies, done.owners.into())?;
+        }
         if done.is_found() || !done.complete {
             return Ok(());
         }
         self.reached.mark(Rare::NothingForCertain);
         if strict {
             // Any write that a majority of owners acknowledged is held by one of these.
-            return p14_honest_results::check_replies(replies, owners.len() - owners.len() / 2);
+            let rows = self.rows_in(self.epoch_of(number), key, u8::MAX);
+            return rows.iter().try_for_each(|row| {
+                let replies = row.owners.iter().filter(|owner| !silent.contains(owner)).count();
+                p14_honest_results::check_replies(replies, row.owners.len().div_ceil(2))
+            });
         }
         p14_honest_results::check_all_replied(&silent)?;
+        self.judge_complete(attempt, index)
+    }
+
+    /// Judges a "not found" that calls itself complete.
+    fn judge_complete(&self, attempt: Attempt, index: usize) -> Result<(), Violation> {
+        let key = self.running[attempt.slot as usize].operation.keys()[index];
         let oracle = &self.oracle[usize::from(key)];
         match oracle.has_expiries() {
             true => Ok(()),
@@ -527,7 +565,9 @@ impl World {
             return Ok(());
         }
         self.reached.mark(Rare::RepeatedForCertain);
-        p14_honest_results::check_all_replied(&self.silent(number, token, key))?;
+        if !self.is_begun_again(number, attempt) {
+            p14_honest_results::check_all_replied(&self.silent(number, token, key))?;
+        }
         let oracle = &self.oracle[usize::from(key)];
         let Some(version) = oracle.version_of(shadow(dot)) else { return Ok(()) };
         p23_one_effect::check_repeated(oracle, version, &self.held_since(attempt, index))
@@ -536,7 +576,7 @@ impl World {
     /// The writes that a strict read of `r` owners which begins now must account for, because earlier strict reads
     /// returned them.
     pub(super) fn told_to_strict_reads(&self, key: u16, r: u8) -> Bits {
-        let owners = self.owners[usize::from(key)].len();
+        let owners = self.copies();
         let mut owed = Bits::new();
         for (copies, writes) in &self.told[usize::from(key)] {
             if copies + usize::from(r) > owners {
@@ -547,16 +587,30 @@ impl World {
     }
 
     /// Judges whether enough owners durably hold what a strict read returns.
-    fn judge_lasting(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
+    fn judge_lasting(
+        &self,
+        attempt: Attempt,
+        read: WriteId,
+        done: &GetDone,
+    ) -> Result<(), Violation> {
         let Some(row) = self.history.row(read).filter(|row| row.strict) else { return Ok(()) };
-        let (oracle, owners) =
-            (&self.oracle[usize::from(row.key)], &self.owners[usize::from(row.key)]);
+        let oracle = &self.oracle[usize::from(row.key)];
+        let began_in = self.arrival(attempt).map_or(0, |arrival| arrival.epoch);
         for value in &done.values {
             let Some(version) = oracle.version_of(shadow(value.dot)) else { continue };
             let has_it = |owner: &&u16| self.holders.ever(**owner, row.key).contains(version);
-            let (copies, needed) =
-                (owners.iter().filter(has_it).count(), lasting(owners.len(), row.quorum));
-            p7_sessions::check_lasting(oracle.versions()[version].write, copies, needed)?;
+            let judgements = self.epochs_since(began_in).map(|epoch| {
+                self.rows_in(epoch, row.key, u8::MAX).iter().try_for_each(
+                    |Row { owners, .. }| {
+                        let (copies, needed) = (
+                            owners.iter().filter(has_it).count(),
+                            lasting(owners.len(), row.quorum),
+                        );
+                        p7_sessions::check_lasting(oracle.versions()[version].write, copies, needed)
+                    },
+                )
+            });
+            judgements.reduce(Result::or).unwrap_or(Ok(()))?;
         }
         Ok(())
     }
@@ -566,8 +620,7 @@ impl World {
         let Some(row) = self.history.row(read).filter(|row| row.strict) else { return Ok(()) };
         let key = row.key;
         let owed = self.holders.left(key, &row.told);
-        let (oracle, owners) =
-            (&self.oracle[usize::from(key)], self.owners[usize::from(key)].len());
+        let (oracle, owners) = (&self.oracle[usize::from(key)], self.copies());
         p7_sessions::check_strict_read(oracle, &owed, clock)?;
         let seen = p7_sessions::seen(oracle, clock);
         let writes = seen.iter().map(|version| oracle.versions()[version].write as usize).collect();
@@ -686,16 +739,22 @@ impl World {
         })
     }
 
-    /// For each key the versions that all its owners hold durably.
+    /// For each key the versions that all its owners hold durably, in every epoch that some node acts by.
     pub(super) fn held_everywhere(&self) -> Vec<Bits> {
-        let owners = self.owners.iter().zip(0..);
-        owners.map(|(owners, key)| self.holders.held_by_all(owners, key)).collect()
+        let oldest = self.present().into_iter().map(|node| self.epoch_of(node).number).min();
+        let held = |key| {
+            let epochs = self.epochs_since(oldest.unwrap_or(0));
+            let owners: Vec<u16> =
+                epochs.flat_map(|it| self.left_of(it, &it.layout, key)).collect();
+            self.holders.held_by_all(&owners, key)
+        };
+        (0..self.plan.topology.keys).map(held).collect()
     }
 
     /// For each key the versions that most of its owners hold durably.
     pub(super) fn held_by_most(&self) -> Vec<Bits> {
-        let owners = self.owners.iter().zip(0..);
-        owners.map(|(owners, key)| self.holders.held_by_most(owners, key)).collect()
+        let held = |key| self.holders.held_by_most(&self.row(self.view.layout(), key).0, key);
+        (0..self.plan.topology.keys).map(held).collect()
     }
 
     /// Whether one of these versions is certainly live: it was not deleted, cannot expire, and was not reclaimed.

@@ -16,6 +16,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         expect: None,
         rule: Rule::Siblings,
         topology: Topology { nodes: 3, replicas: 3, partitions: 1, keys, clients },
+        spares: 0,
         network: NetworkPlan {
             minimum_us: 100,
             mean_us: 100,

@@ -231,7 +231,8 @@ impl Engine {
 
     fn refill_if_lacking(&mut self) {
         let lacks = self.epochs.kept.lacks && self.view.epoch.has_owner(self.me);
-        if lacks && !self.refill.will_refill() {
+        let is_whole = Planted::DoneSurvivesWipe.is_armed(self.options.planted);
+        if lacks && !is_whole && !self.refill.will_refill() {
             // Nobody waits for an answer: the store says that it refills.
             self.effects.push_back(Effect::Store(StoreRequest::BeginRefilling { token: Token(0) }));
         }

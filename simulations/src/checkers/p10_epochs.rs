@@ -1,0 +1,147 @@
+//! P10: all nodes agree on who owns what, and records follow their owners.
+//!
+//! One epoch is chosen for each number. A node acts by an epoch only when that is on its disk, and the disk never goes back to an
+//! earlier one. Layouts never go back either, and none begins to serve that has lost most owners of a key. A former owner removes a record only when every owner has durably had all of it.
+//!
+//! After healing every change ends: all nodes rest in the same epoch, nobody is still leaving, and records lie on their owners and
+//! nowhere else.
+
+use crate::bits::Bits;
+use crate::oracle::KeyOracle;
+use crate::violation::{Property, Violation};
+
+fn check(holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
+    if holds { Ok(()) } else { Err(Violation::new(Property::P10, what())) }
+}
+
+/// Judges an epoch that a node takes for chosen, by the first one that anybody took for chosen under its number.
+pub fn check_chosen<Epoch: PartialEq>(
+    number: u64,
+    first: &Epoch,
+    taken: &Epoch,
+) -> Result<(), Violation> {
+    check(first == taken, || format!("two epochs were chosen under the number {number}"))
+}
+
+/// Judges the number of the epoch that a node writes, by the one that is on its disk.
+pub fn check_kept(on_disk: u64, written: u64) -> Result<(), Violation> {
+    check(written >= on_disk, || format!("epoch {written} is written over epoch {on_disk}"))
+}
+
+/// Judges the number of the epoch with which a node starts, by the last one that it acted by with the same disk.
+pub fn check_resumed(acted_by: u64, resumed: u64) -> Result<(), Violation> {
+    check(resumed >= acted_by, || {
+        format!("a node had acted by epoch {acted_by}, and is back in epoch {resumed}")
+    })
+}
+
+/// Judges the version of the layout that serves in an epoch, by that of the epoch before. A layout that has served alone has writes that
+/// no earlier one has.
+pub fn check_version(before: u64, version: u64) -> Result<(), Violation> {
+    check(version >= before, || format!("layout {version} serves again after layout {before}"))
+}
+
+/// Judges the switch to a layout by one of its rows: a majority of the `owners` must be `left`, or no write could succeed.
+pub fn check_switch(owners: usize, left: usize) -> Result<(), Violation> {
+    check(2 * left > owners, || {
+        format!("a layout begins to serve alone, of whose {owners} owners {left} are left")
+    })
+}
+
+/// Judges the removal of a former owner's record: `held` are the versions that it covers, `owners` the present owners, each with the
+/// versions that it ever held durably.
+pub fn check_released(
+    oracle: &KeyOracle,
+    held: &Bits,
+    owners: &[(u16, Bits)],
+) -> Result<(), Violation> {
+    let lacks = |(owner, given): &(u16, Bits)| Some((*owner, held.first_missing_from(given)?));
+    let Some((owner, version)) = owners.iter().find_map(lacks) else { return Ok(()) };
+    let write = oracle.versions()[version].write;
+    let what =
+        format!("a former owner removes write {write}, which node {owner} never had durably");
+    Err(Violation::new(Property::P10, what))
+}
+
+/// Where a node stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// The node.
+    pub node: u16,
+    /// The number of its epoch.
+    pub epoch: u64,
+    /// Whether no data moves in that epoch, and nobody is leaving.
+    pub rests: bool,
+}
+
+/// Judges where the nodes stand that are not gone, long after healing. `newest` is the highest number that anybody has acted by.
+pub fn check_settled(newest: u64, nodes: &[Standing]) -> Result<(), Violation> {
+    nodes.iter().try_for_each(|Standing { node, epoch, rests }| {
+        check(*epoch == newest, || format!("node {node} stays in epoch {epoch} of {newest}"))?;
+        check(*rests, || format!("the change does not end: it stays in epoch {epoch}"))
+    })
+}
+
+/// Judges at the end whether a node that does not own a key has a record of it.
+pub fn check_stray(node: u16, has_record: bool) -> Result<(), Violation> {
+    check(!has_record, || format!("node {node} keeps a record that it does not own"))
+}
+
+/// Judges a partition's owners: as many different nodes as copies are wanted, or all members.
+pub fn check_row(owners: &[u16], copies: usize, members: usize) -> Result<(), Violation> {
+    let are_distinct = owners.iter().enumerate().all(|(at, node)| !owners[..at].contains(node));
+    check(are_distinct && owners.len() == copies.min(members), || {
+        format!("{copies} copies among {members} members are given to the nodes {owners:?}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Standing, check_chosen, check_kept, check_released, check_resumed, check_row,
+        check_settled, check_stray, check_switch, check_version,
+    };
+    use crate::bits::Bits;
+    use crate::oracle::{KeyOracle, ShadowDot};
+
+    #[test]
+    fn a_second_epoch_under_one_number_and_a_step_back_are_caught() {
+        assert_eq!(check_chosen(2, &"join", &"join"), Ok(()));
+        assert!(check_chosen(2, &"join", &"leave").is_err());
+        assert_eq!(check_kept(2, 2), Ok(()));
+        assert!(check_kept(2, 1).is_err());
+        assert_eq!(check_resumed(2, 3), Ok(()));
+        assert!(check_resumed(2, 1).is_err());
+        assert_eq!(check_version(2, 2), Ok(()));
+        assert!(check_version(2, 1).is_err());
+    }
+
+    #[test]
+    fn a_record_that_goes_before_every_owner_has_it_or_never_goes_is_caught() {
+        let mut key = KeyOracle::default();
+        let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, false, Bits::new());
+        let held: Bits = [version].into_iter().collect();
+        assert_eq!(check_released(&key, &held, &[(1, held.clone()), (2, held.clone())]), Ok(()));
+        assert!(check_released(&key, &held, &[(1, held.clone()), (2, Bits::new())]).is_err());
+        assert_eq!(check_stray(0, false), Ok(()));
+        assert!(check_stray(0, true).is_err());
+    }
+
+    #[test]
+    fn a_node_that_lags_and_a_change_without_an_end_are_caught() {
+        let standing = |epoch, rests| Standing { node: 0, epoch, rests };
+        assert_eq!(check_settled(3, &[standing(3, true), standing(3, true)]), Ok(()));
+        assert!(check_settled(3, &[standing(3, true), standing(0, true)]).is_err());
+        assert!(check_settled(2, &[standing(2, false)]).is_err());
+    }
+
+    #[test]
+    fn a_row_with_too_few_owners_or_one_twice_is_caught() {
+        assert_eq!(check_row(&[0, 2, 1], 3, 5), Ok(()));
+        assert_eq!(check_row(&[0, 2], 3, 2), Ok(()));
+        assert!(check_row(&[0, 2], 3, 3).is_err());
+        assert!(check_row(&[0, 2, 0], 3, 3).is_err());
+        assert_eq!(check_switch(3, 2), Ok(()));
+        assert!(check_switch(2, 1).is_err());
+    }
+}

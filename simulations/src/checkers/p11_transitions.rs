@@ -1,0 +1,106 @@
+//! P11: while owners change, quorums hold in the old row and in the new one.
+//!
+//! An acknowledged write has its w copies in each row of its coordinator's epoch. A fallback counts for one absent owner, in the rows
+//! that this owner belongs to. Owners of a layout that serves no more are not waited for. No node answers a question that was asked in an earlier epoch than its own.
+//!
+//! That nothing is lost after the switch or a cancel is P1.
+
+use crate::oracle::WriteId;
+use crate::violation::{Property, Violation};
+
+/// The owners of a key in one layout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The owners.
+    pub owners: Vec<u16>,
+    /// The copies that a write needs among them.
+    pub needed: usize,
+}
+
+/// Judges an acknowledged write by the one or two rows of an epoch. `owners` have had it durably as owners, and `fallbacks` other nodes
+/// as a hint.
+pub fn check_acknowledged(
+    write: WriteId,
+    rows: &[Row],
+    owners: &[u16],
+    fallbacks: usize,
+) -> Result<(), Violation> {
+    let lacking = |row: &Row| {
+        row.needed.saturating_sub(row.owners.iter().filter(|node| owners.contains(node)).count())
+    };
+    let stand_ins = match rows {
+        [old, new] => {
+            // One who stands in for an owner of both rows counts in both.
+            let is_shared = |node: &&u16| new.owners.contains(node) && !owners.contains(node);
+            let shared = old.owners.iter().filter(is_shared).count();
+            lacking(old) + lacking(new) - shared.min(lacking(old)).min(lacking(new))
+        }
+        _ => rows.iter().map(lacking).sum(),
+    };
+    if stand_ins <= fallbacks {
+        return Ok(());
+    }
+    let what = format!(
+        "write {write} is acknowledged with copies on the owners {owners:?} and on {fallbacks} fallbacks, and needs {rows:?}"
+    );
+    Err(Violation::new(Property::P11, what))
+}
+
+/// Judges a write that is refused for want of copies while one row serves: the nodes that it blames must leave too few owners.
+pub fn check_refused(write: WriteId, row: &Row, blamed: &[u16]) -> Result<(), Violation> {
+    let waits_for_others = blamed.iter().any(|node| !row.owners.contains(node));
+    let left = row.owners.iter().filter(|node| !blamed.contains(node)).count();
+    if !waits_for_others || left < row.needed {
+        return Ok(());
+    }
+    let what = format!("write {write} is refused for the nodes {blamed:?}, and needs only {row:?}");
+    Err(Violation::new(Property::P11, what))
+}
+
+/// Judges an answer by the epoch in which it was asked for, and the one that its sender acts by.
+pub fn check_served(asked_in: u64, acts_by: u64) -> Result<(), Violation> {
+    if asked_in >= acts_by {
+        return Ok(());
+    }
+    let what = format!("a node in epoch {acts_by} serves what was asked in epoch {asked_in}");
+    Err(Violation::new(Property::P11, what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Row, check_acknowledged, check_refused, check_served};
+
+    fn rows(old: [u16; 3], new: [u16; 3]) -> [Row; 2] {
+        [old, new].map(|owners| Row { owners: owners.into(), needed: 2 })
+    }
+
+    #[test]
+    fn a_write_with_a_quorum_in_one_row_alone_is_caught() {
+        let rows = rows([0, 1, 2], [2, 3, 4]);
+        assert_eq!(check_acknowledged(1, &rows, &[0, 2, 3], 0), Ok(()));
+        assert!(check_acknowledged(1, &rows, &[0, 1, 2], 0).is_err());
+        assert!(check_acknowledged(1, &rows, &[2, 3, 4], 0).is_err());
+        assert_eq!(check_acknowledged(1, &rows[..1], &[0, 1], 0), Ok(()));
+    }
+
+    #[test]
+    fn a_fallback_counts_in_both_rows_only_for_an_owner_of_both() {
+        assert_eq!(check_acknowledged(1, &rows([0, 1, 2], [2, 3, 4]), &[0, 3], 1), Ok(()));
+        assert!(check_acknowledged(1, &rows([0, 1, 2], [2, 3, 4]), &[2], 1).is_err());
+        assert_eq!(check_acknowledged(1, &rows([0, 1, 2], [2, 3, 4]), &[2], 2), Ok(()));
+        assert!(check_acknowledged(1, &rows([0, 1, 2], [3, 4, 5]), &[0, 3], 1).is_err());
+    }
+
+    #[test]
+    fn a_write_that_fails_for_owners_of_a_layout_that_serves_no_more_is_caught() {
+        let [_, row] = rows([0, 1, 2], [2, 3, 4]);
+        assert_eq!(check_refused(1, &row, &[0, 2, 3]), Ok(()));
+        assert!(check_refused(1, &row, &[0, 1]).is_err());
+    }
+
+    #[test]
+    fn an_answer_to_an_earlier_epoch_is_caught() {
+        assert_eq!(check_served(2, 2), Ok(()));
+        assert!(check_served(1, 2).is_err());
+    }
+}

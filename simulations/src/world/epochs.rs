@@ -1,0 +1,337 @@
+//! Epochs: what each node keeps and acts by, and what the world knows to have been chosen.
+//!
+//! What a node keeps is one small file, replaced as a whole. A death while it is written leaves the old one or the new one, and a wipe
+//! neither: the node then starts in epoch 0, with another store.
+//!
+//! The world's own `view` and `owners` follow the newest epoch that any node has acted by. Whatever is judged of one node is judged by
+//! that node's epoch. A node that learns that it is gone stops, and does not start again with that disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use kvorum_node::engine::{ClusterView, Input};
+use kvorum_node::epoch::{Epoch, Kept};
+use kvorum_ring::{ClassId, Layout};
+
+use super::node::Death;
+use super::{Happening, World};
+use crate::checkers::p10_epochs;
+use crate::plan::{IndexDamage, Moment};
+use crate::reached::Rare;
+use crate::streams::Purpose;
+use crate::violation::Violation;
+
+/// See the module's page.
+#[derive(Debug)]
+pub(super) struct Epochs {
+    /// Every epoch that some node has taken for chosen. Epoch 0 names the stores of those who have had only one.
+    pub(super) chosen: BTreeMap<u64, Arc<Epoch>>,
+    /// Whether the plan has operators.
+    pub(super) may_change: bool,
+    /// Nodes that are switched off for good.
+    pub(super) off: BTreeSet<u16>,
+}
+
+impl Epochs {
+    pub(super) fn new(first: Arc<Epoch>, may_change: bool) -> Self {
+        Self { chosen: BTreeMap::from([(0, first)]), may_change, off: BTreeSet::new() }
+    }
+
+    /// The highest epoch that was chosen, though nobody may act by it yet.
+    pub(super) fn highest(&self) -> &Arc<Epoch> {
+        self.chosen.values().next_back().expect("there is epoch 0")
+    }
+
+    /// Says in epoch 0 which store a node has, or that it has had several.
+    pub(super) fn name_store(&mut self, node: kvorum_ring::NodeId, store: Option<u128>) {
+        let Some(first) = self.chosen.get_mut(&0).map(Arc::make_mut) else { return };
+        match store {
+            Some(store) => first.stores.insert(node, store),
+            None => first.stores.remove(&node),
+        };
+    }
+}
+
+impl World {
+    /// The epoch that a node acts by, or would if it started now.
+    pub(super) fn epoch_of(&self, number: u16) -> &Arc<Epoch> {
+        &self.epochs.chosen[&self.nodes[usize::from(number)].acts_by]
+    }
+
+    /// The cluster as a node sees it.
+    pub(super) fn view_of(&self, number: u16) -> Arc<ClusterView> {
+        Arc::new(self.view.with_epoch(self.epoch_of(number).clone()))
+    }
+
+    /// The nodes that are not switched off for good.
+    pub(super) fn present(&self) -> Vec<u16> {
+        (0..self.plan.topology.nodes).filter(|node| !self.epochs.off.contains(node)).collect()
+    }
+
+    /// Whether a node is gone by an epoch.
+    pub(super) fn is_gone(&self, epoch: &Epoch, number: u16) -> bool {
+        epoch.gone.contains(&self.nodes[usize::from(number)].id)
+    }
+
+    /// The owners of a key by a layout, gone or not, and its fallbacks.
+    pub(super) fn row(&self, layout: &Layout, key: u16) -> (Vec<u16>, Vec<u16>) {
+        let partition = self.record_of(self.keys[usize::from(key)].clone()).partition;
+        let Some(row) = layout.preference(ClassId::default(), partition) else {
+            return Default::default();
+        };
+        let number = |node| self.number_of(node);
+        (row.owners().map(number).collect(), row.fallbacks().map(number).collect())
+    }
+
+    /// The owners of a key by a layout of an epoch that are not gone.
+    pub(super) fn left_of(&self, epoch: &Epoch, layout: &Layout, key: u16) -> Vec<u16> {
+        let (mut owners, _) = self.row(layout, key);
+        owners.retain(|node| !self.is_gone(epoch, *node));
+        owners
+    }
+
+    /// The owners of a key by the layouts that serve in an epoch, the new ones behind the old ones, without those that are gone.
+    pub(super) fn owners_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
+        let mut owners = self.left_of(epoch, &epoch.layout, key);
+        let new = epoch.target().map(|target| self.left_of(epoch, target, key));
+        let new: Vec<u16> = new.into_iter().flatten().filter(|it| !owners.contains(it)).collect();
+        owners.extend(new);
+        owners
+    }
+
+    /// The others in the key's rows of both layouts of an epoch: fallbacks, and former owners.
+    pub(super) fn others_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
+        let rows = std::iter::once(&epoch.layout).chain(epoch.other()).map(|it| self.row(it, key));
+        let all: BTreeSet<u16> = rows.flat_map(|row| row.0.into_iter().chain(row.1)).collect();
+        let owners = self.owners_in(epoch, key);
+        all.into_iter().filter(|it| !owners.contains(it) && !self.is_gone(epoch, *it)).collect()
+    }
+
+    /// Tells all nodes each other's stores, as their facts would have in a cluster that has formed.
+    pub(super) fn introduce_stores(&mut self) {
+        for node in &self.nodes {
+            self.epochs.name_store(node.id, node.life.as_ref().map(|life| life.shard.store_id()));
+        }
+        for number in self.present() {
+            self.feed(number, Input::View(self.view_of(number)));
+        }
+    }
+
+    /// Takes up what a node that starts has kept. False if that says that it is gone.
+    pub(super) fn resume_epoch(&mut self, number: u16) -> bool {
+        let node = &mut self.nodes[usize::from(number)];
+        let kept = node.kept.as_ref().map(|kept| kept.epoch.clone());
+        let resumed = kept.as_ref().map_or(0, |epoch| epoch.number);
+        let acted_by = std::mem::replace(&mut node.acts_by, resumed);
+        self.report(p10_epochs::check_resumed(acted_by, resumed), Some(number), None);
+        let Some(epoch) = kept else { return true };
+        self.note_in_force(&epoch);
+        if self.is_gone(&epoch, number) {
+            self.epochs.off.insert(number);
+        }
+        !self.epochs.off.contains(&number)
+    }
+
+    /// A node begins to write what it keeps.
+    pub(super) fn begin_keeping(&mut self, number: u16, kept: Arc<Kept>) {
+        self.digest_place(number, 38);
+        self.digest_wire(&*kept);
+        self.note_chosen(number, &kept.epoch);
+        let (now_ns, mean_ns) = (self.schedule.now_ns(), self.plan.disk.commit_us * 1_000);
+        let node = &mut self.nodes[usize::from(number)];
+        let on_disk = node.kept.as_ref().map_or(0, |kept| kept.epoch.number);
+        let judgement = p10_epochs::check_kept(on_disk, kept.epoch.number);
+        let usual_ns = node.keep_latency.exponential(5_000, mean_ns);
+        let (took_ns, run) = (node.slowed(usual_ns, now_ns, true), node.run);
+        let earlier = node.life.as_mut().and_then(|life| life.keeping.replace(kept));
+        assert!(earlier.is_none(), "an engine has one thing kept at a time");
+        self.report(judgement, Some(number), None);
+        self.after(took_ns, Happening::Kept { node: number, run });
+    }
+
+    /// What a node keeps is on its disk.
+    pub(super) fn end_keeping(&mut self, number: u16, run: u32) {
+        if self.is_deferred(number, run, Happening::Kept { node: number, run }) {
+            return;
+        }
+        let node = &mut self.nodes[usize::from(number)];
+        let Some(kept) = node.life.as_mut().and_then(|life| life.keeping.take()) else { return };
+        let before = node.kept.replace(kept.clone());
+        self.log(Some(number), None, || {
+            let Kept { epoch, vote, done, lacks, .. } = &*kept;
+            let promised = vote.promised.map(|ballot| (ballot.round, ballot.node.0 >> 64));
+            let (epoch, accepted) = (epoch.number, vote.accepted.is_some());
+            format!("has kept epoch {epoch}, promised {promised:?}, accepted {accepted}, done {done:?}, lacks {lacks}")
+        });
+        self.feed(number, Input::Kept);
+        self.note_kept(number, before.as_deref(), &kept);
+    }
+
+    /// Says which moments have come with what a node has kept.
+    fn note_kept(&mut self, number: u16, before: Option<&Kept>, kept: &Kept) {
+        let vote = before.map(|before| before.vote.clone()).unwrap_or_default();
+        if kept.vote.accepted.is_some() && kept.vote.accepted != vote.accepted {
+            self.spring(Moment::Accepted, number);
+        } else if kept.vote.promised.is_some() && kept.vote.promised != vote.promised {
+            self.spring(Moment::Promised, number);
+        }
+        let epoch = &kept.epoch;
+        let is_newly_done = kept.is_done() && before.is_none_or(|before| before.done != kept.done);
+        let gains = |target: &Arc<Layout>| self.owns_more(number, target, &epoch.layout);
+        if is_newly_done && epoch.target().is_some_and(gains) {
+            self.spring(Moment::Copied, number);
+        }
+    }
+
+    /// Whether a node owns some key by one layout and not by the other.
+    fn owns_more(&self, number: u16, one: &Layout, other: &Layout) -> bool {
+        let owns = |layout, key| self.row(layout, key).0.contains(&number);
+        (0..self.plan.topology.keys).any(|key| owns(one, key) && !owns(other, key))
+    }
+
+    /// A node has died while it wrote what it keeps.
+    pub(super) fn interrupt_keeping(&mut self, number: u16, kept: Arc<Kept>) {
+        let node = &mut self.nodes[usize::from(number)];
+        match node.draw(Purpose::KeepRemains) % 4 {
+            0 => node.kept = Some(kept),
+            _ => self.reached.mark(Rare::KeepLost),
+        }
+    }
+
+    /// A node acts by an epoch from now on.
+    pub(super) fn adopt(&mut self, number: u16, epoch: &Arc<Epoch>) {
+        self.digest_place(number, 39);
+        self.note_chosen(number, epoch);
+        let before = self.epoch_of(number).clone();
+        self.nodes[usize::from(number)].acts_by = epoch.number;
+        self.log(Some(number), None, || format!("acts by epoch {}", epoch.number));
+        self.note_in_force(epoch);
+        self.report_fragments(number);
+        if self.is_gone(epoch, number) {
+            return self.after(0, Happening::SwitchOff { node: number });
+        }
+        if epoch.is_resting() && !before.is_resting() {
+            self.spring(Moment::Rested, number);
+        } else if epoch.since != before.since && epoch.target().is_some() {
+            self.spring(Moment::Copying, number);
+        } else if let Some(former) = epoch.former().filter(|_| epoch.since != before.since) {
+            self.spring(Moment::Switched, number);
+            if self.owns_more(number, former, &epoch.layout) {
+                self.spring(Moment::Displaced, number);
+            }
+        }
+    }
+
+    /// Tells an engine beside which no machine of large values runs that there are no fragments.
+    pub(super) fn report_fragments(&mut self, number: u16) {
+        let epoch = self.epoch_of(number);
+        if self.plan.large.is_none() && epoch.number > 0 {
+            self.hand(number, Input::Fragments { since: epoch.since, to_move: 0, held: 0 });
+        }
+    }
+
+    /// Stops a node for good.
+    pub(super) fn switch_off(&mut self, number: u16) {
+        self.epochs.off.insert(number);
+        self.end_life(number, Death { within_io: false, index: IndexDamage::Whole, power: true });
+    }
+
+    /// A node takes an epoch for chosen.
+    fn note_chosen(&mut self, number: u16, epoch: &Arc<Epoch>) {
+        if epoch.number == 0 {
+            // It is not chosen, and each node names the stores that it has heard of.
+            return;
+        }
+        if let Some(first) = self.epochs.chosen.get(&epoch.number) {
+            let judgement = p10_epochs::check_chosen(epoch.number, first, epoch);
+            return self.report(judgement, Some(number), None);
+        }
+        let before = self.epochs.highest().clone();
+        self.epochs.chosen.insert(epoch.number, epoch.clone());
+        if self.trace.wants_text() {
+            let text = self.describe_epoch(epoch);
+            self.log(Some(number), None, || text);
+        }
+        self.mark_epoch(&before, epoch);
+        // A new lineage passes over what the lost may have chosen.
+        if before.number + 1 == epoch.number {
+            self.report(self.judge_successor(&before, epoch), Some(number), None);
+        }
+    }
+
+    fn judge_successor(&self, before: &Epoch, epoch: &Epoch) -> Result<(), Violation> {
+        let layout = &epoch.layout;
+        p10_epochs::check_version(before.layout.name().version, layout.name().version)?;
+        for key in (0..self.plan.topology.keys).filter(|_| *layout != before.layout) {
+            let (owners, left) = (self.row(layout, key).0, self.left_of(epoch, layout, key));
+            p10_epochs::check_row(&owners, self.copies(), layout.members().len())?;
+            p10_epochs::check_switch(owners.len(), left.len())?;
+        }
+        Ok(())
+    }
+
+    /// Some node acts by an epoch.
+    fn note_in_force(&mut self, epoch: &Arc<Epoch>) {
+        if epoch.number <= self.view.epoch.number {
+            return;
+        }
+        self.follow(epoch);
+        for node in &epoch.gone {
+            self.write_off(self.number_of(*node));
+        }
+    }
+
+    /// Has the world's view and owners go by an epoch.
+    pub(super) fn follow(&mut self, epoch: &Arc<Epoch>) {
+        self.view = Arc::new(self.view.with_epoch(epoch.clone()));
+        let keys = 0..self.plan.topology.keys;
+        self.owners = keys.map(|key| self.left_of(epoch, &epoch.layout, key)).collect();
+    }
+
+    /// The copies that the bucket wants of each key.
+    pub(super) fn copies(&self) -> usize {
+        usize::from(self.plan.topology.replicas).min(self.plan.topology.nodes.into())
+    }
+
+    fn mark_epoch(&mut self, before: &Epoch, epoch: &Epoch) {
+        let is_new_duty = epoch.since != before.since;
+        let ends_copying = is_new_duty && epoch.former().is_some();
+        let mut newly_gone = epoch.gone.difference(&before.gone);
+        let has_left = newly_gone.clone().any(|node| before.leaving.contains(node));
+        let is_lost = newly_gone.any(|node| before.people().contains(node));
+        let is_same =
+            Epoch { number: before.number, stores: before.stores.clone(), ..epoch.clone() };
+        let found = [
+            (is_new_duty && epoch.target().is_some(), Rare::CopyingBegan),
+            (ends_copying && epoch.layout != before.layout, Rare::Switched),
+            (ends_copying && epoch.layout == before.layout, Rare::ChangeCancelled),
+            (epoch.is_resting() && !before.is_resting() && !self.healed, Rare::ChangeEnded),
+            (has_left, Rare::NodeLeft),
+            (is_lost, Rare::NamedLost),
+            (is_lost && epoch.target().is_some(), Rare::LostWhileCopying),
+            (epoch.lineage() > before.lineage(), Rare::NewLineage),
+            (
+                ends_copying && epoch.layout.members().len() < self.copies(),
+                Rare::FewerMembersThanCopies,
+            ),
+            (is_same == *before, Rare::StoreNamedAnew),
+        ];
+        for (_, state) in found.into_iter().filter(|(is_so, _)| *is_so) {
+            self.reached.mark(state);
+        }
+    }
+
+    fn describe_epoch(&self, epoch: &Epoch) -> String {
+        let members = |layout: &Arc<Layout>| -> Vec<u16> {
+            layout.members().iter().map(|member| self.number_of(member.id)).collect()
+        };
+        let layout = |it| format!("{:?}, first key at {:?}", members(it), self.row(it, 0).0);
+        let gone: Vec<u16> = epoch.gone.iter().map(|node| self.number_of(*node)).collect();
+        let (number, phase) = (epoch.number, epoch.told_phase());
+        let other = epoch.other().map_or("none".to_owned(), layout);
+        format!(
+            "learns epoch {number}: {phase:?}; {}; other {other}; gone {gone:?}",
+            layout(&epoch.layout)
+        )
+    }
+}

@@ -1,0 +1,188 @@
+//! The harm that a cluster has to bear while it changes. A wipe, a loss or a rot that would be more is left out.
+//!
+//! - **Copies.** Every write keeps a durable copy that counts. New owners do not count while the old ones still serve, and what is to be
+//!   found by a strict read keeps a copy on an owner.
+//! - **Voters.** A majority of them keeps the stores that the epoch names, unless a new lineage begins. Where nobody is dead, half of
+//!   them do: then all can vote together. The same holds for the next layout once the switch no longer waits for the victim.
+//! - **One at a time.** A wiped node begins in epoch 0, and a lost one may come back in any. Two of them together could be a quorum of an
+//!   epoch that everybody else has left. So the next one's turn comes when the last has caught up, or was named lost and is off again.
+//!
+//! The only founder of a cluster is never wiped: in epoch 0 it is a whole cluster by itself.
+
+use std::collections::BTreeSet;
+
+use kvorum_node::epoch::Epoch;
+use kvorum_ring::Layout;
+
+use super::{Happening, World};
+use crate::bits::Bits;
+use crate::holders::Shelf;
+use crate::oracle::WriteId;
+use crate::plan::Action;
+use crate::reached::Rare;
+
+/// The harm that was done.
+#[derive(Debug, Default)]
+pub(super) struct Harm {
+    /// Machines that have died for good, and are to be named lost.
+    pub(super) doomed: BTreeSet<u16>,
+    /// Whether the last of them takes a new lineage.
+    pub(super) is_anew: bool,
+    /// The last node that was wiped, and the highest epoch then.
+    wiped: Option<(u16, u64)>,
+}
+
+/// What happens to a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Blow {
+    Wipe,
+    Loss,
+    /// A loss after which nobody needs a majority.
+    LossAnew,
+}
+
+impl World {
+    /// Whether a node may be wiped in a plan with operators. If so, it is taken to be.
+    pub(super) fn allow_wipe(&mut self, number: u16) -> bool {
+        let is_only_founder = number == 0 && self.plan.topology.nodes - self.plan.spares == 1;
+        if is_only_founder || !self.bears(number, Blow::Wipe) {
+            self.reached.mark(Rare::HarmOverBudget);
+            return false;
+        }
+        let epoch = self.epochs.highest();
+        self.harm.wiped = Some((number, epoch.number));
+        match (epoch.target(), epoch.former()) {
+            (Some(_), _) => self.reached.mark(Rare::WipedWhileCopying),
+            (_, Some(_)) => self.reached.mark(Rare::WipedWhileHandingOver),
+            _ if epoch.since > 0 => self.reached.mark(Rare::WipedAfterChange),
+            _ => {}
+        }
+        true
+    }
+
+    /// A machine dies for good, if the cluster has to bear that. It may run again after `back_us`, with its old disk.
+    pub(super) fn doom(&mut self, number: u16, anew: bool, back_us: Option<u64>) -> bool {
+        let blow = if anew { Blow::LossAnew } else { Blow::Loss };
+        let may_lose = self.may_lose_fragments(number)
+            && self.holders.may_lose(number, self.plan.topology.nodes, &self.oracle);
+        if !may_lose || !self.bears(number, blow) {
+            self.reached.mark(Rare::HarmOverBudget);
+            return false;
+        }
+        self.log(Some(number), None, || "is dead for good".to_owned());
+        self.switch_off(number);
+        self.write_off(number);
+        self.harm.doomed.insert(number);
+        self.harm.is_anew = anew;
+        if let Some(back_us) = back_us {
+            self.after(back_us.saturating_mul(1_000), Happening::Return { node: number });
+        }
+        true
+    }
+
+    /// Nothing that a node holds counts any more.
+    pub(super) fn write_off(&mut self, number: u16) {
+        self.holders.write_off(number);
+        self.fragments.wipe(number);
+        self.lose_uploads(number, None);
+        self.excuse_lost(number);
+    }
+
+    /// A dead machine runs again once it was named lost, unless it could be a quorum alone or with another that is behind.
+    pub(super) fn bring_back(&mut self, number: u16) {
+        const AGAIN_NS: u64 = 50_000_000;
+        let asks_one = |action: &Action| matches!(action, Action::Operation(it) if it.quorum < 2);
+        let is_enough = self.epoch_of(number).layout.members().len() < 2
+            || self.plan.events.iter().any(|event| asks_one(event.action.bare()));
+        if self.healed || is_enough {
+            return;
+        }
+        if !self.is_calm() {
+            return self.after(AGAIN_NS, Happening::Return { node: number });
+        }
+        self.epochs.off.remove(&number);
+        self.reached.mark(Rare::LostNodeReturned);
+        self.start(number);
+    }
+
+    /// Whether a node is in an earlier epoch than before it was wiped.
+    pub(super) fn has_fallen_back(&self, number: u16) -> bool {
+        let is_behind = |(node, epoch)| node == number && self.epoch_of(node).number < epoch;
+        self.harm.wiped.is_some_and(is_behind) && !self.epochs.off.contains(&number)
+    }
+
+    /// Whether the last harm is over, as far as epochs go.
+    fn is_calm(&self) -> bool {
+        let is_over =
+            |node: &u16| self.is_gone(&self.view.epoch, *node) && self.epochs.off.contains(node);
+        self.harm.doomed.iter().all(is_over)
+            && self.harm.wiped.is_none_or(|(node, _)| !self.has_fallen_back(node))
+    }
+
+    fn bears(&self, number: u16, blow: Blow) -> bool {
+        let epochs = [&self.view.epoch, self.epochs.highest()];
+        let is_there = !self.epochs.off.contains(&number) && !self.is_gone(epochs[1], number);
+        is_there
+            && self.is_calm()
+            && epochs.iter().all(|epoch| self.keeps_voters(epoch, number, blow))
+            && (0..self.plan.topology.keys).all(|key| self.keeps_copies(number, key))
+    }
+
+    fn keeps_voters(&self, epoch: &Epoch, victim: u16, blow: Blow) -> bool {
+        let voters = |layout: &Layout| -> Vec<u16> {
+            let members = layout.members().iter().map(|member| self.number_of(member.id));
+            members.filter(|node| !self.is_gone(epoch, *node)).collect()
+        };
+        let node = |number: u16| &self.nodes[usize::from(number)];
+        let is_named =
+            |number: u16| epoch.stores.get(&node(number).id) == node(number).store.as_ref();
+        let now = voters(&epoch.layout);
+        let able = now
+            .iter()
+            .filter(|it| **it != victim && node(**it).store.is_some() && is_named(**it))
+            .count();
+        // The switch names the stores of its last survey, which a later wipe makes wrong.
+        let is_whole =
+            |number: &&u16| self.harm.wiped.is_none_or(|it| it != (**number, epoch.number));
+        let has_copied = node(victim).kept.as_ref().is_some_and(|it| it.done == Some(epoch.since));
+        let next = epoch.target().filter(|_| has_copied).map(|target| voters(target));
+        let others =
+            |next: &[u16]| next.iter().filter(|it| **it != victim).filter(is_whole).count();
+        match blow {
+            Blow::Wipe => 2 * able >= now.len(),
+            Blow::Loss => {
+                2 * able > now.len() && next.is_none_or(|next| 2 * others(&next) > next.len())
+            }
+            Blow::LossAnew => able > 0 && next.is_none_or(|next| others(&next) > 0),
+        }
+    }
+
+    /// Whether every write to a key of which a node has a copy has another one that counts.
+    pub(super) fn keeps_copies(&self, victim: u16, key: u16) -> bool {
+        let (oracle, epoch) = (&self.oracle[usize::from(key)], &self.view.epoch);
+        let serving = std::iter::once(&epoch.layout).chain(epoch.former().filter(|it| {
+            // The layout that was cancelled has never served alone.
+            it.name().version < epoch.layout.name().version
+        }));
+        let owners: Vec<u16> = serving.flat_map(|layout| self.row(layout, key).0).collect();
+        let (mut on_owners, mut in_hints) = (Bits::new(), Bits::new());
+        for node in (0..self.plan.topology.nodes).filter(|node| *node != victim) {
+            in_hints.union_with(&self.holders.now_on(node, key, Shelf::Hinted));
+            if owners.contains(&node) {
+                on_owners.union_with(&self.holders.now_on(node, key, Shelf::Owned));
+            }
+        }
+        let is_sloppy = |write: WriteId| {
+            let told = &self.told[usize::from(key)];
+            oracle.acknowledged().contains(write as usize)
+                && !self.acked_by_owners[usize::from(key)].contains(write as usize)
+                && !told.values().any(|writes| writes.contains(write as usize))
+        };
+        let held = self.holders.now(victim, key);
+        held.iter().filter(|version| !oracle.reclaimed().contains(*version)).all(|version| {
+            let write = oracle.versions()[version].write;
+            oracle.write_is_in(write, &on_owners)
+                || is_sloppy(write) && oracle.write_is_in(write, &in_hints)
+        })
+    }
+}

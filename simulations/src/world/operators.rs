@@ -1,0 +1,260 @@
+//! Operators: they change the cluster through the requests that `kv` sends.
+//!
+//! An operator asks a node about the cluster, plans by the answer, and gives the same node the order. After a refusal, or without an
+//! answer, all that is done again at the next node. Like clients, operators reach every node that is up.
+//!
+//! After healing one last operator looks at the cluster every second, and does what only a person can: names the dead lost, cancels a
+//! change whose new owners have died, and takes lost members out of the layout. Everything else has to end by itself.
+
+use std::sync::Arc;
+
+use kvorum_node::engine::{ClientId, Input};
+use kvorum_node::epoch::Epoch;
+use kvorum_protocol::OperationId;
+use kvorum_protocol::message::{
+    ChangeAsk, ChangeStep, ClusterAsk, ClusterDone, MemberState, Request, RequestError,
+    RequestOptions, Response,
+};
+use kvorum_ring::{Layout, LayoutInput, Member, Weight, Zone};
+
+use super::{Happening, World};
+use crate::checkers::p10_epochs::{self, Standing};
+use crate::limits;
+use crate::plan::{Move, Operator, Step};
+use crate::reached::Rare;
+use crate::streams::{Purpose, Stream};
+
+/// The client of all operators. No client of the plan has this id.
+pub(super) const OPERATORS: ClientId = ClientId(1 << 16);
+
+/// The deadline of an operator's request, in milliseconds.
+const DEADLINE_MS: u32 = 2_000;
+
+/// The mean pause before another try.
+const PAUSE_NS: u64 = 150_000_000;
+
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// An operator's step, with the state of its tries.
+#[derive(Debug)]
+pub(super) struct Errand {
+    operator: Operator,
+    /// Whether it is the last operator's.
+    is_last: bool,
+    /// Counts what was asked. Whatever comes of an earlier question is ignored.
+    question: u32,
+    is_over: bool,
+    pause: Stream,
+}
+
+/// One question of an errand.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Question {
+    errand: u32,
+    number: u32,
+}
+
+impl World {
+    /// An operator of the plan begins. A machine that is to be named lost dies first.
+    pub(super) fn begin_errand(&mut self, operator: Operator) {
+        if self.healed {
+            return;
+        }
+        self.log(None, None, || format!("operator: {operator:?}"));
+        if let Step::Lose { lost, anew, back_us } = operator.step
+            && !self.doom(lost, anew, back_us)
+        {
+            return;
+        }
+        self.send_out(operator, false);
+    }
+
+    fn send_out(&mut self, operator: Operator, is_last: bool) {
+        let errand = self.errands.len() as u32;
+        // By its time, so that the other errands of a plan can be removed.
+        let pause = Stream::new(self.plan.seed, Purpose::OperatorPause, self.schedule.now_ns());
+        self.errands.push(Errand { operator, is_last, question: 0, is_over: false, pause });
+        self.ask_cluster(errand, 0);
+    }
+
+    fn ask_cluster(&mut self, errand: u32, pause_ns: u64) {
+        self.put_question(errand, pause_ns, |options| Request::Cluster(ClusterAsk { options }));
+    }
+
+    fn put_question(
+        &mut self,
+        errand: u32,
+        pause_ns: u64,
+        request: impl FnOnce(RequestOptions) -> Request,
+    ) {
+        let state = &mut self.errands[errand as usize];
+        state.question += 1;
+        let question = Question { errand, number: state.question };
+        let operation = OperationId(u128::from(errand) << 32 | u128::from(question.number));
+        let options = RequestOptions { deadline_ms: DEADLINE_MS, ..RequestOptions::new(operation) };
+        let delay_ns = pause_ns + state.pause.exponential(50_000, 300_000);
+        self.after(delay_ns, Happening::Order { question, request: request(options) });
+    }
+
+    fn is_open(&self, question: Question) -> bool {
+        let errand = &self.errands[question.errand as usize];
+        !errand.is_over && errand.question == question.number
+    }
+
+    /// An operator's request reaches its node, if that runs.
+    pub(super) fn arrive_order(&mut self, question: Question, request: Request) {
+        let number = self.errands[question.errand as usize].operator.node;
+        if !self.nodes[usize::from(number)].is_awake() {
+            return self.ask_elsewhere(question);
+        }
+        if self.epoch_of(number).number < self.view.epoch.number {
+            self.reached.mark(Rare::OperatorAtLaggingNode);
+        }
+        let request_id = u64::from(question.errand) << 32 | u64::from(question.number);
+        self.feed(number, Input::Client { client: OPERATORS, request_id, request });
+        let patience_ns = u64::from(DEADLINE_MS + 100) * 1_000_000;
+        self.after(patience_ns, Happening::Unheard { question });
+    }
+
+    /// The question has failed, unless it was answered.
+    pub(super) fn ask_elsewhere(&mut self, question: Question) {
+        if !self.is_open(question) {
+            return;
+        }
+        let errand = &mut self.errands[question.errand as usize];
+        errand.is_over = errand.operator.retries == 0 || self.healed && !errand.is_last;
+        if !errand.is_over {
+            errand.operator.retries -= 1;
+            errand.operator.node = (errand.operator.node + 1) % self.plan.topology.nodes;
+            let pause_ns = errand.pause.exponential(0, PAUSE_NS);
+            self.ask_cluster(question.errand, pause_ns);
+        }
+    }
+
+    /// A node answers an operator.
+    pub(super) fn answer_operator(&mut self, number: u16, request_id: u64, response: Response) {
+        let question = Question { errand: (request_id >> 32) as u32, number: request_id as u32 };
+        if !self.is_open(question) {
+            return;
+        }
+        let step = match response {
+            Response::Cluster(cluster) => self.order_of(question.errand, &cluster),
+            Response::Error { error } => {
+                if matches!(error, RequestError::ChangeRefused { .. }) {
+                    self.reached.mark(Rare::ChangeRefused);
+                }
+                self.log(Some(number), None, || format!("tells an operator: {error}"));
+                return self.ask_elsewhere(question);
+            }
+            _ => None,
+        };
+        match step {
+            Some(step) => self.put_question(question.errand, 0, |options| {
+                Request::Change(ChangeAsk { step, options })
+            }),
+            None => self.errands[question.errand as usize].is_over = true,
+        }
+    }
+
+    /// The order for an errand in this cluster; none if there is nothing to do.
+    fn order_of(&self, errand: u32, cluster: &ClusterDone) -> Option<ChangeStep> {
+        Some(match &self.errands[errand as usize].operator.step {
+            Step::Move(wanted) => {
+                let layout = rmp_serde::to_vec(&self.plan_layout(wanted, cluster)?).ok()?;
+                ChangeStep::Move { layout: layout.into() }
+            }
+            Step::Cancel => ChangeStep::Cancel,
+            Step::Lose { lost, anew, .. } => {
+                ChangeStep::Lose { nodes: vec![self.nodes[usize::from(*lost)].id], anew: *anew }
+            }
+        })
+    }
+
+    /// The next layout, if it has other members than the present one, and any.
+    fn plan_layout(&self, wanted: &Move, cluster: &ClusterDone) -> Option<Layout> {
+        let present: Layout = rmp_serde::from_slice(&cluster.layout).expect("a layout was sent");
+        let staying = cluster.members.iter().filter(|member| member.state == MemberState::Member);
+        let member = |id| {
+            let number = self.number_of(id);
+            let joins = wanted.join.contains(&number).then(|| Member::new(id));
+            let mut member = present.member(id).cloned().or(joins)?;
+            for (_, weight) in wanted.weights.iter().filter(|(node, _)| *node == number) {
+                member.weight = Weight::new(*weight).unwrap_or(member.weight);
+            }
+            for (_, zone) in wanted.zones.iter().filter(|(node, _)| *node == number) {
+                member.zone = Zone::try_from(format!("z{zone}")).expect("the name is valid");
+            }
+            (!wanted.leave.contains(&number) && !self.harm.doomed.contains(&number))
+                .then_some(member)
+        };
+        let members: Vec<Member> = staying.filter_map(|one| member(one.id)).collect();
+        if members == present.members() {
+            return None;
+        }
+        let input = LayoutInput {
+            lineage: cluster.lineage,
+            version: cluster.next_version,
+            partitions: present.partitions(),
+            classes: present.classes().collect(),
+            members,
+        };
+        // A replacement gives one member's places to its heir.
+        let id = |number: u16| self.nodes[usize::from(number)].id;
+        let inherited = match (&wanted.leave[..], &wanted.join[..]) {
+            ([member], [heir]) => present.with_heir(id(*member), id(*heir)),
+            _ => None,
+        };
+        Layout::plan(input, Some(inherited.as_ref().unwrap_or(&present))).ok()
+    }
+
+    /// The last operator looks at the cluster, so many seconds after healing.
+    pub(super) fn settle(&mut self, seconds: u64) {
+        let mut staying = self.present();
+        staying.retain(|node| !self.harm.doomed.contains(node));
+        let epochs = staying.iter().map(|node| self.epoch_of(*node));
+        let Some(newest) = epochs.max_by_key(|epoch| epoch.number).cloned() else { return };
+        staying.retain(|node| !self.is_gone(&newest, *node));
+        let step = self.last_step(&newest);
+        let standing = |node: &u16| {
+            let (epoch, kept) = (self.epoch_of(*node), &self.nodes[usize::from(*node)].kept);
+            let is_voting = kept.as_ref().is_some_and(|kept| kept.vote.accepted.is_some());
+            let rests = epoch.is_resting() && epoch.leaving.is_empty() && step.is_none();
+            Standing { node: *node, epoch: epoch.number, rests: rests && !is_voting }
+        };
+        let standings: Vec<Standing> = staying.iter().map(standing).collect();
+        let judgement = p10_epochs::check_settled(newest.number, &standings);
+        let is_busy = self.errands.iter().any(|errand| !errand.is_over);
+        if judgement.is_ok() && !is_busy {
+            return self.end_settling(&newest);
+        }
+        if seconds >= limits::SETTLE_WITHIN_S {
+            return self.report(judgement, None, None);
+        }
+        if let Some(step) = step.filter(|_| !is_busy) {
+            let node = staying[seconds as usize % staying.len()];
+            self.log(None, None, || format!("the last operator: {step:?}"));
+            self.send_out(Operator { node, step, retries: 0 }, true);
+        }
+        self.after(SECOND_NS, Happening::Settle { seconds: seconds + 1 });
+    }
+
+    /// What only an operator can do for a cluster in this epoch.
+    fn last_step(&self, epoch: &Epoch) -> Option<Step> {
+        if let Some(lost) = self.harm.doomed.iter().find(|node| !self.is_gone(epoch, **node)) {
+            return Some(Step::Lose { lost: *lost, anew: self.harm.is_anew, back_us: None });
+        }
+        if epoch.is_stuck() {
+            return Some(Step::Cancel);
+        }
+        let has_lost = epoch.layout.members().iter().any(|member| epoch.gone.contains(&member.id));
+        (has_lost && epoch.is_resting()).then(|| Step::Move(Move::default()))
+    }
+
+    /// The cluster rests in this epoch. Whoever is gone, and has not heard of it, is switched off.
+    fn end_settling(&mut self, epoch: &Arc<Epoch>) {
+        self.follow(epoch);
+        for node in &epoch.gone {
+            self.switch_off(self.number_of(*node));
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! What is judged only where owners change: the rows in which a write has its copies, the epoch in which a question is answered, and
+//! the removal of what was handed over.
+
+use std::collections::BTreeMap;
+
+use kvorum_node::epoch::Epoch;
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
+use kvorum_protocol::RequestError;
+
+use super::World;
+use crate::bits::Bits;
+use crate::checkers::p11_transitions::{self, Row};
+use crate::checkers::{p9_hints, p10_epochs};
+use crate::holders::Shelf;
+use crate::oracle::WriteId;
+use crate::reached::Rare;
+
+/// The epochs in which things were asked and done.
+#[derive(Debug, Default)]
+pub(super) struct Transitions {
+    /// The latest epoch in which a machine has asked a node anything: by the node, the asker, and the machine's token.
+    asked_in: BTreeMap<(u16, u16, u64), u64>,
+    /// The earliest epoch in which each write was minted.
+    minted_in: BTreeMap<WriteId, u64>,
+    /// Writes that a node has minted in an epoch which it had left before it was wiped.
+    pub(super) fallen_back: Bits,
+}
+
+/// Whether a message answers a question about records.
+const fn serves(message: &PeerMessage) -> bool {
+    matches!(
+        message,
+        PeerMessage::Replicated { .. }
+            | PeerMessage::Fetched { .. }
+            | PeerMessage::Scanned { .. }
+            | PeerMessage::Delivered { .. }
+            | PeerMessage::Answered { .. }
+            | PeerMessage::Lacking { .. }
+    )
+}
+
+impl World {
+    /// Notes the epoch of a message that arrives.
+    pub(super) fn note_asked(&mut self, number: u16, from: u16, frame: &PeerFrame) {
+        if !self.epochs.may_change || serves(&frame.message) || !frame.message.is_of_epoch() {
+            return;
+        }
+        if frame.epoch < self.epoch_of(number).number {
+            self.reached.mark(Rare::EarlierEpochRefused);
+        }
+        let asked_in = self.transitions.asked_in.entry((number, from, frame.token)).or_default();
+        *asked_in = frame.epoch.max(*asked_in);
+    }
+
+    /// Judges a message that is sent.
+    pub(super) fn judge_served(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+        let asked_in = self.transitions.asked_in.get(&(number, to, frame.token));
+        if let Some(asked_in) = asked_in.filter(|_| serves(&frame.message)) {
+            let judgement = p11_transitions::check_served(*asked_in, self.epoch_of(number).number);
+            self.report(judgement, Some(number), None);
+        }
+    }
+
+    /// Notes the epoch of a mint.
+    pub(super) fn note_minted_in(&mut self, number: u16, write: WriteId) {
+        let epoch = self.epoch_of(number).number;
+        let earliest = self.transitions.minted_in.entry(write).or_insert(epoch);
+        *earliest = epoch.min(*earliest);
+        if self.has_fallen_back(number) {
+            self.transitions.fallen_back.insert(write as usize);
+        }
+    }
+
+    /// The rows of a key in an epoch, for a request with this quorum.
+    pub(super) fn rows_in(&self, epoch: &Epoch, key: u16, quorum: u8) -> Vec<Row> {
+        let old = self.row(&epoch.layout, key).0;
+        let needed = usize::from(quorum).min(old.len());
+        let Some(target) = epoch.target() else { return vec![Row { owners: old, needed }] };
+        // Old owners that are gone are done without, while new ones take their place.
+        let (old, new) = (self.left_of(epoch, &epoch.layout, key), self.row(target, key).0);
+        [old, new].map(|owners| Row { needed: needed.min(owners.len()), owners }).into()
+    }
+
+    /// The epochs from this one on that some node has acted by: a request that began in it is answered by one of them.
+    pub(super) fn epochs_since(&self, number: u64) -> impl Iterator<Item = &Epoch> {
+        let newest = self.view.epoch.number.max(number);
+        self.epochs.chosen.range(number..=newest).map(|(_, epoch)| &**epoch)
+    }
+
+    /// Judges the copies of a write that is acknowledged.
+    pub(super) fn judge_rows(&mut self, number: u16, write: WriteId) {
+        let minted_in = self.transitions.minted_in.get(&write).filter(|_| self.epochs.may_change);
+        let (Some(row), Some(minted_in)) = (self.history.row(write), minted_in) else { return };
+        let (key, oracle) = (row.key, &self.oracle[usize::from(row.key)]);
+        let nodes_with = |shelf| -> Vec<u16> {
+            let has =
+                |node: &u16| oracle.write_is_in(write, &self.holders.ever_on(*node, key, shelf));
+            (0..self.plan.topology.nodes).filter(has).collect()
+        };
+        let (owners, fallbacks) = (nodes_with(Shelf::Owned), nodes_with(Shelf::Hinted).len());
+        let judgements = self.epochs_since(*minted_in).map(|epoch| {
+            let rows = self.rows_in(epoch, key, row.quorum);
+            p11_transitions::check_acknowledged(write, &rows, &owners, fallbacks).map(|()| rows)
+        });
+        match judgements.reduce(Result::or) {
+            Some(Ok(rows)) if rows.first() != rows.last() => {
+                self.reached.mark(Rare::AcknowledgedInBothRows);
+            }
+            Some(Err(violation)) => self.report(Err(violation), Some(number), Some(key)),
+            _ => {}
+        }
+    }
+
+    /// Judges a write that began in an epoch and fails for want of copies, by the nodes that its error blames.
+    pub(super) fn judge_refusal(&mut self, write: WriteId, began_in: u64, error: &RequestError) {
+        let (RequestError::Unavailable { causes, .. } | RequestError::AppliedBelowW { causes, .. }) =
+            error.of_attempt()
+        else {
+            return;
+        };
+        let Some(row) = self.history.row(write).filter(|row| row.write) else { return };
+        let blamed: Vec<u16> = causes.iter().map(|cause| self.number_of(cause.node)).collect();
+        let key = row.key;
+        let judgements = self.epochs_since(began_in).map(|epoch| match epoch.former() {
+            Some(_) => p11_transitions::check_refused(
+                write,
+                &self.rows_in(epoch, key, row.quorum)[0],
+                &blamed,
+            ),
+            None => Ok(()),
+        });
+        let judgement = judgements.reduce(Result::or).unwrap_or(Ok(()));
+        self.report(judgement, None, Some(key));
+    }
+
+    /// A node has durably removed what it had handed over to these owners.
+    pub(super) fn judge_handed(&mut self, (number, key, shelf): (u16, u16, Shelf), owners: &[u16]) {
+        let (oracle, held) =
+            (&self.oracle[usize::from(key)], self.holders.now_on(number, key, shelf));
+        let given = |owner: &u16| (*owner, oracle.with_reclaimed(self.holders.given(*owner, key)));
+        let judgement = match shelf {
+            Shelf::Owned => {
+                self.reached.mark(Rare::StrayHandedOver);
+                p10_epochs::check_released(
+                    oracle,
+                    &held,
+                    &owners.iter().map(given).collect::<Vec<_>>(),
+                )
+            }
+            Shelf::Hinted => {
+                self.reached.mark(Rare::HintReaddressed);
+                // A fallback that has become an owner keeps the copy.
+                let takers = if owners.contains(&number) { &[number][..] } else { owners };
+                takers.iter().map(given).try_for_each(|(owner, given)| {
+                    p9_hints::check_forgotten(oracle, &held, &given, owner)
+                })
+            }
+        };
+        self.report(judgement, Some(number), Some(key));
+    }
+}
