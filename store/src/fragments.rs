@@ -159,6 +159,13 @@ pub enum FragmentJob {
         /// Reaches to another one, or to the end of the piece's fragment.
         length: u32,
     },
+    /// Read all that another worker needs to write the fragment of one piece.
+    Export {
+        /// The fragment.
+        name: FragmentName,
+        /// The piece's place in its part, from 0.
+        piece: u32,
+    },
     /// Say what sealed fragments are of.
     Describe {
         /// The fragments.
@@ -193,6 +200,19 @@ pub enum FragmentDone {
     Sealed(SealedFragment),
     /// The bytes, whose checksums fit.
     Read(Bytes),
+    /// The fragment of a piece, whose checksums fit, as in [`FragmentJob::Write`].
+    Exported {
+        /// Whose fragment it is.
+        head: FragmentHead,
+        /// The piece's place in its part, from 0.
+        piece: u32,
+        /// Bytes of the piece.
+        piece_length: u32,
+        /// The hash of the piece.
+        piece_hash: ContentHash,
+        /// The fragment of the piece.
+        bytes: Bytes,
+    },
     /// What each fragment is of.
     Described(Vec<(FragmentName, Result<SealedFragment, FragmentError>)>),
     /// The fragments under their new names, durably.

@@ -7,7 +7,7 @@ use kvorum_protocol::limits::CELL_BYTES;
 use super::format::{
     BLOCK_BYTES, Checked, HEAD_BYTES, PieceHead, Trailer, is_storable, piece_place,
 };
-use super::{FragmentError, FragmentHead, FragmentName, SealedFragment};
+use super::{FragmentDone, FragmentError, FragmentHead, FragmentName, SealedFragment};
 use crate::files::{File, Files};
 
 /// A sealed fragment whose head and trailer are sound.
@@ -64,6 +64,15 @@ impl<F: Files> Sealed<F> {
         let is_sound = bytes.len() == length as usize
             && cells.get(first..).is_some_and(|cells| cells.starts_with(&found));
         is_sound.then_some(bytes).ok_or(FragmentError::Damaged)
+    }
+
+    /// The fragment of one piece, with all that it was written with.
+    pub(super) fn export(self, piece: u32) -> Result<FragmentDone, FragmentError> {
+        let bytes = self.read(piece, 0, self.fragment_length(piece).unwrap_or_default())?;
+        let piece_hash = *self.pieces.get(piece as usize).ok_or(FragmentError::Damaged)?;
+        let SealedFragment { head, length, .. } = self.fragment;
+        let piece_length = head.coding.piece_length(length, piece);
+        Ok(FragmentDone::Exported { head, piece, piece_length, piece_hash, bytes })
     }
 
     /// Checks everything, and says how many bytes that were.

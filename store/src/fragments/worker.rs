@@ -56,6 +56,9 @@ impl<F: Files> FragmentWorker<F> {
                 let read = |sealed: Sealed<F>| sealed.read(piece, offset, length);
                 self.of_sealed(&name, read).map(FragmentDone::Read)
             }
+            FragmentJob::Export { name, piece } => {
+                self.of_sealed(&name, |sealed| sealed.export(piece))
+            }
             FragmentJob::Describe { names } => {
                 let describe = |name| (name, self.of_sealed(&name, |sealed| Ok(sealed.fragment)));
                 Ok(FragmentDone::Described(names.into_iter().map(describe).collect()))
