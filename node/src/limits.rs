@@ -297,6 +297,9 @@ pub const FRAGMENT_JOBS: usize = 256;
 /// Uploads of which is remembered where their fragments lie.
 pub const LOCATED_UPLOADS: usize = 64;
 
+/// How long it is believed where they lie, in milliseconds: readers find fragments that have moved without a detour after that.
+pub const LOCATED_MS: u64 = 60_000;
+
 /// How long it may take to find out what became of an upload, in milliseconds.
 pub const JUDGE_DEADLINE_MS: u32 = 5_000;
 
@@ -321,6 +324,19 @@ pub const RECORDS_TO_PRUNE: usize = 1_000;
 
 /// How long a fragment stays that nobody goes on writing, in milliseconds: longer than a slow client takes for a piece.
 pub const UNSEALED_MS: u64 = 10 * 60 * 1_000;
+
+/// The same on a node that leaves, which waits for it. A client that is slower sends its part again, to other nodes.
+pub const LEAVING_UNSEALED_MS: u64 = 15_000;
+
+/// How long a node may take to write a piece, or to seal or check a fragment, that is handed over to it, in milliseconds. It may be resting for
+/// small requests.
+pub const HAND_OVER_MS: u64 = 30_000;
+
+/// How soon fragments that have not followed a change of the layout are looked at again at first, in milliseconds.
+pub const AGAIN_MS: u64 = 250;
+
+/// How often a node looks who holds what of an upload in one visit: before its work, for what can be dropped after that, and to see it done.
+pub const TEND_LOOKS: u32 = 3;
 
 /// Uploads that a node is told to look after next, and has not begun with. More are left to its rounds.
 pub const ORDERED_UPLOADS: usize = 64;

@@ -10,8 +10,8 @@ use kvorum_ring::NodeId;
 use kvorum_store::{FragmentHead, FragmentName};
 
 use super::message::{BulkMessage, FragmentWrite, UploadName};
+use super::spread::Move;
 use super::task::{Progress, Question, Task, Turn};
-use super::tend::Move;
 use crate::engine::Verdict;
 use crate::engine::planted::Planted;
 
@@ -62,6 +62,7 @@ impl Mend {
         let (piece, piece_length) = (self.pieces.len() as u32, bytes.len() as u32);
         let piece_hash = ContentHash::of_piece(bytes);
         self.pieces.push(piece_hash);
+        self.moves.retain(|(_, node)| turn.reaches(*node));
         for (index, node) in self.moves.clone() {
             let (key, upload, number) = (self.key.clone(), self.upload, self.number);
             let head = FragmentHead { key, upload, part, number, partition, coding, index };
@@ -69,7 +70,7 @@ impl Mend {
             let write = FragmentWrite { head, piece, piece_length, piece_hash, bytes };
             turn.ask(node, index.into(), BulkMessage::Write(write));
         }
-        Progress::Waiting
+        if self.moves.is_empty() { Progress::Done } else { Progress::Waiting }
     }
 
     fn seal(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -102,6 +103,7 @@ impl Task for Mend {
             Verdict::Value { manifest, .. } if manifest.parts.contains(&self.part) => {
                 self.go_on(turn)
             }
+            Verdict::Open => self.go_on(turn),
             _ => Progress::Done,
         }
     }

@@ -111,6 +111,20 @@ wire_enum! {
         },
         /// The same as [`BulkMessage::Find`], and look after what you hold of the upload next.
         7 = Tend(upload: UploadName),
+        /// Read the fragment of a piece, so that it can be written elsewhere. A node asks this of itself.
+        8 = Export {
+            /// Which fragment.
+            name: FragmentName,
+            /// Of which piece.
+            piece: u32,
+        },
+        /// Do you have a sound fragment, and keep it? Whoever asks is about to drop its own.
+        9 = Vouch {
+            /// Which.
+            name: FragmentName,
+            /// Say no if you hold more than so many of its part.
+            most: u8,
+        },
         /// The fragment of the piece is written, and not durable yet.
         20 = Written,
         /// The fragment is durable.
@@ -134,6 +148,10 @@ wire_enum! {
         },
         /// The other upload has them.
         25 = Shared,
+        /// The fragment of the piece.
+        26 = Exported(write: FragmentWrite),
+        /// The fragment is sound and durable, and is given up only when another node has vouched for it later.
+        27 = Vouched,
         /// It was not done, and nothing was changed.
         30 = Refused {
             /// Why.
@@ -176,6 +194,13 @@ wire_struct! {
         pub key: KeyHash,
         /// The upload.
         pub upload: Actor,
+    }
+}
+
+impl UploadName {
+    /// The one that a fragment belongs to.
+    pub(super) fn of(name: &FragmentName) -> UploadName {
+        UploadName { key: name.key, upload: name.upload }
     }
 }
 
@@ -234,6 +259,8 @@ wire_enum! {
         5 = Mismatch,
         /// It has too much to do.
         6 = Overloaded,
+        /// It leaves the cluster and takes nothing new, or is giving this fragment up.
+        7 = Leaving,
     } else {
         /// A reason that a later version added.
         Other
@@ -244,7 +271,7 @@ impl Refusal {
     /// The same as clients are told it of an owner.
     pub(super) fn cause(self) -> OwnerCause {
         match self {
-            Refusal::Unreachable => OwnerCause::Unreachable,
+            Refusal::Unreachable | Refusal::Leaving => OwnerCause::Unreachable,
             Refusal::Full => OwnerCause::DiskFull,
             Refusal::Missing | Refusal::Damaged | Refusal::Mismatch => OwnerCause::Damaged,
             Refusal::Overloaded | Refusal::Other(_) => OwnerCause::Overloaded,

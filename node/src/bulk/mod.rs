@@ -5,8 +5,13 @@
 //! nothing: what happens comes in through [`Bulk::handle`], what it wants done goes out through [`Bulk::poll_effect`].
 //!
 //! It decides nothing about records. Where it has to know whether a value still stands, it asks the engine, like a client.
+//!
+//! Readers ask all members where fragments lie, so it does not matter to them which layout put them there. When the layout changes, fragments
+//! follow in the background (`tend.rs`), and the engine is told how many are left.
 
+mod chores;
 mod direct;
+mod hand;
 mod holder;
 mod located;
 mod mend;
@@ -17,9 +22,11 @@ mod range;
 mod repair;
 mod round;
 mod scrub;
+mod spread;
 mod store;
 mod task;
 mod tend;
+mod unsettled;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,9 +38,10 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{PartPlace, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
-use kvorum_store::{FragmentDone, FragmentJob, FragmentName, Now};
+use kvorum_store::{FragmentDone, FragmentHead, FragmentJob, FragmentName, Now};
 
 pub use message::{BulkFrame, BulkMessage, Refusal};
+pub use place::row;
 
 use crate::bulk::direct::{Locate, StoreFragment};
 use crate::bulk::holder::{Asker, Holder, Reaction};
@@ -47,7 +55,7 @@ use crate::bulk::store::{SealAll, StorePiece};
 use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn};
 use crate::bulk::tend::Tend;
 use crate::engine::planted::Planted;
-use crate::engine::{ClientId, ClusterView, Judged, Verdict};
+use crate::engine::{ClientId, ClusterView, Input, Judged, Verdict};
 use crate::limits;
 
 /// Settings.
@@ -67,6 +75,8 @@ pub struct BulkOptions {
     pub away_ms: u64,
     /// How long a fragment stays that nobody goes on writing, in milliseconds.
     pub unsealed_ms: u64,
+    /// How long a node may take for one step of a fragment that is handed over to it, in milliseconds.
+    pub hand_over_ms: u64,
     /// How much of what is held is read in a second to find damage; 0 for none.
     pub scrub_bytes_per_s: u64,
     /// How long after all of it began to be read that begins anew, in milliseconds.
@@ -85,6 +95,7 @@ impl Default for BulkOptions {
             round_ms: limits::ROUND_MS,
             away_ms: limits::HOLDER_AWAY_MS,
             unsealed_ms: limits::UNSEALED_MS,
+            hand_over_ms: limits::HAND_OVER_MS,
             scrub_bytes_per_s: SCRUB_BYTES_PER_S,
             scrub_every_ms: SCRUB_EVERY_MS,
             planted: None,
@@ -172,6 +183,8 @@ pub enum BulkEffect {
     },
     /// Have the engine find out what became of an upload.
     Judge(Judged),
+    /// Tell the engine what this node holds: at the start, and whenever any of it changes.
+    Fragments(FragmentCount),
     /// Send to a peer on the bulk connection.
     Send {
         /// The peer.
@@ -186,6 +199,23 @@ pub enum BulkEffect {
         /// What to do.
         what: FragmentJob,
     },
+}
+
+/// What a node holds, as in [`Input::Fragments`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FragmentCount {
+    /// That of the epoch by which they are counted.
+    pub since: u64,
+    /// Fragments that it has still to hand over, to see mended, or to look at.
+    pub to_move: u64,
+    /// Those that it holds or is writing. Of a node that leaves, 0 is final.
+    pub held: u64,
+}
+
+impl From<FragmentCount> for Input {
+    fn from(FragmentCount { since, to_move, held }: FragmentCount) -> Input {
+        Input::Fragments { since, to_move, held }
+    }
 }
 
 /// Random numbers, each a hash of the seed and its place.
@@ -256,6 +286,8 @@ pub struct Bulk {
     /// Bytes of what runs.
     bytes: usize,
     round: Round,
+    /// What the engine was told last.
+    told: Option<FragmentCount>,
     effects: VecDeque<BulkEffect>,
 }
 
@@ -271,8 +303,10 @@ impl Bulk {
         let mut draws = Draws { seed, drawn: 0 };
         // So an answer to an earlier run finds nobody.
         let next_task = draws.next() >> 1;
-        let holder = Holder::new(held, KeyHash(u128::from(draws.next()) << 64));
-        Bulk {
+        let mut holder = Holder::new(held, KeyHash(u128::from(draws.next()) << 64));
+        holder.doubt_all();
+        holder.set_leaving(is_leaving(&view, me));
+        let mut bulk = Bulk {
             me,
             options,
             view,
@@ -285,8 +319,12 @@ impl Bulk {
             alarms: BTreeSet::new(),
             bytes: 0,
             round: Round::default(),
+            told: None,
             effects: VecDeque::new(),
-        }
+        };
+        bulk.follow(Now::default());
+        bulk.tell_count();
+        bulk
     }
 
     /// Whether a request is for this machine, and not for the engine.
@@ -339,20 +377,17 @@ impl Bulk {
             BulkInput::PeerUp(node) => {
                 self.peers.rise(node);
                 self.round.hurry(now);
+                self.follow(now);
             }
             BulkInput::PeerDown(node) => self.lose(now, node),
-            BulkInput::Disk { job, done } => {
-                if let Some((asker, answer)) = self.holder.done(now, job, done, &self.options) {
-                    self.answer(now, asker, answer);
-                }
-            }
+            BulkInput::Disk { job, done } => self.finish_job(now, job, done),
             BulkInput::Answered { task, response } => {
                 self.turn(now, task, Event::Response(response));
             }
             BulkInput::Judged { task, verdict } => {
                 self.turn(now, task, Event::Verdict(verdict));
             }
-            BulkInput::View(view) => self.view = view,
+            BulkInput::View(view) => self.see(now, view),
             BulkInput::Tick => {}
         }
         while let Some((at_ns, task)) =
@@ -362,12 +397,77 @@ impl Bulk {
             self.turn(now, task, Event::Deadline);
         }
         if let Some(visit) = self.round.next(now, self.options.round_ms, &self.holder) {
-            self.start(now, Origin::Round, 0, Box::new(Tend::new(visit)), 0);
+            let tend = Tend::new(visit, self.view.epoch.number);
+            self.start(now, Origin::Round, 0, Box::new(tend), 0);
         }
         let scrubbed = self.holder.look_after(now, &self.options);
         for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
             self.effects.push_back(BulkEffect::Disk { job, what });
         }
+        self.tell_count();
+    }
+
+    fn tell_count(&mut self) {
+        let (to_move, held) = (self.holder.unsettled().fragments(), self.holder.relied_on());
+        let is_early = Planted::OffEarly.is_armed(self.options.planted);
+        let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
+        let count = FragmentCount { since: self.view.epoch.since, to_move, held };
+        if self.told.replace(count) != Some(count) {
+            self.effects.push_back(BulkEffect::Fragments(count));
+        }
+    }
+
+    /// Goes by another view from now on.
+    fn see(&mut self, now: Now, view: Arc<ClusterView>) {
+        let before = std::mem::replace(&mut self.view, Arc::clone(&view));
+        let (before, epoch) = (&before.epoch, &view.epoch);
+        self.holder.set_leaving(is_leaving(&view, self.me));
+        if before.layout.name() != epoch.layout.name() || before.gone != epoch.gone {
+            self.holder.doubt_all();
+            self.round.begin_anew();
+            self.located = Located::default();
+        }
+        if before.number != epoch.number {
+            self.told = None;
+            self.follow(now);
+        }
+        for node in epoch.gone.difference(&before.gone) {
+            self.lose(now, *node);
+        }
+    }
+
+    /// Where the layout has changed, somebody may be waiting for the fragments to follow.
+    fn follow(&mut self, now: Now) {
+        if self.view.epoch.number > 0 {
+            self.round.look_again(now);
+        }
+    }
+
+    fn finish_job(&mut self, now: Now, job: u64, done: FragmentDone) {
+        // These may have been placed by an earlier layout.
+        let doubted = match &done {
+            _ if self.view.epoch.number == 0 => Vec::new(),
+            FragmentDone::Sealed(fragment) if self.is_misplaced(&fragment.head) => {
+                vec![fragment.head.name()]
+            }
+            FragmentDone::Shared(names) => names.clone(),
+            _ => Vec::new(),
+        };
+        let answer = self.holder.done(now, job, done, &self.options);
+        for name in &doubted {
+            self.holder.doubt(name);
+            self.follow(now);
+        }
+        if let Some((asker, answer)) = answer {
+            self.answer(now, asker, answer);
+        }
+    }
+
+    /// Whether this node has more than its share of a part with one more fragment.
+    fn is_misplaced(&self, head: &FragmentHead) -> bool {
+        let row = row(&self.view, head.partition);
+        let files = spread::files(head.coding, row.len(), row.len());
+        !row.contains(&self.me) || self.holder.load(&head.name()) >= files.div_ceil(row.len())
     }
 
     /// Begins a request, or says why not.
@@ -606,6 +706,10 @@ impl Bulk {
             },
         }
     }
+}
+
+fn is_leaving(view: &ClusterView, node: NodeId) -> bool {
+    view.epoch.leaving.contains(&node) || view.epoch.gone.contains(&node)
 }
 
 fn tell(task: &mut dyn Task, turn: &mut Turn<'_>, event: Event) -> Progress {

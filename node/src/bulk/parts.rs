@@ -4,7 +4,8 @@
 //! same whenever it is repeated; two ends with different values would have one dot.
 //!
 //! A key may show a value only when the loss of any one node leaves enough of each of its parts. Holders that cannot be reached were counted when
-//! the part was sealed, and are believed to have kept what they had.
+//! the part was sealed, and are believed to have kept what they had. A fragment that is being handed over may be found at neither of its holders, so an
+//! end is refused only when they have said the same twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,11 +38,16 @@ pub(super) struct FindParts {
     wanted: Wanted,
     deadline_ns: u64,
     parts: Found,
+    /// What was found the time before.
+    earlier: Option<Found>,
+    /// The parts that were durable at any of these times.
+    durable: BTreeMap<(u32, PartId), Part>,
 }
 
 impl FindParts {
     pub(super) fn new(upload: UploadName, wanted: Wanted) -> FindParts {
-        FindParts { upload, wanted, deadline_ns: 0, parts: BTreeMap::new() }
+        let (parts, durable) = (BTreeMap::new(), BTreeMap::new());
+        FindParts { upload, wanted, deadline_ns: 0, parts, earlier: None, durable }
     }
 
     fn hear(&mut self, from: NodeId, held: HeldPart) {
@@ -53,15 +59,21 @@ impl FindParts {
         }
     }
 
-    /// Whether the loss of any one node leaves enough of a part.
+    /// Whether the loss of any one node leaves enough of a part. Where one node is all that is left, that it holds the part has to do.
     fn is_durable(turn: &Turn<'_>, part: &Part, found: &BTreeSet<(u8, NodeId)>) -> bool {
-        let away = row(turn.view, part.partition);
-        let away: Vec<NodeId> = away.into_iter().filter(|node| !turn.reaches(*node)).collect();
+        let (row, epoch) = (row(turn.view, part.partition), &turn.view.epoch);
+        // Another layout may have put them anywhere.
+        let members = turn.view.layout().members().iter().map(|member| &member.id);
+        let others = members.chain(&epoch.leaving).filter(|_| epoch.number > 0);
+        let others = others.filter(|node| !row.contains(node) && !epoch.gone.contains(node));
+        let away: Vec<NodeId> =
+            row.iter().chain(others).copied().filter(|node| !turn.reaches(*node)).collect();
         let indices: BTreeSet<u8> = found.iter().map(|(index, _)| *index).collect();
         let missing = (0..part.coding.fragments() as u8).filter(|index| !indices.contains(index));
         let mut held = found.clone();
         held.extend(missing.zip(away.iter().copied().cycle()));
-        indices.len() >= usize::from(part.coding.data) && is_safe(part.coding, &held)
+        indices.len() >= usize::from(part.coding.data)
+            && (row.len() == 1 || is_safe(part.coding, &held))
     }
 
     fn ask(&self, turn: &mut Turn<'_>, question: &BulkMessage) -> Progress {
@@ -72,27 +84,34 @@ impl FindParts {
     }
 
     /// Everybody has answered, or was waited for long enough.
-    fn conclude(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn conclude(&mut self, turn: &mut Turn<'_>, has_time: bool) -> Progress {
         if let Wanted::Take(_) = self.wanted {
             self.wanted = Wanted::List;
             return self.ask(turn, &BulkMessage::Describe(self.upload));
         }
-        self.parts.retain(|_, (part, found)| FindParts::is_durable(turn, part, found));
+        let found = std::mem::take(&mut self.parts);
+        let durable =
+            found.iter().filter(|(_, (part, held))| FindParts::is_durable(turn, part, held));
+        self.durable.extend(durable.map(|(place, (part, _))| (*place, *part)));
         match std::mem::replace(&mut self.wanted, Wanted::List) {
             Wanted::Take(_) | Wanted::List => {
-                let parts = self.parts.iter();
+                let parts = self.durable.iter();
                 let parts = parts
-                    .map(|((number, _), (part, _))| UploadedPart { number: *number, part: *part })
+                    .map(|((number, _), part)| UploadedPart { number: *number, part: *part })
                     .collect();
                 turn.answer(Response::UploadedParts(UploadedParts { parts }))
             }
             Wanted::Finish(finish) => {
                 let has = |(number, part): &(u32, &Part)| {
-                    self.parts.get(&(*number, part.id)).is_some_and(|(known, _)| known == *part)
+                    self.durable.get(&(*number, part.id)) == Some(*part)
                 };
                 let numbered = (0..).zip(&finish.parts);
                 let numbers: Vec<u32> =
                     numbered.filter(|part| !has(part)).map(|(number, _)| number).collect();
+                if !numbers.is_empty() && has_time && self.earlier.as_ref() != Some(&found) {
+                    (self.wanted, self.earlier) = (Wanted::Finish(finish), Some(found));
+                    return self.ask(turn, &BulkMessage::Describe(self.upload));
+                }
                 if !numbers.is_empty() {
                     return turn.fail(RequestError::PartsMissing { numbers });
                 }
@@ -123,11 +142,11 @@ impl Task for FindParts {
         if let BulkMessage::Described { parts, .. } = answer {
             parts.into_iter().for_each(|part| self.hear(from, part));
         }
-        if turn.open.is_empty() { self.conclude(turn) } else { Progress::Waiting }
+        if turn.open.is_empty() { self.conclude(turn, true) } else { Progress::Waiting }
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.give_up();
-        self.conclude(turn)
+        self.conclude(turn, false)
     }
 }

@@ -3,6 +3,9 @@
 //! A part names a partition, and its fragments lie on that partition's owners and fallbacks: six nodes, or all where there are fewer. Each of
 //! them holds as many as the others or one more, no matter which. A node that is away is left out, and the others take its share. So 4 + 2
 //! bears the loss of any one node wherever three can be reached, and of two where six can. With two nodes a part is mirrored.
+//!
+//! The layout is the one that is in force: while records are copied for another one, that may still be cancelled. So nothing is placed on a node
+//! that joins, leaves or holds no data.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +26,15 @@ const DRAWS: u32 = 16;
 /// Fragments that hold bytes, and computed ones, where three nodes or more can be reached.
 const SPREAD: (u8, u8) = (4, 2);
 
-/// The nodes that hold the fragments of a partition's parts.
-pub(super) fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
-    let preference = view.layout().preference(CLASS, partition);
-    preference.map_or(Vec::new(), |row| row.owners().chain(row.fallbacks()).collect())
+/// The nodes that hold the fragments of a partition's parts. Other members of the layout take the places of those that are gone.
+pub fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
+    let Some(preference) = view.layout().preference(CLASS, partition) else { return Vec::new() };
+    let members = view.layout().members();
+    let (before, behind) = members.split_at(partition.0 as usize % members.len().max(1));
+    let others = behind.iter().chain(before).map(|member| member.id);
+    let others = others.filter(|node| preference.nodes().all(|other| other != *node));
+    let nodes = preference.nodes().chain(others).filter(|node| !view.epoch.gone.contains(node));
+    nodes.take(preference.nodes().count()).collect()
 }
 
 /// Chooses where to store a part.
@@ -71,7 +79,12 @@ pub(super) fn place(turn: &mut Turn<'_>, number: u32) -> Result<PartPlace, Reque
 
 /// Whether a client's place can be one that a node gave it, of this release or a later one.
 pub(super) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
-    let is_member = |node: &NodeId| view.members.iter().any(|member| member.id == *node);
+    // Since the place was given some may have gone, and of those that have joined this node may know only the ids.
+    let is_member = |node: &NodeId| {
+        view.member(*node).is_some()
+            || view.epoch.gone.contains(node)
+            || view.layout().member(*node).is_some()
+    };
     place.coding.is_valid()
         && (place.number as usize) < bounds::PARTS
         && place.holders.len() == place.coding.fragments()

@@ -4,7 +4,8 @@
 //! of them has not answered for a while, or cannot, the same cells of other fragments are read, and what is missing is computed from any k.
 //!
 //! When too little is left, the value may have been replaced meanwhile, and its fragments dropped. So the key is read again, from a majority
-//! of its owners: only if they still hold the value, data are lost.
+//! of its owners: only if they still hold the value, data are lost. Or fragments are being handed over, and each was looked for at its new holder
+//! too early and at its old one too late. So the holders are asked until they say the same twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -85,6 +86,8 @@ pub(super) struct ReadRange {
     lacks_words: bool,
     /// Too little was found without them, so everybody is waited for.
     is_patient: bool,
+    /// Who held what of the part when they were asked last, and before that.
+    findings: [Option<BTreeSet<(u8, NodeId)>>; 2],
     refused: Vec<(NodeId, Refusal)>,
 }
 
@@ -102,6 +105,7 @@ impl ReadRange {
             is_fresh: false,
             lacks_words: false,
             is_patient: false,
+            findings: [None, None],
             refused: Vec::new(),
         }
     }
@@ -118,7 +122,7 @@ impl ReadRange {
 
     fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.is_fresh = true;
-        self.lacks_words = turn.reachable().len() < turn.view.members.len();
+        self.lacks_words = !turn.reaches_all();
         self.gathered.values_mut().for_each(|gathering| gathering.tried.clear());
         self.phase = Phase::Finding(Places::new());
         let question = BulkMessage::Find(self.upload());
@@ -140,9 +144,11 @@ impl ReadRange {
     fn found(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Phase::Finding(places) = &mut self.phase else { return Progress::Waiting };
         let places = Arc::new(std::mem::take(places));
+        let held = places.get(&self.range.part.id).into_iter().flatten().copied().collect();
+        self.findings = [Some(held), self.findings[0].take()];
         // Who was silent would never be asked for what it holds.
         if !self.refused.iter().any(is_away) {
-            turn.located.insert(self.upload(), Arc::clone(&places));
+            turn.located.insert(turn.now, self.upload(), Arc::clone(&places));
         }
         self.phase = Phase::Reading(places);
         self.read(turn)
@@ -303,7 +309,7 @@ impl Task for ReadRange {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.deadline_ns = *turn.alarm_ns;
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
-        match turn.located.get(self.upload()) {
+        match turn.located.get(turn.now, self.upload()) {
             Some(places) => {
                 self.phase = Phase::Reading(places);
                 self.read(turn)
@@ -337,6 +343,9 @@ impl Task for ReadRange {
                 let refusal = answer.refusal();
                 self.lacks_words |= matches!(refusal, Refusal::Unreachable | Refusal::Overloaded);
                 self.refused.push((from, refusal));
+                if refusal == Refusal::Missing {
+                    turn.located.forget(self.upload());
+                }
             }
         }
         match self.phase {
@@ -354,10 +363,10 @@ impl Task for ReadRange {
                     .values
                     .iter()
                     .any(|value| value.large.is_some() && value.dot.actor == upload);
-                let is_everybody_here =
-                    turn.view.members.iter().all(|member| turn.reaches(member.id));
+                let is_everybody_here = turn.reaches_all();
                 match holds {
                     false => RequestError::Replaced,
+                    true if self.findings[0] != self.findings[1] => return self.find(turn),
                     true if is_everybody_here && !self.lacks_words => RequestError::Damaged,
                     true if is_everybody_here && !self.is_patient => {
                         self.is_patient = true;

@@ -6,10 +6,14 @@
 //!
 //! Of each margin only the first and the last upload are noted, and all between them are looked at again. That takes the same memory for any
 //! number of values, and a look costs little beside mending a part. What could not be mended waits until a round notes it again.
+//!
+//! Another layout begins a round at once. Somebody waits for the end of what follows, so when nothing else is to do, the uploads that are still
+//! [unsettled](super::unsettled) are looked at again: soon while they become fewer, and ever more rarely when not.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use kvorum_store::Now;
+use kvorum_store::clock::NS_PER_MS;
 
 use super::holder::Holder;
 use super::message::UploadName;
@@ -32,6 +36,18 @@ pub(super) struct Visit {
     pub(super) mends: Option<Margin>,
 }
 
+/// The looks at what is unsettled.
+#[derive(Clone, Copy, Debug)]
+struct Again {
+    /// The upload that was looked at last, while they are under way.
+    last: Option<UploadName>,
+    /// When they go on, or began.
+    at_ns: u64,
+    /// The rest before these, and the fragments that were unsettled when it began.
+    rest_ms: u64,
+    fragments: u64,
+}
+
 /// See the module's page.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Round {
@@ -47,13 +63,16 @@ pub(super) struct Round {
     ordered: VecDeque<UploadName>,
     /// For each margin the next upload to visit, and the last one.
     put_off: BTreeMap<Margin, (UploadName, UploadName)>,
+    /// None while it is left to the rounds.
+    again: Option<Again>,
 }
 
 impl Round {
     /// When the next visit is due, in monotonic nanoseconds, if none is under way.
     pub(super) fn next_ns(&self) -> Option<u64> {
         let is_idle = self.ordered.is_empty() && self.put_off.is_empty();
-        (!self.is_busy).then_some(if is_idle { self.next_ns } else { 0 })
+        let next_ns = self.again.map_or(self.next_ns, |again| again.at_ns.min(self.next_ns));
+        (!self.is_busy).then_some(if is_idle { next_ns } else { 0 })
     }
 
     /// The visit to make now.
@@ -65,7 +84,8 @@ impl Round {
         let ordered = self.ordered.pop_front().map(|upload| Visit { upload, mends });
         let visit = ordered
             .or_else(|| self.next_of_round(now, every_ms, holder))
-            .or_else(|| self.next_put_off(holder));
+            .or_else(|| self.next_put_off(holder))
+            .or_else(|| self.next_again(now, every_ms, holder));
         self.is_busy = visit.is_some();
         visit
     }
@@ -95,6 +115,40 @@ impl Round {
             self.put_off.insert(margin, (next, last));
         }
         Some(Visit { upload, mends: Some(margin) })
+    }
+
+    fn next_again(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
+        let again = self.again.as_mut().filter(|again| again.at_ns <= now.mono_ns)?;
+        if again.last.is_none() {
+            again.at_ns = now.mono_ns;
+        }
+        again.last = holder.unsettled().next(again.last);
+        if let Some(upload) = again.last {
+            return Some(Visit { upload, mends: Some(Margin::Whole) });
+        }
+        let fragments = holder.unsettled().fragments();
+        let has_gained = fragments < std::mem::replace(&mut again.fragments, fragments);
+        again.rest_ms = if has_gained { limits::AGAIN_MS } else { again.rest_ms.saturating_mul(2) };
+        let took_ms = (now.mono_ns - again.at_ns) / NS_PER_MS;
+        again.at_ns = now.after_ms(again.rest_ms.max(took_ms.min(every_ms)));
+        if fragments == 0 || again.rest_ms >= every_ms {
+            self.again = None;
+        }
+        None
+    }
+
+    /// What is unsettled is looked at again soon.
+    pub(super) fn look_again(&mut self, now: Now) {
+        let (rest_ms, at_ns) = (limits::AGAIN_MS, now.after_ms(limits::AGAIN_MS));
+        let fresh = Again { last: None, at_ns, rest_ms, fragments: u64::MAX };
+        let again = self.again.get_or_insert(fresh);
+        *again = Again { last: again.last, at_ns: again.at_ns.min(at_ns), ..fresh };
+    }
+
+    /// Everything may belong elsewhere: a round begins now, in the place of one that is under way.
+    pub(super) fn begin_anew(&mut self) {
+        (self.last, self.next_ns) = (None, 0);
+        self.put_off.clear();
     }
 
     /// A part of this upload is to be mended when its turn has come. Visits never turn back, or parts that fail again and again would keep

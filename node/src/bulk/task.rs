@@ -121,7 +121,7 @@ impl Turn<'_> {
 
     /// Whether a node can be asked.
     pub(super) fn reaches(&self, node: NodeId) -> bool {
-        node == self.me || self.peers.up.contains(&node)
+        node == self.me || self.peers.up.contains(&node) && !self.view.epoch.gone.contains(&node)
     }
 
     /// The members that can be asked, this node among them.
@@ -130,9 +130,19 @@ impl Turn<'_> {
         members.filter(|node| self.reaches(*node)).collect()
     }
 
+    /// Whether everybody who may hold fragments can be asked, also those of the layout of whom nothing else is known yet.
+    pub(super) fn reaches_all(&self) -> bool {
+        let is_here = |node: NodeId| {
+            let is_member = self.view.member(node).is_some();
+            self.view.epoch.gone.contains(&node) || is_member && self.reaches(node)
+        };
+        self.view.members.iter().all(|member| is_here(member.id))
+            && self.view.layout().members().iter().all(|member| is_here(member.id))
+    }
+
     /// Takes note of what a refusal says about later questions.
     pub(super) fn hear(&mut self, node: NodeId, refusal: Refusal) {
-        if refusal == Refusal::Full {
+        if matches!(refusal, Refusal::Full | Refusal::Leaving) {
             self.peers.avoid(node, self.now.after_ms(self.options.avoid_ms));
         }
     }
@@ -176,7 +186,7 @@ impl Turn<'_> {
 pub(super) struct Holders {
     /// Those that can be reached.
     pub(super) up: BTreeSet<NodeId>,
-    /// Those that are asked last, because they were full or silent, and until when, in monotonic nanoseconds.
+    /// Those that are asked last, because they were full, silent or leaving, and until when, in monotonic nanoseconds.
     avoided: BTreeMap<NodeId, u64>,
     /// Since when the others are away.
     away: BTreeMap<NodeId, u64>,

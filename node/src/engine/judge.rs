@@ -19,12 +19,21 @@
 //! - Fallbacks before owners: what one hands over meanwhile is found at the owner.
 //! - A refilling owner does not know what it has lost.
 //! - An aborted upload may have ended with a value at the same time. So the owners first forget it together, in a round that reclaims.
+//!
+//! And while the layout changes:
+//!
+//! - Words are of one epoch. A later one ends the question.
+//! - Where two layouts serve, either may be the one that stays. So it takes a majority of the owners by each.
+//! - Records are on their way, and may have left the one who is asked next for the one who was asked before. So nothing rests on what
+//!   *everybody* says until the change is over.
+//! - Owners that are gone are not asked. They lower a majority only where fewer are left than it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::TaskKind;
 use kvorum_protocol::{Actor, Dot, EncodedSet, Large, Manifest, RecordKey, Space};
 use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
@@ -68,8 +77,12 @@ pub enum Verdict {
     Replaced,
     /// Nobody has heard of it, or everybody has forgotten it: nobody needs its parts.
     Unknown,
-    /// Too few nodes could be asked, or it was aborted and may still end somewhere. Ask again later.
+    /// It was aborted and may still end somewhere, or too few owners hold that it was replaced. Keep its parts, and mend none.
+    Ending,
+    /// Too few nodes could be asked, or the layout is changing. Ask again later.
     Unsure,
+    /// Nothing was found out, and the work must not begin: it is paused, or the epoch has changed. Ask again.
+    Postponed,
 }
 
 /// Uploads of which nobody can say what became of them before certain nodes are back.
@@ -142,6 +155,8 @@ struct Judge {
     words: BTreeMap<NodeId, Word>,
     /// Somebody has not answered, or went away after it had.
     lacks_words: bool,
+    /// When it was asked, in monotonic nanoseconds.
+    asked_ns: u64,
 }
 
 impl Engine {
@@ -153,6 +168,7 @@ impl Engine {
             awaited: BTreeSet::new(),
             words: BTreeMap::new(),
             lacks_words: false,
+            asked_ns: now.mono_ns,
         };
         self.start(now, Box::new(judge), None, Kind::Exchange);
     }
@@ -161,12 +177,13 @@ impl Engine {
 impl Judge {
     fn end(&self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
         let RecordKey { class, partition, .. } = self.judged.key;
-        if verdict == Verdict::Unsure && self.words.values().any(|word| *word == Word::Ended) {
+        let is_undecided = matches!(verdict, Verdict::Unsure | Verdict::Ending);
+        if is_undecided && self.words.values().any(|word| *word == Word::Ended) {
             self.have_pruned(turn);
         }
-        let mut away = match verdict {
-            Verdict::Unsure => turn.view.owners(class, partition),
-            _ => Owners::new(),
+        let mut away = match is_undecided {
+            true => turn.view.owners(class, partition),
+            false => Owners::new(),
         };
         if !away.is_empty() {
             away.extend(turn.view.fallbacks(class, partition));
@@ -174,6 +191,12 @@ impl Judge {
         away.retain(|node| !turn.reaches(*node));
         turn.undecided.note(self.judged.upload, &away);
         turn.effects.push_back(Effect::Judged { number: self.judged.number, verdict });
+        Progress::Done
+    }
+
+    fn postpone(&self, turn: &mut Turn<'_>) -> Progress {
+        let (number, verdict) = (self.judged.number, Verdict::Postponed);
+        turn.effects.push_back(Effect::Judged { number, verdict });
         Progress::Done
     }
 
@@ -192,6 +215,12 @@ impl Judge {
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (kind, bytes) = self.judged.work;
         if let Err(at_ns) = turn.begin_step(kind, None) {
+            // Whoever asks does one thing at a time, and may have something more urgent than a move.
+            let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
+            let is_held_up = kind == TaskKind::Moves && turn.scheduler.is_paused(kind);
+            if is_held_up && waited_ms >= limits::JUDGE_DEADLINE_MS.into() {
+                return self.postpone(turn);
+            }
             turn.wake_at(at_ns);
             return Progress::Waiting;
         }
@@ -287,27 +316,40 @@ impl Judge {
 
     /// What the owners' words mean. `None` if the fallbacks have to be asked, too.
     fn verdict(&self, turn: &Turn<'_>) -> Option<Verdict> {
-        let RecordKey { class, partition, .. } = self.judged.key;
-        let owners = turn.view.owners(class, partition).len();
-        let replaced = self.words.values().filter(|word| **word == Word::Replaced).count();
-        let needed = if turn.has_planted(Planted::OneWordDrops) { 1 } else { owners / 2 + 1 };
-        if replaced >= needed {
+        if self.is_replaced(turn) {
             return Some(Verdict::Replaced);
         }
         // A merge of all that is known: replaced somewhere is replaced everywhere, though not durably yet.
-        let has_ended = replaced > 0 || self.words.values().any(|word| *word == Word::Ended);
+        if self.words.values().any(|word| matches!(word, Word::Replaced | Word::Ended)) {
+            return Some(Verdict::Ending);
+        }
+        let is_resting = turn.view.epoch.is_resting() || turn.has_planted(Planted::UnknownInChange);
         let value = self.words.values().find_map(|word| match word {
             Word::Value(manifest) => Some(manifest.clone()),
             _ => None,
         });
-        if let Some(manifest) = value.filter(|_| !has_ended) {
-            let may_agree = self.judged.thoroughly && self.agree_on(&manifest);
+        if let Some(manifest) = value {
+            let may_agree = is_resting && self.judged.thoroughly && self.agree_on(&manifest);
             return (!may_agree).then_some(Verdict::Value { manifest, is_agreed: false });
         }
-        if !has_ended && self.words.values().any(|word| *word == Word::Open) {
+        if self.words.values().any(|word| *word == Word::Open) {
             return Some(Verdict::Open);
         }
-        (!self.all_say(|word| *word == Word::Nothing)).then_some(Verdict::Unsure)
+        (!is_resting || !self.all_say(|word| *word == Word::Nothing)).then_some(Verdict::Unsure)
+    }
+
+    /// Whether enough owners by each layout that serves hold durably that the value was replaced.
+    fn is_replaced(&self, turn: &Turn<'_>) -> bool {
+        let rows = turn.view.rows(self.judged.key.class, self.judged.key.partition);
+        let agrees = |row: &Owners| {
+            let say = row.iter().filter(|node| self.words.get(node) == Some(&Word::Replaced));
+            let left = row.iter().filter(|node| !rows.gone.contains(node));
+            say.count() >= left.count().min(row.len() / 2 + 1)
+        };
+        let is_enough =
+            agrees(&rows.serving) && (agrees(&rows.next) || turn.has_planted(Planted::OldRowDrops));
+        self.words.values().any(|word| *word == Word::Replaced)
+            && (is_enough || turn.has_planted(Planted::OneWordDrops))
     }
 
     fn agree_on(&self, manifest: &Manifest) -> bool {
@@ -358,6 +400,10 @@ impl Machine for Judge {
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.lose(turn, node);
         self.conclude(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.postpone(turn)
     }
 
     /// It writes nothing, so no round that reclaims has to wait for it.

@@ -34,6 +34,9 @@
 //! | 84 | `84-memory-counts` | owners' words count before they are durable | here |
 //! | 85 | `85-mended-unasked` | fragments are computed anew without asking whether anybody needs them | here |
 //! | 90 | `90-no-settling` | a reclaim round does not wait for what is under way | here |
+//! | 91 | `91-old-row-drops` | while two layouts serve, the owners by the old one are enough to say that a large value was replaced | here |
+//! | 92 | `92-unknown-in-change` | an upload is taken for unknown while records are on their way to other owners | here |
+//! | 93 | `93-off-early` | a node that leaves says that it holds no fragments before they have moved | here |
 //! | 100 | `100-read-old-epoch` | replicas serve requests of an earlier epoch | here |
 //! | 101 | `101-cancel-late` | a change can be cancelled after the new layout has served alone | here |
 //! | 102 | `102-late-mint` | a write that was admitted in an earlier epoch is minted, and counted by the owners of that one | here |
@@ -123,6 +126,12 @@ pub enum Planted {
     MendedUnasked,
     /// Bug 90: a record is forgotten while a write or repair still carries an older one.
     NoSettling,
+    /// Bug 91: the owners by a new layout have no say in whether a value was replaced.
+    OldRowDrops,
+    /// Bug 92: who has yet to hand a record over is not thought of when nobody else knows an upload.
+    UnknownInChange,
+    /// Bug 93: a node has left before its fragments have.
+    OffEarly,
     /// Bug 100: replicas serve requests of an earlier epoch.
     ReadsOldEpoch,
     /// Bug 101: a change can be cancelled after the new layout has served alone.
@@ -157,7 +166,7 @@ pub enum Planted {
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 44] = [
+    pub const ALL: [Planted; 47] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -187,6 +196,9 @@ impl Planted {
         Planted::MemoryCounts,
         Planted::MendedUnasked,
         Planted::NoSettling,
+        Planted::OldRowDrops,
+        Planted::UnknownInChange,
+        Planted::OffEarly,
         Planted::ReadsOldEpoch,
         Planted::CancelsLate,
         Planted::MintsLate,
@@ -236,6 +248,9 @@ impl Planted {
             Planted::MemoryCounts => "84-memory-counts",
             Planted::MendedUnasked => "85-mended-unasked",
             Planted::NoSettling => "90-no-settling",
+            Planted::OldRowDrops => "91-old-row-drops",
+            Planted::UnknownInChange => "92-unknown-in-change",
+            Planted::OffEarly => "93-off-early",
             Planted::ReadsOldEpoch => "100-read-old-epoch",
             Planted::CancelsLate => "101-cancel-late",
             Planted::MintsLate => "102-late-mint",

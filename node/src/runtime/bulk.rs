@@ -21,7 +21,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep_until;
 
-use crate::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, Refusal};
+use crate::bulk::{
+    Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, FragmentCount, Refusal,
+};
 use crate::engine::{ClientId, ClusterView, Judged, Verdict};
 use crate::runtime::clock::Clock;
 use crate::runtime::fragment_lanes::{Lanes, Numbered};
@@ -58,6 +60,8 @@ pub(crate) enum BulkReport {
     Ask { task: u64, request: Request },
     /// What became of an upload?
     Judge(Judged),
+    /// What this node holds.
+    Fragments(FragmentCount),
     /// A thread panicked and is gone.
     Died(&'static str),
 }
@@ -280,6 +284,7 @@ impl Hall {
 
     /// Works until the driver ends it.
     async fn serve(mut self, mut inbox: Inbox) {
+        self.settle().await;
         loop {
             let deadline = self.machine.next_deadline().map(|due_ns| self.clock.instant(due_ns));
             let due = async {
@@ -397,6 +402,7 @@ impl Hall {
                 }
                 BulkEffect::Ask { task, request } => BulkReport::Ask { task, request },
                 BulkEffect::Judge(judged) => BulkReport::Judge(judged),
+                BulkEffect::Fragments(count) => BulkReport::Fragments(count),
                 BulkEffect::Disk { job, what } => {
                     self.lanes.hand_out(job, what);
                     continue;

@@ -1,12 +1,13 @@
 //! Machines of large values wired by hand, over real fragment files on simulated disks: the test decides who is up and what is lost.
 
 mod mending;
+mod moving;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkOptions};
+use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkOptions, FragmentCount};
 use kvorum_node::engine::{ClientId, ClusterView, Now, Verdict};
 use kvorum_protocol::message::{
     FinishUpload, GetDone, GetRange, GetValue, LocatePart, PlacePart, PutFragment, PutPiece,
@@ -39,6 +40,8 @@ struct Node {
     is_up: bool,
     /// Gets what it is sent, and says nothing.
     is_silent: bool,
+    /// What it has told its engine last.
+    count: Option<FragmentCount>,
 }
 
 struct Nodes {
@@ -57,6 +60,14 @@ struct Nodes {
     upload: Actor,
     /// Which node began to mend a part of which upload, in this order.
     mended: Vec<(usize, Actor)>,
+    /// How often one began to hand over fragments.
+    moved: usize,
+    /// Moves are paused.
+    is_paused: bool,
+    /// Questions that wait for that reason, with their nodes.
+    postponed: Vec<(usize, u64)>,
+    /// Fragments that were sealed.
+    sealed: usize,
     next: u64,
 }
 
@@ -80,7 +91,7 @@ impl Nodes {
             let worker = FragmentWorker::new(Arc::clone(&files), files_options());
             let seed = index as u64 + 1;
             let machine = Bulk::new(node_id(index), options(), seed, Arc::clone(&view), Vec::new());
-            Node { machine, files, worker, is_up: true, is_silent: false }
+            Node { machine, files, worker, is_up: true, is_silent: false, count: None }
         };
         let mut nodes = Nodes {
             nodes: (0..count).map(node).collect(),
@@ -93,6 +104,10 @@ impl Nodes {
             verdict: Verdict::Open,
             upload: UPLOAD,
             mended: Vec::new(),
+            moved: 0,
+            is_paused: false,
+            postponed: Vec::new(),
+            sealed: 0,
             next: 0,
         };
         for (one, other) in pairs(count) {
@@ -115,10 +130,15 @@ impl Nodes {
                     let response = self.engine_says(&request);
                     self.tell(node, BulkInput::Answered { task, response });
                 }
+                BulkEffect::Fragments(count) => self.nodes[node].count = Some(count),
+                BulkEffect::Judge(judged) if self.is_paused && judged.work.0 == TaskKind::Moves => {
+                    self.postponed.push((node, judged.number));
+                }
                 BulkEffect::Judge(judged) => {
                     if judged.work.0 == TaskKind::Mendings {
                         self.mended.push((node, judged.upload));
                     }
+                    self.moved += usize::from(judged.work.0 == TaskKind::Moves);
                     let held = self.held.iter().find(|value| value.dot.actor == judged.upload);
                     let verdict = match held {
                         Some(GetValue { large: Some(manifest), .. }) => Verdict::Value {
@@ -199,6 +219,7 @@ impl Nodes {
             Flight::Disk { node, job, what } => {
                 if self.nodes[node].is_up {
                     let done = self.nodes[node].worker.run(what);
+                    self.sealed += usize::from(matches!(done, FragmentDone::Sealed(_)));
                     self.tell(node, BulkInput::Disk { job, done });
                 }
             }
@@ -219,7 +240,8 @@ impl Nodes {
         let (view, seed) = (Arc::clone(&self.view), self.next + 100);
         let machine = Bulk::new(node_id(node), options(), seed, view, held);
         let worker = FragmentWorker::new(Arc::clone(&files), files_options());
-        self.nodes[node] = Node { machine, files, worker, is_up: true, is_silent: false };
+        self.nodes[node] =
+            Node { machine, files, worker, is_up: true, is_silent: false, count: None };
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             if self.nodes[other].is_up {
                 self.tell(other, BulkInput::PeerUp(node_id(node)));
@@ -304,23 +326,26 @@ impl Nodes {
         }
     }
 
-    fn finish(&mut self, node: usize, parts: &[Part]) -> Result<(), RequestError> {
+    fn end_of(&self, parts: &[Part]) -> Request {
         let (bucket, key, options) = (bucket(), key("k"), request_options());
         let (parts, replaces) = (parts.to_vec(), Replaces::Latest);
         let (expires_at_ms, ttl_ms) = (None, None);
-        let finish = FinishUpload {
+        Request::FinishUpload(FinishUpload {
             bucket,
             key,
-            upload: UPLOAD,
+            upload: self.upload,
             parts,
             replaces,
             options,
             expires_at_ms,
             ttl_ms,
             about: About::default(),
-        };
+        })
+    }
+
+    fn finish(&mut self, node: usize, parts: &[Part]) -> Result<(), RequestError> {
         let before = self.passed.len();
-        self.ask(node, Request::FinishUpload(finish))?;
+        self.ask(node, self.end_of(parts))?;
         assert_eq!(self.passed.len(), before + 1, "the engine goes on with it");
         Ok(())
     }

@@ -1,10 +1,16 @@
 //! What became of an upload: nobody drops what may still be needed, and one node that is down keeps no space from coming back.
 
-use kvorum_node::engine::{Input, Judged, Verdict};
+use std::sync::Arc;
+
+use kvorum_node::engine::planted::Planted;
+use kvorum_node::engine::{EngineOptions, Input, Judged, Verdict};
+use kvorum_node::epoch::{Epoch, Phase};
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::message::{Request, TaskKind};
 use kvorum_protocol::{Actor, Key, Replaces};
+use kvorum_ring::{Layout, LayoutInput, Member};
 
-use crate::cluster::{Cluster, key};
+use crate::cluster::{Cluster, Settings, key, node_id};
 use crate::uploads::{abort, begin, finish};
 
 fn judge_with(
@@ -41,7 +47,7 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     put.options.w = Some(1);
     cluster.call(owners[0], Request::Put(put));
     cluster.cuts.clear();
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure, "one word is not enough");
+    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Ending, "one word is not enough");
     cluster.get(owners[1], &key);
     cluster.settle();
     for down in [owners[0], owners[1], at] {
@@ -52,7 +58,7 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     }
     cluster.kill(owners[0]);
     cluster.kill(owners[1]);
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure);
+    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Ending);
 }
 
 #[test]
@@ -62,7 +68,7 @@ fn an_owner_that_has_not_synced_a_write_does_not_count() {
     let upload = begin(&mut cluster, owners[0], &key);
     finish(&mut cluster, owners[0], &key, upload);
     let (_, _, held) = cluster.put_unsynced(&key, "small");
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure);
+    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Ending);
     held.into_iter().for_each(|owner| cluster.nodes[owner].holds_syncs = false);
     cluster.sync_all();
     cluster.settle();
@@ -95,7 +101,7 @@ fn an_aborted_upload_may_still_end_somewhere() {
     let owners = cluster.owners(&key);
     let upload = begin(&mut cluster, owners[0], &key);
     abort(&mut cluster, owners[1], &key, upload);
-    assert_eq!(judge(&mut cluster, owners[2], &key, upload), Verdict::Unsure);
+    assert_eq!(judge(&mut cluster, owners[2], &key, upload), Verdict::Ending);
 }
 
 #[test]
@@ -108,4 +114,126 @@ fn an_owner_that_has_lost_its_disk_knows_nothing() {
     cluster.reboot(owners[1]);
     cluster.tell(owners[0], Input::PeerUp { node: cluster.nodes[owners[1]].id });
     assert_eq!(judge(&mut cluster, owners[0], &key, Actor(9)), Verdict::Unsure);
+}
+
+/// Every node that is up hears that the next epoch was chosen.
+fn choose(cluster: &mut Cluster, epoch: Epoch) {
+    let epoch = Arc::new(Epoch { number: epoch.number + 1, ..epoch });
+    let up: Vec<usize> = (0..cluster.nodes.len()).filter(|node| cluster.nodes[*node].up).collect();
+    for (node, from) in up.iter().zip(up.iter().cycle().skip(1)) {
+        let message = PeerMessage::Epoch { epoch: Arc::clone(&epoch) };
+        let frame = PeerFrame { token: 0, epoch: epoch.number, message };
+        cluster.tell(*node, Input::Peer { from: node_id(*from), frame });
+    }
+    cluster.sync_all();
+}
+
+/// Seven nodes with a large value, which is being copied to three other owners. That does not end, because the seventh is down.
+fn copying(planted: Option<Planted>, key: &Key) -> (Cluster, Actor, Vec<usize>) {
+    let settings = Settings::default();
+    let engine = EngineOptions { planted, ..settings.engine };
+    let mut cluster = Cluster::with(7, Settings { engine, ..settings });
+    let old = cluster.owners(key);
+    let upload = begin(&mut cluster, old[0], key);
+    finish(&mut cluster, old[0], key, upload);
+    let new = cluster.fallbacks(key);
+    cluster.kill((0..7).find(|node| !old.contains(node) && !new.contains(node)).unwrap());
+    let epoch = Epoch::clone(&cluster.view.epoch);
+    let input = LayoutInput {
+        lineage: 1,
+        version: 2,
+        partitions: epoch.layout.partitions(),
+        classes: epoch.layout.classes().collect(),
+        members: new.iter().map(|node| Member::new(node_id(*node))).collect(),
+    };
+    let target = Arc::new(Layout::plan(input, Some(&epoch.layout)).unwrap());
+    choose(&mut cluster, Epoch { since: 1, phase: Phase::Copying { target }, ..epoch });
+    (0..10).for_each(|_| cluster.pass_ms(1_000));
+    assert!(cluster.nodes[new[0]].engine.epoch().target().is_some());
+    (cluster, upload, new)
+}
+
+/// What is said of a replaced value before the new owners hold that durably, and after.
+pub(crate) fn replaced_while_copying(planted: Option<Planted>) -> [Verdict; 2] {
+    let key = key("k");
+    let (mut cluster, upload, new) = copying(planted, &key);
+    let at = cluster.owners(&key)[0];
+    new[1..].iter().for_each(|node| cluster.nodes[*node].holds_syncs = true);
+    let put = cluster.put_request(&key, "small", Replaces::Latest);
+    cluster.ask(at, Request::Put(put));
+    cluster.settle();
+    let before = judge(&mut cluster, at, &key, upload);
+    cluster.nodes[new[1]].holds_syncs = false;
+    cluster.settle();
+    [before, judge(&mut cluster, at, &key, upload)]
+}
+
+#[test]
+fn while_two_layouts_serve_it_takes_a_majority_of_the_owners_by_each() {
+    assert_eq!(replaced_while_copying(None), [Verdict::Ending, Verdict::Replaced]);
+}
+
+/// What is said of an upload that nobody knows after a change was cancelled, and of a value that is asked about thoroughly.
+pub(crate) fn unknown_while_handing_over(planted: Option<Planted>) -> [Verdict; 2] {
+    let key = key("k");
+    let (mut cluster, upload, new) = copying(planted, &key);
+    let epoch = Epoch::clone(cluster.nodes[new[0]].engine.epoch());
+    let former = Arc::clone(epoch.target().unwrap());
+    choose(&mut cluster, Epoch { since: 2, phase: Phase::HandingOver { former }, ..epoch });
+    [Actor(9), upload].map(|upload| judge_with(&mut cluster, new[0], &key, upload, true))
+}
+
+#[test]
+fn nothing_rests_on_what_everybody_says_while_the_layout_changes() {
+    let [unknown, value] = unknown_while_handing_over(None);
+    assert_eq!(unknown, Verdict::Unsure);
+    assert!(matches!(value, Verdict::Value { is_agreed: false, .. }), "{value:?}");
+}
+
+#[test]
+fn a_later_epoch_voids_the_words_that_have_come() {
+    let (mut cluster, key) = (Cluster::new(6), key("k"));
+    let (key, work) = (cluster.record(&key), (TaskKind::Collections, 0));
+    let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };
+    cluster.tell(0, Input::Judge(judged));
+    (0..4).for_each(|_| cluster.deliver(0));
+    let epoch = Epoch::clone(&cluster.view.epoch);
+    choose(&mut cluster, epoch);
+    cluster.settle();
+    assert_eq!(cluster.verdicts[&0], Verdict::Postponed);
+}
+
+#[test]
+fn owners_that_are_gone_are_not_waited_for() {
+    for (n, gone) in [(3, 1), (3, 2), (5, 2)] {
+        let mut cluster = Cluster::with(7, Settings { owners: n, ..Settings::default() });
+        let key = key("k");
+        let owners = cluster.owners(&key);
+        let (at, other) = (owners[gone], cluster.stranger(&key));
+        let upload = begin(&mut cluster, at, &key);
+        finish(&mut cluster, at, &key, upload);
+        cluster.put(at, &key, "small", Replaces::Latest);
+        owners[..gone].iter().for_each(|owner| cluster.kill(*owner));
+        assert_eq!(judge(&mut cluster, other, &key, Actor(9)), Verdict::Unsure);
+        let gone = owners[..gone].iter().copied().map(node_id).collect();
+        let epoch = Epoch { gone, ..Epoch::clone(&cluster.view.epoch) };
+        choose(&mut cluster, epoch);
+        assert_eq!(judge(&mut cluster, other, &key, Actor(9)), Verdict::Unknown);
+        assert_eq!(judge(&mut cluster, other, &key, upload), Verdict::Replaced);
+        cluster.kill(at);
+        assert_ne!(judge(&mut cluster, other, &key, upload), Verdict::Replaced, "{n}");
+    }
+}
+
+#[test]
+fn a_move_that_is_paused_is_told_so_after_a_while() {
+    let (mut cluster, key) = (Cluster::new(3), key("k"));
+    cluster.tell(0, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
+    let (key, work) = (cluster.record(&key), (TaskKind::Moves, 0));
+    let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };
+    cluster.tell(0, Input::Judge(judged));
+    cluster.pass_ms(1_000);
+    assert!(cluster.verdicts.is_empty());
+    cluster.pass_ms(5_000);
+    assert_eq!(cluster.verdicts[&0], Verdict::Postponed);
 }

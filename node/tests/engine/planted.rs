@@ -8,6 +8,7 @@ use kvorum_store::ShardOptions;
 
 use crate::actor_rule::{self, Fault, Nodes};
 use crate::cluster::{Cluster, Settings, context, key};
+use crate::judging;
 use crate::reclaim_rule::{self, Disturbance};
 use crate::refill;
 use crate::retry_rule;
@@ -52,6 +53,17 @@ fn bug_02_an_actor_continued_from_what_others_hand_back_is_found() {
 #[test]
 fn bug_81_an_owner_that_is_believed_while_it_is_refilled_is_found() {
     let found = refill::unknown_upload(Some(Planted::RefillingCounts));
+    assert_eq!(found[0], Verdict::Unknown);
+}
+
+#[test]
+fn bug_91_new_owners_that_have_no_say_are_found() {
+    assert_eq!(judging::replaced_while_copying(Some(Planted::OldRowDrops))[0], Verdict::Replaced);
+}
+
+#[test]
+fn bug_92_an_upload_that_is_unknown_during_a_change_is_found() {
+    let found = judging::unknown_while_handing_over(Some(Planted::UnknownInChange));
     assert_eq!(found[0], Verdict::Unknown);
 }
 

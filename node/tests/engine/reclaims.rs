@@ -112,7 +112,7 @@ fn an_aborted_upload_beside_a_value_is_forgotten_when_its_fragments_wait_for_tha
     let knows = |set: &VersionSet| set.clock().get(upload) == 1;
     assert!(cluster.holdings(&key).iter().flatten().all(knows), "nobody asks for its end");
     let holder = cluster.stranger(&key);
-    assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Unsure);
+    assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Ending);
     pass(&mut cluster, 2 * ROUND_MS);
     assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Unknown);
     assert_eq!(values(&cluster.get(owners[2], &key)), ["small"]);

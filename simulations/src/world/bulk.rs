@@ -90,6 +90,7 @@ fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool))
         round_ms: rounds(if is_healed { HEALED_ROUND_MS } else { large.round_ms }),
         away_ms: large.away_ms,
         unsealed_ms: 5_000,
+        hand_over_ms: 2_000,
         scrub_bytes_per_s: 1 << 20,
         scrub_every_ms: rounds(1_000),
         planted: plan.planted.as_deref().and_then(Planted::named),
@@ -219,6 +220,7 @@ impl World {
                 self.log(Some(number), None, || format!("task {task:x} asks about {upload}"));
                 self.hand(number, Input::Judge(judged));
             }
+            BulkEffect::Fragments(count) => self.hand(number, count.into()),
             BulkEffect::Send { to, frame } => {
                 self.send_fragment(number, self.number_of(to), &frame);
             }

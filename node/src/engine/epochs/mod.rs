@@ -286,6 +286,12 @@ impl Engine {
         if epoch.since != self.view.epoch.since {
             self.epochs.moved = (0, 0);
         }
+        if let Some((_, left)) = &mut self.epochs.fragments
+            && epoch.gone != self.view.epoch.gone
+        {
+            // Any part may lack something now, until the machine of large values has looked.
+            left.to_move = left.held;
+        }
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
         self.effects.push_back(Effect::Adopted(epoch.clone()));
         self.stats.epochs += 1;

@@ -226,6 +226,7 @@ impl Driver {
             BulkReport::Judge(judged) => {
                 return self.parts.engine.handle(now, Input::Judge(judged));
             }
+            BulkReport::Fragments(count) => return self.parts.engine.handle(now, count.into()),
             BulkReport::Pass { client, request_id, request } => (client, request_id, request),
             BulkReport::Ask { task, request } => (ClientId::BULK, task, request),
         };

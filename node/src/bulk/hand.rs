@@ -1,0 +1,189 @@
+//! Handing over fragments of one part: they are copied to the nodes where they belong, and then given up here.
+//!
+//! A holder reads its own files and sends them as they are. That needs no other fragment and no manifest, so it works for open uploads, too.
+//!
+//! Holders plan by what they have found and by the epoch that they know, and two of them may each think that the other one keeps a fragment.
+//! So giving up rests on no plan:
+//!
+//! ```text
+//!   offer it: from now on this node vouches for it to nobody
+//!     │
+//!   the keeper checks its file, and vouches for it unless it has offered it itself, or leaves
+//!     │
+//!   drop it
+//! ```
+//!
+//! Whoever vouched last still has it. The task answers only if it has changed something, or has to wait for its turn.
+
+use std::collections::BTreeMap;
+
+use kvorum_protocol::message::{Nothing, RequestError, Response, TaskKind};
+use kvorum_protocol::{Part, RecordKey};
+use kvorum_ring::NodeId;
+use kvorum_store::FragmentName;
+
+use super::message::{BulkMessage, UploadName};
+use super::spread::Move;
+use super::task::{Progress, Question, Task, Turn};
+use crate::engine::Verdict;
+use crate::limits;
+
+/// The node for whose sake a fragment is given up.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Keeper {
+    pub(super) node: NodeId,
+    /// The fragments of the part that it is expected to have at most. With more, its loss would cost more than was planned.
+    pub(super) most: u8,
+}
+
+/// What is waited for.
+#[derive(Clone, Copy)]
+enum Step {
+    Judging,
+    Reading(Move, u32),
+    Writing(Move, u32),
+    Sealing(Move),
+    Vouching(u8),
+}
+
+/// See the module's page.
+pub(super) struct HandOver {
+    key: RecordKey,
+    upload: UploadName,
+    part: Part,
+    copies: Vec<Move>,
+    /// What is given up after that.
+    spares: BTreeMap<u8, Keeper>,
+    step: Step,
+    /// Questions so far. Each has a number of its own, so an answer that comes twice is not taken for the next one.
+    asked: u32,
+    has_changed: bool,
+}
+
+impl HandOver {
+    pub(super) fn new(
+        (key, upload): (RecordKey, UploadName),
+        part: Part,
+        copies: Vec<Move>,
+        spares: BTreeMap<u8, Keeper>,
+    ) -> HandOver {
+        let step = Step::Judging;
+        HandOver { key, upload, part, copies, spares, step, asked: 0, has_changed: false }
+    }
+
+    fn name(&self, index: u8) -> FragmentName {
+        let UploadName { key, upload } = self.upload;
+        FragmentName { key, upload, part: self.part.id, index }
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, step: Step, to: NodeId, what: BulkMessage) -> Progress {
+        (self.step, self.asked) = (step, self.asked + 1);
+        if !turn.reaches(to) {
+            return self.pass_over(turn);
+        }
+        turn.ask(to, self.asked, what);
+        *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
+        Progress::Waiting
+    }
+
+    /// Reads a piece of a fragment, or has it sealed after the last one.
+    fn copy(&mut self, turn: &mut Turn<'_>, copy: Move, piece: u32) -> Progress {
+        let (name, length) = (self.name(copy.0), self.part.length);
+        if piece == self.part.coding.pieces(length) {
+            return self.ask(turn, Step::Sealing(copy), copy.1, BulkMessage::Seal { name, length });
+        }
+        self.ask(turn, Step::Reading(copy, piece), turn.me, BulkMessage::Export { name, piece })
+    }
+
+    /// Begins with the next fragment, or ends.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(copy) = self.copies.pop() {
+            return self.copy(turn, copy, 0);
+        }
+        while let Some((index, Keeper { node, most })) = self.spares.pop_first() {
+            let name = self.name(index);
+            if turn.holder.offer(name) {
+                return self.ask(
+                    turn,
+                    Step::Vouching(index),
+                    node,
+                    BulkMessage::Vouch { name, most },
+                );
+            }
+        }
+        if !self.has_changed {
+            return Progress::Done;
+        }
+        turn.located.forget(self.upload);
+        turn.answer(Response::Done(Nothing {}))
+    }
+
+    /// The step has failed. What it was about stays here until the next time.
+    fn pass_over(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.step {
+            Step::Judging => return Progress::Done,
+            Step::Reading((index, _), _)
+            | Step::Writing((index, _), _)
+            | Step::Sealing((index, _)) => {
+                self.spares.remove(&index);
+            }
+            Step::Vouching(index) => turn.holder.take_back(self.name(index)),
+        }
+        self.go_on(turn)
+    }
+}
+
+impl Task for HandOver {
+    /// The question is how it gets its turn. Nothing is moved that nobody needs any more.
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Part { length, coding, .. } = self.part;
+        let files = self.copies.len().max(self.spares.len());
+        let work = (TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1)));
+        let (key, upload) = (self.key.clone(), self.upload.upload);
+        turn.judge = Some(Question { key, upload, thoroughly: false, work });
+        turn.wait_long();
+        Progress::Waiting
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        match verdict {
+            Verdict::Replaced | Verdict::Unknown => Progress::Done,
+            Verdict::Postponed => {
+                turn.fail(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS })
+            }
+            _ => self.go_on(turn),
+        }
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        _from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        match (self.step, answer) {
+            (Step::Reading(copy, piece), BulkMessage::Exported(write)) => {
+                self.ask(turn, Step::Writing(copy, piece), copy.1, BulkMessage::Write(write))
+            }
+            (Step::Writing(copy, piece), BulkMessage::Written) => self.copy(turn, copy, piece + 1),
+            (Step::Sealing(_), BulkMessage::Sealed(_)) => {
+                self.has_changed = true;
+                self.go_on(turn)
+            }
+            (Step::Vouching(index), BulkMessage::Vouched) => {
+                let name = self.name(index);
+                turn.drop_fragments(self.upload, |other| *other == name);
+                turn.holder.take_back(name);
+                self.has_changed = true;
+                self.go_on(turn)
+            }
+            _ => self.pass_over(turn),
+        }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.open.clear();
+        self.pass_over(turn)
+    }
+}
