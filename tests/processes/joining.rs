@@ -11,6 +11,7 @@ use crate::until::until;
 /// Exit codes.
 const USAGE: i32 = 2;
 const REFUSED: i32 = 5;
+const DEGRADED: i32 = 10;
 
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
@@ -155,10 +156,12 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
     site.add("n4");
     site.kill("n3");
     copy(&site.directory("n3"), &site.directory("disk"));
-    until("n3 is replaced", || {
-        let replace = ["cluster", "replace", "n3", "n4", "--lost", "--yes", "--wait"];
-        (site.kv(&replace).code == Some(0)).then_some(())
+    site.patiently(&["cluster", "lost", "n3", "--yes"]);
+    until("it is counted no more, and its copies are missed", || {
+        let status = site.kv(&["status"]);
+        (status.code == Some(DEGRADED) && status.text().contains("3 of 3 nodes up")).then_some(())
     });
+    change(&site, &["replace", "n3", "n4"]);
     site.patiently(&["delete", "deleted", "-w", "3"]);
     assert!(!site.patiently(&["status"]).text().contains("n3"));
 

@@ -13,6 +13,7 @@ use kvorum_protocol::message::{DiskRoom, PeerStatus, StatusDone};
 use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::change::progress::Progress;
 use crate::change::survey::{is_gone, members_if_told};
@@ -24,6 +25,9 @@ const NAMED_PARTITIONS: usize = 16;
 
 /// Hints for a node that is up are delivered at once. Only older ones show that the node lacks something.
 const HANDED_OVER_MS: u64 = 10_000;
+
+/// How long a node that has just given the topology may take to say who its peers are.
+const LOST_WITHIN: Duration = Duration::from_secs(1);
 
 /// The answers of all nodes, and what follows from them.
 #[derive(Debug)]
@@ -160,8 +164,9 @@ impl Health {
     /// Asks every member at once.
     pub(crate) async fn ask(client: &Client) -> Health {
         let topology = client.topology();
+        let lost = lost(client, &topology).await;
         let mut asking = JoinSet::new();
-        for node in &topology.nodes {
+        for node in topology.nodes.iter().filter(|node| !lost.contains(&node.id)) {
             let (client, id) = (client.clone(), node.id);
             asking.spawn(async move { (id, client.status_of(id).await) });
         }
@@ -225,6 +230,21 @@ impl Health {
             code => code,
         }
     }
+}
+
+/// Nodes that were declared lost. The topology lists them as down while the layout names them, but they are nobody's peers any more.
+async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
+    let down = topology.nodes.iter().filter(|node| !node.up).map(|node| node.id);
+    let mut down: Vec<NodeId> = down.collect();
+    if down.is_empty() {
+        return down;
+    }
+    // Who does not answer at once is asked again with all others.
+    let Ok(Ok(status)) = timeout(LOST_WITHIN, client.status_of(topology.told_by)).await else {
+        return Vec::new();
+    };
+    down.retain(|node| status.peers.iter().all(|peer| peer.node != *node));
+    down
 }
 
 /// The nodes that reach a node, and those that do not.

@@ -107,6 +107,10 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Strange
                 CloseCode::WrongDirection => {
                     tracing::debug!(%address, "a peer came by that this node has to dial");
                 }
+                // It had tried several addresses, or has waited long enough.
+                CloseCode::Protocol if connection.close_reason().is_some() => {
+                    tracing::debug!(%address, "a peer went away before its greeting");
+                }
                 code => {
                     tracing::warn!(%address, ?code, "refused a connection to the peers' port");
                 }
