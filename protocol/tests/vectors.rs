@@ -149,7 +149,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 /// Messages that were appended to since a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
     ("status-response", 3),
-    ("why-response", 3),
+    ("why-response", 4),
     ("get-response", 3),
     ("batch-get-response", 3),
     ("in-session-response", 3),
@@ -416,10 +416,11 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
         (peer.may_lack, peer.uncompared) = (false, false);
     }
     assert_eq!(said_earlier::<Response>("status-response-1"), Response::Status(status));
-    let why = WhyDone { took_ms: WHY_PATIENCE_MS, ..samples::why::why_done() };
+    let why = WhyDone { unchanged_ms: None, ..samples::why::why_done() };
+    assert_eq!(said_earlier::<Response>("why-response-3"), Response::Why(why.clone()));
+    assert_eq!(said_earlier::<Response>("why-response-2"), Response::Why(why.clone()));
+    let why = WhyDone { took_ms: WHY_PATIENCE_MS, ..why };
     assert_eq!(said_earlier::<Response>("why-response-1"), Response::Why(why));
-    let why = Response::Why(samples::why::why_done());
-    assert_eq!(said_earlier::<Response>("why-response-2"), why);
     // Before there were large values, no value was one.
     let place = RESPONSES.iter().position(|response| *response == "repair-response");
     let mut repaired = samples::responses()[place.expect("a response")].clone();

@@ -82,6 +82,7 @@ impl Why {
             testimonies: std::mem::take(&mut self.testimonies),
             silent: std::mem::take(&mut self.silent),
             took_ms: u32::try_from(took_ns.div_ceil(NS_PER_MS)).unwrap_or(u32::MAX),
+            unchanged_ms: turn.epochs.unchanged_ms(turn.now, &turn.view.epoch),
         }));
         Progress::Done
     }

@@ -171,11 +171,13 @@ pub enum Reason {
         /// How long ago.
         ago_ms: u64,
     },
-    /// No node that answered remembers minting it.
+    /// No node that answered remembers minting it. If the layout has ever changed, a former owner may have, too.
     WriterUnknown {
         /// The nodes that may have minted it.
         suspects: Vec<Suspect>,
     },
+    /// The layout has changed since it was minted, or may have: its coordinator need not have known this owner.
+    OwnersChanged,
     /// By the coordinator's testimony, the owner should have seen it.
     Unexplained,
 }
@@ -627,11 +629,18 @@ impl Told<'_> {
                     Reason::Unexplained if !live && owner.remembers_ms < ago_ms => {
                         Reason::Reclaimed { ago_ms: owner.remembers_ms }
                     }
+                    Reason::Unexplained if self.has_changed_within(ago_ms) => Reason::OwnersChanged,
                     reason => reason,
                 }
             }
             None => Reason::WriterUnknown { suspects: self.suspects(dot) },
         }
+    }
+
+    /// Whether owners may have changed since so long ago. The nodes have learned of it at different times.
+    fn has_changed_within(self, ago_ms: u64) -> bool {
+        let ago_ms = ago_ms + ENDING_MS + u64::from(self.done.took_ms);
+        self.done.unchanged_ms.is_some_and(|unchanged_ms| unchanged_ms <= ago_ms)
     }
 
     fn told_by_writer(

@@ -89,6 +89,7 @@ fn done(owners: [KeptRecord; 3]) -> WhyDone {
         testimonies,
         silent: Vec::new(),
         took_ms: 3,
+        unchanged_ms: None,
     }
 }
 
@@ -187,6 +188,11 @@ fn a_write_within_its_time_is_under_way_and_beyond_it_nothing_explains_what_lack
     done.testimonies[2].events = vec![minted(dot(10, 2), 12_500, WriteMode::Latest)];
     let told_at_once = explain(&done);
     assert_eq!(behind(&told_at_once)[0].lacks[0].reason, Reason::Unexplained, "it had ended");
+    let reason = |unchanged_ms| {
+        let explanation = explain(&WhyDone { unchanged_ms: Some(unchanged_ms), ..done.clone() });
+        behind(&explanation)[0].lacks[0].reason.clone()
+    };
+    assert_eq!((reason(10_000), reason(60_000)), (Reason::OwnersChanged, Reason::Unexplained));
     done.took_ms = 2_000;
     let reason = Reason::UnderWay { by: node(3), left_ms: 0 };
     let earlier = explain(&done);

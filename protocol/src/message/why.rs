@@ -41,6 +41,8 @@ crate::wire_struct! {
         pub silent: Vec<OwnerFailure>,
         /// How long the collection took, in milliseconds: the largest time between two testimonies.
         pub took_ms: u32 = WHY_PATIENCE_MS,
+        /// No key's owners have changed for so many milliseconds; 0 during a change. Absent if they never have.
+        pub unchanged_ms: Option<u64> = None,
     }
 }
 

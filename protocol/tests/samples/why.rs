@@ -111,5 +111,6 @@ pub(crate) fn why_done() -> WhyDone {
         testimonies: vec![first, second, third],
         silent: vec![OwnerFailure { node: NodeId(8), cause: OwnerCause::TimedOut }],
         took_ms: 1_500,
+        unchanged_ms: Some(60_000),
     }
 }

@@ -260,10 +260,10 @@ impl World {
                 return Err(Violation::new(Property::P24, what));
             };
             let claim = self.claim_of(&lack.reason);
-            if matches!(claim, Claim::Nothing | Claim::OneOf(_))
+            if matches!(lack.reason, Reason::OwnersChanged | Reason::WriterUnknown { .. })
                 && self.has_moved(of.0, owner, mint)
             {
-                // A change of the layout is not among the reasons that `why` can give.
+                // That is true, and a minter that is no owner any more is not asked.
                 continue;
             }
             p24_explanations::check(&claim, &self.truth_of(owner, question.key, mint), span)?;
@@ -336,7 +336,7 @@ impl World {
                 Claim::OneOf(suspects.iter().map(suspect).collect())
             }
             Reason::Reclaimed { .. } => Claim::Reclaimed,
-            Reason::Unexplained => Claim::Nothing,
+            Reason::OwnersChanged | Reason::Unexplained => Claim::Nothing,
         }
     }
 

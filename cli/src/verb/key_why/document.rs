@@ -167,6 +167,7 @@ fn lack(told: &Told<'_>, lack: &Lack) -> Value {
             });
             json!({ "kind": "writer_unknown", "suspects": suspects.collect::<Vec<_>>() })
         }
+        Reason::OwnersChanged => json!({ "kind": "owners_changed" }),
         Reason::Unexplained => json!({ "kind": "unexplained" }),
     };
     json!({

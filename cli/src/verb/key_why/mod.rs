@@ -284,9 +284,12 @@ fn reason(told: &Told<'_>, lack: &Lack, name: &str) -> String {
             format!("{name} reclaimed its record {ago} ago")
         }
         Reason::WriterUnknown { suspects } => {
-            let suspects: Vec<String> = suspects.iter().map(|one| suspect(told, *one)).collect();
+            let former = told.done.unchanged_ms.map(|_| "a former owner may have".to_owned());
+            let suspects = suspects.iter().map(|one| suspect(told, *one));
+            let suspects: Vec<String> = suspects.chain(former).collect();
             format!("nobody who answered remembers its writing; {}", suspects.join("; "))
         }
+        Reason::OwnersChanged => "the layout has changed since it was written".to_owned(),
         Reason::Unexplained => "nothing explains this: please report it with kv diag".to_owned(),
     }
 }

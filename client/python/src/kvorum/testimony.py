@@ -278,6 +278,7 @@ class WhyDone:
     testimonies: tuple[Testimony, ...]
     silent: tuple[OwnerFailure, ...]
     took_ms: int = 2000
+    unchanged_ms: int | None = None
 
 
 @dataclass(frozen=True)

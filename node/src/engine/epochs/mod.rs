@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use kvorum_protocol::message::{Duty, FragmentsLeft};
 use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreRequest, Token};
 
 use crate::engine::Engine;
@@ -64,8 +65,8 @@ pub(crate) struct Epochs {
     /// Records and bytes that were taken or given up in this duty.
     moved: (u64, u64),
     steward: steward::Steward,
-    /// The engine has had its first input.
-    has_begun: bool,
+    /// When the engine had its first input, or adopted an epoch last, in monotonic nanoseconds.
+    adopted_ns: Option<u64>,
 }
 
 impl Epochs {
@@ -81,7 +82,7 @@ impl Epochs {
             fragments: None,
             moved: (0, 0),
             steward: steward::Steward::default(),
-            has_begun: false,
+            adopted_ns: None,
         }
     }
 
@@ -149,6 +150,12 @@ impl Epochs {
 
     pub(super) fn note_fragments(&mut self, since: u64, left: FragmentsLeft) {
         self.fragments = Some((since, left));
+    }
+
+    /// For how long owners have stayed the same, at least; nothing if they have never changed.
+    pub(crate) fn unchanged_ms(&self, now: Now, epoch: &Epoch) -> Option<u64> {
+        let since_ns = self.adopted_ns.filter(|_| epoch.is_resting()).unwrap_or(now.mono_ns);
+        (epoch.since > 0).then(|| now.mono_ns.saturating_sub(since_ns) / NS_PER_MS)
     }
 
     /// When the engine has something to do for epochs, in monotonic nanoseconds.
@@ -219,9 +226,10 @@ impl Engine {
 
     /// Takes up the duties of the epoch that the process began with.
     pub(super) fn begin_duties(&mut self, now: Now) {
-        if std::mem::replace(&mut self.epochs.has_begun, true) {
+        if self.epochs.adopted_ns.is_some() {
             return;
         }
+        self.epochs.adopted_ns = Some(now.mono_ns);
         if self.view.epoch.number > 0 {
             self.plan_walks(now);
             self.strays.look(now);
@@ -296,6 +304,7 @@ impl Engine {
         self.effects.push_back(Effect::Adopted(epoch.clone()));
         self.stats.epochs += 1;
         self.epochs.told.clear();
+        self.epochs.adopted_ns = Some(now.mono_ns);
         self.epochs.steward = steward::Steward::default();
         if !Planted::ReclaimsAcross.is_armed(self.options.planted) {
             self.reclaims.promises.forget_watches();
