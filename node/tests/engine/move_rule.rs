@@ -1,6 +1,7 @@
 //! The smallest move, disturbed in every way at every moment, over the real engine and the real store.
 //!
-//! Node 3 replaces node 2 in a cluster of three, which carries the whole protocol. An acknowledged value lies on two of the old owners only. A
+//! Node 3 replaces node 2 in a cluster of three, which carries the whole protocol. An acknowledged value lies on two of the old owners only.
+//! Majorities of those two rows nearly always meet, and hide much; so the same is played with a single copy, where nothing does. A
 //! *moment* is a point of the undisturbed course at which some node's epoch, vote, duty or record has just changed. Every [`Fault`] strikes at
 //! every moment. After some of them, a client also writes through every node at every later moment, and reads through every node at once
 //! when the write is acknowledged. With `KVORUM_WHOLE_SCOPE` set it does so after all of them, which takes minutes.
@@ -25,11 +26,13 @@ const NODES: usize = 4;
 /// Milliseconds in which nothing can happen, after which delayed messages arrive.
 const DELAY_MS: u64 = 1_500;
 
-/// Whether the node that is replaced still runs.
+/// What the node is that is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Replaced {
     Alive,
     Dead,
+    /// Alive, and the only owner.
+    Alone,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +54,7 @@ impl Fault {
     fn all(replaced: Replaced) -> Vec<Fault> {
         let is_alive = replaced == Replaced::Alive;
         let mut all = vec![Fault::Loss, Fault::Cancel(1), Fault::Cancel(3)];
-        for node in (0..NODES).filter(|node| *node != 2 || is_alive) {
+        for node in (0..NODES).filter(|node| *node != 2 || replaced != Replaced::Dead) {
             all.extend([Fault::Deafness(node), Fault::Crash(node)]);
             all.extend((node > 0).then_some(Fault::Lag(node)));
             all.extend((node == 3 || is_alive).then_some(Fault::Wipe(node)));
@@ -78,8 +81,11 @@ struct Course {
 impl Course {
     fn new(replaced: Replaced, planted: Option<Planted>) -> Course {
         let engine = EngineOptions { planted, ..Settings::default().engine };
-        let settings = Settings { engine, partitions: 1, doors: 1, ..Settings::default() };
-        let (mut cluster, key) = (Cluster::with(NODES, settings), key("k"));
+        let (owners, partitions) = if replaced == Replaced::Alone { (1, 4) } else { (3, 1) };
+        let settings = Settings { engine, owners, partitions, doors: 1, ..Settings::default() };
+        let mut cluster = Cluster::with(NODES, settings);
+        let mut keys = (0..).map(|number| key(&format!("k{number}")));
+        let key = keys.find(|key| cluster.owners(key).contains(&2)).unwrap();
         cluster.kill(0);
         cluster.put(1, &key, "old", Replaces::Latest);
         cluster.restart(0);
@@ -111,6 +117,12 @@ impl Course {
             }
         }
         self.read();
+    }
+
+    /// Whether a fault would do more harm than any system could bear. A single copy is wiped only while the old owner still serves.
+    fn is_too_much(&self, fault: Fault, replaced: Replaced) -> bool {
+        let has_switched = (0..NODES).any(|node| self.cluster.epoch(node).since > 1);
+        replaced == Replaced::Alone && matches!(fault, Fault::Wipe(_)) && has_switched
     }
 
     fn write(&mut self, node: usize) {
@@ -258,7 +270,7 @@ pub(crate) fn explore(replaced: Replaced, planted: Option<Planted>) -> Result<us
     let (mut courses, mut moment) = (0, 0);
     Course::new(replaced, planted).finish(Some(&mut |at| {
         moment += 1;
-        for fault in Fault::all(replaced) {
+        for fault in Fault::all(replaced).into_iter().filter(|it| !at.is_too_much(*it, replaced)) {
             let mut struck = at.copy();
             struck.strike(fault);
             let mut write = |later: &Course| {
@@ -269,7 +281,7 @@ pub(crate) fn explore(replaced: Replaced, planted: Option<Planted>) -> Result<us
                     course.finish(None).map_err(|found| format!("{found}, writing at {node}"))
                 })
             };
-            let writes = is_whole || fault == Fault::Lag(1) && moment % 4 == 0;
+            let writes = is_whole || fault == Fault::Deafness(2) && moment % 3 == 0;
             let found = struck.finish(if writes { Some(&mut write) } else { None });
             found.map_err(|found| format!("{found}, after {fault:?} at moment {moment}"))?;
             courses += 1;
@@ -281,7 +293,7 @@ pub(crate) fn explore(replaced: Replaced, planted: Option<Planted>) -> Result<us
 
 #[test]
 fn faults_at_any_moment_break_no_move() {
-    for replaced in [Replaced::Alive, Replaced::Dead] {
+    for replaced in [Replaced::Alive, Replaced::Dead, Replaced::Alone] {
         let courses = explore(replaced, None).unwrap();
         println!("{replaced:?}: {courses} courses");
         assert!(courses > 200, "{courses}");

@@ -9,6 +9,7 @@ use kvorum_store::ShardOptions;
 use crate::actor_rule::{self, Fault, Nodes};
 use crate::cluster::{Cluster, Settings, context, key};
 use crate::judging;
+use crate::move_rule;
 use crate::reclaim_rule::{self, Disturbance};
 use crate::refill;
 use crate::retry_rule;
@@ -122,4 +123,12 @@ fn bug_40_a_coordinator_that_counts_its_own_unsynced_copy_acknowledges_too_early
         matches!(cluster.reply(request), Some(Response::Put(_))),
         "with one durable copy of two"
     );
+}
+
+#[test]
+fn bugs_108_and_110_are_found_in_the_smallest_move() {
+    for (bug, property) in [(Planted::DoneSurvivesWipe, "P11:"), (Planted::RemovesUnasked, "P1:")] {
+        let found = move_rule::explore(move_rule::Replaced::Alone, Some(bug)).unwrap_err();
+        assert!(found.starts_with(property), "{found}");
+    }
 }
