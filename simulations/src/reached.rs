@@ -264,11 +264,15 @@ pub enum Rare {
     StrayHandedOver,
     /// A tombstone was reclaimed after a change.
     ReclaimedAfterChange,
+    /// A layout got a table for another number of copies.
+    ClassAdded,
+    /// A node started in the middle of its copying, and knew how far it had come.
+    CopyingResumed,
 }
 
 impl Rare {
     /// All states in the order of their numbers.
-    pub const ALL: [Self; 125] = [
+    pub const ALL: [Self; 127] = [
         Self::CrashBetweenMintAndSync,
         Self::DotOutlivedItsMinter,
         Self::CrashWithinDiskOperation,
@@ -394,6 +398,8 @@ impl Rare {
         Self::HintReaddressed,
         Self::StrayHandedOver,
         Self::ReclaimedAfterChange,
+        Self::ClassAdded,
+        Self::CopyingResumed,
     ];
 
     /// At least one run in this many reaches the state. Measured over some ten thousand seeds, and rounded up. A
@@ -453,27 +459,28 @@ impl Rare {
     /// The same of the states that need operators.
     const fn one_in_of_changes(self) -> u64 {
         match self {
-            Self::NewLineage => 400,
-            Self::LostWhileCopying | Self::LostNodeReturned | Self::AcceptedValueFound => 150,
-            Self::WipedWhileCopying
-            | Self::WipedWhileHandingOver
+            Self::CopyingResumed => 1_000,
+            Self::NewLineage
             | Self::WipedAfterChange
-            | Self::KeepLost
+            | Self::ReclaimedAfterChange
+            | Self::ClassAdded => 100,
+            Self::LostNodeReturned
+            | Self::WipedWhileHandingOver
+            | Self::AcceptedValueFound
             | Self::HintReaddressed
-            | Self::ReclaimedAfterChange => 100,
+            | Self::LostWhileCopying => 64,
             Self::ChangeCancelled
             | Self::OperatorAtLaggingNode
-            | Self::FewerMembersThanCopies
-            | Self::StoreNamedAnew => 64,
-            Self::NamedLost | Self::HarmOverBudget | Self::VoteContested => 40,
-            Self::ChangeEnded
-            | Self::ChangeRefused
+            | Self::WipedWhileCopying
+            | Self::KeepLost
+            | Self::StoreNamedAnew
+            | Self::VoteContested
+            | Self::HarmOverBudget => 40,
+            Self::NamedLost | Self::FewerMembersThanCopies | Self::ChangeEnded => 20,
+            Self::ChangeRefused
             | Self::NodeLeft
-            | Self::EarlierEpochRefused
-            | Self::BegunAgain
             | Self::AcknowledgedInBothRows
-            | Self::StrayHandedOver => 20,
-            Self::CopyingBegan | Self::Switched => 10,
+            | Self::StrayHandedOver => 10,
             // All others are common. A rarer one that is not named above makes a swarm fail.
             _ => 5,
         }

@@ -26,7 +26,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("46-actor-continued", 17),
     ("47-bearing-dropped", 163),
     ("49-checkpoint-forgets-one", 163),
-    ("49-compaction-trusts-index", 136),
+    ("49-compaction-trusts-index", 317),
     ("52-old-stamps-taken", 91),
     ("63-session-forgets-early", 293),
     ("80-one-word-drops", 144),
@@ -40,7 +40,24 @@ const SEEDS: &[(&str, u64)] = &[
     ("88-finish-blind", 195),
     ("89-puts-cover-uploads", 69),
     ("90-no-settling", 210),
+    ("100-read-old-epoch", 3),
+    ("101-cancel-late", 24),
+    ("102-late-mint", 155),
+    ("103-act-before-saving", 54),
+    ("104-fallback-counts-twice", 173),
+    ("105-drop-foreign-hints", 79),
+    ("106-reclaim-across", 63),
+    ("107-wiped-votes", 184),
+    ("108-done-survives-wipe", 994),
+    ("109-sets-pile-up", 58),
+    ("110-remove-unasked", 282),
+    ("111-gainers-only", 59),
+    ("113-change-early", 63),
+    ("114-advance-onto-lost", 559),
 ];
+
+/// Bugs that need a cluster of one member and a wipe within milliseconds. Scripts in `changes.rs` show them.
+const BY_HAND: &[&str] = &["112-refill-own-row"];
 
 /// The most events of a readable plan.
 const READABLE: usize = 30;
@@ -91,7 +108,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     assert!(bugs.len() >= 7, "{bugs:?}");
-    let left = Mutex::new(bugs.into_iter());
+    let left = Mutex::new(bugs.into_iter().filter(|bug| !BY_HAND.contains(bug)));
     let next = || left.lock().unwrap().next();
     cores::on_all(|| {
         while let Some(bug) = next() {

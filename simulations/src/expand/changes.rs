@@ -3,6 +3,8 @@
 //! The moments at which a change is delicate are short, and faults at random times seldom meet them. So such seeds also lay ambushes:
 //! when the moment comes at some node, that node is struck, and clients and other operators get busy.
 
+mod episodes;
+
 use crate::plan::{
     Action, Ambush, Fault, IndexDamage, Moment, Move, Operation, Operator, Plan, PlanEvent, Step,
 };
@@ -17,11 +19,14 @@ const MOST_NODES: u16 = 7;
 /// How often a patient operator tries again: enough to wait for the change before.
 const RETRIES: u8 = 12;
 
-/// Lets operators change the cluster in two plans of five.
+/// Lets operators change the cluster in two plans of five. One in eight of those is an episode.
 pub(super) fn operate(plan: &mut Plan) {
     let mut own = Stream::new(plan.seed, Purpose::Operators, 0);
     if own.below(5) >= 2 {
         return;
+    }
+    if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 1, 0).is_multiple_of(8) {
+        return episodes::relive(own, plan);
     }
     // Every acknowledged write must survive.
     plan.over_budget = false;
@@ -49,6 +54,12 @@ pub(super) fn operate(plan: &mut Plan) {
         shift.at_us = change * each_us + shift.own.below(each_us / 2);
         shift.lay_ambushes();
         shift.change();
+    }
+    if shift.own.below(8) == 0 {
+        let step = Step::AddClass { copies: shift.own.pick(&[2, 5]) };
+        shift.at_us = shift.own.below(plan.heal_at_us);
+        let operator = shift.operator(step);
+        shift.add(0, operator);
     }
     plan.events.extend(shift.events);
     plan.events.sort_by_key(|event| event.at_us);

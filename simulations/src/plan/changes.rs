@@ -28,6 +28,11 @@ pub enum Step {
     Move(Move),
     /// Back to the layout from which data is being copied.
     Cancel,
+    /// A table for buckets with another number of copies. No key of the plan is in it.
+    AddClass {
+        /// That number.
+        copies: u8,
+    },
     /// A machine dies for good, and is named lost. Skipped if that is more harm than the cluster promises to bear.
     Lose {
         /// The node.
@@ -107,7 +112,7 @@ impl Operator {
                 nodes.extend(weights.iter().map(|(node, _)| node));
                 nodes.extend(zones.iter().map(|(node, _)| node));
             }
-            Step::Cancel => {}
+            Step::Cancel | Step::AddClass { .. } => {}
             Step::Lose { lost, .. } => nodes.push(*lost),
         }
         nodes

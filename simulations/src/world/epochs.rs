@@ -121,6 +121,9 @@ impl World {
     pub(super) fn resume_epoch(&mut self, number: u16) -> bool {
         let node = &mut self.nodes[usize::from(number)];
         let kept = node.kept.as_ref().map(|kept| kept.epoch.clone());
+        if node.kept.as_ref().is_some_and(|kept| !kept.walked.is_empty() && !kept.is_done()) {
+            self.reached.mark(Rare::CopyingResumed);
+        }
         let resumed = kept.as_ref().map_or(0, |epoch| epoch.number);
         let acted_by = std::mem::replace(&mut node.acts_by, resumed);
         self.report(p10_epochs::check_resumed(acted_by, resumed), Some(number), None);
@@ -307,6 +310,7 @@ impl World {
             (ends_copying && epoch.layout == before.layout, Rare::ChangeCancelled),
             (epoch.is_resting() && !before.is_resting() && !self.healed, Rare::ChangeEnded),
             (has_left, Rare::NodeLeft),
+            (epoch.layout.classes().len() > before.layout.classes().len(), Rare::ClassAdded),
             (is_lost, Rare::NamedLost),
             (is_lost && epoch.target().is_some(), Rare::LostWhileCopying),
             (epoch.lineage() > before.lineage(), Rare::NewLineage),

@@ -258,9 +258,10 @@ impl World {
         }
     }
 
-    /// Whether this run scrubs. A scrub would hide planted bugs whose damage it repairs.
+    /// Whether this run scrubs. A scrub would hide planted bugs whose damage it repairs; those of changes do no such damage.
     fn scrubs(&self) -> bool {
-        self.plan.planted.as_ref().is_none_or(|bug| bug.starts_with("38-"))
+        self.epochs.may_change
+            || self.plan.planted.as_ref().is_none_or(|bug| bug.starts_with("38-"))
     }
 
     /// Scrubs every store.

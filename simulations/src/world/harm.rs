@@ -120,7 +120,7 @@ impl World {
     }
 
     fn bears(&self, number: u16, blow: Blow) -> bool {
-        let epochs = [&self.view.epoch, self.epochs.highest()];
+        let epochs = [&self.epochs.chosen[&self.view.epoch.number], self.epochs.highest()];
         let is_there = !self.epochs.off.contains(&number) && !self.is_gone(epochs[1], number);
         is_there
             && self.is_calm()

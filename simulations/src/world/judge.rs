@@ -370,7 +370,12 @@ impl World {
         let owners_ms: Vec<u64> = self.owners_in(epoch, key).iter().map(wall_ms).collect();
         let fallbacks_ms: Vec<u64> = self.others_in(epoch, key).iter().map(wall_ms).collect();
         let most_ms = limits::CLOCK_SKEW_MS + SLACK_MS;
-        p14_honest_results::check_stamp(stamp_ms, &owners_ms, &fallbacks_ms, most_ms)
+        // A retry is stamped before it asks for earlier attempts, which may take half its time.
+        let ages_ms = (0..=(now_ns - invoked_ns) / 1_000_000).step_by(100);
+        let judgements = ages_ms.map(|age_ms| {
+            p14_honest_results::check_stamp(stamp_ms + age_ms, &owners_ms, &fallbacks_ms, most_ms)
+        });
+        judgements.reduce(Result::or).unwrap_or(Ok(()))
     }
 
     /// Judges what a store recovered. Repair would hide a loss from later checks, so a copy of the store is read at

@@ -164,6 +164,7 @@ impl World {
                 ChangeStep::Move { layout: layout.into() }
             }
             Step::Cancel => ChangeStep::Cancel,
+            Step::AddClass { copies } => ChangeStep::AddClass { n: *copies },
             Step::Lose { lost, anew, .. } => {
                 ChangeStep::Lose { nodes: vec![self.nodes[usize::from(*lost)].id], anew: *anew }
             }

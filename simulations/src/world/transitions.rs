@@ -99,7 +99,9 @@ impl World {
         };
         let (owners, fallbacks) = (nodes_with(Shelf::Owned), nodes_with(Shelf::Hinted).len());
         let judgements = self.epochs_since(*minted_in).map(|epoch| {
-            let rows = self.rows_in(epoch, key, row.quorum);
+            let mut rows = self.rows_in(epoch, key, row.quorum);
+            // A fallback may stand in for an owner that is gone: its hint goes to all the others.
+            rows[0].owners = self.row(&epoch.layout, key).0;
             p11_transitions::check_acknowledged(write, &rows, &owners, fallbacks).map(|()| rows)
         });
         match judgements.reduce(Result::or) {

@@ -1,0 +1,172 @@
+//! Episodes of a change: what takes three or four faults, each at its moment, with random nodes and times.
+//!
+//! There is one partition, so in a layout of three members or fewer all are its owners.
+
+use crate::expand::episodes::calm;
+use crate::plan::{
+    Action, Ambush, ContextChoice, Fault, Moment, Move, Operation, OperationKind, Operator, Plan,
+    PlanEvent, ReclaimPlan, Step,
+};
+use crate::streams::Stream;
+
+/// Replaces a plan by an episode.
+pub(super) fn relive(own: Stream, plan: &mut Plan) {
+    calm(plan);
+    (plan.topology.nodes, plan.spares, plan.disk.commit_us) = (6, 3, 2_000);
+    let mut story = Story { own, old: [0, 1, 2], new: [3, 4, 5], at_us: 0, events: Vec::new() };
+    let (old, new) = (story.own.below(3) as usize, story.own.below(3) as usize);
+    story.old.rotate_left(old);
+    story.new.rotate_left(new);
+    match story.own.below(7) {
+        0 => {
+            plan.disk.load_us = 50_000;
+            story.mints_while_the_epoch_changes();
+        }
+        1 => story.is_left_alone_without_a_write(),
+        2 => story.forgets_its_vote(),
+        3 => story.is_wiped_after_it_has_joined(),
+        4 => story.misses_a_write_after_it_has_copied(),
+        5 => story.loses_most_new_owners(),
+        _ => {
+            plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+            story.is_away_with_what_is_deleted();
+        }
+    }
+    (plan.events, plan.heal_at_us) = (story.events, story.at_us + 2_000_000);
+}
+
+/// The events of an episode so far.
+struct Story {
+    own: Stream,
+    /// The members and the spares, in any order.
+    old: [u16; 3],
+    new: [u16; 3],
+    at_us: u64,
+    events: Vec<PlanEvent>,
+}
+
+fn ask(node: u16, kind: OperationKind) -> Action {
+    let (id, client, quorum, strict, timeout_us, retries) = (0, 0, 2, true, 500_000, 0);
+    Action::Operation(Operation { id, client, node, kind, quorum, strict, timeout_us, retries })
+}
+
+fn put(node: u16) -> Action {
+    let replaces = ContextChoice::Nothing;
+    ask(node, OperationKind::Put { key: 0, replaces, size: 64, ttl_ms: None })
+}
+
+fn get(node: u16) -> Action {
+    ask(node, OperationKind::Get { key: 0 })
+}
+
+fn order(node: u16, step: Step) -> Action {
+    Action::Operator(Operator { node, step, retries: 12 })
+}
+
+fn change(node: u16, join: &[u16], leave: &[u16]) -> Action {
+    order(node, Step::Move(Move { join: join.into(), leave: leave.into(), ..Move::default() }))
+}
+
+fn isolate(node: u16, for_ms: u64) -> Action {
+    Action::Fault(Fault::Isolate { node, inbound: true, outbound: true, for_us: for_ms * 1_000 })
+}
+
+fn wipe(node: u16) -> Action {
+    Action::Fault(Fault::Wipe { node, down_us: 1_000 })
+}
+
+impl Story {
+    /// About so many milliseconds, a quarter more or less, in microseconds.
+    fn about(&mut self, ms: u64) -> u64 {
+        self.own.between(750 * ms, 1_250 * ms)
+    }
+
+    /// Adds an event about `ms` after the last one.
+    fn after(&mut self, ms: u64, mut action: Action) {
+        if let Action::Operation(operation) = action.bare_mut() {
+            operation.id = self.events.len() as u32 + 1;
+        }
+        self.at_us += self.about(ms);
+        self.events.push(PlanEvent { at_us: self.at_us, action });
+    }
+
+    /// Adds an action about `ms` after the next such moment at a node.
+    fn when(&mut self, (moment, node): (Moment, u16), ms: u64, action: Action) {
+        let (at, delay_us, action) = (Some(node), self.about(ms), Box::new(action));
+        self.after(0, Action::Ambush(Ambush { moment, at, delay_us, aimed: false, action }));
+    }
+
+    /// A store is still looking a key up for a write when its node adopts the next epoch.
+    fn mints_while_the_epoch_changes(&mut self) {
+        let ([writer, second, third], [one, two, _]) = (self.old, self.new);
+        self.when((Moment::Accepted, writer), 0, put(writer));
+        self.after(20, change(second, &[one, two], &[second, third]));
+        self.after(1_500, get(one));
+    }
+
+    /// An owner misses a write, and the others leave.
+    fn is_left_alone_without_a_write(&mut self) {
+        let [alone, writer, third] = self.old;
+        self.after(10, isolate(alone, 200));
+        self.after(40, put(writer));
+        self.when((Moment::Switched, alone), 0, isolate(alone, 500));
+        self.when((Moment::Switched, alone), 100, get(alone));
+        self.after(300, change(writer, &[], &[writer, third]));
+    }
+
+    /// Two voters choose an epoch. One goes away, the other is wiped and meets the third.
+    fn forgets_its_vote(&mut self) {
+        let ([away, wiped, late], [one, ..]) = (self.old, self.new);
+        for node in self.new.into_iter().chain([late]) {
+            self.after(1, isolate(node, 500));
+        }
+        self.after(100, change(away, &[one], &[]));
+        self.after(200, isolate(away, 2_000));
+        self.after(10, wipe(wiped));
+        self.after(400, change(late, &[], &[away]));
+    }
+
+    /// A member that was none in epoch 0 is wiped, and is asked together with one that has missed a write.
+    fn is_wiped_after_it_has_joined(&mut self) {
+        let ([leaver, behind, writer], [joiner, ..]) = (self.old, self.new);
+        self.after(20, change(writer, &[joiner], &[leaver]));
+        self.after(1_500, isolate(behind, 200));
+        self.after(40, put(writer));
+        self.after(400, wipe(joiner));
+        self.after(1_500, isolate(writer, 500));
+        self.after(100, get(behind));
+    }
+
+    /// A write does not reach a new owner that has copied already.
+    fn misses_a_write_after_it_has_copied(&mut self) {
+        let ([writer, ..], [behind, ..]) = (self.old, self.new);
+        let cut = Fault::Cut { from: writer, to: behind, both: false, for_us: 100_000 };
+        self.when((Moment::Copied, behind), 0, Action::Fault(cut));
+        self.when((Moment::Copied, behind), 20, put(writer));
+        self.after(20, change(writer, &self.new.clone(), &self.old.clone()));
+    }
+
+    /// Two of three new owners die before they have copied.
+    fn loses_most_new_owners(&mut self) {
+        let ([first, second, staying], [one, two, _]) = (self.old, self.new);
+        self.after(10, put(first));
+        self.after(10, isolate(one, 2_000));
+        self.after(10, isolate(two, 2_000));
+        self.after(100, change(first, &[one, two], &[first, second]));
+        for lost in [one, two] {
+            self.after(400, order(staying, Step::Lose { lost, anew: false, back_us: None }));
+        }
+    }
+
+    /// A former owner goes away before its handover. Meanwhile the key is deleted, and an operator wants the next change.
+    fn is_away_with_what_is_deleted(&mut self) {
+        let ([away, second, third], [one, two, _]) = (self.old, self.new);
+        self.after(10, put(away));
+        self.when((Moment::Switched, away), 0, Action::Fault(Fault::restart(away, 4_500_000)));
+        self.after(100, change(second, &[one], &[away]));
+        self.after(1_000, change(third, &[two], &[second]));
+        let replaces = ContextChoice::Latest;
+        self.after(1_500, ask(third, OperationKind::Delete { key: 0, replaces }));
+        self.after(3_000, get(third));
+    }
+}
