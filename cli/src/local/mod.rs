@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use kvorum_client::{Config, Endpoint, Transport};
 use kvorum_node::config::StoreConfig;
+use kvorum_node::runtime::GONE_FILE;
 use kvorum_ring::NodeId;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -160,9 +161,19 @@ impl LocalCluster {
         self.file.nodes.iter().position(|node| node.name == name)
     }
 
+    /// Whether a node has heard that it has left the cluster, or was named lost. It never starts again.
+    pub(crate) fn is_gone(&self, node: usize) -> bool {
+        self.directory.join(&self.file.nodes[node].name).join(GONE_FILE).exists()
+    }
+
+    /// The positions of the nodes that are not gone.
+    pub(crate) fn present(&self) -> Vec<usize> {
+        (0..self.file.nodes.len()).filter(|node| !self.is_gone(*node)).collect()
+    }
+
     /// The plaintext client ports.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
-        self.file.nodes.iter().map(LocalNode::endpoint).collect()
+        self.present().into_iter().map(|node| self.file.nodes[node].endpoint()).collect()
     }
 
     /// The client's config for these nodes: in plaintext where that is allowed, else with the cluster's client certificate, by default over QUIC.

@@ -226,7 +226,11 @@ const LOG_LINES: usize = 8;
 pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]) -> Outcome<()> {
     let begun = Instant::now();
     loop {
-        if let Some((node, status)) = cluster.dead().first() {
+        // A node that was named lost while it was down hears of it now.
+        let dead = cluster.dead();
+        let is_excused = |node: &usize| nodes.len() > 1 && cluster.is_gone(*node);
+        let nodes: Vec<usize> = nodes.iter().copied().filter(|node| !is_excused(node)).collect();
+        if let Some((node, status)) = dead.iter().find(|(node, _)| !is_excused(node)) {
             let name = &cluster.nodes()[*node].name;
             let message = format!("node {name} did not start: {}", how_it_ended(*status));
             return Err(with_log(
@@ -234,7 +238,7 @@ pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]
                 &cluster.log(*node),
             ));
         }
-        let missing = match look(cluster, nodes).await {
+        let missing = match look(cluster, &nodes).await {
             Ok(()) => return Ok(()),
             Err(missing) => missing,
         };
@@ -256,12 +260,12 @@ async fn look(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
     let client = client.map_err(|error| error.to_string())?;
     let health = Health::ask(&client).await;
     let wanted: Vec<&str> = nodes.iter().map(|node| cluster.nodes()[*node].name.as_str()).collect();
-    let whole = wanted.len() == cluster.nodes().len();
+    let whole = wanted.len() == cluster.present().len();
     for name in wanted {
         let Some(node) = health.nodes.iter().find(|node| node.name == name) else {
             return Err(format!("{name} is not a member yet"));
         };
-        check_ready(node, if whole { cluster.nodes().len() } else { 1 })?;
+        check_ready(node, if whole { nodes.len() } else { 1 })?;
     }
     Ok(())
 }

@@ -69,7 +69,10 @@ pub(super) async fn run(options: &DevArguments, output: Output) -> Outcome<ExitC
 
 /// The positions of the nodes to run.
 fn chosen(cluster: &LocalCluster, only: Option<&str>) -> Outcome<Vec<usize>> {
-    let Some(name) = only else { return Ok((0..cluster.nodes().len()).collect()) };
+    let Some(name) = only else {
+        let none = || Failure::usage("all nodes in this directory have left their cluster");
+        return Some(cluster.present()).filter(|nodes| !nodes.is_empty()).ok_or_else(none);
+    };
     match cluster.position(name) {
         Some(node) => Ok(vec![node]),
         None => {
@@ -97,7 +100,8 @@ async fn serve(
         () = signals.first() => return Ok(()),
         started = wait_until_ready(cluster, nodes) => started?,
     }
-    say_ready(cluster, nodes, output)?;
+    let ready: Vec<usize> = nodes.iter().copied().filter(|node| !cluster.is_gone(*node)).collect();
+    say_ready(cluster, &ready, output)?;
     loop {
         tokio::select! {
             () = signals.first() => return Ok(()),
@@ -183,6 +187,12 @@ fn say_stopped(stopped: Stopped, output: Output) {
 
 fn say_death(cluster: &LocalCluster, node: usize, status: Option<ExitStatus>, output: Output) {
     let name = &cluster.nodes()[node].name;
+    if cluster.is_gone(node) {
+        return output.remark(&match output.is_json() {
+            true => json!({ "event": "node_left", "node": name }).to_string(),
+            false => format!("{name} is no member of the cluster any more, and has ended"),
+        });
+    }
     let how = status.map_or_else(|| "ended for no known reason".to_owned(), how_it_ended);
     let restart = cluster.restart_command(node);
     let log = cluster.log(node).display().to_string();

@@ -18,7 +18,9 @@ const LOCK_FILE: &str = "LOCK";
 const STARTS_FILE: &str = "STARTS";
 const FACTS_FILE: &str = "facts";
 const EPOCH_FILE: &str = "epoch";
-const GONE_FILE: &str = "GONE";
+
+/// The file in the directory of a node that is no member any more.
+pub const GONE_FILE: &str = "GONE";
 
 /// A directory that this process, and no other, uses.
 #[derive(Debug)]

@@ -55,6 +55,7 @@ use std::path::Path;
 
 use tokio::runtime::{Builder, LocalOptions};
 
+pub use directory::GONE_FILE;
 pub use error::{JoinError, Listener, RunError};
 pub use signals::told_to_stop;
 
