@@ -94,13 +94,14 @@ impl Shares {
         shares
     }
 
-    /// Owners and fallbacks share the fragments of a partition evenly.
+    /// Owners and fallbacks share the fragments of a partition evenly. One or two nodes hold four of six each, enough to read them alone.
     fn of_fragments(before: &Layout, after: &Layout) -> Shares {
         let mut shares = Shares::default();
         shares.add(before, after, |layout, partition| {
             let row = layout.preference(ClassId(0), partition);
             let nodes: Vec<NodeId> = row.iter().flat_map(|row| row.nodes()).collect();
-            nodes.iter().map(|node| (*node, 1.0 / nodes.len() as f64)).collect()
+            let part = if nodes.len() <= 2 { 4.0 / 6.0 } else { 1.0 / nodes.len() as f64 };
+            nodes.iter().map(|node| (*node, part)).collect()
         });
         shares
     }

@@ -279,9 +279,6 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
             ),
             _ => None,
         });
-        if nodes == 2 && survey.has_large_values() {
-            warnings.push("large values that were stored on three nodes or more do not survive the loss of one of two".to_owned());
-        }
     }
     warnings.extend(zone_warnings(survey, target));
     for node in &cost.nodes {

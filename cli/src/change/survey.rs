@@ -50,7 +50,7 @@ impl Load {
         let figure =
             |name| metrics.and_then(|metrics| metrics.sum(name, &[])).unwrap_or(0.0) as u64;
         Load {
-            records: status.keys + status.index_backlog,
+            records: status.keys.max(status.index_backlog),
             record_bytes: status.live_bytes,
             fragments: figure("kvorum_fragments"),
             fragment_bytes: figure("kvorum_fragment_bytes"),
@@ -155,15 +155,6 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
 /// The same for a verb that does without them: holders of tokens are not told, and old releases do not tell.
 pub(crate) async fn members_if_told(client: &Client) -> Option<Cluster> {
     timeout(PATIENCE, client.cluster()).await.ok()?.ok()
-}
-
-/// The nodes that were named lost and that the topology still lists, which it does as down.
-pub(crate) async fn lost_nodes(client: &Client) -> Vec<NodeId> {
-    if client.topology().nodes.iter().all(|node| node.up) {
-        return Vec::new();
-    }
-    let members = members_if_told(client).await.into_iter().flat_map(|cluster| cluster.members);
-    members.filter(is_gone).map(|member| member.id).collect()
 }
 
 /// Keeps the topology of a verb that runs on up to date: requests for one node alone never fetch it.

@@ -11,8 +11,8 @@ use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerFailure, RequestError};
 use kvorum_ring::NodeId;
 
-use crate::change::survey::lost_nodes;
 use crate::cluster::connect::together;
+use crate::cluster::health;
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome, without_secrets};
@@ -190,7 +190,7 @@ pub(crate) struct Told<T> {
 /// No node has this name or id.
 pub(crate) async fn wanted(client: &Client, node: Option<&str>) -> Outcome<Vec<(NodeId, String)>> {
     let topology = client.topology();
-    let lost = lost_nodes(client).await;
+    let lost = health::lost(client, &topology).await;
     let is_meant = |name: &str, id: NodeId| match node {
         Some(wanted) => wanted == name || wanted == id.to_string(),
         None => !lost.contains(&id),

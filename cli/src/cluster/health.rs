@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kvorum_client::admin::Cluster;
-use kvorum_client::{Client, OperationError, Topology};
+use kvorum_client::{Client, ErrorKind, OperationError, Topology};
+use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{DiskRoom, PeerStatus, StatusDone};
 use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
@@ -178,14 +179,27 @@ impl Health {
                 answers.insert(id, status);
             }
         }
-        Health::judge(&topology, cluster, answers)
+        Health::judge(&topology, cluster, &lost, answers)
     }
 
     /// Judges the answers.
-    fn judge(topology: &Topology, cluster: Option<Cluster>, mut answers: Answers) -> Health {
+    fn judge(
+        topology: &Topology,
+        cluster: Option<Cluster>,
+        lost: &[NodeId],
+        mut answers: Answers,
+    ) -> Health {
         let is_gone = |node: &NodeId| {
-            cluster.as_ref().and_then(|cluster| cluster.member(*node)).is_some_and(is_gone)
+            let member = cluster.as_ref().and_then(|cluster| cluster.member(*node));
+            lost.contains(node) || member.is_some_and(is_gone)
         };
+        let unasked = OperationError {
+            operation: OperationId(0),
+            attempts: 0,
+            retried: false,
+            kind: ErrorKind::NoAnswer,
+        };
+        answers.extend(lost.iter().map(|node| (*node, Err(unasked.clone()))));
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
         let mut sights = Sights::of(&answers);
@@ -233,7 +247,7 @@ impl Health {
 }
 
 /// Nodes that were declared lost. The topology lists them as down while the layout names them, but they are nobody's peers any more.
-async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
+pub(crate) async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
     let down = topology.nodes.iter().filter(|node| !node.up).map(|node| node.id);
     let mut down: Vec<NodeId> = down.collect();
     if down.is_empty() {
@@ -587,7 +601,7 @@ pub(crate) mod tests {
 
     /// The exit code, and the troubles of each node.
     fn judged(answers: Answers) -> (ExitCode, Vec<Vec<&'static str>>) {
-        let health = Health::judge(&topology(), None, answers);
+        let health = Health::judge(&topology(), None, &[], answers);
         let troubles = |node: &crate::cluster::health::NodeHealth| {
             node.troubles.iter().map(crate::cluster::health::Trouble::name).collect()
         };
@@ -600,10 +614,10 @@ pub(crate) mod tests {
         let mut answers = whole();
         cut(&mut answers, 1, 2);
         // The third reaches both, so it can coordinate.
-        let one_cut = Health::judge(&topology(), None, answers.clone());
+        let one_cut = Health::judge(&topology(), None, &[], answers.clone());
         assert_eq!((one_cut.code(), one_cut.partitions.healthy), (ExitCode::Degraded, 16));
         cut(&mut answers, 1, 3);
-        assert_eq!(Health::judge(&topology(), None, answers.clone()).partitions.degraded, 16);
+        assert_eq!(Health::judge(&topology(), None, &[], answers.clone()).partitions.degraded, 16);
         cut(&mut answers, 2, 3);
         assert_eq!(judged(answers), (ExitCode::BelowQuorum, vec![vec!["cut_off"]; 3]));
     }
@@ -613,7 +627,7 @@ pub(crate) mod tests {
         let mut answers = whole();
         silence(&mut answers, 2);
         silence(&mut answers, 3);
-        let health = Health::judge(&topology(), None, answers.clone());
+        let health = Health::judge(&topology(), None, &[], answers.clone());
         assert_eq!((health.code(), health.partitions.healthy), (ExitCode::Degraded, 16));
         assert_eq!(judged(answers.clone()).1, [vec![], vec!["no_answer"], vec!["no_answer"]]);
         peer(&mut answers, 1, 2).up = false;
@@ -650,7 +664,7 @@ pub(crate) mod tests {
         let mut answers = whole();
         silence(&mut answers, 2);
         let health = |survey: &Survey| {
-            Health::judge(&topology(), Some(survey.cluster.clone()), answers.clone())
+            Health::judge(&topology(), Some(survey.cluster.clone()), &[], answers.clone())
         };
         let lost = health(&survey);
         assert_eq!(

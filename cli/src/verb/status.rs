@@ -90,7 +90,7 @@ fn summary(health: &Health, style: Style) -> String {
     let up = health.nodes.iter().filter(|node| node.status.is_ok()).count();
     format!(
         "{word}: {up} of {} nodes up; partitions: {} healthy, {} degraded, {} below quorum{}",
-        health.nodes.len(),
+        health.nodes.iter().filter(|node| !node.troubles.contains(&Trouble::Lost)).count(),
         units::count(partitions.healthy.into()),
         units::count(partitions.degraded.into()),
         units::count(partitions.below_quorum.into()),
@@ -183,7 +183,16 @@ fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
             let keys = units::plural(status.node.hinted_keys, "key");
             remarks.push(format!("holds {keys} for others"));
         }
-        remarks.extend(status.tasks.iter().map(task_remark));
+        // A node that copies has a task for each node that it copies from.
+        let is_move = |task: &&TaskStatus| task.name == TaskKind::Moves.name();
+        let moves = status.tasks.iter().filter(is_move).cloned().reduce(|all, one| TaskStatus {
+            done: all.done + one.done,
+            total: all.total + one.total,
+            ..all
+        });
+        remarks.extend(
+            status.tasks.iter().filter(|task| !is_move(task)).chain(&moves).map(task_remark),
+        );
         remarks.extend(certificate_remark(status.node.certificate_expires_at_ms, now_ms));
     }
     if let Err(OperationError { kind: ErrorKind::NoNode(causes), .. }) = &node.status {
