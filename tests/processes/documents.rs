@@ -1,7 +1,7 @@
 //! The documents, followed literally: every shell block of README.md and docs/ runs as it is printed, and prints what it shows.
 //!
 //! The blocks of a page run in their order in one shell, in an empty home directory, with `kv` on the path. What needs another machine, root
-//! or much time has a stand-in in `documents/` (see `stage.sh`): the machines 10.0.0.1 to 10.0.0.3 are directories and loopback ports.
+//! or much time has a stand-in in `documents/` (see `stage.sh`): the machines 10.0.0.1 to 10.0.0.6 are directories and loopback ports.
 //!
 //! An `sh` block holds commands, each of which has to succeed. A `console` block has `$ ` in front of each command and shows what it prints,
 //! where a long hex number stands for any other.
@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 use crate::dev::directory;
 use crate::kv;
-use crate::three_machines::three_free_bases;
+use crate::three_machines::free_bases;
 use crate::until::until;
 
 /// Pages that go on where the one before them ends, with the cluster that it made.
@@ -25,6 +25,12 @@ const DEPLOYED: [&str; 5] = [
     "docs/operate.md",
     "docs/upgrade.md",
 ];
+
+/// The same for the page that changes the members of that cluster.
+const CHANGED: [&str; 2] = ["docs/deploy.md", "docs/cluster.md"];
+
+/// The machines that `stage.sh` stands in for.
+const MACHINES: usize = 6;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the repository")
@@ -41,11 +47,17 @@ fn the_pages_about_several_machines_can_be_followed_one_after_the_other() {
 }
 
 #[test]
+fn a_deployed_cluster_can_be_changed_as_its_page_says() {
+    follow(&CHANGED, false);
+}
+
+#[test]
 fn every_other_page_can_be_followed_beside_a_cluster_of_kv_dev() {
     let mut pages: Vec<String> = fs::read_dir(root().join("docs"))
         .expect("readable")
         .map(|entry| format!("docs/{}", entry.expect("an entry").file_name().display()))
-        .filter(|page| page.ends_with(".md") && !DEPLOYED.contains(&page.as_str()))
+        .filter(|page| page.ends_with(".md"))
+        .filter(|page| !DEPLOYED.iter().chain(&CHANGED).any(|other| page == other))
         .filter(|page| !blocks(page).is_empty())
         .collect();
     pages.sort();
@@ -132,7 +144,8 @@ fn follow(pages: &[&str], beside_a_cluster: bool) {
             None => " >&2\n".to_owned(),
         };
     }
-    let ports: Vec<String> = three_free_bases(99).iter().map(u16::to_string).collect();
+    let seed = if pages == CHANGED { 98 } else { 99 };
+    let ports: Vec<String> = free_bases(seed, MACHINES).iter().map(u16::to_string).collect();
     let mut shell = Command::new("bash");
     shell.args(["-c", &script]).current_dir(&checkout);
     shell.env_clear().env("HOME", &home).env("PATH", std::env::var_os("PATH").expect("a path"));

@@ -10,6 +10,7 @@
 mod access;
 mod bench;
 mod certificates;
+mod changes;
 #[cfg(target_os = "linux")]
 mod clocks;
 mod crashes;

@@ -34,10 +34,15 @@ pub(crate) fn free_base(draws: &mut impl Iterator<Item = u8>) -> u16 {
 
 /// The first ports of three nodes. Tests beside each other take different seeds.
 pub(crate) fn three_free_bases(seed: u64) -> Vec<u16> {
+    free_bases(seed, 3)
+}
+
+/// The same for any number of nodes.
+pub(crate) fn free_bases(seed: u64, nodes: usize) -> Vec<u16> {
     let seed = u64::from(std::process::id()) << 8 | seed;
     let mut draws = random_bytes(seed, 4096).into_iter();
     let mut bases = Vec::new();
-    while bases.len() < 3 {
+    while bases.len() < nodes {
         let base = free_base(&mut draws);
         if !bases.iter().any(|other: &u16| base.abs_diff(*other) < 3) {
             bases.push(base);

@@ -1,5 +1,5 @@
 # Stand-ins for what the documents need and a test does not have: other machines, root, much time. Read by bash before a page's commands.
-# KV is the binary, STAGE a directory of the test, PORTS the first ports of the machines 10.0.0.1 to 10.0.0.3.
+# KV is the binary, STAGE a directory of the test, PORTS the first ports of the machines 10.0.0.1 to 10.0.0.6.
 
 read -r -a ports <<<"$PORTS"
 
@@ -7,7 +7,7 @@ read -r -a ports <<<"$PORTS"
 kv() {
   local word i words=()
   for word in "$@"; do
-    for i in 1 2 3; do word=${word//10.0.0.$i:7400/127.0.0.1:${ports[i - 1]}}; done
+    for i in 1 2 3 4 5 6; do word=${word//10.0.0.$i:7400/127.0.0.1:${ports[i - 1]}}; done
     words+=("$word")
   done
   if [ -s "$STAGE/endpoints" ]; then
@@ -22,6 +22,9 @@ kv() {
     "cluster init") "$KV" "${words[@]}" --partitions 64 ;;
     # On a busy machine an owner may be late.
     "status "* | "repair "*) patiently "$KV" "${words[@]}" ;;
+    # Or a node that was just started.
+    "cluster status") "$KV" "${words[@]}" ;;
+    "cluster "*) "$KV" "${words[@]}" --timeout 30s ;;
     "sim swarm") "$KV" "${words[@]}" --seeds 3 ;;
     # Other tests run these, for less time. Without a place for temporary files they end when their arguments have been read.
     "bench "*) (TMPDIR=/nonexistent/directory "$KV" "${words[@]}" 2>&1 || true) | grep 'cannot create' ;;
@@ -69,10 +72,11 @@ scp() {
     case "$word" in root@*) word=$STAGE/${word#root@} word=${word/:/} ;; esac
     words+=("$word")
   done
-  mkdir -p "$STAGE"/10.0.0.{1,2,3}/{etc/systemd/system,usr/local/bin,var/lib}
+  mkdir -p "$STAGE"/10.0.0.{1,2,3,4,5,6}/{etc/systemd/system,usr/local/bin,var/lib}
   cp "${words[@]}"
 }
 ssh() {
+  if [ "$1" = -n ]; then shift; fi
   local machine=$STAGE/${1#root@}
   (eval "${2// \// $machine/}")
 }
@@ -80,8 +84,8 @@ systemctl() {
   local pid=$machine/pid
   case "$*" in
     daemon-reload) ;;
-    "stop kvorum")
-      kill "$(<"$pid")"
+    "stop kvorum" | "disable --now kvorum")
+      kill "$(<"$pid")" 2>/dev/null || [ "$1" = disable ]
       while kill -0 "$(<"$pid")" 2>/dev/null; do sleep 0.1; done
       ;;
     "start kvorum" | "enable --now kvorum")
@@ -102,6 +106,7 @@ timedatectl() { [ "$*" = "set-ntp true" ] || [ "$*" = "timesync-status" ]; }
 # `jq -r` for the expressions of the documents.
 jq() {
   case "$2" in
+    .plan) sed 's/.*"plan":"\([^"]*\)".*/\1/' ;;
     .context) sed 's/.*"context":"\([^"]*\)".*/\1/' ;;
     '.keys[].key_base64') grep -o '"key_base64":"[^"]*"' | cut -d '"' -f 4 ;;
     '.next_base64 // empty') sed -n 's/.*"next_base64":"\([^"]*\)".*/\1/p' ;;
