@@ -384,6 +384,22 @@ fn a_node_that_leaves_is_known_to_be_gone_at_once() {
 }
 
 #[test]
+fn a_node_that_is_expected_later_is_found_and_one_that_is_gone_is_down_at_once() {
+    let mut network = Network::new(3);
+    network.run_until(10, Network::everybody_knows_everybody);
+    network.start(4, 1, 0);
+    network.nodes.remove(&NodeId(3));
+    let now = network.now;
+    for node in [NodeId(1), NodeId(2)] {
+        let machine = network.nodes.get_mut(&node).unwrap();
+        machine.expect(now, [1, 2, 4].map(seed_of).into(), |node| node == NodeId(3));
+        assert!(!machine.alive().contains_key(&NodeId(3)));
+        network.collect(node);
+    }
+    network.run_until(10, Network::everybody_knows_everybody);
+}
+
+#[test]
 fn a_datagram_in_the_name_of_another_node_is_refused() {
     let mut network = Network::new(2);
     network.nodes.get_mut(&NodeId(1)).unwrap().tick(0);

@@ -96,6 +96,14 @@ fn a_file_with_only_what_is_needed_has_the_defaults() {
 }
 
 #[test]
+fn only_the_file_of_a_node_that_has_joined_has_a_key_that_earlier_releases_refuse() {
+    let mut config = config();
+    assert!(!config.render().contains("joined ="));
+    config.cluster.joined = true;
+    assert_eq!(Config::parse(&config.render()).unwrap(), config);
+}
+
+#[test]
 fn an_unknown_key_is_an_error_that_names_it() {
     let text = config().render().replace("dev_plaintext", "dev_plaintxt");
     let Err(Invalid::Syntax(error)) = Config::parse(&text) else { panic!("refused") };

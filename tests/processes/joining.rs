@@ -200,6 +200,10 @@ fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again
     let home = directory();
     let mut site = Site::start(home.path(), 45);
     site.patiently(&["put", "greeting", "hello", "-w", "3"]);
+    site.kill("n1");
+    copy(&site.directory("n1"), &site.directory("n1").with_extension("old"));
+    site.start_node("n1");
+    site.is_healthy();
     ["n4", "n5"].into_iter().for_each(|name| site.add(name));
     change(&site, &["join", "n4", "n5"]);
     change(&site, &["leave", "n2", "n3"]);
@@ -209,16 +213,22 @@ fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again
         site.kv(&["node", "start", &format!("cluster/{name}")]).expect(REFUSED);
     }
 
+    site.patiently(&["put", "greeting", "again", "-w", "3"]);
+
     // The settings of n1 name nobody who is left. The others tell it what its disk does not.
-    let harms: [fn(&Path); 3] =
-        [|_| (), |directory| fs::write(directory.join("epoch"), "torn").expect("written"), wipe];
+    let tear = |directory: &Path| fs::write(directory.join("epoch"), "torn").expect("written");
+    let put_back = |directory: &Path| {
+        fs::remove_dir_all(directory).expect("removed");
+        fs::rename(directory.with_extension("old"), directory).expect("moved");
+    };
+    let harms: [fn(&Path); 4] = [|_| (), tear, wipe, put_back];
     for (number, harm) in harms.into_iter().enumerate() {
         site.kill("n1");
         harm(&site.directory("n1"));
         site.start_node("n1");
         site.is_healthy();
         assert_eq!(site.log("n1").contains("forgotten what it promised"), number == 1);
-        assert_eq!(site.patiently(&["get", "greeting", "-r", "3"]).text(), "hello");
+        assert_eq!(site.patiently(&["get", "greeting", "-r", "3"]).text(), "again");
     }
 
     site.add("n6");

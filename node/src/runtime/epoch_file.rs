@@ -111,7 +111,7 @@ mod tests {
 
     use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 
-    use super::{MAGIC, encode, load};
+    use super::{Found, MAGIC, decode, encode, load};
     use crate::epoch::{Epoch, Kept};
 
     fn kept() -> Kept {
@@ -145,6 +145,16 @@ mod tests {
                 assert!(is_anew(resumed(false, 7)), "{at}");
             }
         }
+    }
+
+    #[test]
+    fn a_file_of_format_1_is_read() {
+        let digits: String = include_str!("epoch_file/format-1.txt").split_whitespace().collect();
+        let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+        let file: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
+        let Ok(Some(Found::Kept { store, kept })) = decode(&file) else { panic!("read") };
+        assert_eq!((kept.store, kept.epoch.number, kept.epoch.gone.len()), (store, 7, 1));
+        assert!(kept.is_done() && kept.epoch.is_resting());
     }
 
     #[test]
