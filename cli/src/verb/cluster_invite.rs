@@ -33,8 +33,8 @@ Examples:
   kv cluster invite n4 --zone rack2 --ca cluster/authority --out n4.join
   kv cluster invite n5 --weight 200 --ca cluster/authority --request n5.request --out n5.join
 
-Bring the invitation to the new machine and run kv node join there. It holds the node's private key unless that was made by
-kv node request.
+The invitation holds the node's private key, unless that was requested. Bring it to the new machine, and run there:
+  kv node join n4.join --at 10.0.0.4:7400 /var/lib/kvorum
 ";
 
 /// Arguments of `kv cluster invite`.

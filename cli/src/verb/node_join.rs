@@ -27,14 +27,17 @@ Examples:
   kv node join n4.join --at 10.0.0.4:7400 /var/lib/kvorum
   kv node join n4.join --at db4:7400 /var/lib/kvorum --no-start
 
-The node serves clients at once and holds no data until kv cluster join gives it some. Later it is started by kv node start.
+The node serves clients at once, and holds no data yet. Later:
+  kv cluster join n4                  gives it its share of the data
+  kv node start /var/lib/kvorum       starts it again
 ";
 
 pub(crate) const REQUEST_EXAMPLES: &str = "\
 Examples:
   kv node request /var/lib/kvorum
 
-Give what it prints to kv cluster invite --request. Then no private key is ever copied.
+With what it prints the node is invited, and no private key is ever copied:
+  kv cluster invite n4 --ca cluster/authority --request n4.request --out n4.join
 ";
 
 /// Arguments of `kv node join`.
