@@ -28,6 +28,8 @@ pub(super) struct Chores {
     pub(super) spares: BTreeMap<u8, Keeper>,
     /// Fragments that this node has still to hand over or to see mended, whether that can be done now or not.
     pub(super) left: u64,
+    /// Whoever gets a fragment may have the next chore.
+    pub(super) goes_on: bool,
 }
 
 impl Chores {
@@ -50,7 +52,8 @@ impl Chores {
         let spares: Vec<u8> = own.difference(&spread.share(turn.me)).copied().collect();
         let waits = is_short || margin.is_some() || !away.is_empty();
         let left = spares.len().max(waits.into()) as u64;
-        let mut chores = Chores { margin, left, ..Chores::default() };
+        let goes_on = is_short || margin.is_some() && !copies.is_empty();
+        let mut chores = Chores { margin, left, goes_on, ..Chores::default() };
 
         let is_expected =
             |node: &NodeId| turn.peers.is_expected(*node, turn.now, turn.options.away_ms);

@@ -373,6 +373,7 @@ impl Bulk {
             BulkInput::Client { client, request_id, request } => {
                 self.ask(now, Origin::Client { client, request_id }, request);
             }
+            BulkInput::Peer { from, .. } if self.view.epoch.gone.contains(&from) => {}
             BulkInput::Peer { from, frame } => self.hear(now, from, frame),
             BulkInput::PeerUp(node) => {
                 self.peers.rise(node);
@@ -500,6 +501,7 @@ impl Bulk {
         }
         if let BulkMessage::Tend(upload) = message {
             self.round.order(upload);
+            self.follow(now);
         }
         let asker = Asker { node: from, task, number };
         match self.holder.hear(now, message) {

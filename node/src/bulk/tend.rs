@@ -15,7 +15,7 @@
 //! So a node that leaves never has to wait until somebody can say whether its fragments are needed. Parts whose turn has not come are put off
 //! (`round.rs`). What is left to do is noted, and a new epoch ends the visit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::{Response, TaskKind};
 use kvorum_protocol::{Part, PartId, RecordKey};
@@ -85,12 +85,15 @@ pub(super) struct Tend {
     has_changed: bool,
     /// How often they were.
     looks: u32,
+    /// Nodes that get fragments, and are then to look after the upload themselves.
+    heirs: BTreeSet<NodeId>,
 }
 
 impl Tend {
     pub(super) fn new(Visit { upload, mends }: Visit, epoch: u64) -> Tend {
         let (key, held, phase) = (None, BTreeMap::new(), Phase::Describing);
-        Tend { upload, mends, epoch, key, held, phase, settles: 0, has_changed: false, looks: 0 }
+        let (settles, has_changed, looks, heirs) = (0, false, 0, BTreeSet::new());
+        Tend { upload, mends, epoch, key, held, phase, settles, has_changed, looks, heirs }
     }
 
     fn judge(&mut self, turn: &mut Turn<'_>, thoroughly: bool) -> Progress {
@@ -112,7 +115,8 @@ impl Tend {
         // A late answer to one look must not be taken for that to the next.
         let first = self.looks << u16::BITS;
         for (number, node) in (first..).zip(turn.reachable()) {
-            turn.ask(node, number, BulkMessage::Find(self.upload));
+            let ask = if self.heirs.remove(&node) { BulkMessage::Tend } else { BulkMessage::Find };
+            turn.ask(node, number, ask(self.upload));
         }
         *turn.alarm_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
         Progress::Waiting
@@ -137,6 +141,9 @@ impl Tend {
             let chores = Chores::of(turn, part, holdings, *need != Need::No);
             let Chores { mends, margin, copies, spares, .. } = chores;
             left += chores.left;
+            if chores.goes_on {
+                self.heirs.extend(mends.iter().chain(&copies).map(|(_, node)| *node));
+            }
             if let Some(margin) = margin.filter(|_| *need == Need::Yes && !mends.is_empty()) {
                 let mend = Mend::new((key.clone(), self.upload.upload), (*number, *part), mends);
                 let (margin, settles) = (Margin::Fragments(margin), 0);
