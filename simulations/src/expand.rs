@@ -131,12 +131,11 @@ pub fn expand(seed: u64) -> Plan {
     plan
 }
 
-/// Some seeds play an episode, some store large values, and some change the cluster.
+/// Some seeds play an episode, some store large values, some change the cluster, and some do the last two at once.
 fn specialise(plan: &mut Plan) {
     let is_episode = episodes::relive(plan);
-    large::store(plan);
-    // Operators and large values are kept apart, here and nowhere else.
-    if !is_episode && plan.large.is_none() {
+    let is_large_episode = large::store(plan);
+    if !is_episode && !is_large_episode {
         changes::operate(plan);
     }
 }

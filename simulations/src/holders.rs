@@ -105,6 +105,11 @@ impl Holders {
         self.rotten.insert((node, key));
     }
 
+    /// Whether what `node` has of `key` on its disk has rotted.
+    pub fn is_rotten(&self, node: u16, key: u16) -> bool {
+        self.rotten.contains(&(node, key))
+    }
+
     /// Notes that `node` has written its record of `key` anew.
     pub fn write_anew(&mut self, node: u16, key: u16) {
         self.rotten.remove(&(node, key));

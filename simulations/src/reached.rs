@@ -190,8 +190,10 @@ pub enum Rare {
     PartsTaken,
     /// Two nodes ended the same upload.
     UploadEndedTwice,
-    /// A fragment was computed anew.
+    /// A fragment of a value was computed anew, or copied.
     FragmentMended,
+    /// A fragment was given up for another node's copy after the layout had begun to change.
+    FragmentFollowed,
     /// The fragments of a replaced value went.
     FragmentsDropped,
     /// The same while an owner was down, so that a majority decided.
@@ -272,7 +274,7 @@ pub enum Rare {
 
 impl Rare {
     /// All states in the order of their numbers.
-    pub const ALL: [Self; 127] = [
+    pub const ALL: [Self; 128] = [
         Self::CrashBetweenMintAndSync,
         Self::DotOutlivedItsMinter,
         Self::CrashWithinDiskOperation,
@@ -362,6 +364,7 @@ impl Rare {
         Self::PartsTaken,
         Self::UploadEndedTwice,
         Self::FragmentMended,
+        Self::FragmentFollowed,
         Self::FragmentsDropped,
         Self::DroppedByMajority,
         Self::FragmentRotted,
@@ -473,6 +476,7 @@ impl Rare {
             | Self::OperatorAtLaggingNode
             | Self::WipedWhileCopying
             | Self::KeepLost
+            | Self::FragmentFollowed
             | Self::StoreNamedAnew
             | Self::VoteContested
             | Self::HarmOverBudget => 40,

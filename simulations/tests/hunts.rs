@@ -40,6 +40,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("88-finish-blind", 195),
     ("89-puts-cover-uploads", 69),
     ("90-no-settling", 210),
+    ("92-unknown-in-change", 201),
+    ("93-off-early", 253),
     ("100-read-old-epoch", 3),
     ("101-cancel-late", 24),
     ("102-late-mint", 155),
@@ -56,8 +58,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("114-advance-onto-lost", 559),
 ];
 
-/// Bugs that need a cluster of one member and a wipe within milliseconds. Scripts in `changes.rs` show them.
-const BY_HAND: &[&str] = &["112-refill-own-row"];
+/// Bugs that hardly one seed of the budget shows. A plan in `regress` shows the first; the second needs a cluster of one member and a wipe
+/// within milliseconds, and has scripts in `changes.rs`.
+const BY_HAND: &[&str] = &["91-old-row-drops", "112-refill-own-row"];
 
 /// The most events of a readable plan.
 const READABLE: usize = 30;

@@ -1,10 +1,11 @@
-//! Large values as scripts: stored, read and replaced at every boundary of their pieces and parts, through a node and on the direct path.
+//! Large values as scripts: stored, read and replaced at every boundary of their pieces and parts, through a node and on the direct path,
+//! and while the cluster changes.
 
 mod plans;
 
 use kvorum_simulations::plan::{
-    Action, ContextChoice, Fault, LargePlan, OperationKind, Plan, PlanEvent, ReclaimPlan, Topology,
-    UploadEnd,
+    Action, ContextChoice, Fault, LargePlan, Move, OperationKind, Operator, Plan, PlanEvent,
+    ReclaimPlan, Step, Topology, UploadEnd,
 };
 use kvorum_simulations::run::RunReport;
 use plans::{operation, play, quiet};
@@ -75,4 +76,50 @@ fn a_part_goes_through_a_node_when_a_holder_is_full_or_silent() {
         assert_eq!(times(&report, "fell back in mid part"), 1, "{fault:?}");
         assert!(times(&report, "range read") >= 2, "{fault:?}");
     }
+}
+
+/// Values are stored and read at the node that stays, while an operator gives these orders, one every three seconds.
+fn changing(members: u16, spares: u16, steps: &[Step]) -> Plan {
+    let kinds = (0..4 * steps.len() + 2).flat_map(|turn| {
+        let direct = turn % 2 == 0;
+        let read = OperationKind::Read { key: 0, range: None, direct };
+        [if turn % 4 == 0 { upload(2 * LARGE.part_bytes(), direct) } else { read.clone() }, read]
+    });
+    let mut plan = script(1, kinds);
+    (plan.topology.nodes, plan.spares) = (members + spares, spares);
+    for (step, turn) in steps.iter().zip(0..) {
+        let action = Action::Operator(Operator { node: 0, step: step.clone(), retries: 12 });
+        plan.events.push(PlanEvent { at_us: 790_000 + turn * 3_200_000, action });
+    }
+    plan.events.sort_by_key(|event| event.at_us);
+    plan
+}
+
+fn change(join: &[u16], leave: &[u16]) -> Step {
+    Step::Move(Move { join: join.into(), leave: leave.into(), ..Move::default() })
+}
+
+#[test]
+fn values_are_read_throughout_while_a_cluster_grows_shrinks_and_replaces_a_node() {
+    let lose = Step::Lose { lost: 2, anew: false, back_us: None };
+    for (members, spares, steps) in [
+        (3, 3, [change(&[3, 4, 5], &[]), change(&[], &[1, 2, 3])]),
+        (3, 1, [lose, change(&[3], &[])]),
+        (3, 0, [change(&[], &[2]), change(&[], &[1])]),
+        (1, 6, [change(&[1, 2], &[]), change(&[3, 4, 5, 6], &[])]),
+    ] {
+        let report = play(&changing(members, spares, &steps), None, false);
+        assert_eq!(report.violation, None, "{steps:?}: {}", report.last_events.join("\n"));
+        assert!(times(&report, "fragment mended") > 0, "{steps:?}");
+        // Each of 17 readings is of four pieces.
+        assert!(times(&report, "range read") >= 17 * 4, "{steps:?}: {:?}", report.reached);
+    }
+}
+
+#[test]
+fn a_node_takes_no_fragment_with_it_when_it_leaves() {
+    let plan = changing(4, 0, &[change(&[], &[3])]);
+    let report = play(&plan, None, false);
+    assert_eq!(report.violation, None, "{}", report.last_events.join("\n"));
+    assert!(times(&report, "node left") > 0 && times(&report, "fragment followed") > 0);
 }

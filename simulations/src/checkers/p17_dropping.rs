@@ -4,10 +4,11 @@
 //! what has rotted may go from a value that stands.
 //!
 //! A value that was replaced may lose its fragments once a majority of the key's owners know it durably, because the only one that has heard of
-//! the later write might lose it with its disk. That is judged when a node comes to know that its value was replaced.
+//! the later write might lose it with its disk. That is judged when a node comes to know that its value was replaced. Where two layouts serve
+//! it takes a majority by each, and where fewer owners than that are not gone, all of them.
 //!
 //! That nobody knows an upload must not rest on the word of an owner that is being refilled. This is judged as a rule, not by a loss: within the
-//! fault budget another node knows what that owner has lost, and all are asked.
+//! fault budget another node knows what that owner has lost, and all are asked. Nor may it be found while the layout changes.
 
 use crate::fragments::Fragment;
 use crate::violation::{Property, Violation};
@@ -39,9 +40,14 @@ pub fn check(fragment: Fragment, need: Need) -> Result<(), Violation> {
     Err(Violation::new(Property::P17, what))
 }
 
-/// Judges a node that has found out that a value was replaced: so many of the key's owners must know it durably.
-pub fn check_replaced(upload: u64, known_by: usize, owners: usize) -> Result<(), Violation> {
-    if known_by > owners / 2 {
+/// Judges a node that has found out that a value was replaced: so many of the key's `owners` by one layout know it durably, and so
+/// many are `left`.
+pub fn check_replaced(
+    upload: u64,
+    known_by: usize,
+    (owners, left): (usize, usize),
+) -> Result<(), Violation> {
+    if known_by > owners / 2 || known_by == left {
         return Ok(());
     }
     let what = format!(
@@ -55,6 +61,15 @@ pub fn check_unknown(upload: u64, refilling: Option<u16>) -> Result<(), Violatio
     let Some(owner) = refilling else { return Ok(()) };
     let what =
         format!("upload {upload:x} is taken for unknown while owner {owner} is being refilled");
+    Err(Violation::new(Property::P17, what))
+}
+
+/// Judges the same node by its epoch.
+pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
+    if is_resting {
+        return Ok(());
+    }
+    let what = format!("upload {upload:x} is taken for unknown while records change their owners");
     Err(Violation::new(Property::P17, what))
 }
 
@@ -72,7 +87,7 @@ pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Need, check, check_kept, check_replaced, check_unknown};
+    use super::{Need, check, check_kept, check_replaced, check_resting, check_unknown};
     use crate::fragments::Fragment;
 
     #[test]
@@ -82,7 +97,9 @@ mod tests {
         assert!(check(fragment, Need::Upload).is_err());
         assert!(check(fragment, Need::Value).is_err());
         assert!(check(fragment, Need::Spare).is_ok() && check(fragment, Need::Replaced).is_ok());
-        assert!(check_replaced(1, 2, 3).is_ok() && check_replaced(1, 1, 3).is_err());
+        assert!(check_replaced(1, 2, (3, 3)).is_ok() && check_replaced(1, 1, (3, 2)).is_err());
+        assert!(check_replaced(1, 1, (3, 1)).is_ok());
+        assert!(check_resting(1, true).is_ok() && check_resting(1, false).is_err());
         assert!(check_unknown(1, None).is_ok() && check_unknown(1, Some(0)).is_err());
         assert!(check_kept(0, None).is_ok() && check_kept(0, Some(fragment)).is_err());
     }

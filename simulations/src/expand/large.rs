@@ -14,11 +14,11 @@ use crate::streams::{Purpose, Stream};
 /// Operations of such a plan at most. Each upload takes some ten requests.
 const MOST: usize = 40;
 
-/// Lets one seed in six store large values.
-pub(super) fn store(plan: &mut Plan) {
+/// Lets one seed in six store large values. Says whether the plan has become an episode.
+pub(super) fn store(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 63);
     if own.below(6) > 0 {
-        return;
+        return false;
     }
     let large = LargePlan {
         piece_bytes: own.pick(&[7, 40, 100]),
@@ -59,6 +59,7 @@ pub(super) fn store(plan: &mut Plan) {
     if !is_episode && has_faults(plan) {
         disturb_holders(&mut own, plan);
     }
+    is_episode
 }
 
 /// Lets none, half or all of the uploads and readings take the direct path.

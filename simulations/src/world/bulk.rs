@@ -213,7 +213,7 @@ impl World {
             }
             BulkEffect::Judge(judged) => {
                 let (upload, task) = (judged.upload, judged.number);
-                let refilling = self.refilling_owners(upload);
+                let refilling = self.refilling_owners(number, upload);
                 if let Some(bulk) = self.bulk(number) {
                     bulk.asked.insert(task, (upload, refilling));
                 }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kvorum_node::bulk::BulkInput;
 use kvorum_node::engine::{ClusterView, Input};
 use kvorum_node::epoch::{Epoch, Kept};
 use kvorum_ring::{ClassId, Layout};
@@ -210,6 +211,7 @@ impl World {
         self.log(Some(number), None, || format!("acts by epoch {}", epoch.number));
         self.note_in_force(epoch);
         self.report_fragments(number);
+        self.hand_bulk(number, BulkInput::View(self.view_of(number)));
         if self.is_gone(epoch, number) {
             return self.after(0, Happening::SwitchOff { node: number });
         }
@@ -280,6 +282,7 @@ impl World {
         }
         self.follow(epoch);
         for node in &epoch.gone {
+            self.judge_leave(self.number_of(*node));
             self.write_off(self.number_of(*node));
         }
     }

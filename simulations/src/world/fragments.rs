@@ -2,6 +2,8 @@
 //!
 //! What is sealed is noted with its holder, which must keep it over every start. A file that goes must be one that nobody needs. A plan may
 //! destroy a disk, or let a file rot, only while enough other fragments are left, and other copies of every open upload's record.
+//!
+//! What a node takes with it when it leaves is judged like a file that goes. What one holds that is dead for good or gone counts for nothing.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +31,23 @@ pub(super) const fn plain(name: &FragmentName) -> Fragment {
 impl World {
     /// Judges the fragments that a node finds at its start.
     pub(super) fn judge_start(&mut self, number: u16, found: &[FragmentName]) {
+        if self.is_written_off(number) {
+            return;
+        }
         let found: BTreeSet<Fragment> = found.iter().map(plain).collect();
         let judgement = self.fragments.check_kept(number, found);
         self.report(judgement, Some(number), None);
+    }
+
+    fn is_written_off(&self, number: u16) -> bool {
+        self.harm.doomed.contains(&number) || self.is_gone(&self.view.epoch, number)
+    }
+
+    /// Judges the fragments of a node that is gone from now on.
+    pub(super) fn judge_leave(&mut self, number: u16) {
+        for fragment in self.fragments.of(number).collect::<Vec<_>>() {
+            self.judge_removal(number, fragment);
+        }
     }
 
     /// Notes what a job was asked for.
@@ -54,6 +70,7 @@ impl World {
     /// Notes what came of a job.
     pub(super) fn note_fragments(&mut self, number: u16, done: &FragmentDone) {
         match done {
+            _ if self.is_written_off(number) => {}
             FragmentDone::Sealed(fragment) => {
                 let name = plain(&fragment.head.name());
                 if self.value_of_upload(name.upload).is_some() {
@@ -82,6 +99,9 @@ impl World {
             return;
         }
         let need = self.need_of(fragment);
+        if need == Need::Spare && self.epoch_of(number).since > 0 {
+            self.reached.mark(Rare::FragmentFollowed);
+        }
         if need == Need::Replaced {
             self.reached.mark(Rare::FragmentsDropped);
             let key = self.value_of_upload(fragment.upload).map_or(0, |(key, _)| key);
@@ -131,35 +151,45 @@ impl World {
         if self.oracle[usize::from(key)].reclaimed().contains(version) {
             return;
         }
-        let owners = self.owners[usize::from(key)].clone();
-        let known_by = owners.iter().filter(|owner| self.has_heard(number, **owner, key, version));
-        let judgement = p17_dropping::check_replaced(upload, known_by.count(), owners.len());
-        self.report(judgement, Some(number), Some(key));
+        let epoch = self.epoch_of(number).clone();
+        for layout in std::iter::once(&epoch.layout).chain(epoch.target()) {
+            let (owners, left) = (self.row(layout, key).0, self.left_of(&epoch, layout, key));
+            let known_by =
+                left.iter().filter(|owner| self.has_heard(number, **owner, key, version));
+            let row = (owners.len(), left.len());
+            let judgement = p17_dropping::check_replaced(upload, known_by.count(), row);
+            self.report(judgement, Some(number), Some(key));
+        }
     }
 
-    /// The owners of an upload's key that are being refilled.
-    pub(super) fn refilling_owners(&self, upload: Actor) -> Refilling {
+    /// The owners of an upload's key by a node's epoch that are being refilled.
+    pub(super) fn refilling_owners(&self, number: u16, upload: Actor) -> Refilling {
         let known = self.transfers.known.get(&upload).into_iter();
-        let owners = known.flat_map(|known| &self.owners[usize::from(known.key)]);
-        let refilling = |owner: &u16| {
-            let shard = &self.nodes[usize::from(*owner)].life.as_ref()?.shard;
-            shard.is_refilling().then(|| (*owner, shard.run()))
+        let owners = known.flat_map(|known| self.owners_in(self.epoch_of(number), known.key));
+        let refilling = |owner: u16| {
+            let shard = &self.nodes[usize::from(owner)].life.as_ref()?.shard;
+            shard.is_refilling().then(|| (owner, shard.run()))
         };
         owners.filter_map(refilling).collect()
     }
 
     /// Judges a node that has found out that nobody knows an upload. `then` is of the moment when it asked.
     pub(super) fn judge_unknown(&mut self, number: u16, upload: Actor, then: &Refilling) {
-        let now = self.refilling_owners(upload);
+        let judgement = p17_dropping::check_resting(upload.0, self.epoch_of(number).is_resting());
+        self.report(judgement, Some(number), None);
+        let now = self.refilling_owners(number, upload);
         let throughout = now.intersection(then).next().map(|(owner, _)| *owner);
         self.report(p17_dropping::check_unknown(upload.0, throughout), Some(number), None);
     }
 
-    /// Whether an owner durably holds something that replaced a version. What it held before its connection to `observer` broke counts until
-    /// that can know.
+    /// Whether an owner durably holds something that replaced a version. What it held before its connection to `observer` broke, or
+    /// before an epoch that `observer` has not heard of, counts until that can know; and so does what has rotted since.
     fn has_heard(&self, observer: u16, owner: u16, key: u16, version: usize) -> bool {
         let oracle = &self.oracle[usize::from(key)];
-        let mut held = match self.peer_views.is_behind(&self.network, observer, owner) {
+        let is_behind = self.epoch_of(observer).number < self.view.epoch.number
+            || self.holders.is_rotten(owner, key);
+        let mut held = match is_behind || self.peer_views.is_behind(&self.network, observer, owner)
+        {
             true => self.holders.ever(owner, key),
             false => self.holders.now(owner, key),
         };

@@ -94,10 +94,11 @@ impl World {
                 let held = held.filter(|one| (one.upload, one.part) == (upload.0, id.0));
                 held.map(|one| one.index).collect::<Vec<u8>>()
             };
-            let held = nodes.clone().map(|node| (node, held(node)));
-            let held = held.filter(|(node, held)| row.contains(node) || !held.is_empty()).collect();
+            let outside = nodes.clone().filter(|it| !row.contains(it) && !held(*it).is_empty());
+            let outside = outside.collect();
+            let held = row.iter().map(|node| (*node, held(*node))).collect();
             let needed = part.coding.data.into();
-            let spread = Spread { fragments: part.coding.fragments() as u8, needed, held };
+            let spread = Spread { fragments: part.coding.fragments() as u8, needed, held, outside };
             p16_mending::check(id.0, &spread)?;
         }
         Ok(())
