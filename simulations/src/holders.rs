@@ -146,6 +146,13 @@ impl Holders {
         given
     }
 
+    /// The versions of `key` that the record of `node` has, or may have. None if it has rotted, which the node finds out when it reads.
+    pub fn at_most(&self, node: u16, key: u16) -> Option<Bits> {
+        let mut held = self.now_on(node, key, Shelf::Owned);
+        self.perhaps.get(&(node, key)).inspect(|perhaps| held.union_with(perhaps));
+        (!self.rotten.contains(&(node, key))).then_some(held)
+    }
+
     /// How many nodes ever held `write` durably.
     pub fn ever_copies(&self, key: u16, oracle: &KeyOracle, write: WriteId, nodes: u16) -> usize {
         let held = |node: &u16| self.ever.get(&(*node, key)).map(|copies| &copies.all);
@@ -196,6 +203,10 @@ impl Holders {
     /// Notes that nothing of `node` is left.
     pub fn wipe(&mut self, node: u16) {
         self.durable.retain(|(holder, _), _| *holder != node);
+        // It may have told others that it had these, too.
+        for (place, perhaps) in self.perhaps.range_mut((node, 0)..=(node, u16::MAX)) {
+            self.ever.entry(*place).or_default().add(Shelf::Owned, &std::mem::take(perhaps));
+        }
         self.rotten.retain(|(holder, _)| *holder != node);
     }
 

@@ -173,7 +173,7 @@ fn bug_25_an_owner_that_is_left_alone_has_copied_what_it_had_missed() {
         (300, when(Moment::Switched, 0, 100, strict_get(0))),
     ];
     let states = ["fewer members than copies", "strict read owed"];
-    check(&script(3, 0, events), &states, &[("111-gainers-only", Property::P1)]);
+    check(&script(3, 0, events), &states, &[("111-gainers-only", Property::P11)]);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn bug_45_a_node_that_has_lost_its_disk_comes_back_as_itself_or_as_another() {
     let after = || [(4_000, isolate(2, 500)), (4_100, strict_get(1))];
     let same = script(3, 2, before().chain([(2_000, wipe(3))]).chain(after()));
     let states = ["wiped after change", "store named anew", "strict read owed"];
-    check(&same, &states, &[("108-done-survives-wipe", Property::P1)]);
+    check(&same, &states, &[("108-done-survives-wipe", Property::P11)]);
     let replaced = [(2_000, lose(1, 3)), (2_300, change(1, &[4], &[]))];
     let other = script(3, 2, before().chain(replaced).chain(after()));
     check(&other, &["named lost", "strict read owed"], &[]);
@@ -415,7 +415,7 @@ fn a_wiped_owner_is_refilled_by_those_who_have_not_handed_over_yet() {
         (100, when(Moment::Switched, 1, 0, isolate(0, 1_000))),
         (100, when(Moment::Switched, 1, 200, strict_get(1))),
     ];
-    let bugs = [("112-refill-own-row", Property::P1), ("108-done-survives-wipe", Property::P1)];
+    let bugs = [("112-refill-own-row", Property::P11), ("108-done-survives-wipe", Property::P11)];
     check(&script(1, 1, events), &["wiped while copying", "node left"], &bugs);
 }
 

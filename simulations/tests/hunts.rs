@@ -28,7 +28,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("49-checkpoint-forgets-one", 163),
     ("49-compaction-trusts-index", 317),
     ("52-old-stamps-taken", 91),
-    ("63-session-forgets-early", 293),
+    ("63-session-forgets-early", 1356),
     ("80-one-word-drops", 144),
     ("81-refilling-counts", 14),
     ("82-owners-first", 34),

@@ -3,7 +3,8 @@
 //! An acknowledged write has its w copies in each row of its coordinator's epoch. A fallback counts for one absent owner, in the rows
 //! that this owner belongs to. Owners of a layout that serves no more are not waited for. No node answers a question that was asked in an earlier epoch than its own.
 //!
-//! That nothing is lost after the switch or a cancel is P1.
+//! After the switch, a cancel or a wipe, no majority of the owners takes itself for whole without such a write. That holds whether or not
+//! a client happens to read; what one does read, and what is left at the end, is P1.
 
 use crate::oracle::WriteId;
 use crate::violation::{Property, Violation};
@@ -57,6 +58,18 @@ pub fn check_refused(write: WriteId, row: &Row, blamed: &[u16]) -> Result<(), Vi
     Err(Violation::new(Property::P11, what))
 }
 
+/// Judges the copies of a write that a majority of its owners has acknowledged, at any later moment: fewer than a majority of today's
+/// `owners` may be `denying` it, by lacking it and saying that they lack nothing. Otherwise a strict read of those would miss it.
+pub fn check_findable(write: WriteId, owners: usize, denying: &[u16]) -> Result<(), Violation> {
+    if denying.len() <= owners / 2 {
+        return Ok(());
+    }
+    let what = format!(
+        "write {write} was acknowledged, and a strict read of the nodes {denying:?} would miss it"
+    );
+    Err(Violation::new(Property::P11, what))
+}
+
 /// Judges an answer by the epoch in which it was asked for, and the one that its sender acts by.
 pub fn check_served(asked_in: u64, acts_by: u64) -> Result<(), Violation> {
     if asked_in >= acts_by {
@@ -68,7 +81,7 @@ pub fn check_served(asked_in: u64, acts_by: u64) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Row, check_acknowledged, check_refused, check_served};
+    use super::{Row, check_acknowledged, check_findable, check_refused, check_served};
 
     fn rows(old: [u16; 3], new: [u16; 3]) -> [Row; 2] {
         [old, new].map(|owners| Row { owners: owners.into(), needed: 2 })
@@ -96,6 +109,13 @@ mod tests {
         let [_, row] = rows([0, 1, 2], [2, 3, 4]);
         assert_eq!(check_refused(1, &row, &[0, 2, 3]), Ok(()));
         assert!(check_refused(1, &row, &[0, 1]).is_err());
+    }
+
+    #[test]
+    fn a_majority_of_owners_without_an_acknowledged_write_is_caught() {
+        assert_eq!(check_findable(1, 3, &[2]), Ok(()));
+        assert!(check_findable(1, 3, &[0, 2]).is_err());
+        assert!(check_findable(1, 1, &[0]).is_err());
     }
 
     #[test]

@@ -326,13 +326,17 @@ impl World {
         self.retry_or_end(attempt.slot, 0);
     }
 
+    /// Where rows may be shorter than the copies that are wanted, a majority is left to the bucket.
+    fn asked_quorum(&self, operation: &Operation) -> Option<u8> {
+        let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
+        Some(operation.quorum).filter(|_| !(self.epochs.may_change && is_majority))
+    }
+
     fn request(&self, running: &Running, deadline_ms: u32) -> Request {
         let operation = &running.operation;
         let writes =
             !matches!(operation.kind, OperationKind::Get { .. } | OperationKind::BatchGet { .. });
-        // Where rows may be shorter than the copies that are wanted, a majority is left to the bucket.
-        let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
-        let quorum = Some(operation.quorum).filter(|_| !(self.epochs.may_change && is_majority));
+        let quorum = self.asked_quorum(operation);
         let options = RequestOptions {
             r: if writes { None } else { quorum },
             w: if writes { quorum } else { None },

@@ -169,6 +169,7 @@ impl World {
         });
         self.feed(number, Input::Kept);
         self.note_kept(number, before.as_deref(), &kept);
+        (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
     }
 
     /// Says which moments have come with what a node has kept.

@@ -445,6 +445,8 @@ impl World {
                 self.note_perhaps_reclaimed(number, released.key);
                 continue;
             }
+            let owned = self.holders.now_on(number, released.key, Shelf::Owned);
+            self.holders.hold_perhaps(number, released.key, &owned);
             self.holders.let_go(number, released.key, released.shelf);
         }
     }
@@ -601,6 +603,7 @@ impl World {
                 let keys: BTreeSet<u16> = owed.iter().map(|owed| owed.key).collect();
                 self.losses.insert(number, owed);
                 keys.into_iter().for_each(|key| self.ask_for_owed(number, key));
+                (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
             }
             StoreEvent::Read { token, result: Ok(held), synced, .. }
                 if *synced || held.is_none() =>

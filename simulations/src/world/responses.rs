@@ -132,11 +132,10 @@ impl World {
         let Some(row) = self.history.row(write) else { return };
         let (key, bad_context, quorum) = (row.key, row.bad_context, row.quorum);
         let nodes = self.plan.topology.nodes;
+        let is_of_owners = self.is_quorum_of_owners(write, quorum, (owners, fallbacks));
         let oracle = &mut self.oracle[usize::from(key)];
         oracle.acknowledge(write);
-        // A write with one copy bears no wipe, not even one just before it.
-        let is_astray = quorum == 1 && self.transitions.fallen_back.contains(write as usize);
-        if (owners >= quorum || fallbacks == 0) && !is_astray {
+        if is_of_owners {
             self.acked_by_owners[usize::from(key)].insert(write as usize);
         }
         if fallbacks > 0 {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kvorum_node::epoch::Epoch;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
-use kvorum_protocol::RequestError;
+use kvorum_protocol::{RequestError, Space};
 
 use super::World;
 use crate::bits::Bits;
@@ -23,7 +23,7 @@ pub(super) struct Transitions {
     /// The earliest epoch in which each write was minted.
     minted_in: BTreeMap<WriteId, u64>,
     /// Writes that a node has minted in an epoch which it had left before it was wiped.
-    pub(super) fallen_back: Bits,
+    fallen_back: Bits,
 }
 
 /// Whether a message answers a question about records.
@@ -87,6 +87,21 @@ impl World {
         self.epochs.chosen.range(number..=newest).map(|(_, epoch)| &**epoch)
     }
 
+    /// Whether an acknowledgement says that owners alone are the write's quorum, so that strict reads have to find it.
+    pub(super) fn is_quorum_of_owners(
+        &self,
+        write: WriteId,
+        quorum: u8,
+        (owners, fallbacks): (u8, u8),
+    ) -> bool {
+        // A write with one copy bears no wipe, not even one just before it.
+        let is_astray = quorum == 1 && self.transitions.fallen_back.contains(write as usize);
+        // The owners of two rows are told as one number, though a fallback may have been needed in one of them.
+        let minted_in = self.transitions.minted_in.get(&write).copied().unwrap_or(0);
+        let has_one_row = self.epochs_since(minted_in).all(|epoch| epoch.target().is_none());
+        !is_astray && (fallbacks == 0 || has_one_row && owners >= quorum)
+    }
+
     /// Judges the copies of a write that is acknowledged.
     pub(super) fn judge_rows(&mut self, number: u16, write: WriteId) {
         let minted_in = self.transitions.minted_in.get(&write).filter(|_| self.epochs.may_change);
@@ -133,6 +148,44 @@ impl World {
         });
         let judgement = judgements.reduce(Result::or).unwrap_or(Ok(()));
         self.report(judgement, None, Some(key));
+    }
+
+    /// Judges whether a strict read of a key would find all that a majority of its owners has acknowledged.
+    pub(super) fn judge_findable(&mut self, key: u16) {
+        if !self.epochs.may_change {
+            return;
+        }
+        let oracle = &self.oracle[usize::from(key)];
+        let owners = self.row(self.view.layout(), key).0;
+        let held = |node: &u16| Some((*node, oracle.with_reclaimed(self.vouched_by(*node, key)?)));
+        let whole: Vec<(u16, Bits)> =
+            self.owners[usize::from(key)].iter().filter_map(held).collect();
+        let is_of_majority = |write: &WriteId| {
+            self.history.row(*write).is_some_and(|row| 2 * usize::from(row.quorum) > self.copies())
+        };
+        let owed = self.holders.left(key, &self.acked_by_owners[usize::from(key)]);
+        let judgement =
+            owed.iter().map(|write| write as WriteId).filter(is_of_majority).try_for_each(
+                |write| {
+                    let denying = whole.iter().filter(|(_, held)| !oracle.write_is_in(write, held));
+                    let denying: Vec<u16> = denying.map(|(node, _)| *node).collect();
+                    p11_transitions::check_findable(write, owners.len(), &denying)
+                },
+            );
+        self.report(judgement, None, Some(key));
+    }
+
+    /// The most that a node could answer about a key; none if its answer would not count in the newest epoch.
+    fn vouched_by(&self, number: u16, key: u16) -> Option<Bits> {
+        let life = self.nodes[usize::from(number)].life.as_ref()?;
+        let hint = self.record_of(self.keys[usize::from(key)].clone()).in_space(Space::Hinted);
+        let counts = self.epoch_of(number).number == self.view.epoch.number
+            && !life.shard.is_refilling()
+            && !life.shard.holds_hint(&hint);
+        let mut held = self.holders.at_most(number, key).filter(|_| counts)?;
+        let applied = life.pending.iter().filter(|one| one.key == key);
+        applied.filter_map(|one| one.covered.as_ref()).for_each(|covered| held.union_with(covered));
+        Some(held)
     }
 
     /// A node has durably removed what it had handed over to these owners.
