@@ -60,11 +60,14 @@ impl Loss {
         if !nodes.is_empty() {
             check_voters(survey, &nodes, anew)?;
         }
-        let is_lost = |node: NodeId| nodes.contains(&node) || survey.is_gone(node);
+        // A node that is being refilled may have forgotten what it had acknowledged.
+        let is_refilling = |node| survey.loads.get(&node).is_some_and(|load| load.is_refilling);
+        let is_gone = |node: NodeId| nodes.contains(&node) || survey.is_gone(node);
+        let is_lost = |node: NodeId| is_gone(node) || (is_refilling(node) && !nodes.is_empty());
         let layout = &survey.cluster.layout;
         let buckets = survey.buckets.iter();
         let buckets = buckets
-            .filter_map(|(name, settings)| missing(layout, name, settings, is_lost))
+            .filter_map(|(name, settings)| missing(layout, name, settings, is_gone, is_lost))
             .collect();
         let unreadable = rows(layout, ClassId(0)).filter(|row| lacks_too_much(row, is_lost));
         let large_value_partitions = if survey.has_large_values() { unreadable.count() } else { 0 };
@@ -103,6 +106,7 @@ fn missing(
     layout: &Layout,
     bucket: &BucketName,
     settings: &BucketSettings,
+    is_gone: impl Fn(NodeId) -> bool,
     is_lost: impl Fn(NodeId) -> bool,
 ) -> Option<Missing> {
     let owners = rows(layout, settings.class).next()?.owners().len();
@@ -110,7 +114,7 @@ fn missing(
     let mut missing = Missing { bucket: bucket.clone(), w, in_doubt: 0, gone: 0 };
     for row in rows(layout, settings.class) {
         match row.owners().filter(|owner| is_lost(*owner)).count() {
-            lost if lost == owners => missing.gone += 1,
+            _ if row.owners().all(&is_gone) => missing.gone += 1,
             lost if lost >= w => missing.in_doubt += 1,
             _ => {}
         }
@@ -160,6 +164,14 @@ mod tests {
         survey.buckets.insert("quick".parse().expect("a name"), quick);
         let found = loss(&survey, &["n2"], false).expect("a majority");
         assert_eq!((found.buckets.len(), found.buckets[0].in_doubt), (1, 64));
+    }
+
+    #[test]
+    fn a_node_that_is_being_refilled_does_not_count_as_one_that_is_left() {
+        let mut survey = without(3, &[2]);
+        survey.loads.get_mut(&NodeId(3)).expect("a load").is_refilling = true;
+        let found = loss(&survey, &["n2"], false).expect("a majority");
+        assert_eq!((found.buckets[0].in_doubt, found.buckets[0].gone), (64, 0));
     }
 
     #[test]

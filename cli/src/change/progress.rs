@@ -179,9 +179,14 @@ impl Progress {
 
     /// A line for other verbs to say that a change is under way.
     pub(crate) fn notice(&self) -> Option<String> {
-        let notice =
-            format!("a change is under way, {}; kv cluster status follows it", self.headline());
-        (self.phase() != "at_rest").then_some(notice)
+        let what = match self.cluster.phase {
+            _ if self.phase() == "at_rest" => return None,
+            ChangePhase::Resting => {
+                "fragments of large values are being moved or mended".to_owned()
+            }
+            _ => format!("a change is under way, {}", self.headline()),
+        };
+        Some(format!("{what}; kv cluster status follows it"))
     }
 
     /// What a node is to the cluster.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvorum_client::Client;
 use kvorum_client::admin::Cluster;
-use kvorum_protocol::BucketName;
+use kvorum_client::{Client, ErrorKind, OperationError};
 use kvorum_protocol::message::{BucketSettings, ClusterMember, DiskRoom, MemberState, NodeStatus};
+use kvorum_protocol::{BucketName, RequestError};
 use kvorum_ring::NodeId;
 use tokio::time::{sleep, timeout};
 
@@ -76,7 +76,8 @@ impl Survey {
             let (client, node) = (client.clone(), member.id);
             async move { timeout(PATIENCE, client.status_of(node)).await.ok()?.ok() }
         }));
-        let (statuses, moment) = tokio::join!(statuses, Moment::ask(client, None, PATIENCE));
+        let (statuses, moment) =
+            tokio::join!(statuses, Moment::ask_present(client, None, PATIENCE));
         let nodes = statuses.iter().flatten().map(|status| &status.node);
         let loads = nodes.map(|status| (status.node, Load::of(status, moment.of(status.node))));
         Ok(Survey { loads: loads.collect(), buckets: client.topology().buckets.clone(), cluster })
@@ -140,7 +141,17 @@ pub(crate) fn is_gone(member: &ClusterMember) -> bool {
 /// # Errors
 /// No node tells them.
 pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
-    let cluster = client.cluster().await;
+    let mut cluster = client.cluster().await;
+    // In the middle of an upgrade only some nodes can tell. Each request begins with the next one.
+    for _ in 1..client.topology().nodes.len() {
+        if let Err(OperationError {
+            kind: ErrorKind::Answered { error: RequestError::OldNode { .. }, .. },
+            ..
+        }) = cluster
+        {
+            cluster = client.cluster().await;
+        }
+    }
     let cluster = cluster
         .map_err(|error| explain::operation("ask for the members", &error, &client.topology()))?;
     let topology = client.topology();

@@ -12,6 +12,8 @@ use kvorum_ring::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::cluster::health;
+
 pub(crate) mod figures;
 
 /// One line of the text.
@@ -196,10 +198,29 @@ pub(crate) struct Moment {
 impl Moment {
     /// Asks all nodes, or one, and waits for each at most as long as the client's deadline and `patience` allow.
     pub(crate) async fn ask(client: &Client, only: Option<NodeId>, patience: Duration) -> Moment {
+        Moment::ask_those(client, |node| only.is_none_or(|only| only == node), patience).await
+    }
+
+    /// The same without nodes that were named lost, unless that one is asked for.
+    pub(crate) async fn ask_present(
+        client: &Client,
+        only: Option<NodeId>,
+        patience: Duration,
+    ) -> Moment {
+        let lost = health::lost(client, &client.topology()).await;
+        let is_meant = |node| only.map_or(!lost.contains(&node), |only| only == node);
+        Moment::ask_those(client, is_meant, patience).await
+    }
+
+    async fn ask_those(
+        client: &Client,
+        is_meant: impl Fn(NodeId) -> bool,
+        patience: Duration,
+    ) -> Moment {
         let topology = client.topology();
         let mut asking = JoinSet::new();
         for node in &topology.nodes {
-            if only.is_none_or(|only| only == node.id) {
+            if is_meant(node.id) {
                 let (client, node, name) = (client.clone(), node.id, node.name.clone());
                 asking.spawn(async move {
                     let answer = timeout(patience, ask_one(&client, node)).await;

@@ -126,13 +126,13 @@ pub(super) async fn run(options: &StatsArguments, output: Output) -> Outcome<Exi
     let patience = options.connection.timeout;
     let mut signals = Signals::watch()?;
     follow_members(&client);
-    let mut earlier = Moment::ask(&client, only, patience).await;
+    let mut earlier = Moment::ask_present(&client, only, patience).await;
     loop {
         tokio::select! {
             () = signals.first() => return Ok(ExitCode::Success),
             () = sleep(options.watch.unwrap_or(INTERVAL)) => {}
         }
-        let later = Moment::ask(&client, only, patience).await;
+        let later = Moment::ask_present(&client, only, patience).await;
         let stats = Stats::between(&earlier, &later);
         say(&client, options, &stats, [&earlier, &later], output)?;
         if options.watch.is_none() {

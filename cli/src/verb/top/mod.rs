@@ -125,7 +125,7 @@ async fn look(
 ) {
     follow_members(&client);
     let mut pause = interval.min(FIRST);
-    while moments.send(Moment::ask(&client, None, patience).await).await.is_ok() {
+    while moments.send(Moment::ask_present(&client, None, patience).await).await.is_ok() {
         sleep(pause).await;
         pause = interval;
     }
@@ -139,9 +139,9 @@ async fn once(
     output: Output,
 ) -> Outcome<ExitCode> {
     let cluster = client.topology().cluster.clone();
-    let earlier = Moment::ask(client, None, patience).await;
+    let earlier = Moment::ask_present(client, None, patience).await;
     sleep(options.interval).await;
-    let later = Moment::ask(client, None, patience).await;
+    let later = Moment::ask_present(client, None, patience).await;
     let stats = Stats::between(&earlier, &later);
     let code = stats.code();
     if output.is_json() {
