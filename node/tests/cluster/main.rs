@@ -6,6 +6,7 @@
 
 mod access;
 mod client;
+mod copies;
 mod doors;
 mod large;
 mod nodes;
