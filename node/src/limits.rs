@@ -126,6 +126,10 @@ pub const EVENTS: usize = 4_096;
 /// drifts by less than a millisecond.
 pub const ASK_CLOCK_EVERY_MS: u64 = 10_000;
 
+/// Peers that a node asks for their clocks, or exchanges with, at the full rate. With more the intervals grow in proportion, so that an idle
+/// node sends as much in a cluster of hundreds as in one of ten.
+pub const PEERS_AT_FULL_RATE: u64 = 9;
+
 /// Milliseconds after which a peer is asked for its clock again that has not answered.
 pub const ASK_CLOCK_AGAIN_MS: u64 = 1_000;
 

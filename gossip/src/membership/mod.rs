@@ -438,7 +438,7 @@ fn local_network(members: usize) -> foca::Config {
         probe_period: PROBE_PERIOD,
         // Far beyond a round trip in a local network, and short enough to leave the indirect probe two thirds.
         probe_rtt: Duration::from_millis(300),
-        num_indirect_probes: nonzero(3),
+        num_indirect_probes: nonzero(indirect_probes(members)),
         max_transmissions: transmissions(suspect_to_down_after),
         suspect_to_down_after,
         // Lives of one node replace each other, so remembering a dead one costs one entry for each node.
@@ -450,6 +450,12 @@ fn local_network(members: usize) -> foca::Config {
         periodic_announce_to_down_members: every(Duration::from_secs(15), 2),
         periodic_gossip: every(GOSSIP_PERIOD, GOSSIP_TO),
     }
+}
+
+/// Peers that are asked to probe one that did not answer. Every false suspicion is news to everybody, so they must not become more frequent
+/// as more nodes probe. Where a tenth of the packets is lost, each further helper leaves a third of them.
+fn indirect_probes(members: usize) -> usize {
+    (members.max(1).ilog(3) as usize + 1).max(3)
 }
 
 /// How often a node sends an update. The logarithm of the cluster's size (SWIM, section 4.1) reaches all reachable nodes. But a

@@ -29,6 +29,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::Now;
 use kvorum_store::clock::NS_PER_MS;
 
+use crate::engine::peers::stretched_ms;
 use crate::engine::planted::Planted;
 use crate::limits;
 
@@ -38,7 +39,7 @@ const BOUND_MS: u64 = protocol::CLOCK_SKEW_MS;
 /// What is known of all clocks. Each is kept as the milliseconds by which it is ahead of this node's monotonic clock.
 #[derive(Clone, Debug)]
 pub(crate) struct Clocks {
-    /// Milliseconds between two questions to the same peer; 0 if none is asked.
+    /// Milliseconds between two questions to the same peer, in a small cluster; 0 if none is asked.
     every_ms: u64,
     own_ms: i64,
     peers: BTreeMap<NodeId, PeerClock>,
@@ -103,6 +104,8 @@ impl Clocks {
 
     /// A peer told its time. False if the question was none of these.
     pub(crate) fn hear(&mut self, now: Now, from: NodeId, token: u64, wall_ms: u64) -> bool {
+        // By the clocks known so far, which spreads the questions to peers that came up together.
+        let every_ms = stretched_ms(self.every_ms, self.known());
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         let Some(asked_ns) = peer.asked_ns.filter(|asked_ns| *asked_ns == token) else {
             return false;
@@ -112,7 +115,7 @@ impl Clocks {
         if took_ns <= BOUND_MS * NS_PER_MS {
             let then = Now { mono_ns: asked_ns + took_ns / 2, wall_ms };
             peer.ahead_ms = Some(ahead_ms(then));
-            peer.due_ns = Some(now.after_ms(self.every_ms));
+            peer.due_ns = Some(now.after_ms(every_ms));
             self.sort();
         }
         true

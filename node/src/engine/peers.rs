@@ -336,6 +336,12 @@ fn upper_us(bucket: usize) -> u64 {
     ((5 + (bucket as u64 & 3)) << (octave - 2)) - 1
 }
 
+/// The interval of something that is done with each of so many peers.
+pub(crate) fn stretched_ms(every_ms: u64, peers: usize) -> u64 {
+    let peers = (peers as u64).max(limits::PEERS_AT_FULL_RATE);
+    every_ms.saturating_mul(peers) / limits::PEERS_AT_FULL_RATE
+}
+
 #[cfg(test)]
 mod latency_tests {
     use super::{BUCKETS, Latency, bucket, upper_us};

@@ -5,8 +5,8 @@
 //! differ. The peer answers each question from its store (`answer.rs`). [`PairRepair`] repairs one key: each owner merges what it
 //! lacks.
 //!
-//! - **When** ([`Exchanges`]): at a fixed interval; sooner after an exchange that found something or was broken off, and when the peer
-//!   comes up.
+//! - **When** ([`Exchanges`]): at an interval that grows with the number of such pairs; sooner after an exchange that found something or
+//!   was broken off, and when the peer comes up.
 //! - **No difference is repaired twice.** A node compares a partition in detail with one other owner at a time. A third owner is
 //!   refused as busy, and skips the partition.
 //! - **Limits.** One exchange for each peer and class, one partition at a time in each, and a number of repairs in flight for the whole
@@ -29,6 +29,7 @@ use kvorum_store::{ContentsKey, ContentsPage, ContentsRange, Now, StoreEvent, St
 use crate::engine::Engine;
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
+use crate::engine::peers::stretched_ms;
 use crate::engine::replica::wrong_place;
 use crate::engine::view::{ClassPartition, ClusterView};
 use crate::limits;
@@ -148,6 +149,12 @@ impl Exchanges {
         self.every_ms / limits::EXCHANGES_SOONER
     }
 
+    /// The interval after an exchange that found nothing.
+    fn rest_ms(&self, class: ClassId) -> u64 {
+        let of_class = self.shared.iter().filter(|((_, of), _)| *of == class);
+        stretched_ms(self.every_ms, of_class.filter(|(_, shared)| !shared.is_empty()).count())
+    }
+
     /// Starts no exchange from now on, or does so again.
     pub(crate) fn pause(&mut self, paused: bool) {
         self.is_paused = paused;
@@ -207,7 +214,7 @@ impl Exchanges {
     /// An exchange has ended. The next one with that peer comes after the interval, or soon if there is more to do.
     pub(crate) fn end(&mut self, now: Now, peer: NodeId, class: ClassId, is_soon: bool) {
         self.own_claims.remove(&(peer, class));
-        let pause_ms = if is_soon { self.soon_ms() } else { self.every_ms };
+        let pause_ms = if is_soon { self.soon_ms() } else { self.rest_ms(class) };
         if self.every_ms == 0 {
             self.times.remove(&(peer, class));
         } else {
