@@ -23,6 +23,7 @@ pub mod oracle;
 pub mod plan;
 pub mod reached;
 pub mod run;
+pub mod scale;
 pub mod schedule;
 pub mod shrink;
 pub mod streams;

@@ -40,3 +40,9 @@ pub const TRACE_LINES_KEPT: usize = 20_000;
 
 /// Runs that one shrinking may spend. Each takes some milliseconds, and most plans are small after a few hundred.
 pub const SHRINK_RUNS: u32 = 2_000;
+
+/// Nodes of a run that measures what size costs: as many as a layout can have.
+pub const MAX_SCALE_NODES: u16 = kvorum_ring::limits::MAX_MEMBERS as u16;
+
+/// Packets of a hundred that such a run may lose. Beyond that real connections break, which it does not model.
+pub const MAX_SCALE_LOSS_PERCENT: u8 = 30;

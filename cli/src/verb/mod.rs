@@ -37,6 +37,7 @@ mod put;
 mod repair;
 mod ring;
 mod sim;
+mod sim_scale;
 mod stat;
 mod stats;
 mod status;

@@ -1,4 +1,4 @@
-//! `kv sim run|swarm|twins`: the simulator at the command line.
+//! `kv sim run|swarm|twins|scale`: the simulator at the command line.
 //!
 //! The simulator reads no clock and starts no thread: this file does both. The exit code tells the kind of the violated property.
 
@@ -19,6 +19,7 @@ use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Align, Output, Table, units};
+use crate::verb::sim_scale;
 
 const RUN_EXAMPLES: &str = "\
 Examples:
@@ -53,6 +54,9 @@ pub(crate) enum SimVerb {
     /// Run seeds twice and compare
     #[command(after_help = TWINS_EXAMPLES)]
     Twins(TwinsArguments),
+    /// Measure what the number of nodes costs each of them
+    #[command(after_help = sim_scale::EXAMPLES)]
+    Scale(sim_scale::ScaleArguments),
 }
 
 /// Arguments of `kv sim run`.
@@ -141,6 +145,7 @@ pub(super) fn run(verb: SimVerb, output: Output) -> Outcome<ExitCode> {
         SimVerb::Run(options) => one(&options, output),
         SimVerb::Swarm(options) => swarm(&options, output),
         SimVerb::Twins(options) => twins(&options, output),
+        SimVerb::Scale(options) => sim_scale::run(&options, output),
     }
 }
 

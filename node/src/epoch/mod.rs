@@ -218,7 +218,7 @@ impl Epoch {
 }
 
 /// A layout as it travels.
-pub(crate) fn encode_layout(layout: &Layout) -> Bytes {
+pub fn encode_layout(layout: &Layout) -> Bytes {
     rmp_serde::to_vec(layout).expect("a layout always encodes").into()
 }
 
