@@ -26,6 +26,7 @@ use crate::engine::planted::Planted;
 use crate::engine::reclaim::Reclaims;
 use crate::engine::refill::Refill;
 use crate::engine::repair::heal::DamagedRecords;
+use crate::engine::resumed::Again;
 use crate::engine::stats::EngineStats;
 use crate::engine::strays::Strays;
 use crate::engine::view::ClusterView;
@@ -154,8 +155,8 @@ pub(crate) struct Turn<'a> {
     pub(super) hinted: Vec<NodeId>,
     /// The machine that takes this one's place.
     pub(super) successor: Option<Box<dyn Machine>>,
-    /// The request that is begun again in this machine's place, with its deadline.
-    pub(super) again: Option<Box<(Request, u64)>>,
+    /// The request that is begun again in this machine's place.
+    pub(super) again: Option<Box<Again>>,
     pub(crate) scheduler: &'a mut Scheduler,
     /// Messages to machines of nodes that may be this one.
     pub(super) to_any: Vec<(NodeId, u64, PeerMessage)>,
@@ -181,7 +182,7 @@ impl Turn<'_> {
     /// Has a request admitted anew, and answered in this machine's place.
     pub(crate) fn again(&mut self, request: Request, deadline_ns: u64) -> Progress {
         self.stats.begun_again += 1;
-        self.again = Some(Box::new((request, deadline_ns)));
+        self.again = Some(Box::new(Again { request, deadline_ns, retry_checked: true }));
         Progress::Done
     }
 

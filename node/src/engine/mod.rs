@@ -54,7 +54,7 @@ mod why;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use kvorum_protocol::message::{FragmentsLeft, Happened, Request, RequestError, Response};
+use kvorum_protocol::message::{FragmentsLeft, Happened, RequestError, Response};
 use kvorum_ring::NodeId;
 pub use kvorum_store::{Now, Token};
 use kvorum_store::{StoreEvent, Upkeep};
@@ -85,7 +85,7 @@ use crate::engine::reclaim::participant::SettleQueue;
 use crate::engine::refill::Refill;
 use crate::engine::repair::heal::DamagedRecords;
 use crate::engine::replica::{Refused, Replica};
-use crate::engine::resumed::Resumed;
+use crate::engine::resumed::{Again, Resumed};
 use crate::engine::strays::Strays;
 use crate::epoch::Kept;
 use crate::limits;
@@ -293,12 +293,12 @@ impl Engine {
     }
 
     /// Admits a request anew, after an epoch was adopted under it.
-    fn begin_again(&mut self, now: Now, origin: Origin, request: Request, deadline_ns: u64) {
-        let Some(operation) = request.retried() else {
-            let deadline_ns = Some(deadline_ns);
+    fn begin_again(&mut self, now: Now, origin: Origin, again: Again) {
+        let Some(operation) = again.request.retried() else {
+            let (request, deadline_ns) = (again.request, Some(again.deadline_ns));
             return self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
         };
-        let resumed = Box::new(Resumed::new(request, operation, deadline_ns));
+        let resumed = Box::new(Resumed::new(again, operation));
         self.start(now, resumed, Some(origin), Kind::Exchange);
     }
 
@@ -386,8 +386,8 @@ impl Engine {
                 self.machines.release(token, running.kind);
             }
         }
-        if let Some((origin, (request, deadline_ns))) = again {
-            self.begin_again(now, origin, request, deadline_ns);
+        if let Some((origin, again)) = again {
+            self.begin_again(now, origin, again);
         }
         for Part { index, request, deadline_ns } in parts {
             let origin = Origin::Machine { parent: token, index };

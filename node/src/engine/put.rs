@@ -742,6 +742,7 @@ impl Machine for Put {
         if let Some(Relay { mut request, .. }) = owed {
             request.options_mut().into_iter().for_each(|options| options.retry |= is_out);
             turn.again(request, self.deadline_ns);
+            turn.again.iter_mut().for_each(|it| it.retry_checked = self.retry_checked || !is_out);
         }
         self.answered = true;
         self.copies.expire();
