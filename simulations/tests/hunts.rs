@@ -29,6 +29,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("49-compaction-trusts-index", 317),
     ("52-old-stamps-taken", 91),
     ("63-session-forgets-early", 1356),
+    ("70-left-behind-untold", 209),
     ("80-one-word-drops", 144),
     ("81-refilling-counts", 14),
     ("82-owners-first", 34),

@@ -120,7 +120,11 @@ impl World {
     }
 
     fn bears(&self, number: u16, blow: Blow) -> bool {
-        let epochs = [&self.epochs.chosen[&self.view.epoch.number], self.epochs.highest()];
+        // The victim may be the only one that knows the newest epoch.
+        let others = self.present().into_iter().filter(|node| *node != number);
+        let left = others.map(|node| self.epoch_of(node).number).max().unwrap_or(0);
+        let epochs = [self.view.epoch.number, self.epochs.highest().number, left];
+        let epochs = epochs.map(|number| &self.epochs.chosen[&number]);
         let is_there = !self.epochs.off.contains(&number) && !self.is_gone(epochs[1], number);
         is_there
             && self.is_calm()
