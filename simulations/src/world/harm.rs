@@ -7,7 +7,7 @@
 //! - **One at a time.** A wiped node begins in epoch 0, and a lost one may come back in any. Two of them together could be a quorum of an
 //!   epoch that everybody else has left. So the next one's turn comes when the last has caught up, or was named lost and is off again.
 //!
-//! The only founder of a cluster is never wiped: in epoch 0 it is a whole cluster by itself.
+//! The only voter of epoch 0, or of one that it could still be told, is never wiped: it would choose the next one a second time, by itself.
 
 use std::collections::BTreeSet;
 
@@ -44,8 +44,10 @@ enum Blow {
 impl World {
     /// Whether a node may be wiped in a plan with operators. If so, it is taken to be.
     pub(super) fn allow_wipe(&mut self, number: u16) -> bool {
-        let is_only_founder = number == 0 && self.plan.topology.nodes - self.plan.spares == 1;
-        if is_only_founder || !self.bears(number, Blow::Wipe) {
+        let alone = BTreeSet::from([self.nodes[usize::from(number)].id]);
+        let known = self.present().into_iter().map(|node| self.epoch_of(node).number);
+        let is_only_voter = known.chain([0]).any(|it| self.epochs.chosen[&it].voters() == alone);
+        if is_only_voter || !self.bears(number, Blow::Wipe) {
             self.reached.mark(Rare::HarmOverBudget);
             return false;
         }

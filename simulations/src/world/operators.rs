@@ -231,6 +231,9 @@ impl World {
         if seconds >= limits::SETTLE_WITHIN_S {
             return self.report(judgement, None, None);
         }
+        // A resting node that has missed an epoch learns it with the next message. A look at the status is one.
+        let is_idle = standings.iter().all(|standing| standing.rests);
+        let step = step.or(is_idle.then(|| Step::Move(Move::default())));
         if let Some(step) = step.filter(|_| !is_busy) {
             let node = staying[seconds as usize % staying.len()];
             self.log(None, None, || format!("the last operator: {step:?}"));
