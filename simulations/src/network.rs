@@ -291,6 +291,11 @@ impl Network {
         self.slow.fill((1, 0));
         self.late = Late::default();
     }
+
+    /// When the last message arrives that holds up others on its link. Between two slow nodes that may be minutes after healing.
+    pub fn free_ns(&self) -> u64 {
+        self.links.iter().map(|link| link.last_arrival_ns).max().unwrap_or(0)
+    }
 }
 
 #[cfg(test)]

@@ -197,7 +197,8 @@ impl World {
         self.pause_reclaims(true);
         self.restart_bulk(false);
         if self.epochs.may_change {
-            self.settle(0);
+            let backlog_ns = self.network.free_ns().saturating_sub(self.schedule.now_ns());
+            self.settle(backlog_ns / 1_000_000_000 + limits::SETTLE_WITHIN_S);
         }
     }
 

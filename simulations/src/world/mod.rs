@@ -144,7 +144,7 @@ enum Happening {
     Order { question: Question, request: Request },
     /// An operator has waited for an answer for long enough.
     Unheard { question: Question },
-    /// The last operator looks at the cluster, so many seconds after healing.
+    /// The last operator looks at the cluster, which has so many seconds left to settle.
     Settle { seconds: u64 },
     /// A `why` request for a key is sent.
     Explain { key: u16 },

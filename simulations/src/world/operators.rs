@@ -19,7 +19,6 @@ use kvorum_ring::{Layout, LayoutInput, Member, Weight, Zone};
 
 use super::{Happening, World};
 use crate::checkers::p10_epochs::{self, Standing};
-use crate::limits;
 use crate::plan::{Move, Operator, Step};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
@@ -208,7 +207,7 @@ impl World {
         Layout::plan(input, Some(inherited.as_ref().unwrap_or(&present))).ok()
     }
 
-    /// The last operator looks at the cluster, so many seconds after healing.
+    /// The last operator looks at the cluster, which has so many seconds left to settle.
     pub(super) fn settle(&mut self, seconds: u64) {
         let mut staying = self.present();
         staying.retain(|node| !self.harm.doomed.contains(node));
@@ -228,7 +227,7 @@ impl World {
         if judgement.is_ok() && !is_busy {
             return self.end_settling(&newest);
         }
-        if seconds >= limits::SETTLE_WITHIN_S {
+        if seconds == 0 {
             return self.report(judgement, None, None);
         }
         // A resting node that has missed an epoch learns it with the next message. A look at the status is one.
@@ -239,7 +238,7 @@ impl World {
             self.log(None, None, || format!("the last operator: {step:?}"));
             self.send_out(Operator { node, step, retries: 0 }, true);
         }
-        self.after(SECOND_NS, Happening::Settle { seconds: seconds + 1 });
+        self.after(SECOND_NS, Happening::Settle { seconds: seconds - 1 });
     }
 
     /// What only an operator can do for a cluster in this epoch.
