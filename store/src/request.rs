@@ -416,6 +416,8 @@ pub struct RecordsPage {
     pub records: Vec<(RecordKey, EncodedSet)>,
     /// The last key of the page, if there may be more.
     pub through: Option<Named>,
+    /// Keys of the page whose records are damaged on disk, and are not among `records`.
+    pub damaged: Vec<RecordKey>,
 }
 
 /// Tombstones of a partition that are held as an owner, by hash.

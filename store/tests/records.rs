@@ -25,7 +25,7 @@ fn walked(store: &mut Store) -> (BTreeMap<RecordKey, EncodedSet>, usize) {
     for partition in 0..support::trees::PARTITIONS {
         let mut after = None;
         loop {
-            let RecordsPage { records, through } = page(store, partition, after);
+            let RecordsPage { records, through, .. } = page(store, partition, after);
             pages += 1;
             for (key, set) in records {
                 assert!(all.insert(key, set).is_none(), "each comes once");

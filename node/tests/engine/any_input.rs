@@ -744,7 +744,7 @@ impl World {
             1 => Ok(RecordsPage::default()),
             _ => {
                 let through = Some((key.bucket.clone(), key.key.clone()));
-                Ok(RecordsPage { records: vec![(key, self.set())], through })
+                Ok(RecordsPage { records: vec![(key, self.set())], through, damaged: Vec::new() })
             }
         }
     }

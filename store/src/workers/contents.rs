@@ -193,7 +193,11 @@ impl<F: Files, I: Index> Reader<F, I> {
                         Logged::Record(record) => Some(record.set),
                         Logged::Removal { .. } => None,
                     },
-                    Loaded::Absent | Loaded::Removed { .. } | Loaded::Damaged { .. } => None,
+                    Loaded::Absent | Loaded::Removed { .. } => None,
+                    Loaded::Damaged { .. } => {
+                        page.damaged.push(key);
+                        continue;
+                    }
                     Loaded::Unreadable { .. } => return Err(ReadError::Unreadable),
                     Loaded::IndexFailed => return Err(ReadError::IndexDamaged),
                 },

@@ -86,7 +86,8 @@ impl HealRecord {
     fn ask(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (me, key) = (turn.me, &self.key);
         let mut owners = turn.view.owners(key.class, key.partition);
-        if !owners.contains(&me) && !turn.view.has_owned(me, key.class, key.partition) {
+        // A former owner removes it. Healed, it might come back behind the handover.
+        if !owners.contains(&me) {
             return self.end(turn, HealOutcome::Hopeless);
         }
         if let Err(at_ns) = turn.begin_step(TaskKind::Healings, None) {

@@ -3,7 +3,7 @@
 use kvorum_protocol::message::{Happened, Nothing, RequestError, Response, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
-use kvorum_store::{StoreEvent, StoreRequest};
+use kvorum_store::{ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::quorum::Owners;
@@ -107,6 +107,14 @@ impl Machine for Handing {
             StoreEvent::Read { result: Ok(Some(set)), .. } => self.send(turn, set),
             // It was delivered meanwhile.
             StoreEvent::Read { result: Ok(None), .. } => end(turn, true),
+            // Nothing is left of it that could be handed over.
+            StoreEvent::Read { result: Err(ReadError::Damaged), .. }
+                if self.key.space == Space::Owned =>
+            {
+                self.awaited.clear();
+                turn.store(StoreRequest::Remove { token: turn.token, key: self.key.clone() });
+                Progress::Waiting
+            }
             StoreEvent::Applied { set, changed: true, .. } => {
                 let merged = Happened::Merged { from: turn.me, way: Way::Hint, live: set.live() };
                 turn.note(self.key.key_hash(), merged);

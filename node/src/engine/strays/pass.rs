@@ -158,6 +158,9 @@ impl Pass {
             return Progress::Waiting;
         };
         let mut awaited = turn.view.owners(class, partition);
+        // The store may still have in memory what is damaged on its disk, and would mend it.
+        let damaged = page.damaged.into_iter().filter(|_| !awaited.is_empty());
+        self.to_hand.extend(damaged.map(|key| Handing::new(key, None, awaited.clone())));
         if awaited.is_empty() || page.records.is_empty() {
             self.turn_page(page.through);
             return self.go_on(turn);
