@@ -75,6 +75,7 @@ impl RefillWalk {
                 self.merge_more(turn)
             }
             WalkStep::End => {
+                self.tell_progress(turn);
                 turn.refill.end_walk(self.peer);
                 Progress::Done
             }

@@ -111,10 +111,10 @@ impl Pass {
     fn tell_progress(&self, turn: &mut Turn<'_>) {
         let (all, owned) = self.counts;
         let (done, total) = (owned.min(all - self.partitions.len()) as u64, owned as u64);
-        if self.is_duty {
-            turn.strays.progress = (done, total);
-        }
-        if done < total {
+        if self.is_duty
+            && std::mem::replace(&mut turn.strays.progress, (done, total)) != (done, total)
+            && total > 0
+        {
             turn.scheduler.reach(turn.now, (TaskKind::Moves, None), done, total);
         }
     }
