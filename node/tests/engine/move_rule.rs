@@ -63,6 +63,9 @@ impl Fault {
     }
 }
 
+/// Goes on from a course in other ways.
+type Branch<'a> = &'a mut dyn FnMut(&Course) -> Result<(), String>;
+
 /// One course of events.
 #[derive(Clone)]
 struct Course {
@@ -224,7 +227,7 @@ impl Course {
     /// Goes on to the end. At each moment on the way `branch` is given a copy.
     fn finish(
         mut self,
-        mut branch: Option<&mut dyn FnMut(&Course) -> Result<(), String>>,
+        mut branch: Option<Branch<'_>>,
     ) -> Result<(), String> {
         let (mut last, until_ns) = (Vec::new(), self.cluster.now.after_ms(60_000));
         while !self.is_over() {
