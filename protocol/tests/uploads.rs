@@ -59,6 +59,8 @@ struct Node {
 /// What clients know of an upload.
 #[derive(Default)]
 struct Upload {
+    /// What its coordinator had heard of when it was begun.
+    heard: BTreeSet<Dot>,
     is_aborted: bool,
     dots: BTreeSet<Dot>,
     /// Nobody knows it any more.
@@ -125,7 +127,10 @@ impl World {
                 (Replaces::Context { context: clock.clone() }, seen.clone())
             }
             (1, _) => (Replaces::Nothing, BTreeSet::new()),
-            _ => (Replaces::Latest, self.nodes[at].heard.clone()),
+            _ => match &change {
+                Change::Finish(end) => (Replaces::Latest, self.uploads[&end.upload].heard.clone()),
+                _ => (Replaces::Latest, self.nodes[at].heard.clone()),
+            },
         };
         let is_value = !matches!(change, Change::Delete);
         let set = &self.nodes[at].set;
@@ -157,7 +162,8 @@ impl World {
         assert!(begun.set.values().eq(set.values()) && begun.set.tips() == set.tips());
         assert_eq!(begun.set.visible_clock(), set.visible_clock());
         self.nodes[at].set = begun.set;
-        self.uploads.insert(upload, Upload::default());
+        let heard = self.nodes[at].heard.clone();
+        self.uploads.insert(upload, Upload { heard, ..Upload::default() });
     }
 
     /// Ends any upload, once the node knows it if anybody does.
@@ -256,6 +262,27 @@ fn no_upload_is_lost_shown_too_early_or_brought_back() {
     for seed in 0..2_000 {
         run(seed, right).unwrap_or_else(|violation| panic!("run({seed}, right): {violation}"));
     }
+}
+
+#[test]
+fn two_uploads_that_are_ended_in_both_orders_replace_what_was_before_and_not_each_other() {
+    let write = |set: &VersionSet, actor: u64, change| {
+        right(set, Actor(actor), Replaces::Latest, change, OperationId(actor.into())).unwrap().set
+    };
+    let end = |set: &VersionSet, upload: u64| {
+        let manifest = manifest(Actor(upload));
+        let finish = Finish { upload: Actor(upload), manifest, expires_at_ms: None };
+        write(set, upload, Change::Finish(Box::new(finish)))
+    };
+    let (one, other) = (UPLOADS, UPLOADS + 1);
+    let old = Change::Value { bytes: Bytes::new(), expires_at_ms: None };
+    let mut open = write(&VersionSet::empty(), 1, old);
+    for upload in [one, other] {
+        open = write(&open, upload, Change::Begin { begun_ms: 5 });
+    }
+    let mut merged = end(&end(&open, one), other);
+    merged.merge_into(&end(&end(&open, other), one));
+    assert_eq!(merged.values().map(|(dot, _)| dot.actor.0).collect::<Vec<_>>(), [one, other]);
 }
 
 fn assert_refused(mint: Mint, expected: &str) {

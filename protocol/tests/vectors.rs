@@ -226,7 +226,7 @@ fn stored_things() -> Vec<(&'static str, Vec<u8>)> {
         ("record-3", doubted),
         ("record-key-1", samples::record_key().to_index_bytes()),
         ("version-set-1", encode(&samples::version_set()).to_vec()),
-        ("version-set-with-uploads-2", encode(&samples::uploads()).to_vec()),
+        ("version-set-with-uploads-3", encode(&samples::uploads()).to_vec()),
         ("live-digest-1", samples::version_set().live_digest().0.to_be_bytes().to_vec()),
         ("context-1", samples::context().to_vec()),
         ("bucket-settings-1", samples::bucket_settings().settings.to_bytes().to_vec()),
@@ -392,7 +392,8 @@ fn what_was_stored_when_the_format_was_new_is_read_today() {
     // Written again, it has to be the same, or owners of different releases would disagree about it.
     let uploads: VersionSet = decode(stored("version-set-with-uploads-1")).expect("a set");
     assert_eq!(encode(&uploads), stored("version-set-with-uploads-1"));
-    assert_eq!(uploads.live_digest(), samples::uploads().live_digest());
+    let later: VersionSet = decode(stored("version-set-with-uploads-2")).expect("a set");
+    assert_eq!(uploads.live_digest(), later.live_digest());
     let without_limits = TokenTerms { in_flight: None, rate: None, ..samples::token_terms() };
     assert_eq!(decode(stored("token-terms-1")), Ok(without_limits));
 }
@@ -504,6 +505,7 @@ fn no_vector_is_forgotten() {
         "routing-1.json",
         "token-terms-1.hex",
         "version-set-with-uploads-1.hex",
+        "version-set-with-uploads-2.hex",
     ];
     names.extend(others.map(|name| name.to_owned()));
     let directory = fs::read_dir(path("x", "").with_file_name("")).expect("the directory");

@@ -862,6 +862,8 @@ fn exact_context(replaces: &Replaces, dot: Dot, set: &EncodedSet) -> Option<Cloc
     }
     let is_large = version.is_some_and(|version| version.manifest().is_some());
     let seen = match replaces {
+        // What was written during an upload stays beside it.
+        Replaces::Latest if is_large && set.values().count() > 1 => return None,
         Replaces::Latest => return Some(set.visible_clock()),
         Replaces::Context { context: clock } => clock,
         Replaces::Nothing => &Clock::EMPTY,

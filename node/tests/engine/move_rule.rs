@@ -225,10 +225,7 @@ impl Course {
     }
 
     /// Goes on to the end. At each moment on the way `branch` is given a copy.
-    fn finish(
-        mut self,
-        mut branch: Option<Branch<'_>>,
-    ) -> Result<(), String> {
+    fn finish(mut self, mut branch: Option<Branch<'_>>) -> Result<(), String> {
         let (mut last, until_ns) = (Vec::new(), self.cluster.now.after_ms(60_000));
         while !self.is_over() {
             if self.cluster.now.mono_ns > until_ns {

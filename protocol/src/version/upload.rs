@@ -13,6 +13,9 @@
 //!   would end the uploads under way.
 //! - **An end has one dot.** Repeated anywhere, it makes the same u:2. A second dot could show a value again whose parts have gone since the
 //!   first was replaced.
+//! - **An end has one past.** "The latest" that it replaces is what the key held when the upload was begun, which the open version has in
+//!   place of a value. If each coordinator took what it holds at the end, two uploads that are both ended twice could replace each other,
+//!   and merging would leave neither.
 //! - **An abort never covers u:2**, so an end at the same time wins.
 //! - **When it was begun** is there for people, and for giving it up after weeks. Nothing else reads it.
 
@@ -22,7 +25,7 @@ use super::clock::{Actor, Clock, Dot, OperationId};
 use super::mint::{Content, MintRefusal, Minted, Replaces};
 use super::set::{SupersededIds, Version, VersionSet};
 use crate::about::About;
-use crate::codec::Surplus;
+use crate::codec::{self, Surplus};
 use crate::large::{Large, Manifest};
 use crate::limits;
 
@@ -119,7 +122,7 @@ impl VersionSet {
         let version = Version {
             operation,
             superseded: SupersededIds::NONE,
-            value: Bytes::new(),
+            value: codec::encode(&self.tips()),
             expires_at_ms: None,
             large: Some(Box::new(Large::Open { begun_ms })),
             about: About::default(),
@@ -146,6 +149,10 @@ impl VersionSet {
             return Err(MintRefusal::NoSuchUpload);
         }
         let Finish { upload, manifest, expires_at_ms } = finish;
+        let replaces = match (replaces, self.held_at_beginning(upload)) {
+            (Replaces::Latest, Some(context)) => Replaces::Context { context },
+            (replaces, _) => replaces,
+        };
         let large = Some(Box::new(Large::Whole(manifest)));
         // Ended again elsewhere, the same dot must have the same time.
         let begun = self.uploads().find(|open| open.id == upload);
@@ -153,6 +160,14 @@ impl VersionSet {
         let about = About { written_ms, ..about };
         let content = Content::Value { bytes: Bytes::new(), large, expires_at_ms, about };
         self.closed(upload)?.mint_as(dot, replaces, content, operation)
+    }
+
+    /// Covers what the key held when an open upload was begun, as far as the clock has not forgotten it since.
+    fn held_at_beginning(&self, upload: Actor) -> Option<Clock> {
+        let tips: Vec<Dot> = codec::decode(self.version(beginning(upload))?.value.clone()).ok()?;
+        let mut held = Clock::EMPTY;
+        tips.into_iter().filter(|tip| self.clock().covers(*tip)).for_each(|tip| held.raise(tip));
+        Some(held)
     }
 
     /// Ends an open upload without a value.
