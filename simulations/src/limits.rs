@@ -3,8 +3,9 @@
 /// Nodes of one run. In most published failures three nodes were enough; the rest is for plans written by hand.
 pub const MAX_NODES: u16 = 64;
 
-/// Events of one run, after which it is stopped as endless. A long seed needs some thousands.
-pub const MAX_EVENTS: u64 = 300_000;
+/// Events of one run, after which it is stopped as endless. A long seed needs some thousands, and one that waits minutes for a change of the
+/// layout a hundred times as many.
+pub const MAX_EVENTS: u64 = 1_000_000;
 
 /// Steps between an engine and its store that one input may cause. The clients that return after a power cut cause
 /// some hundreds.

@@ -615,8 +615,10 @@ impl Told<'_> {
         match (reclaimed.next(), &owner.owned) {
             // Writes after the reclaim began a new clock, which covers nothing from before.
             (Some(event), _) if !live => return Reason::Reclaimed { ago_ms: event.ago_ms },
-            // Just reclaimed; the removal is not synced yet.
-            (None, KeptCopy::Removed { .. }) => return Reason::Reclaimed { ago_ms: 0 },
+            // Just reclaimed; the removal is not synced yet. A node that owned the key before has such a marker, too.
+            (None, KeptCopy::Removed { .. }) if self.done.unchanged_ms.is_none() => {
+                return Reason::Reclaimed { ago_ms: 0 };
+            }
             _ => {}
         }
         if owner.refilling {
