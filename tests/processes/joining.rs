@@ -224,6 +224,11 @@ fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again
     let harms: [fn(&Path); 4] = [|_| (), tear, wipe, put_back];
     for (number, harm) in harms.into_iter().enumerate() {
         site.kill("n1");
+        // So that the others dial it at once, and it hears of the epoch before it has ever served.
+        until("n1 is missed", || {
+            let status = site.kv(&["cluster", "status", "--endpoint", &site.endpoint("n4")]);
+            status.text().contains(" down ").then_some(())
+        });
         harm(&site.directory("n1"));
         site.start_node("n1");
         site.is_healthy();

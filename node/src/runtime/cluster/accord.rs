@@ -52,6 +52,11 @@ impl Accord {
         self.serves || !self.is_new
     }
 
+    /// Whether any peer has the same layout 1.
+    pub(super) fn has_ally(&self) -> bool {
+        self.peers.values().any(|agrees| *agrees)
+    }
+
     /// When the wait is over, while it lasts.
     pub(super) fn deadline_ns(&self) -> Option<u64> {
         self.until_ns.filter(|_| !self.has_waited && !self.serves)

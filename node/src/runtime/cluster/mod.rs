@@ -277,8 +277,10 @@ impl Cluster {
             self.show_view(&self.view.epoch.clone());
         }
         self.weigh_accord();
+        // An epoch is adopted only when the facts tell of it, and a node that is behind does not serve before.
+        let may_save = self.accord.may_save() || self.marked_at.is_some() && self.accord.has_ally();
         // One write at a time; what changes meanwhile is in the next one.
-        if self.generation > self.saved && self.saving.is_none() && self.accord.may_save() {
+        if self.generation > self.saved && self.saving.is_none() && may_save {
             self.saving = Some(self.generation);
             self.outputs.push_back(ClusterOutput::Save(self.file()));
         }
