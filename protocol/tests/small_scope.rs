@@ -186,6 +186,8 @@ impl World {
         let actor = (rules.actor)(replica.mark, Run(replica.run), fresh, reused);
         let operation = OperationId(self.events.len() as u128);
         let (deletes, is_finish) = (change == Change::Delete, change.is_of_upload());
+        // The key held nothing when the upload began.
+        let replaced = if is_finish && replaces == Replaces::Latest { 0 } else { replaced };
         let Some(minted) = (rules.mint)(&replica.set, actor, replaces, change, operation) else {
             return Ok(false);
         };

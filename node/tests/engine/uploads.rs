@@ -213,7 +213,8 @@ fn fallbacks_take_an_upload_from_its_beginning_to_its_end_while_all_owners_are_a
     let large = [format!("{LENGTH} bytes")];
     assert_eq!(shown(&mut cluster, owners[0], &key).0, large);
     put_done(finish(&mut cluster, fallbacks[1], &key, early));
-    assert_eq!(shown(&mut cluster, owners[0], &key).0, large);
+    let both = [large.clone(), large].concat();
+    assert_eq!(shown(&mut cluster, owners[0], &key).0, both, "the other came after its beginning");
 }
 
 #[test]
