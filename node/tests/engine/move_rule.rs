@@ -266,6 +266,7 @@ impl Course {
 
 /// Says how many courses there are, or how the first violation came about.
 pub(crate) fn explore(replaced: Replaced, planted: Option<Planted>) -> Result<usize, String> {
+    #[expect(clippy::disallowed_methods, reason = "a test is given no arguments")]
     let is_whole = std::env::var_os("KVORUM_WHOLE_SCOPE").is_some();
     let (mut courses, mut moment) = (0, 0);
     Course::new(replaced, planted).finish(Some(&mut |at| {
