@@ -19,8 +19,8 @@ struct Guarded {
 /// The directories of a cluster of one node.
 fn guarded_directories(home: &Path, name: &str) -> PathBuf {
     let out = home.join(name);
-    // The tests run side by side, so each cluster looks for its ports somewhere else.
-    static CLUSTERS: AtomicU64 = AtomicU64::new(1);
+    // The tests run side by side, so each cluster looks for its ports somewhere else. Lower seeds are those of other files.
+    static CLUSTERS: AtomicU64 = AtomicU64::new(100);
     let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let seed = u64::from(std::process::id()) << 8 | number;
     let mut draws = random_bytes(seed, 4_096).into_iter();
@@ -156,16 +156,19 @@ fn certificates_of_another_cluster_are_refused_with_a_reason_and_a_remedy() {
     let expected = "the node's certificate is of another authority";
     assert!(refused.stderr.contains(expected), "{}", refused.stderr);
     assert!(refused.stderr.contains("authority.pem of one and the same cluster"));
-    // The node has counted both, and its log names them.
-    let diagnosis = cluster.operator(&["diag", "--json"]).expect(0).text();
+    // The node counts both, and its log names them; `kv` may have ended before.
+    let is_told = |words: &str| {
+        let diagnosis = || cluster.operator(&["diag", "--json"]).expect(0).text();
+        until(words, || diagnosis().contains(words).then_some(()));
+    };
     for whose in ["theirs", "ours"] {
         let labels = [("door", "clients"), ("whose", whose), ("fault", "foreign_authority")];
         let labels = labels.map(|(name, value)| format!(r#"{name}=\"{value}\""#)).join(",");
         let series = format!("kvorum_certificates_refused_total{{{labels}}}");
-        assert!(diagnosis.contains(&series), "{series}");
+        is_told(&series);
     }
     for line in ["is of another authority", "does not accept this node's certificate"] {
-        assert!(diagnosis.contains(line), "{line}");
+        is_told(line);
     }
 }
 

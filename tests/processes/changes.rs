@@ -170,6 +170,8 @@ fn three_nodes_become_five_and_then_four_and_a_dead_one_is_replaced_while_no_req
             "{five:?}"
         );
 
+        // Nobody has waited for n6, which is a door.
+        site.has_one_epoch();
         site.kill("n2");
         site.kv(&["cluster", "join", "n6", "--yes", "--timeout", "2s"]).expect(UNAVAILABLE);
         let replaced = cluster(&site, "replace n2 n6 --lost --yes --wait --json").expect(0).json();
@@ -216,8 +218,11 @@ fn nothing_moves_without_consent_and_of_two_operators_one_wins_and_can_cancel() 
         let won = usize::from(codes[1] == Some(0));
         is_advised(&site, &format!("kv tasks resume --node n{}", 4 + won));
         cluster(&site, &commits[won]).expect(0);
-        assert!(site.patiently(&["status"]).text().contains("a change is under way"));
+        until("kv status tells of the change", || {
+            site.patiently(&["status"]).text().contains("a change is under way").then_some(())
+        });
 
+        site.has_one_epoch();
         cluster(&site, "cancel --yes").expect(0);
         site.patiently(&["tasks", "resume"]);
         cluster(&site, "status --wait").expect(0);
@@ -235,6 +240,8 @@ fn a_move_goes_on_when_disks_are_wiped_in_its_middle() {
     site.add("n4");
     add_paused(&mut site, "n5");
     cluster(&site, "join n4 n5 --yes").expect(0);
+    // In the epoch before it has nothing to do, and n2 has no file for that.
+    site.has_one_epoch();
     until("n4 has copied", || (node(&status(&site), "n4")["duty"]["done"] == true).then_some(()));
     for name in ["n4", "n2"] {
         site.kill(name);
@@ -261,7 +268,9 @@ fn a_change_whose_new_node_dies_waits_and_can_be_taken_back() {
         cluster(&site, "replace n1 n4 --yes").expect(0);
         site.kill("n4");
         is_advised(&site, "waiting for n4, which is down");
+        site.has_one_epoch();
         cluster(&site, "cancel --yes").expect(0);
+        site.has_one_epoch();
         cluster(&site, "lost n4 --yes --wait").expect(0);
     });
     assert_eq!(partitions(&status(&site)), ["n1", "n2", "n3"].map(|name| (name, 32)));
@@ -286,6 +295,7 @@ fn the_last_node_of_three_goes_on_anew_and_a_lost_one_that_returns_is_refused() 
     }
     cluster(&site, "replace n2 n4 --yes").expect(0);
     cluster(&site, "status --wait").expect(0);
+    site.has_one_epoch();
     cluster(&site, "join n5 --yes --wait").expect(0);
     site.start_node("n2");
     assert_eq!(site.ended("n2"), Some(REFUSED));

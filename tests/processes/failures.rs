@@ -125,7 +125,8 @@ fn a_node_whose_data_are_gone_gets_them_back_without_a_read() {
         let status = dev.kv(&["status", "--json"]).json();
         let nodes = status["nodes"].as_array()?;
         let node = nodes.iter().find(|node| node["name"] == dev.node_names()[0].as_str())?;
-        (node["figures"]["keys"].as_u64()? == KEYS as u64).then_some(())
+        let has_all = node["figures"]["keys"].as_u64()? == KEYS as u64;
+        (has_all && node["figures"]["refilling"] == false).then_some(())
     });
     dev.kill_node(1);
     dev.kill_node(2);
@@ -171,7 +172,8 @@ fn below_quorum_a_write_says_so_and_a_read_does_not_guess() {
     dev.kv(&["put", "a", "1"]).expect(0);
     let file = home.path().join("session");
     let mine = file.to_str().expect("UTF-8");
-    dev.kv(&["put", "b", "1", "--session", mine]).expect(0);
+    // The node that is left has to be among those that have it.
+    dev.kv(&["put", "b", "1", "--session", mine, "-w", "3"]).expect(0);
     dev.kill_node(0);
     dev.kill_node(1);
     let refused = dev.kv(&["put", "a", "2", "--timeout", "2s"]);

@@ -78,7 +78,8 @@ fn hints_are_kept_back_while_they_are_paused() {
     dev.kill_node(2);
     await_down(&dev, 1);
     for number in 0..KEYS {
-        dev.kv(&["put", &key(number), "v", "--timeout", "20s"]).expect(0);
+        // The fallback is the third: at two copies its hint could still be on its way when they are counted.
+        dev.kv(&["put", &key(number), "v", "-w", "3", "--timeout", "20s"]).expect(0);
     }
     let left = held(&dev);
     assert!(left > 0);

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::{Value, json};
+
 use crate::dev::directory;
 use crate::site::Site;
 use crate::until::until;
@@ -38,7 +40,7 @@ fn listed_by(site: &Site, name: &str, bucket: &str) -> String {
 fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data() {
     let home = directory();
     let mut site = Site::start(home.path(), 40);
-    site.patiently(&["bucket", "create", "early"]);
+    site.kv(&["bucket", "create", "early", "--timeout", "60s"]).expect(0);
     site.patiently(&["put", "greeting", "hello", "--bucket", "early", "-w", "3"]);
     site.add("n4");
     assert_eq!(listed_by(&site, "n4", "early"), "greeting");
@@ -52,7 +54,7 @@ fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data()
     }
     fs::remove_file(site.directory("n4").join("facts")).expect("removed");
     ["n1", "n2", "n3", "n4"].into_iter().for_each(|name| site.start_node(name));
-    assert!(site.patiently(&["status"]).text().contains("n4"));
+    site.is_member("n4");
     assert_eq!(listed_by(&site, "n4", "early"), "greeting");
     assert!(!site.directory("n1").join("epoch").exists(), "the release before could go on");
 }
@@ -83,7 +85,7 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
 
     site.join("n4", &invitation);
     is_logged(&site, "n4", "ready");
-    until("n4 is a member", || site.patiently(&["status"]).text().contains("n4").then_some(()));
+    site.is_member("n4");
     // Both were invited while the name was free.
     site.join("twin", "twin");
     assert_eq!(site.ended("twin"), Some(REFUSED));
@@ -162,7 +164,7 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
         (status.code == Some(DEGRADED) && status.text().contains("3 of 3 nodes up")).then_some(())
     });
     change(&site, &["replace", "n3", "n4"]);
-    site.patiently(&["delete", "deleted", "-w", "3"]);
+    site.kv(&["delete", "deleted", "-w", "3", "--timeout", "60s"]).expect(0);
     assert!(!site.patiently(&["status"]).text().contains("n3"));
 
     site.start_node("n3");
@@ -225,9 +227,11 @@ fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again
     for (number, harm) in harms.into_iter().enumerate() {
         site.kill("n1");
         // So that the others dial it at once, and it hears of the epoch before it has ever served.
-        until("n1 is missed", || {
-            let status = site.kv(&["cluster", "status", "--endpoint", &site.endpoint("n4")]);
-            status.text().contains(" down ").then_some(())
+        until("n1 is missed by both", || {
+            let status = site.kv(&["status", "--json", "--endpoint", &site.endpoint("n4")]);
+            let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+            let n1 = status["nodes"].as_array()?.iter().find(|node| node["name"] == "n1")?;
+            (n1["believed_down_by"] == json!(["n4", "n5"])).then_some(())
         });
         harm(&site.directory("n1"));
         site.start_node("n1");

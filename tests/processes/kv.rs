@@ -117,6 +117,10 @@ pub(crate) fn signal(pid: u32, name: &str) {
 
 /// Does a process with this id run? A zombie that its parent has not yet buried does not.
 pub(crate) fn is_running(pid: u32) -> bool {
+    // The first thread is a zombie already while another one still waits for the disk, and keeps files, locks and ports.
+    if std::fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {
+        return true;
+    }
     let state = if Path::new("/proc/self/stat").exists() {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         // The state follows the name, which stands in parentheses and may hold anything.

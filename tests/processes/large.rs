@@ -3,8 +3,10 @@
 use std::fs::{self, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
+
+use kvorum_ring::KeyHash;
 
 use crate::dev::{Dev, directory};
 use crate::kv;
@@ -84,25 +86,47 @@ fn a_put_that_was_killed_goes_on_when_it_is_run_again() {
     let said = dev.kv(&put).expect(0).stderr;
     assert!(said.contains("going on: ") && said.contains(" of 5 parts are there"), "{said}");
     assert!(dev.kv(&["get", "film"]).expect(0).stdout == value);
-    assert_eq!(parts(), 0, "nothing is left over");
+    until("nothing is left over", || (parts() == 0).then_some(()));
+}
+
+/// The files that a node has of a key's values, sealed or not.
+fn fragments(home: &Path, node: &str, key: &str) -> Vec<PathBuf> {
+    let prefix = format!("{:032x}-", KeyHash::of(b"default", key.as_bytes()).0);
+    let files = fs::read_dir(home.join("cluster").join(node).join("log/fragments"));
+    let files = files.into_iter().flatten().flatten();
+    let of_key = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
+    of_key.map(|file| file.path()).collect()
 }
 
 #[test]
 fn an_ordered_repair_brings_back_the_files_that_a_node_has_lost() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
-    dev.kv_with_input(&["put", "film", "-"], &large(5)).expect(0);
-    let lost = home.path().join("cluster").join(&dev.node_names()[1]).join("log/fragments");
-    let files = || fs::read_dir(&lost).expect("a directory").flatten().map(|file| file.path());
-    let before = files().count();
-    files().for_each(|file| fs::remove_file(file).expect("removed"));
-    let lacking = || {
-        let told = dev.kv(&["repair", "key", "film", "--json"]).expect(0).json();
+    let (names, value) = (dev.node_names(), large(5));
+    let has_two = |node: &str, key: &str| {
+        let files = fragments(home.path(), node, key);
+        files.len() == 2 && files.iter().all(|file| file.extension().is_none())
+    };
+    let lacking = |key: &str| {
+        let told = dev.kv(&["repair", "key", key, "--json", "--timeout", "60s"]).expect(0).json();
         told["large"][0]["lacking"].as_u64()
     };
-    assert_eq!((before, lacking()), (2, Some(1)));
-    until("the value is whole", || (lacking() == Some(0)).then_some(()));
-    assert_eq!(files().count(), before);
+    // A value that is stored while a node is not reached yet is mirrored on the other two, and stays so. And the round that a node's first
+    // fragment begins may mend before anybody orders it. So each attempt has a value of its own.
+    let mut keys = (0..100).map(|number| format!("film{number}"));
+    let key = until("a value of which a node has lost its two fragments", || {
+        let key = keys.next().expect("one of a hundred values is spread, and found lacking");
+        dev.kv_with_input(&["put", &key, "-"], &value).expect(0);
+        if !names.iter().all(|node| has_two(node, &key)) {
+            return None;
+        }
+        for file in fragments(home.path(), &names[1], &key) {
+            fs::remove_file(file).expect("removed");
+        }
+        (lacking(&key) == Some(1)).then_some(key)
+    });
+    until("the value is whole", || (lacking(&key) == Some(0)).then_some(()));
+    until("the node has its files again", || has_two(&names[1], &key).then_some(()));
 
     bucket(&dev, "visits", "counter");
     dev.kv(&["counter", "add", "film", "--bucket", "visits"]).expect(0);
@@ -126,7 +150,8 @@ fn what_an_interrupted_put_has_stored_can_be_given_up() {
     dev.kv(&["get", "film"]).expect(1);
     dev.kv(&["uploads", "abort", "other"]).expect(1);
     dev.kv(&["uploads", "abort", "film", &id]).expect(0);
-    assert_eq!(open(), None);
+    // A listing is one owner's word, and that owner may be the third.
+    until("it is listed no more", || open().is_none().then_some(()));
     drop(stdin);
     assert_ne!(child.wait().expect("it ends").code(), Some(0), "its upload is gone");
     dev.kv(&["get", "film"]).expect(1);

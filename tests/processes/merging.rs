@@ -9,9 +9,14 @@ use crate::until::until;
 pub(crate) fn bucket(dev: &Dev, name: &str, rule: &str) {
     let made = dev.kv(&["bucket", "create", name, "--rule", rule, "--json"]).expect(0).json();
     assert_eq!(made["rule"], rule);
+    await_bucket(dev, name);
+}
+
+/// Waits until every node knows of a bucket. `kv ring where` goes by what its endpoint says, while `kv bucket show` asks any node.
+pub(crate) fn await_bucket(dev: &Dev, name: &str) {
     for endpoint in dev.endpoints() {
         until("every node knows of the bucket", || {
-            let shown = dev.kv(&["bucket", "show", name, "--endpoint", &endpoint]);
+            let shown = dev.kv(&["ring", "where", "k", "--bucket", name, "--endpoint", &endpoint]);
             (shown.code == Some(0)).then_some(())
         });
     }

@@ -153,7 +153,9 @@ fn the_figures_of_a_node_can_be_scraped_and_move_by_what_was_done() {
     dev.kv(&["delete", "a"]).expect(0);
     let nowhere = dev.kv(&["put", "a", "value", "--bucket", "nowhere"]);
     assert_ne!(nowhere.code, Some(0));
-    let after = figures(&ports);
+    let after = until("the third owners have the keys, too, and all have indexed them", || {
+        Some(figures(&ports)).filter(|after| after["kvorum_store_keys"] >= 9.0)
+    });
     let moved = |named: &str| after.get(named).unwrap_or(&0.0) - before.get(named).unwrap_or(&0.0);
     for (named, by) in [
         ("kvorum_requests_total{operation=\"put\",result=\"ok\"}", 3.0),
@@ -176,7 +178,7 @@ fn the_figures_of_a_node_can_be_scraped_and_move_by_what_was_done() {
         let all = after.iter().filter(|(other, _)| other.starts_with(&of_operation));
         assert_eq!(all.map(|(_, value)| value).sum::<f64>(), after[named], "{named}");
     }
-    assert!(moved("process_cpu_seconds_total") >= 0.0 && after["kvorum_store_keys"] >= 9.0);
+    assert!(moved("process_cpu_seconds_total") >= 0.0);
 
     let (status, _, body) = request(connect(ports[0]), "/healthz").expect("an answer");
     assert_eq!((status.as_str(), body.as_str()), ("HTTP/1.1 200 OK", "ok\n"));

@@ -205,18 +205,24 @@ fn a_relay_cuts_one_direction_of_one_pair_and_nothing_else() {
     let port = |node: &std::net::UdpSocket| node.local_addr().unwrap().port();
     let relay = Relay::start(&nodes.iter().map(port).collect::<Vec<_>>(), 1);
     let mut packet = [0; 16];
-    let mut passes = |from: usize, to: usize, back: SocketAddr| {
-        nodes[to].set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    // Only what must not come is given up early.
+    let (awaited, briefly) = (crate::until::HANGS, Duration::from_millis(200));
+    let mut passes = |from: usize, to: usize, back: SocketAddr, patience: Duration| {
+        nodes[to].set_read_timeout(Some(patience)).unwrap();
         nodes[from].send_to(b"hello", back).unwrap();
         nodes[to].recv_from(&mut packet).ok().map(|(_, seen)| seen)
     };
     let [_, (_, first), (_, second)] = &relay.addresses[..] else { panic!("three") };
-    let seen = passes(0, 1, *first).expect("it comes through");
-    assert_eq!(passes(1, 0, seen), Some(*first), "and its answer comes from where it went");
+    let seen = passes(0, 1, *first, awaited).expect("it comes through");
+    assert_eq!(
+        passes(1, 0, seen, awaited),
+        Some(*first),
+        "and its answer comes from where it went"
+    );
     relay.set(&[0], &[1], Link::CUT);
-    assert_eq!(passes(0, 1, *first), None);
-    assert_eq!(passes(1, 0, seen), Some(*first), "the other direction is open");
-    assert!(passes(0, 2, *second).is_some(), "and so are other pairs");
+    assert_eq!(passes(0, 1, *first, briefly), None);
+    assert_eq!(passes(1, 0, seen, awaited), Some(*first), "the other direction is open");
+    assert!(passes(0, 2, *second, awaited).is_some(), "and so are other pairs");
     relay.set(&[0], &[1], Link { loss: 0.0, delay: Duration::from_millis(5) });
-    assert!(passes(0, 1, *first).is_some());
+    assert!(passes(0, 1, *first, awaited).is_some());
 }

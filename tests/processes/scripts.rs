@@ -4,6 +4,7 @@ use serde_json::json;
 
 use crate::dev::{Dev, directory};
 use crate::kv;
+use crate::merging::await_bucket;
 
 #[test]
 fn without_a_cluster_the_exit_code_is_3_and_it_says_what_to_do() {
@@ -54,6 +55,9 @@ fn with_json_every_verb_prints_one_document() {
         let arguments: Vec<&str> = verb.iter().chain(&["--json"]).copied().collect();
         let document = dev.kv(&arguments).expect(0).json();
         assert!(document.is_object() || document.is_array(), "{arguments:?}: {document}");
+        if verb.starts_with(&["bucket", "create"]) {
+            await_bucket(&dev, "b");
+        }
     }
     let absent = dev.kv(&["get", "a", "--json"]).expect(1);
     assert!(absent.stderr.contains("not_found"), "{}", absent.stderr);

@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
+use serde_json::Value;
+
 use crate::kv::{self, Run};
 use crate::three_machines::free_base;
 use crate::until::until;
@@ -76,10 +78,32 @@ impl Site {
     pub(crate) fn add(&mut self, name: &str) {
         let invitation = self.invite(name, &[]);
         self.join(name, &invitation);
-        until("the new node is a member", || {
+        self.is_member(name);
+    }
+
+    /// Waits until the cluster is healthy, and every member knows of this one.
+    pub(crate) fn is_member(&mut self, name: &str) {
+        until("the node is a member", || {
             assert!(self.runs(name), "{name} has ended");
-            let status = self.kv(&["status"]);
-            (status.code == Some(0) && status.text().contains(name)).then_some(())
+            let status = Some(self.kv(&["status", "--json"])).filter(|run| run.code == Some(0));
+            let status = status?.json();
+            let nodes = status["nodes"].as_array()?;
+            let peers = |node: &Value| node["figures"]["peers"].as_array().map(Vec::len);
+            let its_own = peers(nodes.iter().find(|node| node["name"] == name)?);
+            nodes.iter().all(|node| peers(node) == its_own).then_some(())
+        });
+    }
+
+    /// Waits until all nodes that run have one epoch: the next command asks any of them. A node tells its duty only within its epoch.
+    pub(crate) fn has_one_epoch(&self) {
+        until("all nodes have the same epoch", || {
+            let status = self.patiently(&["cluster", "status", "--json"]).json();
+            let runs = |node: &&Value| {
+                node["name"].as_str().is_some_and(|name| self.running.contains_key(name))
+            };
+            let nodes = status["nodes"].as_array()?.iter().filter(runs);
+            let told = nodes.filter(|node| !node["duty"].is_null()).count();
+            (told == self.running.len()).then_some(())
         });
     }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::dev::{Dev, directory};
+use crate::merging::await_bucket;
 use crate::values::random_bytes;
 
 /// Far behind any test, in milliseconds since 1970.
@@ -52,6 +53,7 @@ fn fill(dev: &Dev) {
         [("n", "counter"), ("s", "set"), ("r", "register"), ("m", "map"), ("l", "lossy-lww")]
     {
         dev.kv(&["bucket", "create", bucket, "--rule", rule]).expect(0);
+        await_bucket(dev, bucket);
     }
     for change in [
         &["counter", "add", "k", "7", "-b", "n"][..],

@@ -4,6 +4,7 @@ use std::process::{Command, Stdio};
 
 use crate::dev::{Dev, directory};
 use crate::kv;
+use crate::merging::await_bucket;
 use crate::until::until;
 
 /// Bytes that no compression or text handling leaves alone, the same for the same seed (SplitMix64).
@@ -54,7 +55,14 @@ fn a_put_replaces_a_delete_removes_and_a_listing_is_in_order() {
     for key in ["fruit/apple", "fruit/zucchini", "stone/basalt"] {
         dev.kv(&["put", key, "x"]).expect(0);
     }
-    let listed = dev.kv(&["ls", "fruit/"]).expect(0).text();
+    // A listing is one owner's word, and the write may be on its way to that owner.
+    let listing_of = |count: usize| {
+        until(&format!("{count} keys are listed"), || {
+            let listed = dev.kv(&["ls", "fruit/"]).expect(0).text();
+            (listed.lines().count() == count).then_some(listed)
+        })
+    };
+    let listed = listing_of(3);
     let keys: Vec<&str> =
         listed.lines().map(|line| line.split_whitespace().next().unwrap_or("")).collect();
     assert_eq!(keys, ["fruit/apple", "fruit/pear", "fruit/zucchini"], "{listed}");
@@ -63,7 +71,7 @@ fn a_put_replaces_a_delete_removes_and_a_listing_is_in_order() {
     let absent = dev.kv(&["get", "fruit/pear"]).expect(1);
     assert!(absent.stdout.is_empty());
     dev.kv(&["delete", "fruit/never"]).expect(1);
-    assert_eq!(dev.kv(&["ls", "fruit/"]).expect(0).text().lines().count(), 2);
+    listing_of(2);
     dev.stop();
 }
 
@@ -111,6 +119,7 @@ fn buckets_are_apart_and_must_exist() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["bucket", "create", "shop"]).expect(0);
+    await_bucket(&dev, "shop");
     dev.kv(&["put", "a", "in shop", "--bucket", "shop"]).expect(0);
     dev.kv(&["put", "a", "in default"]).expect(0);
     assert_eq!(dev.kv(&["get", "a", "--bucket", "shop"]).expect(0).text(), "in shop");
@@ -147,6 +156,7 @@ fn a_value_lives_as_long_as_it_was_told_or_as_its_bucket_says() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["bucket", "create", "brief", "--ttl", "1s"]).expect(0);
+    await_bucket(&dev, "brief");
     assert!(dev.kv(&["bucket", "show", "brief"]).expect(0).text().contains("1s"));
     dev.kv(&["bucket", "create", "counts", "--rule", "counter", "--ttl", "1s"]).expect(2);
     dev.kv(&["put", "kept", "v", "--bucket", "brief", "--ttl", "never"]).expect(0);

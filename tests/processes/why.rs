@@ -4,6 +4,7 @@
 use serde_json::Value;
 
 use crate::dev::{Dev, directory};
+use crate::merging::bucket;
 use crate::until::until;
 
 fn why(dev: &Dev, key: &str) -> (Option<i32>, Value) {
@@ -85,7 +86,7 @@ fn siblings_are_listed_shown_and_resolved_and_nothing_is_chosen_unasked() {
     for key in ["a", "b", "c", "d"] {
         quarrel(&dev, key);
     }
-    dev.kv(&["bucket", "create", "counts", "--rule", "counter"]).expect(0);
+    bucket(&dev, "counts", "counter");
     dev.kv(&["counter", "add", "hits", "1", "--bucket", "counts"]).expect(0);
 
     let listed = |dev: &Dev| -> Vec<String> {
@@ -95,13 +96,15 @@ fn siblings_are_listed_shown_and_resolved_and_nothing_is_chosen_unasked() {
     };
     let all = ["a", "b", "c", "d"];
     // A page is one owner's word, and the write may be on its way to that owner.
-    until("every owner has the siblings", || (listed(&dev) == all).then_some(()));
+    for key in all {
+        until("all owners agree on siblings", || (why(&dev, key).0 == Some(4)).then_some(()));
+    }
+    until("the siblings are listed", || (listed(&dev) == all).then_some(()));
     let some = dev.kv(&["conflicts", "ls", "default", "--limit", "2", "--json"]).expect(0).json();
     assert_eq!(
         (some["conflicts"].as_array().map(Vec::len), &some["more"]),
         (Some(2), &Value::Bool(true))
     );
-    assert_eq!(why(&dev, "a").0, Some(4), "they agree on siblings");
 
     let shown = dev.kv(&["conflicts", "show", "a", "--json"]).expect(0).json();
     let siblings = shown["siblings"].as_array().expect("a list").clone();

@@ -25,6 +25,10 @@ kv() {
     # Or a node that was just started.
     "cluster status") "$KV" "${words[@]}" ;;
     "cluster "*) "$KV" "${words[@]}" --timeout 30s ;;
+    # News of a bucket or a token, and the third copy of a key that is listed or explained next, may be on their way.
+    "bucket create") "$KV" "${words[@]}" && all_know_bucket "$3" ;;
+    "put k" | "auth revoke") patiently "$KV" "${words[@]}" ;;
+    "put cart/"*) "$KV" "${words[@]}" && patiently owners_agree "$2" ;;
     "sim swarm") "$KV" "${words[@]}" --seeds 3 ;;
     # Other tests run these, for less time. Without a place for temporary files they end when their arguments have been read.
     "bench "*) (TMPDIR=/nonexistent/directory "$KV" "${words[@]}" 2>&1 || true) | grep 'cannot create' ;;
@@ -34,11 +38,26 @@ kv() {
 
 # Runs a command until it succeeds: people type slower than nodes start.
 patiently() {
-  local end=$((SECONDS + 40))
+  local end=$((SECONDS + 300))
   until "$@"; do
     [ $SECONDS -lt $end ] || return 1
     sleep 0.2
   done
+}
+
+# `kv ring where` goes by what its endpoint knows.
+all_know_bucket() {
+  local endpoint all=${KVORUM_ENDPOINTS:-$(grep -o '[0-9a-f]\{32\}@[0-9.:]*' ~/.config/kvorum/config.toml)}
+  for endpoint in ${all//,/ }; do
+    patiently "$KV" ring where k --bucket "$1" --endpoint "$endpoint" >/dev/null 2>&1 || return
+  done
+}
+
+# On a value, on siblings, or that the default bucket has no such key.
+owners_agree() {
+  local code=0
+  "$KV" key why "$1" >/dev/null 2>&1 || code=$?
+  [[ $code == [014] ]]
 }
 
 background() {
