@@ -64,6 +64,8 @@ pub struct Holders {
     lost: BTreeMap<u16, Bits>,
     /// What each node had applied when it died. Its disk may have kept that.
     perhaps: BTreeMap<(u16, u16), Bits>,
+    /// For each node the writes that it held for others when they were acknowledged. Others came along with a later write of the key.
+    counted: BTreeMap<u16, Bits>,
     /// Nodes that are gone, or will be. Nothing that they hold counts.
     written_off: BTreeSet<u16>,
 }
@@ -159,6 +161,20 @@ impl Holders {
         (0..nodes)
             .filter(|node| held(node).is_some_and(|held| oracle.write_is_in(write, held)))
             .count()
+    }
+
+    /// Notes that `write` is acknowledged, for which every hint may have counted that has it by now.
+    pub fn acknowledge(&mut self, key: u16, oracle: &KeyOracle, write: WriteId, nodes: u16) {
+        for node in 0..nodes {
+            if oracle.write_is_in(write, &self.ever_on(node, key, Shelf::Hinted)) {
+                self.counted.entry(node).or_default().insert(write as usize);
+            }
+        }
+    }
+
+    /// Whether `write` is acknowledged, and the hint of `node` may have counted for that.
+    pub fn has_counted(&self, node: u16, write: WriteId) -> bool {
+        self.counted.get(&node).is_some_and(|writes| writes.contains(write as usize))
     }
 
     /// The versions of `key` that all of `owners` hold durably.

@@ -627,11 +627,15 @@ impl Told<'_> {
         match self.minted(dot) {
             Some((writer, ago_ms, minted)) => {
                 match self.told_by_writer(owner, dot, writer, (ago_ms, minted)) {
+                    Reason::Unexplained | Reason::UnderWay { left_ms: 0, .. }
+                        if self.has_changed_within(ago_ms) =>
+                    {
+                        Reason::OwnersChanged
+                    }
                     // It may have reclaimed the record before its memory begins.
                     Reason::Unexplained if !live && owner.remembers_ms < ago_ms => {
                         Reason::Reclaimed { ago_ms: owner.remembers_ms }
                     }
-                    Reason::Unexplained if self.has_changed_within(ago_ms) => Reason::OwnersChanged,
                     reason => reason,
                 }
             }

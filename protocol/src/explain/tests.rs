@@ -197,6 +197,8 @@ fn a_write_within_its_time_is_under_way_and_beyond_it_nothing_explains_what_lack
     let reason = Reason::UnderWay { by: node(3), left_ms: 0 };
     let earlier = explain(&done);
     assert_eq!(behind(&earlier)[0].lacks[0].reason, reason, "the owner testified earlier");
+    let changed = explain(&WhyDone { unchanged_ms: Some(10_000), ..done.clone() });
+    assert_eq!(behind(&changed)[0].lacks[0].reason, Reason::OwnersChanged, "or is a new one");
 
     done.testimonies[2].events = vec![minted(dot(10, 2), 30_000, WriteMode::Latest)];
     assert_eq!(behind(&explain(&done))[0].lacks[0].reason, Reason::Unexplained);

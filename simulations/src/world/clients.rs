@@ -447,6 +447,11 @@ impl World {
         !running.done && running.attempt == attempt.number
     }
 
+    /// Whether a client waits for the end of an operation.
+    pub(super) fn is_serving(&self) -> bool {
+        self.running.iter().any(|running| !running.done)
+    }
+
     /// Whether an attempt is an earlier one that its client still waits for.
     pub(super) fn is_awaited(&self, attempt: Attempt) -> bool {
         let running = &self.running[attempt.slot as usize];

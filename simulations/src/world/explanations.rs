@@ -266,7 +266,16 @@ impl World {
                 // That is true, and a minter that is no owner any more is not asked.
                 continue;
             }
-            p24_explanations::check(&claim, &self.truth_of(owner, question.key, mint), span)?;
+            let truth = self.truth_of(owner, question.key, mint);
+            let is_true = |claim| p24_explanations::check(&claim, &truth, span).is_ok();
+            // Across a change, no testimony tells these two from a coordinator that did not know the owner.
+            if lack.reason == Reason::OwnersChanged
+                && self.epochs.may_change
+                && (is_true(Claim::Reclaimed) || is_true(Claim::UnderWay { by: mint.node }))
+            {
+                continue;
+            }
+            p24_explanations::check(&claim, &truth, span)?;
             self.explanations.explained += 1;
             self.reached.mark(match claim {
                 Claim::LeftBehind { .. } => Rare::ExplainedByWriter,

@@ -129,15 +129,15 @@ impl World {
             return Need::Nobody;
         }
         let oracle = &self.oracle[usize::from(key)];
+        if oracle.reclaimed().contains(version) {
+            return Need::Nobody;
+        }
         let write = oracle.versions()[version].write;
         let nodes = self.plan.topology.nodes;
         let is_acknowledged = oracle.acknowledged().contains(write as usize);
         if !is_acknowledged && self.holders.copies(key, oracle, write, nodes, None) == 0 {
             // A crash has erased the end, and the upload is open again, or aborted.
             return if known.is_aborted { Need::Nobody } else { Need::Upload };
-        }
-        if oracle.reclaimed().contains(version) {
-            return Need::Nobody;
         }
         match oracle.is_replaced(version) || !oracle.is_undeleted(version) {
             true => Need::Replaced,

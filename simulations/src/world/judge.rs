@@ -467,7 +467,7 @@ impl World {
             |version| held.iter().any(|later| oracle.versions()[later].past.contains(version));
         let held = held.iter().filter(|version| {
             let write = oracle.versions()[*version].write;
-            oracle.acknowledged().contains(write as usize) && !is_replaced(*version)
+            self.holders.has_counted(number, write) && !is_replaced(*version)
         });
         let counted = held.map(|version| {
             let write = oracle.versions()[version].write;

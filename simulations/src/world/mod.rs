@@ -406,7 +406,8 @@ impl World {
         self.vain_ticks = match happening {
             // Reclaim rounds tick for ever. Their phase limits them.
             Happening::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
-            Happening::Tick { .. } if self.healed => self.vain_ticks + 1,
+            // A request whose message was lost ticks until its deadline.
+            Happening::Tick { .. } if self.healed && !self.is_serving() => self.vain_ticks + 1,
             other if other.is_background() => self.vain_ticks,
             _ => 0,
         };

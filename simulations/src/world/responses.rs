@@ -135,6 +135,7 @@ impl World {
         let is_of_owners = self.is_quorum_of_owners(write, quorum, (owners, fallbacks));
         let oracle = &mut self.oracle[usize::from(key)];
         oracle.acknowledge(write);
+        self.holders.acknowledge(key, oracle, write, nodes);
         if is_of_owners {
             self.acked_by_owners[usize::from(key)].insert(write as usize);
         }

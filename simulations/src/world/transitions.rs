@@ -13,6 +13,7 @@ use crate::checkers::p11_transitions::{self, Row};
 use crate::checkers::{p9_hints, p10_epochs};
 use crate::holders::Shelf;
 use crate::oracle::WriteId;
+use crate::plan::Rule;
 use crate::reached::Rare;
 
 /// The epochs in which things were asked and done.
@@ -136,6 +137,10 @@ impl World {
             return;
         };
         let Some(row) = self.history.row(write).filter(|row| row.write) else { return };
+        if self.plan.rule == Rule::LossyLww {
+            // It may be refused before it is stamped, for want of clocks, which fallbacks have, too.
+            return;
+        }
         let blamed: Vec<u16> = causes.iter().map(|cause| self.number_of(cause.node)).collect();
         let key = row.key;
         let judgements = self.epochs_since(began_in).map(|epoch| match epoch.former() {
