@@ -136,6 +136,13 @@ impl File for DiskFile {
         Ok(filled)
     }
 
+    #[cfg(target_os = "linux")]
+    fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        let (length, flags) = (buffer.len(), rustix::io::ReadWriteFlags::NOWAIT);
+        rustix::io::preadv2(&self.file, &mut [io::IoSliceMut::new(buffer)], offset, flags)
+            == Ok(length)
+    }
+
     fn sync_data(&self) -> Result<(), FileError> {
         self.file.sync_data().map_err(|error| FileError::from_io(FileOperation::SyncData, &error))
     }

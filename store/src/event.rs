@@ -2,7 +2,7 @@
 
 use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::mergeable::OperationRefusal;
-use kvorum_protocol::{Clock, Dot, EncodedSet, RecordKey, Run};
+use kvorum_protocol::{Clock, Dot, EncodedSet, RecordKey, Run, SetDigest};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
 use crate::files::FileError;
@@ -40,6 +40,17 @@ pub enum StoreEvent {
         synced: bool,
         /// The shard is refilling, so absence does not count; or the record may lack a write, because it is in doubt, or its key is
         /// hinted here as well.
+        refilling: bool,
+    },
+    /// The answer to [`crate::StoreRequest::Digest`]: as [`StoreEvent::Read`], with the digest for the set.
+    Digest {
+        /// The request's.
+        token: Token,
+        /// The digest of the record's set; `None` when there is no record.
+        result: Result<Option<SetDigest>, ReadError>,
+        /// As of a read.
+        synced: bool,
+        /// As of a read.
         refilling: bool,
     },
     /// The answer to [`crate::StoreRequest::Inspect`].
@@ -188,6 +199,7 @@ impl StoreEvent {
             StoreEvent::Applied { token, .. }
             | StoreEvent::Durable { token }
             | StoreEvent::Read { token, .. }
+            | StoreEvent::Digest { token, .. }
             | StoreEvent::Inspected { token, .. }
             | StoreEvent::Scanned { token, .. }
             | StoreEvent::Hints { token, .. }
@@ -247,6 +259,9 @@ pub enum StoreRefusal {
     /// The disk is full. Deletes and merges may still be taken.
     #[error("the disk is full")]
     DiskFull,
+    /// The index takes all the memory that it may, and a client's write would add a key.
+    #[error("there is no memory for another key")]
+    MemoryFull,
     /// The key has too many siblings for a write that replaces none of them.
     #[error("the key has too many siblings")]
     TooManySiblings,

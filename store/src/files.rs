@@ -174,6 +174,12 @@ pub trait File: Send + Sync + 'static {
     /// What the disk says.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError>;
 
+    /// Fills `buffer` from `offset` if all of that is in memory, and says whether it has.
+    fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        let _ = (offset, buffer);
+        false
+    }
+
     /// Makes all bytes written to this file so far durable, and its length with them (fdatasync).
     ///
     /// # Errors

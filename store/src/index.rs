@@ -5,21 +5,12 @@
 //! the batch's changes. And absence is never taken for death: a record that the log holds and the index does not name is damage.
 //!
 //! Implementations: [`crate::memory_index`] for simulations, and [`crate::sled_index`]. Both pass the suite `conformance`.
-//!
-//! **A Bloom filter in front** (`Known`) answers lookups of new keys. A new key is looked up before its first write, and the
-//! index takes several microseconds to find nothing; for a load of new keys that was a quarter of a node's work. (Bloom 1970; one
-//! cache line for each key: Putze, Sanders and Singler, 2007.) It may err in one direction only: a key is noted before the index
-//! is told of it and never taken out. After a start the filter is incomplete and excludes nothing, until the indexer has
-//! visited all entries, a stretch with each batch. It grows by layers, each four times as large as the one before; beyond the last
-//! one it gives up, and every lookup goes to the index.
 
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use kvorum_protocol::{Version, VersionSet};
+use kvorum_protocol::{Record, SetDigest, Version, VersionSet};
 
-use crate::limits::{KNOWN_KEYS_LAYERS, KNOWN_KEYS_MIN, KNOWN_KEYS_VISITED};
 use crate::log::{Location, SegmentId};
 use crate::random::mix;
 
@@ -46,6 +37,8 @@ pub struct IndexEntry {
     pub expires_at_ms: Option<u64>,
     /// Digest of the live versions: equal for replicas that would answer a read alike.
     pub digest: u128,
+    /// Digest of the whole set, by which the owners of a read compare it. `None` of a marker, and of a record in doubt, which has to be read.
+    pub set_digest: Option<SetDigest>,
 }
 
 /// What an entry refers to.
@@ -69,6 +62,13 @@ impl IndexEntry {
     /// Whether all values have expired, so that reads show none.
     pub fn has_expired(&self, wall_ms: u64) -> bool {
         self.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
+    }
+
+    /// Whether another entry describes a version alike, wherever it is.
+    pub(crate) fn says_the_same(&self, other: &IndexEntry) -> bool {
+        let IndexEntry { sequence, location, state, .. } = *self;
+        self.is_removed() == other.is_removed()
+            && *self == IndexEntry { sequence, location, state, ..*other }
     }
 
     /// Whether nothing of a record is live, as in a tombstone.
@@ -165,6 +165,9 @@ pub trait Index: Send + Sync + 'static {
     /// What the index says.
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
 
+    /// The same, if that takes no waiting and nothing fails.
+    fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>>;
+
     /// Applies a batch. Either all of it or nothing survives a crash, and batches survive in order: a later one never
     /// without an earlier one.
     ///
@@ -200,6 +203,9 @@ pub trait Index: Send + Sync + 'static {
     /// # Errors
     /// What the index says.
     fn size_on_disk(&self) -> Result<u64, IndexError>;
+
+    /// Bytes of memory that the entries take, about.
+    fn memory_bytes(&self) -> u64;
 
     /// Has an index that is [`behind`](IndexError::Behind) answer again. The caller compares it with the log before anybody relies
     /// on it.
@@ -260,17 +266,18 @@ pub fn verify<I: Index>(
 }
 
 /// The index entry of a record.
-pub(crate) fn record_entry(set: &VersionSet, sequence: u64, location: Location) -> IndexEntry {
-    digested_entry(set, set.live_digest().0, sequence, location)
+pub(crate) fn record_entry(record: &Record, sequence: u64, location: Location) -> IndexEntry {
+    digested_entry(record, record.set.live_digest().0, sequence, location)
 }
 
 /// The index entry of a record whose live versions have this digest.
 pub(crate) fn digested_entry(
-    set: &VersionSet,
+    record: &Record,
     digest: u128,
     sequence: u64,
     location: Location,
 ) -> IndexEntry {
+    let set = &record.set;
     let (values, value_bytes) = summary(set);
     IndexEntry {
         sequence,
@@ -281,6 +288,7 @@ pub(crate) fn digested_entry(
         has_uploads: set.uploads().next().is_some(),
         expires_at_ms: expiry(set),
         digest,
+        set_digest: (!record.in_doubt).then(|| set.digest()),
     }
 }
 
@@ -299,6 +307,7 @@ pub(crate) fn removal_entry(
         has_uploads: false,
         expires_at_ms: None,
         digest: 0,
+        set_digest: None,
     }
 }
 
@@ -324,265 +333,4 @@ pub(crate) fn expiry(set: &VersionSet) -> Option<u64> {
 pub(crate) fn summary_at(set: &VersionSet, wall_ms: u64) -> (u16, u64) {
     let versions = set.values().map(|(_, version)| version);
     totals(versions.filter(|version| version.expires_at_ms.is_none_or(|at_ms| at_ms > wall_ms)))
-}
-
-/// Words of a block: one cache line.
-const WORDS: usize = 8;
-
-/// Keys that a block has room for. At 12.8 bits each, about one in fifty unknown keys is taken for a known one.
-const KEYS_PER_BLOCK: u64 = 40;
-
-/// Bits that are set for a key.
-const BITS: usize = 6;
-
-/// A Bloom filter of fixed capacity.
-struct Layer {
-    blocks: Box<[[AtomicU64; WORDS]]>,
-    keys: AtomicU64,
-}
-
-impl Layer {
-    fn new(capacity: u64) -> Layer {
-        let blocks = (0..capacity.div_ceil(KEYS_PER_BLOCK)).map(|_| Default::default()).collect();
-        Layer { blocks, keys: AtomicU64::new(0) }
-    }
-
-    fn block(&self, hash: u64) -> &[AtomicU64; WORDS] {
-        let nth = (u128::from(hash) * self.blocks.len() as u128) >> 64;
-        &self.blocks[nth as usize]
-    }
-
-    fn holds(&self, hash: u64) -> bool {
-        let block = self.block(hash);
-        bits(hash).all(|(word, bit)| block[word].load(Ordering::Relaxed) & bit != 0)
-    }
-
-    fn note(&self, hash: u64) {
-        let block = self.block(hash);
-        for (word, bit) in bits(hash) {
-            block[word].fetch_or(bit, Ordering::Relaxed);
-        }
-        self.keys.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-/// The bits of a key in its block.
-fn bits(hash: u64) -> impl Iterator<Item = (usize, u64)> {
-    let drawn = mix(hash);
-    (0..BITS).map(move |nth| {
-        let bit = drawn >> (9 * nth) & 0x1ff;
-        ((bit >> 6) as usize, 1 << (bit & 63))
-    })
-}
-
-/// Colliding keys only make lookups as slow as without a filter, so the hash needs no secret.
-fn hash_of(key: &[u8]) -> u64 {
-    key.chunks(8).fold(key.len() as u64, |hash, chunk| {
-        let mut word = [0; 8];
-        word[..chunk.len()].copy_from_slice(chunk);
-        mix(hash.rotate_left(29) ^ u64::from_le_bytes(word))
-    })
-}
-
-/// The keys that the index may hold. One thread adds keys, any number of threads ask.
-#[derive(Default)]
-struct KnownKeys {
-    layers: [OnceLock<Layer>; KNOWN_KEYS_LAYERS],
-    is_complete: AtomicBool,
-    is_full: AtomicBool,
-}
-
-impl KnownKeys {
-    /// Whether the index certainly lacks a key.
-    fn excludes(&self, key: &[u8]) -> bool {
-        // A reader learns of an indexed key through the thread that added it here before, so relaxed order is enough.
-        self.is_complete.load(Ordering::Acquire) && !self.holds(hash_of(key))
-    }
-
-    fn holds(&self, hash: u64) -> bool {
-        self.layers.iter().map_while(OnceLock::get).any(|layer| layer.holds(hash))
-    }
-
-    fn note(&self, key: &[u8]) {
-        let hash = hash_of(key);
-        if self.is_full.load(Ordering::Relaxed) || self.holds(hash) {
-            return;
-        }
-        let mut capacity = KNOWN_KEYS_MIN;
-        for layer in &self.layers {
-            let layer = layer.get_or_init(|| Layer::new(capacity));
-            if layer.keys.load(Ordering::Relaxed) < capacity {
-                return layer.note(hash);
-            }
-            capacity *= 4;
-        }
-        self.is_full.store(true, Ordering::Relaxed);
-        self.is_complete.store(false, Ordering::Release);
-    }
-}
-
-/// An index behind the filter.
-pub(crate) struct Known<I> {
-    index: I,
-    keys: KnownKeys,
-}
-
-impl<I: Index> Known<I> {
-    /// An index with an empty, incomplete filter.
-    pub(crate) fn new(index: I) -> Known<I> {
-        Known { index, keys: KnownKeys::default() }
-    }
-
-    /// Adds the next stretch of the index behind a key to the filter. Returns where to go on, or `None` at the end. Only for the
-    /// thread that applies.
-    ///
-    /// # Errors
-    /// What the index says.
-    pub(crate) fn learn(&self, after: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        let (mut seen, mut last) = (0, None);
-        self.index.scan(after, &mut |key, _| {
-            self.keys.note(key);
-            seen += 1;
-            if seen < KNOWN_KEYS_VISITED {
-                return ControlFlow::Continue(());
-            }
-            last = Some(key.to_vec());
-            ControlFlow::Break(())
-        })?;
-        if last.is_none() {
-            let is_full = self.keys.is_full.load(Ordering::Relaxed);
-            self.keys.is_complete.store(!is_full, Ordering::Release);
-        }
-        Ok(last)
-    }
-}
-
-impl<I: Index> Index for Known<I> {
-    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
-        if self.keys.excludes(key) { Ok(None) } else { self.index.get(key) }
-    }
-
-    fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError> {
-        for (key, change) in &batch.changes {
-            if change.is_some() {
-                self.keys.note(key);
-            }
-        }
-        self.index.apply(batch)
-    }
-
-    fn scan(
-        &self,
-        start: &[u8],
-        visit: &mut dyn FnMut(&[u8], &IndexEntry) -> ControlFlow<()>,
-    ) -> Result<(), IndexError> {
-        self.index.scan(start, visit)
-    }
-
-    fn sentinel(&self) -> Result<Option<Sentinel>, IndexError> {
-        self.index.sentinel()
-    }
-
-    fn flush(&self) -> Result<(), IndexError> {
-        self.index.flush()
-    }
-
-    fn size_on_disk(&self) -> Result<u64, IndexError> {
-        self.index.size_on_disk()
-    }
-
-    fn catch_up(&self) {
-        self.index.catch_up();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::Ordering;
-
-    use super::{
-        EntryState, Index, IndexBatch, IndexEntry, IndexOpener, Known, KnownKeys, Sentinel,
-    };
-    use crate::limits::{KNOWN_KEYS_MIN, KNOWN_KEYS_VISITED};
-    use crate::log::{Location, SegmentId};
-    use crate::memory_index::{MemoryDisk, MemoryIndex};
-
-    fn key(number: u64) -> [u8; 11] {
-        let mut key = *b"key........";
-        key[3..].copy_from_slice(&number.to_be_bytes());
-        key
-    }
-
-    fn entry(sequence: u64) -> IndexEntry {
-        let location = Location { segment: SegmentId(0), offset: 64, length: 10 };
-        IndexEntry {
-            sequence,
-            location,
-            state: EntryState::Record,
-            values: 1,
-            value_bytes: 3,
-            has_uploads: false,
-            expires_at_ms: None,
-            digest: 0,
-        }
-    }
-
-    fn batch(numbers: std::ops::Range<u64>) -> IndexBatch {
-        let changes = numbers.map(|number| (key(number)[..].into(), Some(entry(number)))).collect();
-        IndexBatch { changes, sentinel: Sentinel::default() }
-    }
-
-    fn index() -> MemoryIndex {
-        MemoryDisk::default().open().unwrap()
-    }
-
-    /// Adds the whole index to the filter and returns the number of stretches.
-    fn learn_all<I: Index>(known: &Known<I>) -> u64 {
-        let (mut after, mut stretches) = (Some(Vec::new()), 0);
-        while let Some(from) = after {
-            after = known.learn(&from).unwrap();
-            stretches += 1;
-        }
-        stretches
-    }
-
-    #[test]
-    fn whatever_was_noted_is_known_and_nearly_everything_else_is_not() {
-        let keys = KnownKeys::default();
-        let count = KNOWN_KEYS_MIN * 8;
-        keys.is_complete.store(true, Ordering::Release);
-        for number in 0..count {
-            keys.note(&key(number));
-        }
-        assert!((0..count).all(|number| !keys.excludes(&key(number))));
-        let taken_for_known = (count..2 * count).filter(|number| !keys.excludes(&key(*number)));
-        let share = taken_for_known.count() as u64 * 100 / count;
-        assert!(share <= 8, "{share} %");
-    }
-
-    #[test]
-    fn nothing_is_excluded_before_all_that_the_index_held_was_seen() {
-        let index = index();
-        let count = 2 * KNOWN_KEYS_VISITED as u64 + 5;
-        index.apply(&batch(0..count)).unwrap();
-        let known = Known::new(index);
-        assert!(!known.keys.excludes(b"unknown"));
-        assert!(known.get(&key(7)).unwrap().is_some());
-        let half_way = known.learn(&[]).unwrap();
-        assert!(half_way.is_some() && !known.keys.excludes(b"unknown"));
-        known.apply(&batch(count..count + 1)).unwrap();
-        assert_eq!(learn_all(&known), 3);
-        assert!(known.keys.excludes(b"unknown"));
-        assert!((0..=count).all(|number| known.get(&key(number)).unwrap().is_some()));
-        assert_eq!(known.get(b"unknown"), Ok(None));
-    }
-
-    #[test]
-    fn what_comes_later_is_known_from_the_moment_in_which_the_index_is_told() {
-        let known = Known::new(index());
-        assert_eq!(learn_all(&known), 1);
-        assert!(known.keys.excludes(&key(1)));
-        known.apply(&batch(1..2)).unwrap();
-        assert_eq!(known.get(&key(1)).unwrap().map(|entry| entry.sequence), Some(1));
-    }
 }

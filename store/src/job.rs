@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kvorum_antientropy::{LeafKey, Tree};
-use kvorum_protocol::{Record, RecordKey, Upload};
+use kvorum_protocol::{Record, RecordKey, SetDigest, Upload};
 
 use crate::event::ReadError;
 use crate::files::FileError;
@@ -64,7 +64,9 @@ pub struct ReadJob(pub(crate) Reading);
 pub(crate) enum Reading {
     Load {
         number: u64,
-        keys: Vec<RecordKey>,
+        keys: Vec<(RecordKey, Need)>,
+        /// What was found before the job came to a reader.
+        found: Vec<(RecordKey, Loaded)>,
     },
     Scan {
         token: Token,
@@ -94,6 +96,14 @@ pub(crate) enum Reading {
         records: Vec<Undigested>,
     },
     Scrub(Scrubbing),
+}
+
+/// What is to be found out about a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Need {
+    Record,
+    /// The digest of its set will do.
+    Digest,
 }
 
 /// A record whose digest is wanted for its hash tree.
@@ -201,6 +211,8 @@ pub(crate) enum Loaded {
         entry: IndexEntry,
         logged: Box<Logged>,
     },
+    /// A record that was not read.
+    Digest(SetDigest),
     /// A removal marker, whose frame is not read.
     Removed {
         entry: IndexEntry,
@@ -303,6 +315,7 @@ pub(crate) struct CountedTree {
 #[derive(Debug)]
 pub(crate) struct Indexed {
     pub(crate) sum: EntrySum,
+    pub(crate) memory_bytes: u64,
     /// The digests of the live versions of each applied change, in order; 0 for none.
     pub(crate) digests: Vec<u128>,
     /// Why the other changes were not applied.
@@ -434,6 +447,7 @@ pub(crate) struct Reindexed {
 #[derive(Clone, Debug)]
 pub(crate) struct Recounted {
     pub(crate) sum: EntrySum,
+    pub(crate) memory_bytes: u64,
     /// Live bytes by segment.
     pub(crate) live: Vec<(SegmentId, u64)>,
     /// All hinted records.

@@ -60,6 +60,9 @@ pub const TABLE_BYTES: usize = 128 * 1024 * 1024;
 /// would fill the memory long before the backlog is full.
 pub const TABLE_PINNED_MULTIPLE: usize = 2;
 
+/// Records that are loaded for reads alone, of which a full table keeps one. Making room for one costs as much as loading it.
+pub const READS_FOR_A_KEPT_ONE: usize = 8;
+
 /// Operations that wait for a record to be read from the disk.
 pub const QUEUED_OPERATIONS: usize = 16 * 1024;
 
@@ -234,14 +237,26 @@ pub const RETRY_AFTER_MS: u32 = 20;
 /// writes, if the disk shows them again.
 pub const SEQUENCE_JUMP: u64 = 1 << 20;
 
-/// Keys of the smallest layer of the filter in front of the index: some 100 KiB, the least that a store takes for it.
-pub const KNOWN_KEYS_MIN: u64 = 64 * 1024;
+/// Bytes beyond which a page of the index is split: some 70 keys. A lookup goes through half a page, and sled is told of whole ones.
+pub const PAGE_BYTES: usize = 4 * 1024;
 
-/// Layers of that filter, each four times as large as the one before: room for 1.4 billion keys, at 1.6 to 6.4 bytes each.
-pub const KNOWN_KEYS_LAYERS: usize = 8;
+/// Memory that a usual key will take in the index.
+pub const KEY_BYTES: u64 = 64;
 
-/// Index entries that are added to that filter with each batch after a start: about a millisecond.
-pub const KNOWN_KEYS_VISITED: usize = 1_024;
+/// The steps in which the memory of a page grows. Half a step lies idle.
+pub const PAGE_GROWTH_BYTES: usize = 256;
+
+/// Bytes of pages that are saved for each byte of the index's journal. A start plays the journal, which is so many times smaller than they.
+pub const SAVED_FOR_A_BYTE: usize = 2;
+
+/// What an entry of that journal counts for at least, so that there are no more entries than pages.
+pub const JOURNAL_ENTRY_BYTES_LEAST: usize = PAGE_BYTES / SAVED_FOR_A_BYTE;
+
+/// Bytes of a record up to which whoever drives the shard reads it, if it is in the system's cache: some microseconds, as a hop to a reader.
+pub const READ_AT_ONCE_BYTES: u32 = 8 * 1024;
+
+/// Bytes of a log up to which a start rebuilds a lost index before the shard opens: a fraction of a second.
+pub const REBUILT_FIRST_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Spent entries of a record's clock from which on a round to drop them pays: some hundred bytes.
 pub const SPENT_ENTRIES: usize = 8;

@@ -284,6 +284,10 @@ impl Index for MemoryIndex {
         Ok(disk.live.entries.get(key).copied())
     }
 
+    fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>> {
+        self.get(key).ok()
+    }
+
     fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError> {
         let mut disk = self.disk.lock();
         disk.count_write()?;
@@ -334,6 +338,10 @@ impl Index for MemoryIndex {
 
     fn size_on_disk(&self) -> Result<u64, IndexError> {
         Ok(self.disk.lock().live.bytes())
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.disk.lock().live.entries.len() as u64 * crate::limits::KEY_BYTES
     }
 
     fn catch_up(&self) {

@@ -26,6 +26,11 @@ pub struct ShardOptions {
     pub spent_entries: usize,
     /// Bytes of records that the table tries to keep below.
     pub table_bytes: usize,
+    /// Bytes of memory that the index may take before clients are refused new keys.
+    pub index_bytes: u64,
+    /// Bytes of a log up to which a start rebuilds a lost index before the shard opens. Beyond it the shard opens at once, and refuses requests
+    /// until that is done.
+    pub rebuilt_first_bytes: u64,
     /// Bytes that may wait for their sync before requests are refused.
     pub pending_bytes: usize,
     /// Writes of a batch from which on the next batch begins at a pace.
@@ -80,6 +85,8 @@ impl Default for ShardOptions {
             reserve_segments: limits::RESERVE_SEGMENTS,
             spent_entries: limits::SPENT_ENTRIES,
             table_bytes: limits::TABLE_BYTES,
+            index_bytes: u64::MAX,
+            rebuilt_first_bytes: limits::REBUILT_FIRST_BYTES,
             pending_bytes: limits::PENDING_BYTES,
             paced_entries: limits::PACED_ENTRIES,
             pace_ns: limits::PACE_NS,

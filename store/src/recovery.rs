@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::files::{File, FileError, Files};
-use crate::index::{EntrySum, IndexError, IndexOpener, Known};
+use crate::index::{Index, IndexError, IndexOpener};
 use crate::job::{Done, Job};
 use crate::limits;
 use crate::log::committer::{Committer, LogShape, SegmentExtent};
@@ -34,7 +34,7 @@ use waiting::Waiting;
 
 /// A shard with its workers.
 #[derive(Clone)]
-pub struct Opened<F: Files, I: crate::index::Index> {
+pub struct Opened<F: Files, I: Index> {
     /// The core.
     pub shard: Shard,
     /// Appends and syncs.
@@ -49,7 +49,7 @@ pub struct Opened<F: Files, I: crate::index::Index> {
     pub report: RecoveryReport,
 }
 
-impl<F: Files, I: crate::index::Index> Opened<F, I> {
+impl<F: Files, I: Index> Opened<F, I> {
     /// Runs a job on its worker, in the caller's thread.
     pub fn run(&mut self, job: Job) -> Done {
         match job {
@@ -109,7 +109,7 @@ pub enum IndexFate {
     Kept,
     /// It was created with the store.
     Created,
-    /// It was deleted and rebuilt.
+    /// It was deleted, and is rebuilt, or will be before the shard takes requests.
     Rebuilt(IndexFault),
 }
 
@@ -231,12 +231,27 @@ fn try_to_open<F: Files, O: IndexOpener>(
     let checkpoint_batch = log.save(&handles, &mut index, &start, &options, report.refilling)?;
     let hinted = hinted_keys(&index.index)?;
     let honours_markers = honours_markers(&options);
-    let OpenedIndex { index, sentinel, waiting, tail, .. } = index;
+    let OpenedIndex { index, sentinel, waiting, tail, is_lacking, .. } = index;
     let bytes = if waiting.is_empty() { 0 } else { tail.bytes };
     let unindexed = Unindexed { table: waiting.into_table(), checkpoint_batch, bytes, hinted };
-    let found = (sentinel.sum, trees, unindexed);
-    let shard = log.shard(options, seed, &start, report.refilling, found);
-    let index = Arc::new(Known::new(index));
+    let recovered = Recovered {
+        store_id: start.manifest.store_id.0,
+        segments: log.segments,
+        spares: log.spares,
+        next_sequence: log.next_sequence,
+        last_batch: log.last_batch,
+        manifest_version: start.manifest.version + 1,
+        unindexed,
+        refilling: report.refilling,
+        clean: start.is_clean() && !start.created,
+        scrubbed_at_ms: start.manifest.scrubbed_at_ms,
+        sum: sentinel.sum,
+        index_bytes: index.memory_bytes(),
+        lacks_index: is_lacking,
+        trees,
+    };
+    let shard = Shard::new(options, seed, recovered);
+    let index = Arc::new(index);
     Ok(Opened {
         shard,
         committer: log.committer,
@@ -249,7 +264,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
 
 /// The saved hash trees, as far as they are still valid. After a loss they are deleted: the next start would not know of the loss
 /// and trust them.
-fn trees<F: Files, I: crate::index::Index>(
+fn trees<F: Files, I: Index>(
     handles: &Handles<F>,
     options: &ShardOptions,
     start: &Start,
@@ -339,6 +354,16 @@ impl Start {
         self.created || self.manifest.clean && self.missing == 0 && !unlisted
     }
 
+    /// The segments that there are.
+    fn existing(&self) -> BTreeSet<SegmentId> {
+        self.listing.segments().map(|(id, _)| id).collect()
+    }
+
+    /// Their bytes, as far as the manifest knows them.
+    fn log_bytes(&self) -> u64 {
+        self.manifest.segments.iter().map(|segment| u64::from(segment.end)).sum()
+    }
+
     /// Whether files or the manifest were lost.
     fn is_damaged(&self) -> bool {
         self.manifest_lost || self.missing > 0
@@ -400,7 +425,7 @@ struct Log<F: Files> {
 
 impl<F: Files> Log<F> {
     /// Writes the entries of the last, unproven batch again, unless newer versions exist.
-    fn write_again<I: crate::index::Index>(
+    fn write_again<I: Index>(
         &mut self,
         index: &mut OpenedIndex<I>,
         spares: Vec<u32>,
@@ -423,7 +448,7 @@ impl<F: Files> Log<F> {
     }
 
     /// Counts the live bytes of each segment.
-    fn count_live<I: crate::index::Index>(&mut self, index: &OpenedIndex<I>) {
+    fn count_live<I: Index>(&mut self, index: &OpenedIndex<I>) {
         self.segments.set_live(&index.live);
         for (placed, indexed) in index.waiting.places() {
             indexed.into_iter().for_each(|indexed| self.segments.release(indexed.location));
@@ -433,7 +458,7 @@ impl<F: Files> Log<F> {
 
     /// Makes the index durable, then the manifest that relies on it, and truncates the segments. Returns the batch of the
     /// checkpoint: the last one, or the one before the start if the backlog is not empty.
-    fn save<I: crate::index::Index>(
+    fn save<I: Index>(
         &mut self,
         handles: &Handles<F>,
         index: &mut OpenedIndex<I>,
@@ -453,7 +478,9 @@ impl<F: Files> Log<F> {
                 };
             }
         }
-        index.checkpoint(batch)?;
+        if !index.is_lacking {
+            index.checkpoint(batch)?;
+        }
         let manifest = Manifest {
             version: start.manifest.version + 1,
             next_segment: self.segments.next(),
@@ -470,7 +497,7 @@ impl<F: Files> Log<F> {
             index_entries: index.sentinel.sum.entries,
             index_hash: index.sentinel.sum.hash,
             index_bytes: index.index.size_on_disk()?,
-            index_batch: index.sentinel.batch,
+            index_batch: index.sentinel.batch + u64::from(index.is_lacking),
         };
         manifest.save(handles.files())?;
         for SegmentExtent { id, kind, end, .. } in index.tail.cut() {
@@ -480,30 +507,5 @@ impl<F: Files> Log<F> {
             }
         }
         Ok(batch)
-    }
-
-    fn shard(
-        &self,
-        options: ShardOptions,
-        seed: u64,
-        start: &Start,
-        refilling: bool,
-        (sum, trees, unindexed): (EntrySum, Trees, Unindexed),
-    ) -> Shard {
-        let recovered = Recovered {
-            store_id: start.manifest.store_id.0,
-            segments: self.segments.clone(),
-            spares: self.spares.clone(),
-            next_sequence: self.next_sequence,
-            last_batch: self.last_batch,
-            manifest_version: start.manifest.version + 1,
-            unindexed,
-            refilling,
-            clean: start.is_clean() && !start.created,
-            scrubbed_at_ms: start.manifest.scrubbed_at_ms,
-            sum,
-            trees,
-        };
-        Shard::new(options, seed, recovered)
     }
 }

@@ -56,6 +56,14 @@ pub enum StoreRequest {
         /// Which record.
         key: RecordKey,
     },
+    /// Tell the digest of a record: answered by `Digest`, or by `Refused`. The record is not read if the index knows it, so its
+    /// damage may go unnoticed.
+    Digest {
+        /// Comes back in the event.
+        token: Token,
+        /// Which record.
+        key: RecordKey,
+    },
     /// Inspect a key: answered by `Inspected`, or by `Refused`.
     Inspect {
         /// Comes back in the event.
@@ -188,6 +196,7 @@ impl StoreRequest {
             | StoreRequest::EndHint { token, .. }
             | StoreRequest::Hints { token, .. }
             | StoreRequest::Read { token, .. }
+            | StoreRequest::Digest { token, .. }
             | StoreRequest::Inspect { token, .. }
             | StoreRequest::Scan { token, .. }
             | StoreRequest::Roots { token, .. }
@@ -212,6 +221,7 @@ impl StoreRequest {
             StoreRequest::Write { key, .. }
             | StoreRequest::EndHint { key, .. }
             | StoreRequest::Read { key, .. }
+            | StoreRequest::Digest { key, .. }
             | StoreRequest::Inspect { key, .. }
             | StoreRequest::Remove { key, .. }
             | StoreRequest::Release { key, .. }

@@ -28,7 +28,7 @@ use kvorum_protocol::{Run, Space as KeySpace};
 use crate::clock::Now;
 use crate::event::{PoisonReason, ReadError, StoreEvent, StoreRefusal};
 use crate::index::EntrySum;
-use crate::job::{Done, Finished, HintedKey, Job};
+use crate::job::{Done, Finished, HintedKey, Job, ReadJob};
 use crate::log::record_bytes;
 use crate::options::ShardOptions;
 use crate::random::Stream;
@@ -76,6 +76,9 @@ pub(crate) struct Recovered {
     pub(crate) clean: bool,
     pub(crate) scrubbed_at_ms: u64,
     pub(crate) sum: EntrySum,
+    pub(crate) index_bytes: u64,
+    /// The index is empty, and yet to be rebuilt.
+    pub(crate) lacks_index: bool,
     pub(crate) trees: Trees,
 }
 
@@ -106,6 +109,8 @@ pub struct Shard {
     trees: Trees,
     tombstones: Tombstones,
     sum: EntrySum,
+    /// The memory that the index takes.
+    index_bytes: u64,
     refilling: bool,
     /// A request to end refilling, which waits for a sync.
     ending: Option<Ending>,
@@ -172,6 +177,7 @@ impl Shard {
             trees: recovered.trees,
             tombstones: Tombstones::default(),
             sum: recovered.sum,
+            index_bytes: recovered.index_bytes,
             refilling: recovered.refilling,
             ending: None,
             life: Life::Open,
@@ -182,6 +188,10 @@ impl Shard {
             options,
         };
         shard.find_doubts();
+        if recovered.lacks_index {
+            shard.index_is_behind();
+            shard.advance_rebuild();
+        }
         if shard.refilling {
             shard.events.push_back(StoreEvent::Refilling { run: shard.run });
         }
@@ -239,6 +249,7 @@ impl Shard {
             StoreRequest::Sync { token } => self.sync(token),
             StoreRequest::BeginRefilling { .. } => self.begin_new_run(),
             StoreRequest::Read { token, key } => self.read(token, slot, key),
+            StoreRequest::Digest { token, key } => self.digest(token, slot, key),
             StoreRequest::Inspect { token, key } => self.inspect(token, slot, &key, true),
             StoreRequest::Remove { token, key } => self.remove(Some(token), slot, &key),
             StoreRequest::Reclaim { token, key, what } => self.reclaim(token, slot, &key, &what),
@@ -335,6 +346,13 @@ impl Shard {
             .or_else(|| self.read_job().map(Job::Read))
             .or_else(|| self.index_job().map(Job::Index))
             .or_else(|| self.compact_job().map(Job::Compact))
+    }
+
+    /// The next job that loads keys, ahead of its turn in [`Shard::poll_job`]. Writes whose keys [are found at once](crate::Reader::run_at_once)
+    /// then come in time for the next batch.
+    pub fn poll_load(&mut self) -> Option<ReadJob> {
+        let is_over = matches!(self.life, Life::Closed | Life::Poisoned);
+        if is_over || self.readers_are_busy() { None } else { self.load_job() }
     }
 
     /// When [`Shard::tick`] wants to be called next, in monotonic nanoseconds.
@@ -487,6 +505,10 @@ pub struct ShardStats {
     pub live_bytes: u64,
     /// Keys whose newest version the index does not name.
     pub index_backlog: usize,
+    /// Bytes of memory that the index takes, about.
+    pub index_bytes: u64,
+    /// Those from which on clients are refused new keys.
+    pub index_limit_bytes: u64,
     /// Changes that the index was fed.
     pub indexed: u64,
     /// Keys that the backlog has room for before writes are refused.
@@ -563,6 +585,8 @@ impl Shard {
             log_bytes: self.segments.iter().map(|segment| u64::from(segment.extent.end)).sum(),
             live_bytes: self.segments.iter().map(|segment| segment.live).sum(),
             index_backlog: backlog,
+            index_bytes: self.index_bytes(),
+            index_limit_bytes: self.options.index_bytes,
             indexed: self.feed.fed,
             record_credits: self
                 .options

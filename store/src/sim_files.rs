@@ -368,6 +368,11 @@ pub struct SimFile {
 }
 
 impl File for SimFile {
+    /// Every other record is in memory.
+    fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        offset.is_multiple_of(2) && self.read_at(offset, buffer) == Ok(buffer.len())
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         self.files.operate(FileOperation::Write, |state, fault| {
             if fault == Some(Fault::ShortWrite) {

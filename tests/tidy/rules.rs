@@ -83,7 +83,7 @@ const BANS: &[Ban] = &[
     },
     Ban {
         folders: &["store/src/"],
-        except: &["store/src/disk_files.rs", "store/src/sled_index.rs"],
+        except: &["store/src/disk_files.rs", "store/src/sled_index/database.rs"],
         part: Part::Production,
         words: &["std::fs", "File::open", "OpenOptions", "sled::"],
         why: "only the disk files and the sled index touch the disk",

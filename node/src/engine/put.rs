@@ -830,6 +830,7 @@ fn refusal_of(reason: StoreRefusal) -> RequestError {
     match reason {
         StoreRefusal::Overloaded { retry_after_ms } => RequestError::Overloaded { retry_after_ms },
         StoreRefusal::DiskFull => RequestError::DiskFull,
+        StoreRefusal::MemoryFull => RequestError::MemoryFull,
         StoreRefusal::HintsFull => {
             RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS }
         }

@@ -185,6 +185,9 @@ impl Replica {
             }
             StoreEvent::Read {
                 result: Err(ReadError::Damaged | ReadError::Unreadable), ..
+            }
+            | StoreEvent::Digest {
+                result: Err(ReadError::Damaged | ReadError::Unreadable), ..
             } => {
                 turn.note(key, Happened::FoundDamaged);
             }
@@ -310,6 +313,9 @@ impl Machine for Replica {
                 let (hint, write) = (Some(Hint { targets, spare }), StoreWrite::Merge { set });
                 StoreRequest::Write { token, key, hint, write }
             }
+            PeerMessage::Fetch { key, digest_only: true, .. } if key.space == Space::Owned => {
+                StoreRequest::Digest { token, key }
+            }
             PeerMessage::Fetch { key, .. } => {
                 let has_owned = turn.view.has_owned(turn.me, key.class, key.partition);
                 self.stray = has_owned.then(|| key.clone().in_space(Space::Owned));
@@ -344,6 +350,14 @@ impl Machine for Replica {
                 };
                 let handovers = if hinted { turn.peers.own_handovers() } else { 0 };
                 PeerMessage::Fetched { outcome, refilling, handovers, synced }
+            }
+            (Reply::Fetched { .. }, StoreEvent::Digest { result, refilling, synced, .. }) => {
+                let outcome = match result {
+                    Ok(Some(digest)) => FetchOutcome::Digest { digest },
+                    Ok(None) => FetchOutcome::Absent,
+                    Err(_) => FetchOutcome::Damaged,
+                };
+                PeerMessage::Fetched { outcome, refilling, handovers: 0, synced }
             }
             (Reply::Scanned { scan }, StoreEvent::Scanned { result, refilling, .. }) => {
                 PeerMessage::Scanned { scan, outcome: scan_outcome(result, refilling) }
@@ -427,6 +441,7 @@ pub(crate) fn refusal_of(reason: StoreRefusal) -> ReplicaRefusal {
         StoreRefusal::Closing => ReplicaRefusal::Stopping,
         StoreRefusal::Oversized => ReplicaRefusal::Oversized,
         StoreRefusal::TooManySiblings
+        | StoreRefusal::MemoryFull
         | StoreRefusal::NothingToDelete
         | StoreRefusal::NoSuchUpload
         | StoreRefusal::TooManyUploads

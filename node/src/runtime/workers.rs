@@ -34,6 +34,8 @@ pub(crate) struct Workers {
     compact: Lane<CompactJob>,
     readers: Vec<Lane<ReadJob>>,
     next_reader: usize,
+    /// A reader for the driver's own thread.
+    at_once: Box<dyn Fn(ReadJob) -> Result<Done, ReadJob>>,
     threads: Vec<JoinHandle<()>>,
     watchdog: Watchdog,
 }
@@ -76,7 +78,13 @@ impl Workers {
         let using = [&index.pulse, &compact.pulse].into_iter();
         let using = using.chain(readers.iter().map(|reader| &reader.pulse)).cloned().collect();
         let watchdog = Watchdog::start(using, remove_index)?;
-        Ok(Workers { commit, index, compact, readers, next_reader: 0, threads, watchdog })
+        let at_once = Box::new(move |job| reader.run_at_once(job));
+        Ok(Workers { commit, index, compact, readers, next_reader: 0, at_once, threads, watchdog })
+    }
+
+    /// Does a job here if memory has all that it needs, or else hands the rest of it to a reader.
+    pub(crate) fn load(&mut self, job: ReadJob) -> Option<Done> {
+        (self.at_once)(job).map_err(|rest| self.hand_out(Job::Read(rest))).ok()
     }
 
     /// Hands a job to its worker.
@@ -103,8 +111,8 @@ impl Workers {
 
     /// Ends the threads after their current jobs, and waits for that. Files are closed then.
     pub(crate) fn stop(self) {
-        let Workers { commit, index, compact, readers, threads, watchdog, .. } = self;
-        drop((commit, index, compact, readers));
+        let Workers { commit, index, compact, readers, at_once, threads, watchdog, .. } = self;
+        drop((commit, index, compact, readers, at_once));
         for thread in threads {
             // A panic was reported when it happened.
             let _ = thread.join();

@@ -682,6 +682,11 @@ impl World {
                 let result = self.dice.pick(&[held, Ok(None), Err(ReadError::Damaged)]);
                 StoreEvent::Read { token, result, synced: self.dice.one_in(2), refilling }
             }
+            StoreRequest::Digest { .. } => {
+                let held = Ok(Some(self.set().digest()));
+                let result = self.dice.pick(&[held, Ok(None), Err(ReadError::Damaged)]);
+                StoreEvent::Digest { token, result, synced: self.dice.one_in(2), refilling }
+            }
             StoreRequest::Inspect { key, .. } => {
                 let inspection = Box::new(self.inspection(key.space));
                 StoreEvent::Inspected { token, inspection, refilling }

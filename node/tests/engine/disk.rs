@@ -98,6 +98,12 @@ impl Disk {
                 let (result, refilling) = (Err(ReadError::Unreadable), self.refilling);
                 Some(StoreEvent::Read { token, result, synced: true, refilling })
             }
+            (StoreRequest::Digest { key, .. }, _)
+                if self.damaged || self.unreadable.contains(key) =>
+            {
+                let (result, refilling) = (Err(ReadError::Damaged), self.refilling);
+                Some(StoreEvent::Digest { token, result, synced: true, refilling })
+            }
             (StoreRequest::Scan { .. }, _) if self.refuses_scans => Some(StoreEvent::Scanned {
                 token,
                 result: Err(ReadError::IndexDamaged),
@@ -145,7 +151,9 @@ impl Disk {
             self.events.append(&mut self.held_reads);
         }
         while let Some(event) = self.opened.shard.poll_event() {
-            if self.holds_reads && matches!(event, StoreEvent::Read { .. }) {
+            if self.holds_reads
+                && matches!(event, StoreEvent::Read { .. } | StoreEvent::Digest { .. })
+            {
                 self.held_reads.push_back(event);
                 continue;
             }
@@ -153,6 +161,10 @@ impl Disk {
                 StoreEvent::Read { token, result, synced, refilling } => {
                     let refilling = refilling || self.refilling;
                     StoreEvent::Read { token, result, synced, refilling }
+                }
+                StoreEvent::Digest { token, result, synced, refilling } => {
+                    let refilling = refilling || self.refilling;
+                    StoreEvent::Digest { token, result, synced, refilling }
                 }
                 StoreEvent::Scanned { token, result, refilling } => {
                     StoreEvent::Scanned { token, result, refilling: refilling || self.refilling }

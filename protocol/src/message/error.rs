@@ -186,6 +186,9 @@ crate::wire_enum! {
             /// Why.
             reason: ChangeRefusal,
         },
+        /// The key is new, and its coordinator has no memory for another one. Nothing was applied. Keys that exist are still written.
+        #[error("there is no memory for another key")]
+        32 = MemoryFull,
     } else {
         /// An error that a later version added.
         #[error("error {0} of a later version")]
@@ -262,6 +265,7 @@ impl RequestError {
             | RequestError::UnsupportedVersion { .. }
             | RequestError::LargeValue
             | RequestError::OldNode { .. }
+            | RequestError::MemoryFull
             | RequestError::DiskFull => ErrorClass::Refused,
             // An unknown error may mean anything, so nothing may be concluded about the write.
             RequestError::AppliedBelowW { .. }

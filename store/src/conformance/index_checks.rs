@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use kvorum_protocol::SetDigest;
+
 use crate::index::{
     EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexKey, IndexOpener, Sentinel, visit_all,
 };
@@ -34,6 +36,7 @@ fn entry(sequence: u64) -> IndexEntry {
         has_uploads: false,
         expires_at_ms: sequence.is_multiple_of(2).then_some(sequence << 20),
         digest: u128::from(sequence) << 64,
+        set_digest: (sequence % 3 == 1).then_some(SetDigest([sequence as u8; 16])),
     }
 }
 
@@ -71,6 +74,10 @@ fn batches_act_whole_and_in_order<O: IndexOpener>(mut opener: O) {
     index.apply(&second).unwrap();
     assert_eq!(index.get(b"a").unwrap(), None);
     assert_eq!(index.get(b"b").unwrap(), Some(entry(3)), "the newest entry, with all its fields");
+    assert_eq!(
+        (index.get_at_once(b"a"), index.get_at_once(b"b")),
+        (Some(None), Some(Some(entry(3))))
+    );
     assert_eq!(all(&index, ""), [("b".into(), 3), ("c".into(), 4)]);
     assert_eq!(index.sentinel().unwrap(), Some(second.sentinel));
     index.apply(&batch(3, &[], EntrySum::default())).unwrap();

@@ -31,13 +31,15 @@ pub(super) struct OpenedIndex<I> {
     pub(super) live: Vec<(SegmentId, u64)>,
     pub(super) tail: Tail,
     pub(super) fate: IndexFate,
+    /// It is yet to be rebuilt. Its sentinel stays older than the manifest until then, so no start trusts it.
+    pub(super) is_lacking: bool,
 }
 
 /// An entry of an unproven batch, and the entry that replaces it.
 pub(super) type Unproven = (Found, LogEntry);
 
-/// Opens the index and reads what the log holds beyond it. An invalid index is deleted and rebuilt from the whole log. `waiting`
-/// creates the backlog.
+/// Opens the index and reads what the log holds beyond it. An invalid index is deleted and rebuilt from the whole log; a long log
+/// that shows no damage is left to the running shard for that. `waiting` creates the backlog.
 pub(super) fn open_index<F: Files, O: IndexOpener>(
     opener: &mut O,
     handles: &Handles<F>,
@@ -59,6 +61,28 @@ pub(super) fn open_index<F: Files, O: IndexOpener>(
     opener.destroy()?;
     let index = opener.open()?;
     let sentinel = Sentinel { store_id: start.manifest.store_id.0, ..Sentinel::default() };
+    if start.log_bytes() > options.rebuilt_first_bytes
+        && !matches!(fault, IndexFault::Ahead | IndexFault::LogDamaged)
+    {
+        let (existing, mut waiting) = (start.existing(), waiting());
+        match catch_up(&index, sentinel, handles, start, &existing, &mut waiting) {
+            Ok((sentinel, tail)) => {
+                let (live, fate) = (Vec::new(), IndexFate::Rebuilt(fault));
+                return Ok(OpenedIndex {
+                    index,
+                    waiting,
+                    sentinel,
+                    live,
+                    tail,
+                    fate,
+                    is_lacking: true,
+                });
+            }
+            Err(Failure::File(error)) => return Err(error.into()),
+            Err(Failure::Index(_)) => {}
+        }
+    }
+    let sentinel = index.sentinel()?.unwrap_or(sentinel);
     let honours_markers = honours_markers(options);
     let (sentinel, tail) = match rebuild(&index, sentinel, handles, start, honours_markers) {
         Ok(replayed) => replayed,
@@ -67,7 +91,7 @@ pub(super) fn open_index<F: Files, O: IndexOpener>(
     };
     let (_, live) = count(&index, |_, _| {})?;
     let (waiting, fate) = (waiting(), IndexFate::Rebuilt(fault));
-    Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate })
+    Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false })
 }
 
 enum Failure {
@@ -119,9 +143,10 @@ fn use_index<F: Files, O: IndexOpener>(
             return Err(Failure::Index(IndexFault::Incomplete));
         }
         let live = start.manifest.segments.iter().map(|record| (record.id, record.live)).collect();
-        return Ok(OpenedIndex { index, waiting, sentinel, live, tail: Tail::default(), fate });
+        let tail = Tail::default();
+        return Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false });
     }
-    let existing: BTreeSet<SegmentId> = start.listing.segments().map(|(id, _)| id).collect();
+    let existing = start.existing();
     let (sentinel, tail) = catch_up(&index, sentinel, handles, start, &existing, &mut waiting)?;
     // An entry that the log lacks hides older ones that it holds.
     let unproven: BTreeSet<Location> = tail.unproven().map(|found| found.location).collect();
@@ -138,7 +163,7 @@ fn use_index<F: Files, O: IndexOpener>(
     if ahead {
         return Err(Failure::Index(IndexFault::Ahead));
     }
-    Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate })
+    Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false })
 }
 
 /// Whether the index agrees with the manifest, if nothing was written since. Its sentinel is compared, and if its files have shrunk
@@ -190,7 +215,7 @@ fn rebuild<F: Files, I: Index>(
     start: &Start,
     honours_markers: bool,
 ) -> Result<(Sentinel, Tail), ReplayError> {
-    let existing: BTreeSet<SegmentId> = start.listing.segments().map(|(id, _)| id).collect();
+    let existing = start.existing();
     let mut reindex = Reindex::new(index, &existing, sentinel);
     let tail = Tail::read(start, handles, true, &mut |found| {
         let counts = honours_markers || !found.logged.is_removal();
@@ -256,7 +281,7 @@ pub(super) fn relocate<I: Index>(
             continue;
         }
         let entry = match &found.logged {
-            Logged::Record(record) => record_entry(&record.set, found.sequence, *location),
+            Logged::Record(record) => record_entry(record, found.sequence, *location),
             Logged::Removal { .. } => {
                 removal_entry(written.newest_segment, found.sequence, *location)
             }

@@ -224,7 +224,7 @@ fn body_of(logged: &Logged) -> Body {
 fn index_entry(entry: &Entry) -> Option<IndexEntry> {
     let Placed { sequence, location } = entry.placed()?;
     match &entry.body {
-        Body::Record(record) => Some(record_entry(&record.set, sequence, location)),
+        Body::Record(record) => Some(record_entry(record, sequence, location)),
         Body::Removed { covers_through } => {
             Some(removal_entry((*covers_through)?, sequence, location))
         }

@@ -297,7 +297,7 @@ impl Shard {
         self.forget_trees();
         self.tombstones = Tombstones::default();
         self.unindexed.clear();
-        self.sum = recounted.sum;
+        (self.sum, self.index_bytes) = (recounted.sum, recounted.memory_bytes);
         self.segments.set_live(&recounted.live);
         self.find_hints(recounted.hinted);
         self.feed.full_until = None;

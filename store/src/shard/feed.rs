@@ -377,9 +377,9 @@ impl Shard {
     }
 
     pub(super) fn indexed(&mut self, indexed: Indexed) {
-        let Indexed { sum, digests, refused, room } = indexed;
+        let Indexed { sum, memory_bytes, digests, refused, room } = indexed;
         let mut fed = std::mem::take(&mut self.feed.in_flight);
-        self.sum = sum;
+        (self.sum, self.index_bytes) = (sum, memory_bytes);
         self.feed.busy = false;
         self.feed.full_until = None;
         self.feed.changes = room;

@@ -5,20 +5,21 @@
 //! because then the index alone can bring it back. Eviction is by second chance: a hand goes round the slots and takes the first
 //! entry that was not used since it last came by.
 //!
-//! Operations on a key that the table lacks wait, in order, until a reader has fetched the record.
+//! Operations on a key that the table lacks wait, in order, until a reader has fetched the record. If they ask for nothing but its digest,
+//! the index tells that, and the table is left as it is.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
 use hashbrown::HashTable;
-use kvorum_protocol::{Record, RecordKey, Space};
+use kvorum_protocol::{EncodedSet, Record, RecordKey, SetDigest, Space};
 
 use super::Shard;
 use super::feed::Region;
 use crate::event::{DamageNotice, ReadError, StoreEvent, StoreRefusal};
 use crate::index::{IndexEntry, summary_at};
-use crate::job::{Loaded, Missing, Overlay, ReadJob, Reading};
+use crate::job::{Loaded, Missing, Need, Overlay, ReadJob, Reading};
 use crate::limits;
 use crate::log::{Location, Logged, SegmentId, record_bytes};
 use crate::random::{Stream, mix};
@@ -263,6 +264,8 @@ pub(crate) struct Table {
     map: HashTable<u32>,
     hasher: Seeded,
     hand: usize,
+    /// Records that were read and not kept since the last one that was.
+    passed: usize,
     bytes: usize,
     budget: usize,
 }
@@ -271,7 +274,7 @@ impl Table {
     /// An empty table that tries to stay below `budget` bytes.
     pub(crate) fn new(budget: usize, hasher: Seeded) -> Table {
         let (slots, free, map) = (Vec::new(), Vec::new(), HashTable::new());
-        Table { slots, free, map, hasher, hand: 0, bytes: 0, budget }
+        Table { slots, free, map, hasher, hand: 0, passed: 0, bytes: 0, budget }
     }
 
     /// The slot of a key.
@@ -387,6 +390,19 @@ impl Table {
         }
     }
 
+    /// A record was loaded for a read alone. A full table keeps one in several: a key that is read often soon stays, and reads of all keys
+    /// push out little.
+    fn keep_seldom(&mut self, key: &RecordKey) {
+        if self.bytes <= self.budget - self.budget / 16 {
+            return;
+        }
+        self.passed = (self.passed + 1) % limits::READS_FOR_A_KEPT_ONE;
+        let is_sound = |slot: &Slot| self.entry(*slot).body.record().is_some_and(|it| !it.in_doubt);
+        if let Some(slot) = self.find(key).filter(is_sound).filter(|_| self.passed > 0) {
+            self.remove(slot);
+        }
+    }
+
     /// Gives an entry a synced version that was found in the log.
     pub(crate) fn set_synced(&mut self, slot: Slot, body: Body, placed: Placed) {
         self.set_body(slot, body.clone(), placed.sequence);
@@ -453,6 +469,14 @@ impl Operation {
 
     fn is_hint(&self) -> bool {
         matches!(self, Operation::Serve(StoreRequest::Write { hint: Some(_), .. }))
+    }
+
+    fn is_read(&self) -> bool {
+        matches!(self, Operation::Serve(StoreRequest::Read { .. })) || self.wants_digest()
+    }
+
+    fn wants_digest(&self) -> bool {
+        matches!(self, Operation::Serve(StoreRequest::Digest { .. }))
     }
 
     fn token(&self) -> Option<Token> {
@@ -522,8 +546,8 @@ impl Loads {
         self.jobs.first().is_none_or(|first| *first >= number)
     }
 
-    /// A job that reads keys, if any are wanted.
-    pub(crate) fn job(&mut self) -> Option<ReadJob> {
+    /// A job that reads keys, if any are wanted. Those `in_doubt` are read in any case.
+    fn job(&mut self, in_doubt: &BTreeSet<RecordKey>) -> Option<ReadJob> {
         let number = self.next_job;
         let mut keys = Vec::new();
         while keys.len() < limits::LOADS_PER_JOB {
@@ -531,7 +555,10 @@ impl Loads {
             // Compaction may have brought the key in meanwhile.
             if let Some(waiting) = self.keys.get_mut(&key).filter(|waiting| waiting.job.is_none()) {
                 waiting.job = Some(number);
-                keys.push(key);
+                let is_little = waiting.operations.iter().all(Operation::wants_digest);
+                let need =
+                    if is_little && !in_doubt.contains(&key) { Need::Digest } else { Need::Record };
+                keys.push((key, need));
             }
         }
         if keys.is_empty() {
@@ -539,7 +566,7 @@ impl Loads {
         }
         self.next_job += 1;
         self.jobs.insert(number);
-        Some(ReadJob(Reading::Load { number, keys }))
+        Some(ReadJob(Reading::Load { number, keys, found: Vec::new() }))
     }
 
     /// Has an operation wait until its key was read.
@@ -603,12 +630,41 @@ impl Shard {
             if operations.is_empty() {
                 continue;
             }
+            if let Loaded::Digest(digest) = loaded {
+                self.tell_digest(key, digest, operations);
+                continue;
+            }
             match self.take_in(&key, loaded) {
-                Ok(()) => self.perform_all(&key, operations),
+                Ok(()) => {
+                    let only_reads = operations.iter().all(Operation::is_read);
+                    self.perform_all(&key, operations);
+                    if only_reads {
+                        self.table.keep_seldom(&key);
+                    }
+                }
                 Err(Unserved::Index) => self.refuse_all(operations),
                 Err(Unserved::Record) => self.answer_unreadable(operations),
             }
         }
+    }
+
+    /// Answers the operations that want a digest, up to the first other one, which has come meanwhile and waits for another load.
+    fn tell_digest(
+        &mut self,
+        key: RecordKey,
+        digest: SetDigest,
+        mut operations: VecDeque<Operation>,
+    ) {
+        let refilling = self.may_lack_writes(key.clone());
+        while let Some(Operation::Serve(StoreRequest::Digest { token, .. })) = operations.front() {
+            let (token, result) = (*token, Ok(Some(digest)));
+            self.events.push_back(StoreEvent::Digest { token, result, synced: true, refilling });
+            operations.pop_front();
+        }
+        if self.is_rebuilding() {
+            return self.refuse_all(operations);
+        }
+        operations.into_iter().for_each(|operation| self.loads.queue(key.clone(), operation));
     }
 
     /// Puts what was read into the table. Absent keys and records that may be readable later are not put in.
@@ -620,6 +676,7 @@ impl Shard {
                 return Err(Unserved::Index);
             }
             Loaded::Absent => return Ok(()),
+            Loaded::Digest(_) => unreachable!("a digest is not taken in"),
             Loaded::Found { entry, logged } => match *logged {
                 Logged::Record(record) => {
                     self.note_read(&record);
@@ -693,14 +750,28 @@ impl Shard {
 
     /// Answers operations on a record that cannot be read now. Writes are refused, because they build on it.
     fn answer_unreadable(&mut self, operations: VecDeque<Operation>) {
-        let (reads, others): (VecDeque<Operation>, VecDeque<Operation>) =
-            operations.into_iter().partition(|operation| {
-                matches!(operation, Operation::Serve(StoreRequest::Read { .. }))
-            });
-        for token in reads.iter().filter_map(Operation::token) {
-            let (result, refilling) = (Err(ReadError::Unreadable), self.refilling);
-            let synced = false;
-            self.events.push_back(StoreEvent::Read { token, result, synced, refilling });
+        let (error, synced, refilling) = (ReadError::Unreadable, false, self.refilling);
+        let mut others = VecDeque::new();
+        for operation in operations {
+            match operation {
+                Operation::Serve(StoreRequest::Read { token, .. }) => {
+                    self.events.push_back(StoreEvent::Read {
+                        token,
+                        result: Err(error),
+                        synced,
+                        refilling,
+                    });
+                }
+                Operation::Serve(StoreRequest::Digest { token, .. }) => {
+                    self.events.push_back(StoreEvent::Digest {
+                        token,
+                        result: Err(error),
+                        synced,
+                        refilling,
+                    });
+                }
+                other => others.push_back(other),
+            }
         }
         self.refuse_all(others);
     }
@@ -748,20 +819,37 @@ impl Shard {
 
     /// Answers a read with the newest version, synced or not.
     pub(super) fn read(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
-        // A fallback that has become an owner has yet to take its hints over.
-        let is_hinted = key.space == Space::Owned && self.holds_hint(&key.in_space(Space::Hinted));
-        let mut refilling = self.refilling || is_hinted;
-        let result = match slot.map(|slot| &self.table.entry(slot).body) {
-            Some(Body::Record(record)) => {
-                refilling |= record.in_doubt;
-                Ok(Some(record.set.clone()))
-            }
-            Some(Body::Damaged) if self.takes_damage_for_absence() => Ok(None),
-            Some(Body::Damaged) => Err(ReadError::Damaged),
-            Some(Body::Removed { .. } | Body::Gone) | None => Ok(None),
-        };
-        let synced = slot.is_none_or(|slot| self.table.entry(slot).is_synced());
+        let (synced, refilling) = self.standing(slot, key);
+        let result = self.newest(slot).map(Option::<&EncodedSet>::cloned);
         self.events.push_back(StoreEvent::Read { token, result, synced, refilling });
+    }
+
+    /// Answers with its digest.
+    pub(super) fn digest(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
+        let (synced, refilling) = self.standing(slot, key);
+        let result = self.newest(slot).map(|set| set.map(EncodedSet::digest));
+        self.events.push_back(StoreEvent::Digest { token, result, synced, refilling });
+    }
+
+    fn newest(&self, slot: Option<Slot>) -> Result<Option<&EncodedSet>, ReadError> {
+        match slot.map(|slot| &self.table.entry(slot).body) {
+            Some(Body::Record(record)) => Ok(Some(&record.set)),
+            Some(Body::Damaged) if !self.takes_damage_for_absence() => Err(ReadError::Damaged),
+            Some(Body::Damaged | Body::Removed { .. } | Body::Gone) | None => Ok(None),
+        }
+    }
+
+    /// Whether the newest version is synced, and whether it may lack writes.
+    fn standing(&self, slot: Option<Slot>, key: RecordKey) -> (bool, bool) {
+        let is_in_doubt = self.table.record(slot).is_some_and(|record| record.in_doubt);
+        let is_synced = slot.is_none_or(|slot| self.table.entry(slot).is_synced());
+        (is_synced, is_in_doubt || self.may_lack_writes(key))
+    }
+
+    /// Whether writes of a key may be missing from its record, whatever that is.
+    fn may_lack_writes(&self, key: RecordKey) -> bool {
+        // A fallback that has become an owner has yet to take its hints over.
+        self.refilling || key.space == Space::Owned && self.holds_hint(&key.in_space(Space::Hinted))
     }
 }
 
@@ -802,12 +890,16 @@ impl Shard {
         self.loads.jobs.len() + self.scans_out >= limits::READ_JOBS
     }
 
+    pub(super) fn load_job(&mut self) -> Option<ReadJob> {
+        self.loads.job(&self.doubts.keys)
+    }
+
     /// The next job for a reader: loads and digests, then lists, then the scrub.
     pub(super) fn read_job(&mut self) -> Option<ReadJob> {
         if self.readers_are_busy() {
             return None;
         }
-        if let Some(job) = self.loads.job().or_else(|| self.digest_job()) {
+        if let Some(job) = self.load_job().or_else(|| self.digest_job()) {
             return Some(job);
         }
         // Lists take long, so only some readers serve them.

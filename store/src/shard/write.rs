@@ -77,6 +77,7 @@ impl Shard {
             StoreRequest::Scrub { .. }
             | StoreRequest::EndRefilling { .. }
             | StoreRequest::Read { .. }
+            | StoreRequest::Digest { .. }
             | StoreRequest::Inspect { .. }
             | StoreRequest::Hints { .. }
             | StoreRequest::AllHints { .. }
@@ -101,6 +102,16 @@ impl Shard {
             return Err(StoreRefusal::HintsFull);
         }
         if self.has_no_room_for(write) { Err(StoreRefusal::DiskFull) } else { Ok(()) }
+    }
+
+    /// Whether the index takes all the memory that it may.
+    pub(super) fn refuses_new_keys(&self) -> bool {
+        self.index_bytes() >= self.options.index_bytes
+    }
+
+    /// The memory of the index, with the keys that it is yet to be told of.
+    pub(super) fn index_bytes(&self) -> u64 {
+        self.index_bytes + self.unindexed.unknown() as u64 * limits::KEY_BYTES
     }
 
     /// Whether a write of so many bytes would exceed what may wait for the disk or the index. A single write is always taken.
@@ -149,6 +160,9 @@ impl Shard {
         if hint.is_some_and(|hint| hinted_for(current, hint).len() > bounds::HINTED_FOR) {
             // A longer list could not be read back.
             return self.refuse(token, StoreRefusal::Oversized);
+        }
+        if slot.is_none() && self.refuses_new_keys() && makes_key(&write) {
+            return self.refuse(token, StoreRefusal::MemoryFull);
         }
         #[cfg(feature = "planted")]
         let bug = planted::UploadBug::of(self.options.planted, current, &write);
@@ -424,6 +438,15 @@ impl Shard {
         let place = waiting.partition_point(|(other, _)| other <= sequence);
         waiting.insert(place, (*sequence, token));
     }
+}
+
+/// Whether a write of an absent key is a client's first of it. What ends something, and what another node has taken, is not.
+fn makes_key(write: &StoreWrite) -> bool {
+    let StoreWrite::Update { change, .. } = write else { return false };
+    matches!(
+        change,
+        Change::Value { .. } | Change::Stamped(_) | Change::Operation(_) | Change::Begin { .. }
+    )
 }
 
 /// The owners that a record is held for with this hint.

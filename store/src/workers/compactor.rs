@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::files::{File, FileError, Files, preallocate};
-use crate::index::{Index, IndexError, Known};
+use crate::index::{Index, IndexError};
 use crate::job::{Candidate, CompactJob, Compacting, CompactionStep, Done, Finished, StepError};
 use crate::log::scan::{Found, Window, read_window};
 use crate::log::{FileName, Handles, SegmentId, SegmentKind, segment_name};
@@ -12,11 +12,11 @@ use crate::log::{FileName, Handles, SegmentId, SegmentKind, segment_name};
 #[derive(Clone)]
 pub struct Compactor<F: Files, I: Index> {
     handles: Handles<F>,
-    index: Arc<Known<I>>,
+    index: Arc<I>,
 }
 
 impl<F: Files, I: Index> Compactor<F, I> {
-    pub(crate) fn new(handles: Handles<F>, index: Arc<Known<I>>) -> Compactor<F, I> {
+    pub(crate) fn new(handles: Handles<F>, index: Arc<I>) -> Compactor<F, I> {
         Compactor { handles, index }
     }
 

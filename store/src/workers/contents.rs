@@ -16,7 +16,7 @@ use super::Reader;
 use crate::event::ReadError;
 use crate::files::Files;
 use crate::index::{Index, IndexEntry, IndexError, IndexKey};
-use crate::job::{ContentsOverlay, Loaded, TombstoneOverlay};
+use crate::job::{ContentsOverlay, Loaded, Need, TombstoneOverlay};
 use crate::limits;
 use crate::log::Logged;
 use crate::request::{
@@ -188,12 +188,13 @@ impl<F: Files, I: Index> Reader<F, I> {
             last = Some((key.bucket.clone(), key.key.clone()));
             let set = match known {
                 Some(record) => Some(record.set.clone()),
-                None => match self.load(&key) {
+                None => match self.load(&key, Need::Record) {
                     Loaded::Found { logged, .. } => match *logged {
                         Logged::Record(record) => Some(record.set),
                         Logged::Removal { .. } => None,
                     },
                     Loaded::Absent | Loaded::Removed { .. } => None,
+                    Loaded::Digest(_) => unreachable!("the record was asked for"),
                     Loaded::Damaged { .. } => {
                         page.damaged.push(key);
                         continue;

@@ -14,7 +14,7 @@ use kvorum_protocol::{RecordKey, Space};
 use super::contents;
 use crate::files::Files;
 use crate::index::{
-    EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexKey, Known, Sentinel, digested_entry,
+    EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexKey, Sentinel, digested_entry,
     record_entry, removal_entry,
 };
 use crate::job::{
@@ -31,12 +31,10 @@ use crate::{index, limits};
 #[derive(Clone)]
 pub struct Indexer<F: Files, I: Index> {
     handles: Handles<F>,
-    index: Arc<Known<I>>,
+    index: Arc<I>,
     sentinel: Sentinel,
     /// Reused for every batch.
     batch: IndexBatch,
-    /// Where the filter of known keys goes on to learn; `None` when it is complete.
-    unlearned: Option<Vec<u8>>,
     /// Whether a rebuild honours removal markers: always, but for the planted bug.
     honours_markers: bool,
     verifying: Option<Verifying>,
@@ -45,13 +43,12 @@ pub struct Indexer<F: Files, I: Index> {
 impl<F: Files, I: Index> Indexer<F, I> {
     pub(crate) fn new(
         handles: Handles<F>,
-        index: Arc<Known<I>>,
+        index: Arc<I>,
         sentinel: Sentinel,
         honours_markers: bool,
     ) -> Indexer<F, I> {
         let (batch, verifying) = (IndexBatch::default(), None);
-        let unlearned = Some(Vec::new());
-        Indexer { handles, index, sentinel, batch, unlearned, honours_markers, verifying }
+        Indexer { handles, index, sentinel, batch, honours_markers, verifying }
     }
 
     /// Runs one job.
@@ -80,11 +77,8 @@ impl<F: Files, I: Index> Indexer<F, I> {
         let refused = portions.map(|portion| self.apply_portion(portion, &mut digests));
         let refused = refused.filter_map(Result::err).next();
         changes.clear();
-        if let Some(after) = self.unlearned.take_if(|_| refused.is_none()) {
-            // An incomplete filter only makes lookups slower. Other uses of the index report its errors.
-            self.unlearned = self.index.learn(&after).unwrap_or(Some(after));
-        }
-        Indexed { sum: self.sentinel.sum, digests, refused, room: changes }
+        let memory_bytes = self.index.memory_bytes();
+        Indexed { sum: self.sentinel.sum, memory_bytes, digests, refused, room: changes }
     }
 
     fn apply_portion(
@@ -212,7 +206,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         self.sentinel.sum = sum;
         self.index.apply(&IndexBatch { changes: Vec::new(), sentinel: self.sentinel })?;
         let hinted = hinted_keys(&*self.index)?;
-        Ok(Recounted { sum, live, hinted })
+        Ok(Recounted { sum, memory_bytes: self.index.memory_bytes(), live, hinted })
     }
 }
 
@@ -221,7 +215,7 @@ fn entry_of(named: &NewEntry) -> (IndexKey, Option<IndexEntry>) {
     let (key, entry) = match named {
         NewEntry::Record { record, placed: Placed { sequence, location }, digest } => {
             let digest = digest.unwrap_or_else(|| record.set.live_digest().0);
-            (&record.key, Some(digested_entry(&record.set, digest, *sequence, *location)))
+            (&record.key, Some(digested_entry(record, digest, *sequence, *location)))
         }
         NewEntry::Removed { key, covers_through, placed: Placed { sequence, location } } => {
             (key, Some(removal_entry(*covers_through, *sequence, *location)))
@@ -264,7 +258,7 @@ pub(crate) fn count<I: Index>(
 
 fn index_entry(found: &Found) -> IndexEntry {
     match &found.logged {
-        Logged::Record(record) => record_entry(&record.set, found.sequence, found.location),
+        Logged::Record(record) => record_entry(record, found.sequence, found.location),
         Logged::Removal { covers_through, .. } => {
             removal_entry(*covers_through, found.sequence, found.location)
         }
@@ -287,15 +281,6 @@ pub(crate) struct Reindex<'a, I> {
 /// Whether an index entry is kept although the log has this sequence: it is newer, or the same and in a segment that exists.
 pub(crate) fn stands(existing: &BTreeSet<SegmentId>, old: &IndexEntry, sequence: u64) -> bool {
     old.sequence > sequence || old.sequence == sequence && existing.contains(&old.location.segment)
-}
-
-/// Whether two entries describe a version alike, wherever it is.
-fn say_the_same(one: &IndexEntry, other: &IndexEntry) -> bool {
-    let said = |entry: &IndexEntry| {
-        let IndexEntry { values, value_bytes, has_uploads, expires_at_ms, digest, .. } = *entry;
-        (entry.is_removed(), values, value_bytes, has_uploads, expires_at_ms, digest)
-    };
-    said(one) == said(other)
 }
 
 /// Entries that are gathered before they are compared with the index.
@@ -339,7 +324,7 @@ impl<'a, I: Index> Reindex<'a, I> {
         let mut changes = Vec::new();
         for (key, new) in std::mem::take(&mut self.newest) {
             let old = if self.is_empty { None } else { self.index.get(&key)? };
-            let is_true = |old: &IndexEntry| old.sequence > new.sequence || say_the_same(old, &new);
+            let is_true = |old: &IndexEntry| old.sequence > new.sequence || old.says_the_same(&new);
             if old.is_some_and(|old| stands(self.existing, &old, new.sequence) && is_true(&old)) {
                 continue;
             }
@@ -444,6 +429,7 @@ mod tests {
             has_uploads: false,
             expires_at_ms: None,
             digest: 1,
+            set_digest: None,
         };
         old.inspect(|old| sum.subtract(&[key], *old));
         new.inspect(|new| sum.add(&[key], *new));

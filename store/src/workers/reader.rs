@@ -11,16 +11,16 @@ use kvorum_ring::PartitionId;
 use super::contents;
 use crate::event::ReadError;
 use crate::files::{File, Files};
-use crate::index::{EntryState, Index, IndexEntry, IndexError, Known, summary_at};
-use crate::job::{Digested, Done, Finished, Loaded, Overlay, ReadJob, Reading, Undigested};
+use crate::index::{EntryState, Index, IndexEntry, IndexError, summary_at};
+use crate::job::{Digested, Done, Finished, Loaded, Need, Overlay, ReadJob, Reading, Undigested};
 use crate::limits;
-use crate::log::{Handles, Logged, SegmentKind, parse_frame};
+use crate::log::{Handle, Handles, Location, Logged, SegmentKind, parse_frame};
 use crate::request::{ScanPage, ScanRange, ScannedKey, Wanted};
 
 /// A reader. There may be several; cloning makes another.
 pub struct Reader<F: Files, I: Index> {
     pub(super) handles: Handles<F>,
-    pub(super) index: Arc<Known<I>>,
+    pub(super) index: Arc<I>,
 }
 
 impl<F: Files, I: Index> Clone for Reader<F, I> {
@@ -30,15 +30,18 @@ impl<F: Files, I: Index> Clone for Reader<F, I> {
 }
 
 impl<F: Files, I: Index> Reader<F, I> {
-    pub(crate) fn new(handles: Handles<F>, index: Arc<Known<I>>) -> Reader<F, I> {
+    pub(crate) fn new(handles: Handles<F>, index: Arc<I>) -> Reader<F, I> {
         Reader { handles, index }
     }
 
     /// Runs one job.
     pub fn run(&self, job: ReadJob) -> Done {
         Done(match job.0 {
-            Reading::Load { number, keys } => {
-                let found = keys.into_iter().map(|key| (key.clone(), self.load(&key))).collect();
+            Reading::Load { number, keys, mut found } => {
+                for (key, need) in keys {
+                    let loaded = self.load(&key, need);
+                    found.push((key, loaded));
+                }
                 Finished::Loaded { number, found }
             }
             Reading::Scan { token, range, overlay, wall_ms } => {
@@ -72,22 +75,52 @@ impl<F: Files, I: Index> Reader<F, I> {
         })
     }
 
-    pub(super) fn load(&self, key: &RecordKey) -> Loaded {
-        match self.index.get(&key.to_index_bytes()) {
-            Err(_) => Loaded::IndexFailed,
-            Ok(None) => Loaded::Absent,
-            Ok(Some(entry)) => match entry.state {
-                EntryState::Removed { covers_through } => Loaded::Removed { entry, covers_through },
-                EntryState::Record => {
-                    let again = |first| self.read(key, &entry).map_err(|second| (first, second));
-                    match self.read(key, &entry).or_else(again) {
-                        Ok(logged) => Loaded::Found { entry, logged: Box::new(logged) },
-                        // Damaged records are given up, so a single bad read does not count.
-                        Err((Unread::Frame, Unread::Frame)) => Loaded::Damaged { entry },
-                        Err(_) => Loaded::Unreadable { entry },
-                    }
-                }
-            },
+    /// Runs a job as far as that takes no waiting for a disk or a lock, so that whoever drives the shard can spare it the way to a thread.
+    ///
+    /// # Errors
+    /// What is left of the job, for [`Reader::run`].
+    pub fn run_at_once(&self, job: ReadJob) -> Result<Done, ReadJob> {
+        let Reading::Load { number, keys: all, mut found } = job.0 else { return Err(job) };
+        let mut keys = Vec::new();
+        found.reserve(all.len());
+        for (key, need) in all {
+            match self.load_at_once(&key, need) {
+                Some(loaded) => found.push((key, loaded)),
+                None => keys.push((key, need)),
+            }
+        }
+        match keys.is_empty() {
+            true => Ok(Done(Finished::Loaded { number, found })),
+            false => Err(ReadJob(Reading::Load { number, keys, found })),
+        }
+    }
+
+    /// Nothing is concluded here from a read that fails.
+    fn load_at_once(&self, key: &RecordKey, need: Need) -> Option<Loaded> {
+        let entry = match without_reading(self.index.get_at_once(&key.to_index_bytes())?, need) {
+            ControlFlow::Break(loaded) => return Some(loaded),
+            ControlFlow::Continue(entry) => entry,
+        };
+        let Location { segment, offset, length } = entry.location;
+        let handle = self.handles.get(segment).filter(|_| length <= limits::READ_AT_ONCE_BYTES)?;
+        let mut bytes = vec![0; length as usize];
+        handle.file.read_at_once(offset.into(), &mut bytes).then_some(())?;
+        let logged = Box::new(named(&handle, bytes.into(), key, &entry)?);
+        Some(Loaded::Found { entry, logged })
+    }
+
+    pub(super) fn load(&self, key: &RecordKey, need: Need) -> Loaded {
+        let Ok(entry) = self.index.get(&key.to_index_bytes()) else { return Loaded::IndexFailed };
+        let entry = match without_reading(entry, need) {
+            ControlFlow::Break(loaded) => return loaded,
+            ControlFlow::Continue(entry) => entry,
+        };
+        let again = |first| self.read(key, &entry).map_err(|second| (first, second));
+        match self.read(key, &entry).or_else(again) {
+            Ok(logged) => Loaded::Found { entry, logged: Box::new(logged) },
+            // Damaged records are given up, so a single bad read does not count.
+            Err((Unread::Frame, Unread::Frame)) => Loaded::Damaged { entry },
+            Err(_) => Loaded::Unreadable { entry },
         }
     }
 
@@ -105,11 +138,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         let mut bytes = vec![0; location.length as usize];
         let read = handle.file.read_at(u64::from(location.offset), &mut bytes);
         bytes.truncate(read.map_err(|_| Unread::File)?);
-        let bytes = Bytes::from(bytes);
-        let frame = parse_frame(&bytes, &handle.key, location.offset).ok_or(Unread::Frame)?;
-        let logged = Logged::read(&frame, &bytes).ok_or(Unread::Frame)?;
-        let is_named = frame.sequence == entry.sequence && logged.key() == key;
-        is_named.then_some(logged).ok_or(Unread::Frame)
+        named(&handle, bytes.into(), key, entry).ok_or(Unread::Frame)
     }
 
     /// The lowest keys over all partitions. Each partition is read only as far as it can contribute.
@@ -217,6 +246,30 @@ impl<F: Files, I: Index> Reader<F, I> {
         }
         Ok(())
     }
+}
+
+/// The result of a load if the index tells it, or else the entry whose record is to be read.
+fn without_reading(entry: Option<IndexEntry>, need: Need) -> ControlFlow<Loaded, IndexEntry> {
+    let Some(entry) = entry else { return ControlFlow::Break(Loaded::Absent) };
+    match (entry.state, entry.set_digest, need) {
+        (EntryState::Removed { covers_through }, ..) => {
+            ControlFlow::Break(Loaded::Removed { entry, covers_through })
+        }
+        (_, Some(digest), Need::Digest) => ControlFlow::Break(Loaded::Digest(digest)),
+        _ => ControlFlow::Continue(entry),
+    }
+}
+
+/// What the bytes of a frame hold, if they are whole and what an index entry names.
+fn named<F: Files>(
+    handle: &Handle<F>,
+    bytes: Bytes,
+    key: &RecordKey,
+    entry: &IndexEntry,
+) -> Option<Logged> {
+    let frame = parse_frame(&bytes, &handle.key, entry.location.offset)?;
+    let logged = Logged::read(&frame, &bytes)?;
+    (frame.sequence == entry.sequence && logged.key() == key).then_some(logged)
 }
 
 /// Why a record was not read.

@@ -13,7 +13,7 @@ use kvorum_protocol::RecordKey;
 use super::Reader;
 use super::reader::Unread;
 use crate::files::Files;
-use crate::index::{Index, IndexEntry, IndexError, IndexKey, expiry, summary};
+use crate::index::{Index, IndexEntry, IndexError, IndexKey, record_entry};
 use crate::job::{Missing, ScrubNext, Scrubbed, Scrubbing, StepError};
 use crate::limits;
 use crate::log::scan::{Found, read_window};
@@ -36,13 +36,7 @@ impl Scrubbed {
 /// Whether an index entry describes a record correctly.
 fn describes(entry: &IndexEntry, logged: &Logged) -> bool {
     match logged {
-        Logged::Record(record) => {
-            !entry.is_removed()
-                && (entry.values, entry.value_bytes) == summary(&record.set)
-                && entry.has_uploads == record.set.uploads().next().is_some()
-                && entry.expires_at_ms == expiry(&record.set)
-                && entry.digest == record.set.live_digest().0
-        }
+        Logged::Record(record) => *entry == record_entry(record, entry.sequence, entry.location),
         Logged::Removal { .. } => entry.is_removed(),
     }
 }

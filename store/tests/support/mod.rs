@@ -11,7 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::{
-    BucketName, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, Run, VersionSet,
+    BucketName, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, Run, SetDigest,
+    VersionSet,
 };
 use kvorum_ring::{ClassId, NodeId, PartitionCount};
 use kvorum_store::memory_index::{MemoryDisk, MemoryIndex};
@@ -33,6 +34,7 @@ pub(crate) struct Outcome {
     pub(crate) changed: bool,
     pub(crate) durable: bool,
     pub(crate) read: Option<Result<Option<EncodedSet>, ReadError>>,
+    pub(crate) digest: Option<Result<Option<SetDigest>, ReadError>>,
     pub(crate) inspection: Option<kvorum_store::Inspection>,
     /// Whether an absence does not count.
     pub(crate) refilling: bool,
@@ -171,6 +173,10 @@ impl Store {
                 StoreEvent::Read { token, result, refilling, .. } => {
                     let outcome = self.outcomes.entry(token).or_default();
                     (outcome.read, outcome.refilling) = (Some(result), refilling);
+                }
+                StoreEvent::Digest { token, result, refilling, .. } => {
+                    let outcome = self.outcomes.entry(token).or_default();
+                    (outcome.digest, outcome.refilling) = (Some(result), refilling);
                 }
                 StoreEvent::Inspected { token, inspection, .. } => {
                     self.outcomes.entry(token).or_default().inspection = Some(*inspection);

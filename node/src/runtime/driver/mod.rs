@@ -513,6 +513,11 @@ impl Driver {
                 quiet = false;
                 self.carry_engine(now, effect);
             }
+            while let Some(job) = self.parts.shard.poll_load() {
+                if let Some(done) = self.parts.workers.load(job) {
+                    self.parts.shard.complete(self.parts.engine.time(now), done);
+                }
+            }
             while let Some(event) = self.parts.shard.poll_event() {
                 quiet = false;
                 self.carry_store(now, event);

@@ -99,6 +99,10 @@ impl<F: File> File for TimedFile<F> {
         self.file.read_at(offset, buffer)
     }
 
+    fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        self.file.read_at_once(offset, buffer)
+    }
+
     fn sync_data(&self) -> Result<(), FileError> {
         self.times.time(|| self.file.sync_data())
     }

@@ -1,0 +1,140 @@
+//! The bytes of an entry, about 45: flags, variable-length integers and two digests. And those of the sentinel.
+
+use kvorum_protocol::SetDigest;
+
+use crate::index::{EntryState, EntrySum, IndexEntry, IndexError, Sentinel};
+use crate::log::{Location, SegmentId, put_varint, take_varint};
+
+/// The version of everything that the index keeps, in front of its sentinel. An index of another version is rebuilt: version 1 knew no large
+/// values, and version 2 gave each key an entry of sled's.
+const VERSION: u8 = 3;
+/// Set in an entry's first byte for a removal marker.
+const REMOVED: u8 = 1;
+/// Set there if all values expire.
+const EXPIRES: u8 = 2;
+/// Set there if an upload is open.
+const UPLOADS: u8 = 4;
+/// Set there if the digest of the whole set follows that of the live versions.
+const WHOLE: u8 = 8;
+
+/// Bytes of an encoded sentinel.
+const SENTINEL_BYTES: usize = 1 + 16 + 3 * 8;
+
+/// Appends the entry's bytes to `out`.
+pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
+    let (flags, covers_through) = match entry.state {
+        EntryState::Record => (0, None),
+        EntryState::Removed { covers_through } => (REMOVED, Some(covers_through)),
+    };
+    let flags = if entry.expires_at_ms.is_some() { flags | EXPIRES } else { flags };
+    let flags = if entry.has_uploads { flags | UPLOADS } else { flags };
+    out.push(if entry.set_digest.is_some() { flags | WHOLE } else { flags });
+    put_varint(out, entry.sequence);
+    put_varint(out, u64::from(entry.location.segment.0));
+    put_varint(out, u64::from(entry.location.offset));
+    put_varint(out, u64::from(entry.location.length));
+    put_varint(out, u64::from(entry.values));
+    put_varint(out, entry.value_bytes);
+    if let Some(segment) = covers_through {
+        put_varint(out, u64::from(segment.0));
+    }
+    if let Some(at_ms) = entry.expires_at_ms {
+        put_varint(out, at_ms);
+    }
+    out.extend_from_slice(&entry.digest.to_be_bytes());
+    if let Some(SetDigest(digest)) = &entry.set_digest {
+        out.extend_from_slice(digest);
+    }
+}
+
+/// Reads what [`encode_entry`] wrote.
+///
+/// # Errors
+/// [`IndexError::Damaged`] for anything else.
+pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
+    let mut reader = Reader { bytes };
+    let [flags] = reader.array()?;
+    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE) != 0 {
+        return Err(IndexError::Damaged);
+    }
+    let sequence = reader.varint()?;
+    let location = Location {
+        segment: SegmentId(reader.small()?),
+        offset: reader.small()?,
+        length: reader.small()?,
+    };
+    let values = u16::try_from(reader.small()?).map_err(|_| IndexError::Damaged)?;
+    let value_bytes = reader.varint()?;
+    let state = match flags & REMOVED {
+        REMOVED => EntryState::Removed { covers_through: SegmentId(reader.small()?) },
+        _ => EntryState::Record,
+    };
+    let expires_at_ms = if flags & EXPIRES != 0 { Some(reader.varint()?) } else { None };
+    let digest = u128::from_be_bytes(reader.array()?);
+    let set_digest = if flags & WHOLE != 0 { Some(SetDigest(reader.array()?)) } else { None };
+    match reader.bytes {
+        [] => Ok(IndexEntry {
+            sequence,
+            location,
+            state,
+            values,
+            value_bytes,
+            has_uploads: flags & UPLOADS != 0,
+            expires_at_ms,
+            digest,
+            set_digest,
+        }),
+        _ => Err(IndexError::Damaged),
+    }
+}
+
+/// The sentinel's bytes.
+pub fn encode_sentinel(sentinel: &Sentinel) -> Vec<u8> {
+    let mut out = Vec::with_capacity(SENTINEL_BYTES);
+    out.push(VERSION);
+    out.extend_from_slice(&sentinel.store_id.to_be_bytes());
+    for number in [sentinel.batch, sentinel.sum.entries, sentinel.sum.hash] {
+        out.extend_from_slice(&number.to_be_bytes());
+    }
+    out
+}
+
+/// Reads what [`encode_sentinel`] wrote.
+///
+/// # Errors
+/// [`IndexError::OtherFormat`] for what another release wrote, and [`IndexError::Damaged`] for anything else.
+pub fn decode_sentinel(bytes: &[u8]) -> Result<Sentinel, IndexError> {
+    let mut reader = Reader { bytes };
+    let [version] = reader.array()?;
+    if bytes.len() != SENTINEL_BYTES {
+        return Err(IndexError::Damaged);
+    }
+    if version != VERSION {
+        return Err(IndexError::OtherFormat);
+    }
+    let store_id = u128::from_be_bytes(reader.array()?);
+    let batch = u64::from_be_bytes(reader.array()?);
+    let entries = u64::from_be_bytes(reader.array()?);
+    let hash = u64::from_be_bytes(reader.array()?);
+    Ok(Sentinel { store_id, batch, sum: EntrySum { entries, hash } })
+}
+
+struct Reader<'a> {
+    bytes: &'a [u8],
+}
+
+impl Reader<'_> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], IndexError> {
+        let (head, rest) = self.bytes.split_first_chunk().ok_or(IndexError::Damaged)?;
+        self.bytes = rest;
+        Ok(*head)
+    }
+
+    fn varint(&mut self) -> Result<u64, IndexError> {
+        take_varint(&mut self.bytes).ok_or(IndexError::Damaged)
+    }
+
+    fn small(&mut self) -> Result<u32, IndexError> {
+        u32::try_from(self.varint()?).map_err(|_| IndexError::Damaged)
+    }
+}

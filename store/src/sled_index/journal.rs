@@ -1,0 +1,152 @@
+//! How the pages in memory are kept on the disk: by a journal of changes, and a *round* that saves the pages one after the other.
+//!
+//! Keys are written at random places, so saving the page of each would write a hundred times what has changed. Instead each batch of changes
+//! is one *entry* of the journal. With it, the round moves on by a fixed multiple of its bytes, and saves the changed pages that it passes. When
+//! the round is back where it was, every page has the batch, and its entry goes. (A fuzzy checkpoint: Gray and Reuter 1993, chapter 11.)
+//!
+//! **Invariant.** The saved pages, each cut at the bound of the next, with the journal played over them in order, are the pages in memory.
+//!
+//! The round goes from the last page to the first. So of a page that was split the second half is saved before the first, whose older bytes
+//! hold both until then.
+//!
+//! | key | value |
+//! |---|---|
+//! | [`PAGE`], bound | the page |
+//! | [`ENTRY`], number as 8 bytes | where the round stood: its number and a bound; then the changes, as a page in which removals are empty |
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+
+use super::page::Page;
+use super::pages::{Bound, Pages};
+use crate::index::IndexError;
+use crate::limits::{JOURNAL_ENTRY_BYTES_LEAST, SAVED_FOR_A_BYTE};
+use crate::log::{put_varint, take_varint};
+
+/// The first bytes of keys on the disk.
+const PAGE: u8 = 0x10;
+const ENTRY: u8 = 0x11;
+
+/// A key on the disk with its value, or with none to remove it.
+pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
+
+/// How far the saving is. Later positions are greater.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Position {
+    round: u64,
+    /// Of the page that this round has passed last; never the empty one, with which it ends.
+    passed: Option<Reverse<Bound>>,
+}
+
+impl Position {
+    fn bound(&self) -> Option<&[u8]> {
+        self.passed.as_ref().map(|Reverse(bound)| &bound[..])
+    }
+
+    fn at(round: u64, bound: &[u8]) -> Position {
+        Position { round, passed: (!bound.is_empty()).then(|| Reverse(bound.into())) }
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let bound = self.bound().unwrap_or_default();
+        put_varint(out, self.round);
+        put_varint(out, bound.len() as u64);
+        out.extend_from_slice(bound);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Option<Position> {
+        let (round, length) = (take_varint(bytes)?, take_varint(bytes)? as usize);
+        Some(Position::at(round, bytes.split_off(..length)?))
+    }
+}
+
+/// See the module's page.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    /// The number of the oldest entry.
+    first: u64,
+    /// For each entry the position from which on it is not needed.
+    entries: VecDeque<Position>,
+    position: Position,
+    /// Bytes of pages that the round has yet to pass for the entries so far; below zero where it is ahead.
+    owed: isize,
+}
+
+fn key_of(kind: u8, rest: &[u8]) -> Vec<u8> {
+    [&[kind], rest].concat()
+}
+
+impl Journal {
+    /// Takes in what the disk holds, in the order of its keys: pages, then entries.
+    ///
+    /// # Errors
+    /// [`IndexError::Damaged`] for what neither is, and for an entry that does not follow the one before.
+    pub(super) fn load(
+        &mut self,
+        pages: &mut Pages,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), IndexError> {
+        let loaded = match key.split_first() {
+            Some((&PAGE, bound)) => Page::read(value).map(|page| pages.push_saved(bound, page)),
+            Some((&ENTRY, number)) => self.load_entry(pages, number, value),
+            _ => None,
+        };
+        loaded.ok_or(IndexError::Damaged)
+    }
+
+    fn load_entry(&mut self, pages: &mut Pages, number: &[u8], mut value: &[u8]) -> Option<()> {
+        let number = u64::from_be_bytes(number.try_into().ok()?);
+        if self.entries.is_empty() {
+            self.first = number;
+        }
+        self.position = Position::take(&mut value)?;
+        play(&Page::read(value)?, pages);
+        (self.note_entry()? == number).then_some(())
+    }
+
+    /// Adds an entry at the present position, and returns its number.
+    fn note_entry(&mut self) -> Option<u64> {
+        let round = self.position.round.checked_add(1)?;
+        self.entries.push_back(Position { round, ..self.position.clone() });
+        self.first.checked_add(self.entries.len() as u64 - 1)
+    }
+
+    /// What is to be written, all or nothing, before these changes are [played](play) on the pages.
+    pub(super) fn record(&mut self, pages: &mut Pages, changes: &Page) -> Vec<Write> {
+        let mut writes = Vec::new();
+        let bytes = changes.bytes().len().max(JOURNAL_ENTRY_BYTES_LEAST);
+        self.owed += (bytes * SAVED_FOR_A_BYTE) as isize;
+        while self.owed > 0 {
+            let (bound, length, unsaved) = pages.save_below(self.position.bound());
+            let value = |bytes: Vec<u8>| Some(bytes).filter(|bytes| !bytes.is_empty());
+            writes.extend(unsaved.map(|bytes| (key_of(PAGE, &bound), value(bytes))));
+            self.owed -= length as isize;
+            self.position = Position::at(self.position.round + u64::from(bound.is_empty()), &bound);
+            if bound.is_empty() {
+                // A small index is not gone through twice.
+                self.owed = 0;
+            }
+        }
+        while self.entries.front().is_some_and(|until| *until <= self.position) {
+            self.entries.pop_front();
+            writes.push((key_of(ENTRY, &self.first.to_be_bytes()), None));
+            self.first += 1;
+        }
+        let mut value = Vec::with_capacity(changes.bytes().len() + 64);
+        self.position.write(&mut value);
+        value.extend_from_slice(changes.bytes());
+        let number = self.note_entry().expect("no index has so many batches");
+        writes.push((key_of(ENTRY, &number.to_be_bytes()), Some(value)));
+        writes
+    }
+}
+
+/// Makes the changes of an entry in memory.
+pub(super) fn play(changes: &Page, pages: &mut Pages) {
+    let ControlFlow::<std::convert::Infallible>::Continue(()) = changes.visit(&[], |key, value| {
+        pages.set(key, value);
+        ControlFlow::Continue(())
+    });
+}
