@@ -122,10 +122,13 @@ pub const fn planted_bugs() -> Vec<&'static str> {
 #[cfg(feature = "planted")]
 pub fn planted_bugs() -> Vec<&'static str> {
     use kvorum_node::engine::planted::Planted;
+    use kvorum_store::Planted::{DigestStale, EmptyIndexTrusted, TreeHidesLoss};
     let in_engine = Planted::ALL.map(|planted| planted.name());
-    // `TreeHidesLoss` needs a disk that loses only its log, which `store/tests/planted.rs` has and no plan does.
-    let is_found =
-        |planted: &kvorum_store::Planted| *planted != kvorum_store::Planted::TreeHidesLoss;
+    // `TreeHidesLoss` needs a disk that loses only its log, which `store/tests/planted.rs` has and no plan does. The other two
+    // are found there, too: a plan has too few keys for the index to be asked much.
+    let is_found = |planted: &kvorum_store::Planted| {
+        !matches!(planted, TreeHidesLoss | DigestStale | EmptyIndexTrusted)
+    };
     let in_store = kvorum_store::Planted::ALL.into_iter().filter(is_found);
     let in_store = in_store.map(|planted| planted.name());
     let in_gossip = kvorum_gossip::Planted::ALL.map(|planted| planted.name());

@@ -50,11 +50,15 @@ pub enum Planted {
     FinishBlind,
     /// Bug 89: a write that replaces the latest ends the open uploads, too.
     PutsCoverUploads,
+    /// Bug 115: a digest is asked of the index although the table has a newer version.
+    DigestStale,
+    /// Bug 116: a start that leaves a rebuild to the shard makes a checkpoint of the empty index.
+    EmptyIndexTrusted,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 23] = [
+    pub const ALL: [Planted; 25] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -78,6 +82,8 @@ impl Planted {
         Planted::AbortCoversFinish,
         Planted::FinishBlind,
         Planted::PutsCoverUploads,
+        Planted::DigestStale,
+        Planted::EmptyIndexTrusted,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -106,6 +112,8 @@ impl Planted {
             Planted::AbortCoversFinish => "87-abort-covers-finish",
             Planted::FinishBlind => "88-finish-blind",
             Planted::PutsCoverUploads => "89-puts-cover-uploads",
+            Planted::DigestStale => "115-digest-stale",
+            Planted::EmptyIndexTrusted => "116-empty-index-trusted",
         }
     }
 

@@ -478,7 +478,10 @@ impl<F: Files> Log<F> {
                 };
             }
         }
-        if !index.is_lacking {
+        let is_lacking = index.is_lacking;
+        #[cfg(feature = "planted")]
+        let is_lacking = is_lacking && options.planted != Some(crate::Planted::EmptyIndexTrusted);
+        if !is_lacking {
             index.checkpoint(batch)?;
         }
         let manifest = Manifest {
@@ -497,7 +500,7 @@ impl<F: Files> Log<F> {
             index_entries: index.sentinel.sum.entries,
             index_hash: index.sentinel.sum.hash,
             index_bytes: index.index.size_on_disk()?,
-            index_batch: index.sentinel.batch + u64::from(index.is_lacking),
+            index_batch: index.sentinel.batch + u64::from(is_lacking),
         };
         manifest.save(handles.files())?;
         for SegmentExtent { id, kind, end, .. } in index.tail.cut() {

@@ -211,6 +211,13 @@ impl Shard {
         if let StoreRequest::Write { hint: Some(hint), write, .. } = &request {
             self.make_room_for(hint, write.bytes());
         }
+        #[cfg(feature = "planted")]
+        if let (StoreRequest::Digest { key, .. }, Some(crate::Planted::DigestStale)) =
+            (&request, self.options.planted)
+            && self.table.find(key).is_some_and(|slot| self.table.entry(slot).feeds_index())
+        {
+            return self.loads.queue(key.clone(), Operation::Serve(request));
+        }
         match request.key().cloned() {
             None => self.serve(None, request),
             Some(key) => match self.table.find(&key) {

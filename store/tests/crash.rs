@@ -10,7 +10,7 @@ use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Recording, SimFiles};
 use kvorum_store::{ShardOptions, ShardStats};
 use support::Store;
-use support::history::{History, Mix, Rng, check_reopened};
+use support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
 
 /// A recorded workload.
 struct Recorded {
@@ -102,6 +102,14 @@ fn any_few_unsynced_writes_may_survive_or_be_torn() {
             }
         }
     }
+}
+
+#[test]
+fn a_crash_at_any_moment_of_a_rebuild_behind_an_open_shard_loses_nothing() {
+    assert_eq!(
+        (1..=20).try_for_each(|seed| crash_while_rebuilding(&ShardOptions::small(), seed)),
+        Ok(())
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Planted, ShardOptions};
 use support::Store;
-use support::history::{History, Mix, Rng, check_reopened};
+use support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
 use support::trees::{live_and_die, lose_the_log};
 
 fn options(planted: Option<Planted>) -> ShardOptions {
@@ -142,6 +142,19 @@ fn bug_46_actor_continued_is_found() {
 fn bug_49_compaction_trusts_index_is_found() {
     let found = hunt(Some(Planted::CompactionTrustsIndex), 12).unwrap_err();
     assert!(found.contains("kept"), "{found}");
+}
+
+#[test]
+fn bug_115_digest_stale_is_found() {
+    let found = hunt(Some(Planted::DigestStale), 12).unwrap_err();
+    assert!(found.contains("the digest is not"), "{found}");
+}
+
+#[test]
+fn bug_116_empty_index_trusted_is_found() {
+    let options = options(Some(Planted::EmptyIndexTrusted));
+    let found = (1..=12).try_for_each(|seed| crash_while_rebuilding(&options, seed)).unwrap_err();
+    assert!(found.contains("after 0 jobs"), "{found}");
 }
 
 #[test]

@@ -669,6 +669,12 @@ impl Shard {
 
     /// Puts what was read into the table. Absent keys and records that may be readable later are not put in.
     fn take_in(&mut self, key: &RecordKey, loaded: Loaded) -> Result<(), Unserved> {
+        #[cfg(feature = "planted")]
+        if self.options.planted == Some(crate::Planted::DigestStale)
+            && self.table.find(key).is_some()
+        {
+            return Ok(());
+        }
         let (entry, body) = match loaded {
             Loaded::Absent if key.space == Space::Hinted && self.holds_hint(key) => {
                 // A listed hint has a record or a marker, so the index has lost it.

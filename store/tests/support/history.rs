@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_protocol::{Actor, Change, Dot, EncodedSet, OperationId, Replaces, VersionSet};
-use kvorum_store::memory_index::MemoryDisk;
+use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Recording, SimFiles};
 use kvorum_store::{ShardOptions, StoreRequest, StoreWrite, Token};
 
@@ -276,8 +276,14 @@ pub(crate) fn check_reopened(
     {
         return Err(format!("a crash was taken for damage: {report:?}"));
     }
+    store.at_once = n.is_multiple_of(2);
+    if store.opened.shard.stats().rebuilding {
+        store.settle();
+    }
+    history.names().iter().try_for_each(|name| store.check_digest(name))?;
     history.check(&mut store, n)?;
     history.mint_afresh(&mut store)?;
+    history.names().iter().try_for_each(|name| store.check_digest(name))?;
     store.close();
     if !store.closed {
         return Err(format!("does not close: {:?}", store.opened.shard.stats()));
@@ -304,4 +310,34 @@ pub(crate) fn read_all(store: &mut Store, names: &[String]) {
         store.submit(|token| StoreRequest::Read { token, key });
     }
     store.settle();
+}
+
+/// Loses the index in a crash, and crashes again after each job of the rebuild that runs behind the open shard.
+pub(crate) fn crash_while_rebuilding(options: &ShardOptions, seed: u64) -> Result<(), String> {
+    let options = ShardOptions { rebuilt_first_bytes: 0, ..options.clone() };
+    let (files, disk, mut rng) = (SimFiles::new(), MemoryDisk::new(), Rng(seed));
+    let recording = files.start_recording();
+    let mut store = Store::open(&files, &disk, options.clone(), seed).unwrap();
+    let mut history = History::new();
+    let mix = Mix { keys: 9, steps: 90, removals: 9, bulk: 1 };
+    history.run(&mut store, Some(&recording), &disk, &mut rng, mix);
+    let n = recording.len() - rng.below(recording.len() as u64 / 2) as usize;
+    let torn = rng.next();
+    for jobs in 0.. {
+        let (files, disk) = (recording.prefix(n).torn(torn), MemoryDisk::new());
+        let mut store = Store::open(&files, &disk, options.clone(), seed + 100).unwrap();
+        let early = store.submit(|token| StoreRequest::Digest { token, key: key("any") });
+        assert!(store.outcome(early).refused.is_some(), "nothing is answered without an index");
+        let is_busy = (0..jobs).all(|_| store.step());
+        for damage in [IndexDamage::None, IndexDamage::Unflushed] {
+            let disk = disk.snapshot();
+            disk.crash(damage, seed);
+            check_reopened(&history, &files.snapshot().kill(), &disk, &options, n, seed + 200)
+                .map_err(|problem| format!("seed {seed}, after {jobs} jobs: {problem}"))?;
+        }
+        if !is_busy {
+            break;
+        }
+    }
+    Ok(())
 }

@@ -69,6 +69,8 @@ pub(crate) struct Store {
     /// The run that began with the last loss.
     pub(crate) refilling: Option<Run>,
     pub(crate) now: Now,
+    /// Loads are tried at once first, as a node's driver does.
+    pub(crate) at_once: bool,
     next_token: u64,
     /// Keeps the operation ids of different openings apart.
     operations: u128,
@@ -120,6 +122,7 @@ impl Store {
             readable: Vec::new(),
             refilling: None,
             now: Now { mono_ns: 1, wall_ms: 1 },
+            at_once: false,
             next_token: 0,
             operations: u128::from(seed) << 64,
         })
@@ -245,7 +248,13 @@ impl Store {
 
     /// Runs a job without returning its result to the shard.
     pub(crate) fn work(&mut self, job: Job) -> Done {
-        self.opened.run(job)
+        match job {
+            Job::Read(job) if self.at_once => {
+                let reader = &self.opened.reader;
+                reader.run_at_once(job).unwrap_or_else(|rest| reader.run(rest))
+            }
+            job => self.opened.run(job),
+        }
     }
 
     pub(crate) fn run(&mut self, job: Job) {
@@ -281,6 +290,23 @@ impl Store {
 
     pub(crate) fn outcome(&self, token: Token) -> Outcome {
         self.outcomes.get(&token).cloned().unwrap_or_default()
+    }
+
+    /// Asks for the digest of a key, and says with it whether the record may lack writes.
+    pub(crate) fn digest(&mut self, name: &str) -> (Result<Option<SetDigest>, ReadError>, bool) {
+        let token = self.submit(|token| StoreRequest::Digest { token, key: key(name) });
+        self.settle();
+        let outcome = self.outcome(token);
+        (outcome.digest.unwrap_or_else(|| panic!("{name}: {outcome:?}")), outcome.refilling)
+    }
+
+    /// Whether the digest of a key is that of its record.
+    pub(crate) fn check_digest(&mut self, name: &str) -> Result<(), String> {
+        let (told, _) = self.digest(name);
+        match told == Ok(self.get_set(name).map(|set| set.digest())) {
+            true => Ok(()),
+            false => Err(format!("{name}: the digest is not that of the record")),
+        }
     }
 
     /// Reads a key and returns its live values. Panics if it cannot be read.

@@ -1,0 +1,109 @@
+//! Digests that the index tells without a read, and the memory that it may take.
+
+mod support;
+
+use kvorum_protocol::{Change, Replaces};
+use kvorum_store::limits::KEY_BYTES;
+use kvorum_store::memory_index::MemoryDisk;
+use kvorum_store::sim_files::SimFiles;
+use kvorum_store::{ReadError, ShardOptions, StoreRefusal, StoreRequest, StoreWrite};
+use support::{Store, key, update};
+
+/// A store that was closed with five keys, so that they are in the index alone.
+fn closed() -> (SimFiles, MemoryDisk) {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let mut store = open(&files, &disk, 1);
+    for number in 0..5 {
+        store.put(&format!("k{number}"), "old");
+        store.settle();
+    }
+    store.close();
+    (files, disk)
+}
+
+fn open(files: &SimFiles, disk: &MemoryDisk, seed: u64) -> Store {
+    Store::open(files, disk, ShardOptions::small(), seed).unwrap()
+}
+
+#[test]
+fn a_digest_brings_nothing_into_the_table_and_is_that_of_the_newest_version() {
+    let (files, disk) = closed();
+    let mut store = open(&files, &disk, 2);
+    let (old, _) = store.digest("k1");
+    assert_eq!(store.opened.shard.stats().table_keys, 0);
+    assert_eq!(old, Ok(store.get_set("k1").map(|set| set.digest())));
+    assert_eq!(store.digest("absent"), (Ok(None), false));
+    store.put("k1", "new");
+    store.check_digest("k1").unwrap();
+    store.remove("k2");
+    assert_eq!(store.digest("k2"), (Ok(None), false));
+}
+
+#[test]
+fn a_write_that_comes_while_a_digest_is_looked_up_keeps_its_place_in_the_order() {
+    let (files, disk) = closed();
+    let mut store = open(&files, &disk, 2);
+    let (old, _) = store.digest("k1");
+    let before = store.submit(|token| StoreRequest::Digest { token, key: key("k1") });
+    let job = kvorum_store::Job::Read(store.opened.shard.poll_load().unwrap());
+    let write = store.put("k1", "new");
+    let after = store.submit(|token| StoreRequest::Digest { token, key: key("k1") });
+    store.run(job);
+    store.settle();
+    let new = store.outcome(write).applied.map(|set| set.digest());
+    assert_eq!(
+        [before, after].map(|token| store.outcome(token).digest),
+        [Some(old), Some(Ok(new))]
+    );
+    assert_eq!(store.get("k1"), ["new"], "it has replaced what it had to read");
+}
+
+#[test]
+fn rot_that_was_found_is_told_and_so_is_the_doubt_after_it_also_after_a_restart() {
+    let (files, disk) = closed();
+    let mut store = open(&files, &disk, 2);
+    let set = store.get_set("k0").unwrap();
+    let place = store.opened.shard.place_of(&key("k0")).unwrap();
+    store.close();
+    let first =
+        kvorum_store::Files::list(&files).unwrap().into_iter().find(|name| name.ends_with(".main"));
+    assert!(files.flip(&first.unwrap(), u64::from(place.offset) + 40, 1));
+    let mut store = open(&files, &disk, 3);
+    assert_eq!(store.digest("k0"), (Ok(Some(set.digest())), false), "it was the newest version");
+    store.submit(|token| StoreRequest::Read { token, key: key("k0") });
+    store.settle();
+    for number in 0..60 {
+        // They push it out of the table.
+        store.put(&format!("other{number}"), "value");
+        store.pass_ms(100);
+    }
+    assert_eq!(store.opened.shard.place_of(&key("k0")), None);
+    assert_eq!(store.digest("k0").0, Err(ReadError::Damaged));
+    store.apply("k0", StoreWrite::Merge { set: set.clone() });
+    store.close();
+    let mut store = open(&files, &disk, 4);
+    assert_eq!(store.digest("k0"), (Ok(Some(set.digest())), true));
+}
+
+#[test]
+fn without_memory_clients_get_no_new_keys_and_everything_else_goes_on() {
+    let (files, disk) = closed();
+    let options = ShardOptions { index_bytes: 6 * KEY_BYTES, ..ShardOptions::small() };
+    let mut store = Store::open(&files, &disk, options, 2).unwrap();
+    let set = store.get_set("k0").unwrap();
+    let tokens = ["sixth", "seventh"].map(|name| store.put(name, "value"));
+    store.settle();
+    assert_eq!(
+        tokens.map(|token| store.outcome(token).refused),
+        [None, Some(StoreRefusal::MemoryFull)]
+    );
+    assert!(store.get("seventh").is_empty());
+    let others = [
+        store.put("k1", "new"),
+        store.apply("k2", update(Replaces::Latest, Change::Delete, 99)),
+        store.apply("from another node", StoreWrite::Merge { set }),
+    ];
+    store.settle();
+    assert_eq!(others.map(|token| store.outcome(token).durable), [true; 3]);
+    assert_eq!(store.opened.shard.stats().index_bytes, 7 * KEY_BYTES);
+}
