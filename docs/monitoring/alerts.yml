@@ -58,6 +58,22 @@ groups:
           summary: "{{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }} ({{ $labels.of }})"
           description: "When it is full, the node refuses writes."
 
+      - alert: KvorumMemoryFull
+        expr: kvorum_store_index_bytes / (kvorum_store_index_limit_bytes > 0) >= 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "the index of {{ $labels.instance }} has used up its memory"
+          description: "The node refuses new keys. Raise its limit, add nodes, or delete keys."
+
+      - alert: KvorumMemoryLow
+        expr: kvorum_store_index_bytes / (kvorum_store_index_limit_bytes > 0) >= 0.9
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the index of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its memory"
+          description: "When it is used up, the node refuses new keys."
+
       - alert: KvorumRefilling
         expr: kvorum_store_refilling == 1
         for: 1h

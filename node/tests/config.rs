@@ -40,6 +40,7 @@ fn config() -> Config {
         store: StoreConfig {
             segment_mib: 8,
             table_mib: 4,
+            index_mib: 512,
             index_cache_mib: 16,
             bearing_hints_mib: 3,
             spare_hints_mib: 0,
@@ -101,6 +102,19 @@ fn only_the_file_of_a_node_that_has_joined_has_a_key_that_earlier_releases_refus
     assert!(!config.render().contains("joined ="));
     config.cluster.joined = true;
     assert_eq!(Config::parse(&config.render()).unwrap(), config);
+}
+
+#[test]
+fn the_memory_of_the_index_is_a_key_of_the_file_only_when_it_is_set() {
+    let mut config = config();
+    assert!(config.render().contains("\nindex_mib = 512\n"));
+    config.store.index_mib = 0;
+    let text = config.render();
+    assert!(text.contains("\n# index_mib = 0\n"), "{text}");
+    assert_eq!(Config::parse(&text.replace("# index_mib", "index_mib")).unwrap(), config);
+    assert_eq!(Config::parse(&text).unwrap(), config);
+    let too_much = refused(|config| config.store.index_mib = 1 << 44);
+    assert!(matches!(too_much, Invalid::Range { key: "store.index_mib", .. }), "{too_much}");
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn every_kind_of_message_has_a_sample_and_a_tag_of_its_own() {
     assert_eq!(responses, tags(known::<Response>()));
     let errors =
         tags(samples::errors().iter().map(Tagged::tag).filter(|tag| *tag != 200).collect());
-    assert_eq!(errors, (1..=31).collect());
+    assert_eq!(errors, (1..=32).collect());
 }
 
 /// The tags below 256 that a type knows, found by asking it.

@@ -28,6 +28,7 @@ mod kv;
 mod large;
 mod lifecycle;
 mod listings;
+mod memory;
 mod merging;
 mod metrics;
 mod overload;

@@ -150,6 +150,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
             Some("Nodes have lost them meanwhile. Put the value again.")
         }
         RequestError::DiskFull => Some("Delete something, or give the nodes more room."),
+        RequestError::MemoryFull => Some(
+            "Keys that exist can still be written. Raise store.index_mib, add nodes, or delete keys; kv status shows the memory.",
+        ),
         _ => None,
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
-use kvorum_protocol::message::{DiskRoom, PeerStatus, StatusDone};
+use kvorum_protocol::message::{DiskRoom, NodeStatus, PeerStatus, StatusDone};
 use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -26,6 +26,9 @@ const NAMED_PARTITIONS: usize = 16;
 
 /// Hints for a node that is up are delivered at once. Only older ones show that the node lacks something.
 const HANDED_OVER_MS: u64 = 10_000;
+
+/// From this share of its limit on, the memory of an index is low.
+const MEMORY_LOW_PERCENT: u128 = 90;
 
 /// How long a node that has just given the topology may take to say who its peers are.
 const LOST_WITHIN: Duration = Duration::from_secs(1);
@@ -374,6 +377,13 @@ pub(crate) enum Trouble {
         /// What is left.
         free_bytes: u64,
     },
+    /// Its index has no memory for new keys.
+    MemoryFull,
+    /// Its index will soon have none.
+    MemoryLow {
+        /// What is left.
+        free_bytes: u64,
+    },
     /// Its clock is ahead of the one that most nodes share.
     ClockAhead {
         /// By so much.
@@ -417,10 +427,19 @@ impl Trouble {
         let refilling = figures.refilling.then_some(Trouble::Refilling);
         let catching_up = (!with.is_empty()).then(|| Trouble::CatchingUp { with: with.to_vec() });
         let not_handed_over = (keys > 0).then_some(Trouble::NotHandedOver { keys });
-        [cut_off, refilling, catching_up, not_handed_over, disk, clock]
+        [cut_off, refilling, catching_up, not_handed_over, disk, Trouble::of_memory(figures), clock]
             .into_iter()
             .flatten()
             .collect()
+    }
+
+    fn of_memory(figures: &NodeStatus) -> Option<Trouble> {
+        let (bytes, limit) = (figures.index_bytes, figures.index_limit_bytes);
+        let is_low = u128::from(bytes) * 100 >= u128::from(limit) * MEMORY_LOW_PERCENT;
+        match limit.saturating_sub(bytes) {
+            0 => (limit > 0).then_some(Trouble::MemoryFull),
+            free_bytes => is_low.then_some(Trouble::MemoryLow { free_bytes }),
+        }
     }
 
     /// Whether it degrades the cluster.
@@ -440,6 +459,8 @@ impl Trouble {
             Trouble::NotHandedOver { .. } => "not_handed_over",
             Trouble::DiskFull { .. } => "disk_full",
             Trouble::DiskLow { .. } => "disk_low",
+            Trouble::MemoryFull => "memory_full",
+            Trouble::MemoryLow { .. } => "memory_low",
             Trouble::ClockAhead { .. } => "clock_ahead",
             Trouble::ClockBehind { .. } => "clock_behind",
         }
@@ -457,6 +478,8 @@ impl Trouble {
             Trouble::NotHandedOver { .. } => "lacking what others hold for it",
             Trouble::DiskFull { .. } => "disk full",
             Trouble::DiskLow { .. } => "disk nearly full",
+            Trouble::MemoryFull => "memory full",
+            Trouble::MemoryLow { .. } => "memory nearly full",
             Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } => "clock off",
         }
     }
@@ -484,6 +507,10 @@ impl Trouble {
             }
             Trouble::DiskLow { free_bytes } => {
                 format!("disk nearly full: {} left", units::bytes(*free_bytes))
+            }
+            Trouble::MemoryFull => "MEMORY FULL: new keys are refused".to_owned(),
+            Trouble::MemoryLow { free_bytes } => {
+                format!("memory nearly full: {} left for the index", units::bytes(*free_bytes))
             }
             Trouble::ClockAhead { ms } => format!("clock {} ahead of the others", time(*ms)),
             Trouble::ClockBehind { ms } => format!("clock {} behind the others", time(*ms)),
@@ -565,6 +592,8 @@ pub(crate) mod tests {
             disk: DiskRoom::Enough,
             clock_ahead_ms: 0,
             clock_behind_ms: 0,
+            index_bytes: 0,
+            index_limit_bytes: 0,
         }
     }
 
@@ -696,6 +725,24 @@ pub(crate) mod tests {
         assert_eq!(judged(answers.clone()).0, ExitCode::Success);
         peer(&mut answers, 1, 3).hinted_ms = 60_000;
         assert_eq!(judged(answers).1, [vec![], vec![], vec!["not_handed_over"]]);
+    }
+
+    #[test]
+    fn an_index_that_is_short_of_memory_degrades_and_takes_no_quorum_away() {
+        let of = |bytes, limit| {
+            let mut answers = whole();
+            for node in 1..=3 {
+                let figures = &mut status(&mut answers, node).node;
+                (figures.index_bytes, figures.index_limit_bytes) = (bytes, limit);
+            }
+            let (code, troubles) = judged(answers);
+            (code, troubles[0].clone())
+        };
+        assert_eq!(of(899, 1_000), (ExitCode::Success, vec![]));
+        assert_eq!(of(900, 1_000), (ExitCode::Degraded, vec!["memory_low"]));
+        assert_eq!(of(1_000, 1_000), (ExitCode::Degraded, vec!["memory_full"]));
+        assert_eq!(of(2_000, 1_000), (ExitCode::Degraded, vec!["memory_full"]));
+        assert_eq!(of(2_000, 0), (ExitCode::Success, vec![]), "no limit");
     }
 
     #[test]

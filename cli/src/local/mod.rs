@@ -53,9 +53,9 @@ pub(crate) struct Sizing {
 }
 
 impl Sizing {
-    /// Small, because many nodes share the machine with other work: few partitions, small segments, a small cache.
+    /// Small, because many nodes share the machine with other work: few partitions, small segments.
     pub(crate) fn shared_machine() -> Sizing {
-        let store = StoreConfig { segment_mib: 4, index_cache_mib: 16, ..StoreConfig::default() };
+        let store = StoreConfig { segment_mib: 4, ..StoreConfig::default() };
         Sizing { partitions: 256, store }
     }
 

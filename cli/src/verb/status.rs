@@ -45,6 +45,9 @@ pub(super) async fn run(connection: &ConnectionArguments, output: Output) -> Out
         topology.layout.name()
     ))?;
     output.table(&table(&health, style, units::now_ms()))?;
+    if let Some(memory) = index_memory(&health) {
+        output.line(&memory)?;
+    }
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
     }
@@ -157,6 +160,21 @@ fn table(health: &Health, style: Style, now_ms: u64) -> Table {
     table
 }
 
+/// `index memory: n1 61 MiB of 1.8 GiB, n2 60 MiB (no limit)`, of the nodes that tell it.
+fn index_memory(health: &Health) -> Option<String> {
+    let told = health.nodes.iter().filter_map(|node| {
+        let figures = &node.status.as_ref().ok()?.node;
+        let (name, used) = (&node.name, units::bytes(figures.index_bytes));
+        match (figures.index_bytes, figures.index_limit_bytes) {
+            (0, 0) => None,
+            (_, 0) => Some(format!("{name} {used} (no limit)")),
+            (_, limit) => Some(format!("{name} {used} of {}", units::bytes(limit))),
+        }
+    });
+    let told: Vec<String> = told.collect();
+    (!told.is_empty()).then(|| format!("index memory: {}", told.join(", ")))
+}
+
 /// Before a certificate expires there are this many days of warning.
 const WARNED_DAYS: u64 = 30;
 
@@ -236,6 +254,7 @@ fn node_json(node: &NodeHealth, role: Option<Role>) -> Value {
             "hinted_keys": figures.hinted_keys, "tasks": tasks,
             "certificate_expires_at_ms": figures.certificate_expires_at_ms,
             "disk": disk_name(figures.disk), "disk_free_bytes": figures.disk_free_bytes,
+            "index_bytes": figures.index_bytes, "index_limit_bytes": figures.index_limit_bytes,
             "clock_ahead_ms": figures.clock_ahead_ms, "clock_behind_ms": figures.clock_behind_ms,
             "peers": status.peers.iter().map(peer_json).collect::<Vec<_>>(),
         })

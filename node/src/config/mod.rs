@@ -108,7 +108,9 @@ pub struct StoreConfig {
     pub segment_mib: u64,
     /// Memory for the newest and the hottest records in MiB.
     pub table_mib: u64,
-    /// Memory for the index's page cache in MiB.
+    /// Memory for the index in MiB, from which on new keys are refused; 0 for a share of the machine's.
+    pub index_mib: u64,
+    /// Memory for sled's own cache in MiB, which is used only to write the index to its disk.
     pub index_cache_mib: u64,
     /// Room for records that are held for owners that are away while they count as copies, in MiB.
     pub bearing_hints_mib: u64,
@@ -191,7 +193,8 @@ impl Default for StoreConfig {
         StoreConfig {
             segment_mib: 64,
             table_mib: 128,
-            index_cache_mib: 64,
+            index_mib: 0,
+            index_cache_mib: 8,
             bearing_hints_mib: 256,
             spare_hints_mib: 256,
             spare_hints_minutes: 180,

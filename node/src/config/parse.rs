@@ -77,6 +77,7 @@ struct Paths {
 struct Store {
     segment_mib: Option<u64>,
     table_mib: Option<u64>,
+    index_mib: Option<u64>,
     index_cache_mib: Option<u64>,
     bearing_hints_mib: Option<u64>,
     spare_hints_mib: Option<u64>,
@@ -275,6 +276,12 @@ fn checked_store(store: Store) -> Result<StoreConfig, Invalid> {
             store.table_mib.unwrap_or(default.table_mib),
             1,
             1 << 20,
+        )?,
+        index_mib: within(
+            "store.index_mib",
+            store.index_mib.unwrap_or(default.index_mib),
+            0,
+            1 << 24,
         )?,
         index_cache_mib: within(
             "store.index_cache_mib",

@@ -71,7 +71,10 @@ index = {index}
 segment_mib = {segment_mib}
 # Memory for the newest and the hottest records in MiB.
 table_mib = {table_mib}
-# Memory for the index's page cache in MiB.
+# Memory for the index in MiB, about 55 bytes a key and those in which it differs from its neighbour. When it is used up, new keys
+# are refused. 0 is half of what the machine, or the node's cgroup, has beside twice table_mib.
+{index_mib}
+# Memory for sled's own cache in MiB. It is used only to write the index to its disk, and makes no read faster.
 index_cache_mib = {index_cache_mib}
 # Room for writes that this node takes for owners that are away while too few owners have them, in MiB. They are copies that
 # were counted, so they are never dropped: when the room is used up, this node takes no more of them.
@@ -108,6 +111,7 @@ format = "{format}"
         index = quoted_path(&paths.index),
         segment_mib = store.segment_mib,
         table_mib = store.table_mib,
+        index_mib = index_setting(store.index_mib),
         index_cache_mib = store.index_cache_mib,
         bearing_hints_mib = store.bearing_hints_mib,
         spare_hints_mib = store.spare_hints_mib,
@@ -120,6 +124,11 @@ format = "{format}"
         render_member(member, &mut out);
     }
     out
+}
+
+/// The default stands as a comment: a release that does not know the key would refuse the file.
+fn index_setting(mib: u64) -> String {
+    format!("{}index_mib = {mib}", if mib == 0 { "# " } else { "" })
 }
 
 fn render_member(member: &MemberConfig, out: &mut String) {

@@ -239,6 +239,9 @@ pub(crate) const DISK_LOW_BYTES: u64 = 10 * 1024 * 1024 * 1024;
 /// How long after one notice of a disk's state the next one may say that it is better.
 pub(crate) const DISK_NOTICE_PAUSE: Duration = Duration::from_secs(60);
 
+/// The least memory that the index gets by default: a quarter of a million keys, however small the machine is.
+pub(crate) const INDEX_BYTES_LEAST: u64 = 16 * 1024 * 1024;
+
 /// How often the threads that use the index are looked at.
 pub(crate) const INDEX_LOOKED_AT_EVERY: Duration = Duration::from_secs(1);
 

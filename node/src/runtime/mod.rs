@@ -31,6 +31,7 @@ mod gate;
 pub mod limits;
 mod listener;
 mod making_way;
+mod memory;
 mod metrics;
 mod open_files;
 mod outgoing;

@@ -37,6 +37,7 @@ use crate::runtime::error::{Listener, RunError};
 use crate::runtime::faults::Faults;
 use crate::runtime::limits;
 use crate::runtime::listener::{Door, Guard, TcpSecurity, accept_quic, accept_tcp};
+use crate::runtime::memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::metrics::{Meters, SyncTimes, TimedFiles};
 use crate::runtime::open_files::OpenFiles;
 use crate::runtime::peers::{
@@ -154,6 +155,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         workers: start_workers(store_workers, &reports, directory, config)?,
         bulk: bulk_thread,
         disks: watch_disks(directory, config)?,
+        memory: MemoryNotice::default(),
         membership: membership(config, starts),
         cluster,
         saver,
@@ -293,6 +295,7 @@ fn open_log(
         leaf_key,
         segment_bytes: u32::try_from(config.store.segment_mib * MIB).unwrap_or(u32::MAX),
         table_bytes: bytes_of(config.store.table_mib),
+        index_bytes: index_limit_bytes(&config.store),
         bearing_bytes: bytes_of(config.store.bearing_hints_mib),
         spare_bytes: bytes_of(config.store.spare_hints_mib),
         spare_ms: config.store.spare_hints_minutes * 60_000,

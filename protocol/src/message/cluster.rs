@@ -172,6 +172,10 @@ crate::wire_struct! {
         pub clock_ahead_ms: u64 = 0,
         /// How far its wall clock is behind the one that most nodes share; 0 when it agrees or that is not known.
         pub clock_behind_ms: u64 = 0,
+        /// The memory that its index takes.
+        pub index_bytes: u64 = 0,
+        /// From so many `index_bytes` on it refuses new keys; 0 when there is no limit or that is not known.
+        pub index_limit_bytes: u64 = 0,
     }
 }
 

@@ -582,6 +582,8 @@ pub(crate) fn status() -> StatusDone {
         disk: DiskRoom::Low,
         clock_ahead_ms: 3_600_000,
         clock_behind_ms: 0,
+        index_bytes: 60 << 20,
+        index_limit_bytes: 5 << 30,
     };
     let peer = PeerStatus {
         node: NodeId(5),
@@ -751,6 +753,7 @@ pub(crate) fn errors() -> Vec<RequestError> {
         RequestError::Replaced,
         RequestError::OldNode { node: "n2".to_owned() },
         RequestError::ChangeRefused { reason: ChangeRefusal::NoMajority { needed: 2, got: 1 } },
+        RequestError::MemoryFull,
         RequestError::Other(200),
     ]
 }

@@ -528,6 +528,14 @@ class ChangeRefused(RequestError):
     reason: Annotated[ChangeRefusal, CHANGE_REFUSAL]
 
 
+@dataclass(eq=False)
+class MemoryFull(RequestError):
+    """The key is new, and its coordinator has no memory for another one. Nothing was applied. Keys that exist are still written."""
+
+    code = 32
+    _text = "there is no memory for another key"
+
+
 class UnknownError(RequestError):
     """An error of a later version: nothing may be concluded about a write."""
 
@@ -546,7 +554,7 @@ ERRORS: dict[int, type[RequestError]] = {
         TooLarge, TooManySiblings, DeadlineExceeded, WrongLayout, Moved, Damaged, NotAllowed, UnsupportedVersion, Uncovered,
         DiskFull, Stopping, Unauthenticated, Forbidden, NoSuchToken,
         EarlierAttemptUnknown, ClockSkew, SessionUnmet, LargeValue, NoSuchUpload, PartsMissing, Replaced, OldNode,
-        ChangeRefused,
+        ChangeRefused, MemoryFull,
     )
 }  # fmt: skip
 """Every error that a node of this version sends, by its code."""

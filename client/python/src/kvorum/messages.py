@@ -1038,6 +1038,8 @@ class NodeStatus:
     disk: DiskRoom = DiskRoom.NOT_KNOWN
     clock_ahead_ms: int = 0
     clock_behind_ms: int = 0
+    index_bytes: int = 0
+    index_limit_bytes: int = 0
 
 
 @dataclass(frozen=True)

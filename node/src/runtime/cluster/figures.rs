@@ -138,6 +138,8 @@ impl Figures {
             disk: kvorum_protocol::message::DiskRoom::Unknown(0),
             clock_ahead_ms: 0,
             clock_behind_ms: 0,
+            index_bytes: 0,
+            index_limit_bytes: 0,
         };
         Figures {
             node,

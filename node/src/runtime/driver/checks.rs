@@ -1,7 +1,7 @@
 //! What the driver checks after each batch of events.
 //!
 //! - **Clocks.** A node whose wall clock is wrong is named in the log: when that is found, when it changes much, and then once an hour.
-//! - **Disks.** What was measured of the disks goes to the store, and into the log if it is news.
+//! - **Disks.** What was measured of the disks goes to the store, and into the log if it is news. The index's memory is looked at as often.
 //! - **Lost stores.** A store that took the place of another one is refilled from the other owners, though nothing in its directory
 //!   says that something is missing: the cluster's facts know the earlier store.
 
@@ -94,7 +94,9 @@ impl Driver {
         let Some(measured) = self.parts.disks.news() else { return };
         let free_bytes = measured.log.map(|log| log.free_bytes);
         self.parts.shard.note_free(self.parts.engine.time(now), free_bytes);
-        self.parts.disks.tell(now, &measured, &self.parts.shard.stats());
+        let store = self.parts.shard.stats();
+        self.parts.disks.tell(now, &measured, &store);
+        self.parts.memory.tell(&store);
     }
 }
 

@@ -10,6 +10,7 @@ use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
 use crate::engine::{Now, Reading, TaskFigures};
 use crate::runtime::cluster::{Detection, Figures};
 use crate::runtime::driver::{Driver, Parts};
+use crate::runtime::memory::told_limit_bytes;
 use crate::runtime::metrics::ProcessUse;
 
 impl Driver {
@@ -37,6 +38,8 @@ impl Driver {
             disk: disks.room(&store),
             clock_ahead_ms: u64::try_from(clock_off_ms).unwrap_or(0),
             clock_behind_ms: u64::try_from(clock_off_ms.saturating_neg()).unwrap_or(0),
+            index_bytes: store.index_bytes,
+            index_limit_bytes: told_limit_bytes(&store),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);

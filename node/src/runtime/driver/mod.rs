@@ -60,6 +60,7 @@ use crate::runtime::driver::peers::{Change, Peers};
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::gate::Gate;
 use crate::runtime::listener::{ClientEvent, ClientNumber};
+use crate::runtime::memory::MemoryNotice;
 use crate::runtime::metrics::Meters;
 use crate::runtime::peers::{
     Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose,
@@ -79,6 +80,7 @@ pub(crate) struct Parts {
     pub(crate) workers: Workers,
     pub(crate) bulk: BulkThread,
     pub(crate) disks: Disks,
+    pub(crate) memory: MemoryNotice,
     pub(crate) membership: Membership,
     pub(crate) cluster: Cluster,
     pub(crate) saver: Saver,

@@ -7,6 +7,7 @@ use kvorum_store::ShardStats;
 
 use crate::engine::EngineStats;
 use crate::runtime::cluster::{Figures, PartitionFigures, PeerFigures};
+use crate::runtime::memory::told_limit_bytes;
 use crate::runtime::metrics::exposition::{Exposition, Kind};
 
 use Kind::{Counter, Gauge, Histogram};
@@ -171,6 +172,9 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     gauge("kvorum_store_queued_operations", help, number(store.queued));
     gauge("kvorum_store_table_keys", "Keys held in memory.", number(store.table_keys));
     gauge("kvorum_store_table_bytes", "Bytes held in memory, about.", number(store.table_bytes));
+    gauge("kvorum_store_index_bytes", "Memory that the index takes.", number(store.index_bytes));
+    let help = "Memory of the index from which on new keys are refused; 0 for no limit.";
+    gauge("kvorum_store_index_limit_bytes", help, number(told_limit_bytes(store)));
     let help = "1 while the disk has no room for another segment.";
     gauge("kvorum_store_disk_full", help, number(store.disk_full));
     let help = "1 while the log has lost something and absences here count for no quorum.";

@@ -1,0 +1,134 @@
+//! How much memory the index may take, and who is told when it has.
+//!
+//! The index is held whole in memory, so a node that took every key would be killed by the system in the end, and again at each start.
+//! The default limit is only half of what there is: other owners' writes, hints, refills and moves go on beyond it.
+//!
+//! **Not here:** the refusal itself, which is the store's.
+
+use std::fs;
+use std::path::Path;
+
+use kvorum_store::ShardStats;
+
+use crate::config::StoreConfig;
+use crate::runtime::limits;
+
+const MIB: u64 = 1 << 20;
+
+/// The store's word for no limit.
+const UNLIMITED: u64 = u64::MAX;
+
+/// The bytes of the index from which on the store refuses new keys.
+pub(crate) fn index_limit_bytes(store: &StoreConfig) -> u64 {
+    limit_within(store, memory_bytes(|path| fs::read_to_string(path).ok()))
+}
+
+/// The limit as statuses and metrics tell it: 0 for none.
+pub(crate) fn told_limit_bytes(store: &ShardStats) -> u64 {
+    if store.index_limit_bytes == UNLIMITED { 0 } else { store.index_limit_bytes }
+}
+
+fn limit_within(store: &StoreConfig, memory_bytes: Option<u64>) -> u64 {
+    match (store.index_mib, memory_bytes) {
+        (0, None) => UNLIMITED,
+        (0, Some(bytes)) => {
+            let left = bytes.saturating_sub(store.table_mib.saturating_mul(2 * MIB));
+            (left / 2).max(limits::INDEX_BYTES_LEAST)
+        }
+        (mib, _) => mib.saturating_mul(MIB),
+    }
+}
+
+/// The least of the machine's memory and the limits of this process's cgroup and those above it; `None` when the system tells none.
+fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
+        let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        total.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1_024)
+    });
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let of_groups = groups.lines().filter_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            _ if controllers.split(',').any(|one| one == "memory") => {
+                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            }
+            _ => return None,
+        };
+        // A container may see its own group as the root. No limit is `max`, or a huge number.
+        let limit = |group| read(&Path::new(root).join(group).join(file))?.trim().parse().ok();
+        Path::new(group.trim_start_matches('/')).ancestors().filter_map(limit).min()
+    });
+    of_groups.chain(machine).min()
+}
+
+/// Whether the operator knows that new keys are refused.
+#[derive(Default, Debug)]
+pub(crate) struct MemoryNotice {
+    is_told: bool,
+}
+
+impl MemoryNotice {
+    /// Warns when refusing has begun.
+    pub(crate) fn tell(&mut self, store: &ShardStats) {
+        if self.is_due(store.index_bytes, store.index_limit_bytes) {
+            tracing::warn!(
+                used_mib = store.index_bytes / MIB,
+                limit_mib = store.index_limit_bytes / MIB,
+                "the index has used up its memory: this node refuses new keys. Raise store.index_mib, add nodes, or delete keys"
+            );
+        }
+    }
+
+    /// An index at the edge goes back and forth, so it is news again only after a tenth was free.
+    fn is_due(&mut self, bytes: u64, limit_bytes: u64) -> bool {
+        let is_due = bytes >= limit_bytes && !self.is_told;
+        self.is_told = is_due || (self.is_told && bytes >= limit_bytes - limit_bytes / 10);
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::{MIB, MemoryNotice, UNLIMITED, limit_within, memory_bytes};
+    use crate::config::StoreConfig;
+
+    #[test]
+    fn the_default_is_half_of_what_is_left_beside_twice_the_table() {
+        let store = StoreConfig { table_mib: 128, ..StoreConfig::default() };
+        assert_eq!(limit_within(&store, Some(1_024 * MIB)), 384 * MIB);
+        assert_eq!(limit_within(&store, Some(200 * MIB)), 16 * MIB);
+        assert_eq!(limit_within(&store, None), UNLIMITED);
+        let set = StoreConfig { index_mib: 1, ..store };
+        assert_eq!((limit_within(&set, Some(1 << 40)), limit_within(&set, None)), (MIB, MIB));
+    }
+
+    #[test]
+    fn the_lowest_of_the_machine_and_its_cgroups_counts() {
+        let of = |files: &[(&str, &str)]| {
+            memory_bytes(|path| {
+                let file = files.iter().find(|(name, _)| Path::new(name) == path);
+                file.map(|(_, text)| (*text).to_owned())
+            })
+        };
+        let machine = ("/proc/meminfo", "MemTotal:    8 kB\nMemFree:    1 kB\n");
+        let second = ("/proc/self/cgroup", "0::/a/b\n");
+        let own = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
+        assert_eq!((of(&[]), of(&[machine, second, own])), (None, Some(8_192)));
+        let above = ("/sys/fs/cgroup/a/memory.max", "4096\n");
+        assert_eq!(of(&[machine, second, own, above]), Some(4_096));
+        let first = ("/proc/self/cgroup", "5:cpu:/\n4:memory:/unseen\n");
+        let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
+        assert_eq!(of(&[machine, first, (root, "2048\n")]), Some(2_048));
+        assert_eq!(of(&[machine, first, (root, "9223372036854771712\n")]), Some(8_192));
+    }
+
+    #[test]
+    fn an_index_at_the_edge_is_warned_of_once() {
+        let mut notice = MemoryNotice::default();
+        let due = [99, 100, 101, 95, 100, 89, 100].map(|bytes| notice.is_due(bytes, 100));
+        assert_eq!(due, [false, true, false, false, false, false, true]);
+    }
+}
