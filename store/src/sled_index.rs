@@ -1,7 +1,7 @@
 //! The index of a real node: whole in memory, and kept by sled.
 //!
 //! Looking one key up in sled, or telling it of one, costs as much as all the rest of a request. So sled is read at a start only, and is
-//! written to in pieces of many keys. A key takes about 50 bytes of memory, and those in which it differs from its neighbour.
+//! written to in pieces of many keys. A key takes about 55 bytes of memory, and those in which it differs from its neighbour.
 //!
 //! - `page.rs`, `pages.rs`: the keys in memory. `encoding.rs`: what stands with each.
 //! - `journal.rs`: what is written for a batch, and how a start gets the pages back.

@@ -186,6 +186,11 @@ fn bug_38_a_byte_that_flips_on_one_of_three_disks_costs_nothing() {
         let read = dev.kv(&["get", &key(number), "-r", "3"]);
         assert!([Some(0), Some(3)].contains(&read.code), "{read:?}");
     }
+    // A get has its coordinator alone read the record.
+    until("every owner has read it", || {
+        let repaired = dev.kv(&["repair", "key", &key(0)]).code == Some(0);
+        (repaired && figure(&dev, "kvorum_records_damaged_total") >= 1.0).then_some(())
+    });
     until("the damaged record is healed", || {
         let [damaged, healed, doubted] = [
             "kvorum_records_damaged_total",

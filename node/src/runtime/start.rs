@@ -248,7 +248,7 @@ fn open_ports(config: &Config, current: &Current) -> Result<Ports, RunError> {
 
 type DiskShard = (Shard, StoreWorkers<TimedFiles<DiskFiles>, kvorum_store::SledIndex>);
 
-/// Opens the store, which replays its log: seconds at most, and nothing else has begun yet. One that cannot be read is set aside,
+/// Opens the store, which reads its index and the end of its log: seconds at most, and nothing else has begun yet. One that cannot be read is set aside,
 /// and an empty one takes its place. This process holds the directory's lock.
 fn open_store(
     directory: &Directory,

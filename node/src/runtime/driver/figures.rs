@@ -30,7 +30,8 @@ impl Driver {
             log_bytes: store.log_bytes,
             live_bytes: store.live_bytes,
             index_backlog: store.index_backlog as u64,
-            refilling: shard.is_refilling(),
+            // Either way it counts for no quorum yet, and whoever restarts one node after the other has to wait.
+            refilling: store.refilling || store.rebuilding,
             requests: self.clients.answered(),
             hinted_keys: store.hints.keys as u64,
             certificate_expires_at_ms: self.parts.security.borrow().expires_at_ms,

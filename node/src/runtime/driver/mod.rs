@@ -403,7 +403,10 @@ impl Driver {
         let input = match change {
             Change::Up => {
                 let store = self.parts.shard.stats();
-                self.peers.note_may_lack(node, store.keys > 0 || store.index_backlog > 0);
+                self.peers.note_may_lack(
+                    node,
+                    store.keys > 0 || store.index_backlog > 0 || store.rebuilding,
+                );
                 Input::PeerUp { node }
             }
             Change::Down => Input::PeerDown { node },
