@@ -84,6 +84,29 @@ fn an_open_loop_begins_as_many_as_are_due() {
 }
 
 #[test]
+fn sizes_are_compared_in_turns_each_on_a_cluster_of_its_own() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let mut kv = command(home.path());
+    kv.env("TMPDIR", home.path());
+    kv.args(["bench", "run", "mixed", "--nodes", "1", "--w", "1", "--r", "1", "--keys", "200,1k"]);
+    kv.args(["--in-flight", "8", "--count", "100", "--warmup", "100ms"]);
+    kv.args(["--timeout", "30s", "--json"]);
+    let run = run(kv, b"");
+    assert_eq!(run.code, Some(0), "{run:?}");
+    let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
+    for (position, keys) in [200, 1_000].into_iter().enumerate() {
+        let (row, size) = (&report["comparison"][position], &report["sizes"][position]);
+        assert_eq!(row["keys"], keys);
+        assert!(row["ratio"].as_f64() > Some(0.0), "{row}");
+        assert_eq!(size["reports"].as_array().expect("a list").len(), 3);
+        assert_eq!(size["check"]["read"], keys);
+    }
+    assert_eq!(report["comparison"][0]["ratio"], 1.0);
+    let left: Vec<_> = std::fs::read_dir(home.path()).expect("listed").flatten().collect();
+    assert!(left.is_empty(), "{left:?}");
+}
+
+#[test]
 fn too_few_keys_are_refused_before_anything_starts() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());

@@ -96,7 +96,7 @@ pub(crate) async fn run(
         nodes: cluster.nodes().len(),
         transport,
         workload: options.workload,
-        keys: options.keys.keys,
+        keys: options.keys.count(),
         connections: options.push.in_flight,
         wiped: options.push.wipe,
         killed: name,

@@ -8,6 +8,7 @@
 //!
 //! [`overload`] offers more than the nodes can do, and judges the result. [`failover`] kills a node under load.
 //! [`large`] stores and reads large values, beside a [`plain_copy`]. [`beside`] measures what they cost small requests.
+//! [`sizes`] compares clusters that hold different numbers of keys.
 //!
 //! One thread generates all load, so that many requests share a packet. The report says when it was the bottleneck.
 
@@ -47,6 +48,7 @@ mod plain_copy;
 pub(crate) mod recorder;
 pub(crate) mod report;
 pub(crate) mod site;
+pub(crate) mod sizes;
 pub(crate) mod worker;
 pub(crate) mod workload;
 
@@ -77,7 +79,7 @@ impl Bench {
         Ok(Bench {
             clients,
             bucket,
-            keys: Arc::new(Keys::new(options.keys.keys, overwritten)),
+            keys: Arc::new(Keys::new(options.keys.count(), overwritten)),
             value: value.into(),
             options: options.clone(),
             deadline: options.connection.timeout,
@@ -240,7 +242,7 @@ const TRIES: u32 = 10;
 /// # Errors
 /// Unavailable when a key could not be written, with the reason of the first one.
 pub(crate) async fn load(bench: &Arc<Bench>, output: Output) -> Outcome<()> {
-    let count = bench.options.keys.keys;
+    let count = bench.options.keys.count();
     let step = Arc::new(Step::begin(output, "loading keys", count));
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();

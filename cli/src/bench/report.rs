@@ -77,7 +77,7 @@ impl Settings {
             in_flight: options.load.in_flight,
             rate: options.load.rate,
             connections: options.load.connections,
-            keys: options.keys.keys,
+            keys: options.keys.count(),
             value_bytes,
             r: options.keys.r,
             w: options.keys.w,

@@ -54,19 +54,8 @@ pub(crate) async fn with_own<T>(
     nodes: u16,
     work: impl AsyncFnOnce(&mut LocalCluster) -> Outcome<T>,
 ) -> Outcome<T> {
-    let plan = Plan {
-        nodes: Some(nodes),
-        directory: place.cluster.dir.clone(),
-        port_base: Some(place.cluster.port_base),
-        log_level: "warn".to_owned(),
-        access: match place.cluster.transport {
-            Carrier::Plain => Access::Plaintext,
-            Carrier::Quic | Carrier::Tls => Access::Certificates,
-        },
-        sizing: Sizing::own_machines(),
-    };
     let mut signals = Signals::watch()?;
-    let mut cluster = LocalCluster::open(&plan)?;
+    let mut cluster = LocalCluster::open(&plan(place, nodes))?;
     let outcome = tokio::select! {
         () = signals.first() => Err(Failure::unavailable("interrupted")),
         outcome = async {
@@ -77,6 +66,49 @@ pub(crate) async fn with_own<T>(
     let stopped = cluster.stop(signals.first()).await;
     let outcome = outcome?;
     stopped.map(|_| outcome)
+}
+
+/// The same with a cluster for each place, all alive at once. `work` has them in the order of `places`.
+///
+/// # Errors
+/// The nodes do not start or stop, or `work` fails.
+pub(crate) async fn with_several<T>(
+    places: &[Place<'_>],
+    nodes: u16,
+    work: impl AsyncFnOnce(&[LocalCluster]) -> Outcome<T>,
+) -> Outcome<T> {
+    let mut signals = Signals::watch()?;
+    let mut clusters = Vec::new();
+    let mut outcome = tokio::select! {
+        () = signals.first() => Err(Failure::unavailable("interrupted")),
+        outcome = async {
+            // Each runs before the next looks for free ports.
+            for (position, place) in places.iter().enumerate() {
+                clusters.push(LocalCluster::open(&plan(*place, nodes))?);
+                start(&mut clusters[position]).await?;
+            }
+            work(&clusters).await
+        } => outcome,
+    };
+    for cluster in clusters {
+        let stopped = cluster.stop(signals.first()).await;
+        outcome = outcome.and_then(|done| stopped.map(|_| done));
+    }
+    outcome
+}
+
+fn plan(place: Place<'_>, nodes: u16) -> Plan {
+    Plan {
+        nodes: Some(nodes),
+        directory: place.cluster.dir.clone(),
+        port_base: Some(place.cluster.port_base),
+        log_level: "warn".to_owned(),
+        access: match place.cluster.transport {
+            Carrier::Plain => Access::Plaintext,
+            Carrier::Quic | Carrier::Tls => Access::Certificates,
+        },
+        sizing: Sizing::own_machines(),
+    }
 }
 
 async fn start(cluster: &mut LocalCluster) -> Outcome<()> {

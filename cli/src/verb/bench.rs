@@ -5,20 +5,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use kvorum_client::Client;
 
 use crate::args::{ConnectionArguments, duration};
 use crate::bench::report::{Cost, Report, RunReport};
 use crate::bench::site::{Place, at_site, with_own};
 use crate::bench::workload::{Distribution, Workload};
-use crate::bench::{self, Bench, failover, overload};
+use crate::bench::{self, Bench, Check, failover, overload};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Align, Output, Table, units};
 
 pub(crate) mod beside;
 pub(crate) mod large;
+mod sizes;
 
 pub(crate) use beside::BesideArguments;
 pub(crate) use large::LargeArguments;
@@ -49,10 +50,14 @@ Examples:
   kv bench run ycsb-a ycsb-b --endpoint 127.0.0.1:7401 --time 60s --html report.html
   kv bench run put --nodes 3 --rate 5000         an open loop: 5,000 puts a second, however long each takes
   kv bench run new-keys --nodes 3 --count 1000000 --in-flight 256 --json
+  kv bench run get mixed put --nodes 3 --keys 100k,1m
+                                                 a cluster for each size, measured in turns and compared
 
 A put is an overwrite under the context of the last reply for its key, or a new key; a key has one write on its way at a
 time. At the end the keys are read again: a sibling or a missing key fails the run (exit codes 4 and 7).
 Keys are named bench/.. and stay there; give --bucket to keep them apart from others.
+With several sizes all clusters are loaded and left to settle (at most 90 s); then each workload has three turns of --time
+on each. Told are the medians, and the rate as a multiple of that of the first size in the same turn.
 ";
 
 /// How the generator reaches a cluster that it starts.
@@ -68,6 +73,7 @@ pub(crate) enum Carrier {
 
 /// Arguments of `kv bench run`.
 #[derive(Debug, Clone, Args)]
+#[command(mut_arg("keys", sizes::as_list))]
 pub(crate) struct RunArguments {
     /// What to run, one after the other on the same keys
     #[arg(required = true, value_enum, value_name = "WORKLOAD")]
@@ -116,9 +122,9 @@ pub(crate) struct LoadArguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Keys and values")]
 pub(crate) struct KeyArguments {
-    /// How many keys there are at the beginning
-    #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
-    pub(crate) keys: u64,
+    /// How many keys there are at the beginning, such as 5000, 100k or 1m
+    #[arg(id = "keys", long = "keys", value_name = "COUNT", default_value = "100000", action = ArgAction::Set, value_parser = sizes::key_count)]
+    sizes: Vec<u64>,
     /// The keys are there already, from an earlier run with the same --keys
     #[arg(long)]
     pub(crate) no_load: bool,
@@ -140,6 +146,13 @@ pub(crate) struct KeyArguments {
     /// Count owners only
     #[arg(long)]
     pub(crate) strict: bool,
+}
+
+impl KeyArguments {
+    /// How many keys there are at the beginning; of several sizes, which only `kv bench run` takes, the first.
+    pub(crate) fn count(&self) -> u64 {
+        self.sizes[0]
+    }
 }
 
 /// A cluster of its own.
@@ -167,11 +180,12 @@ impl RunArguments {
     /// A usage failure.
     pub(crate) fn check(&self) -> Outcome<()> {
         let writes = self.workloads.iter().any(|workload| workload.mix().overwrites());
-        if writes && u64::from(self.load.in_flight) * 2 > self.keys.keys {
+        if writes && u64::from(self.load.in_flight) * 2 > self.keys.count() {
             let needed = u64::from(self.load.in_flight) * 2;
             return Err(Failure::usage(format!(
                 "{} keys are too few for {} in flight: a key has one write on its way at a time",
-                self.keys.keys, self.load.in_flight
+                self.keys.count(),
+                self.load.in_flight
             ))
             .advise(format!("Give --keys {needed} or more.")));
         }
@@ -426,6 +440,9 @@ const FORMAT: u32 = 1;
 
 /// Runs the workloads.
 pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
+    if options.keys.sizes.len() > 1 {
+        return sizes::run(options, output).await;
+    }
     options.check()?;
     let report = at_site(options.place(), output, async |site| {
         let clients = site.connect(options.load.connections.into(), |config| config).await?;
@@ -508,14 +525,17 @@ fn say(report: &RunReport, output: Output) -> Outcome<()> {
             output.line(&style.warn(&format!("{name}: {remark}")))?;
         }
     }
-    let check = &report.check;
-    output.line(&format!(
+    output.line(&read_again(&report.check))
+}
+
+fn read_again(check: &Check) -> String {
+    format!(
         "{} of {} read again: {}, {} missing",
         units::count(check.read),
         units::plural(check.keys, "key"),
         units::plural(check.siblings, "sibling"),
         units::count(check.missing)
-    ))
+    )
 }
 
 fn operations(workloads: &[Report]) -> Table {

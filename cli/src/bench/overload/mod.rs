@@ -68,7 +68,7 @@ pub(crate) async fn run(
     let peaks = peaks(&bench, push, output).await?;
     let per_second = peaks.iter().map(Phase::good_per_second).fold(0.0, f64::max);
     let open = |rate: f64| {
-        let in_flight = in_flight(push, rate).min(options.keys.keys / 2).max(1) as u32;
+        let in_flight = in_flight(push, rate).min(options.keys.count() / 2).max(1) as u32;
         Load { rate: Some((rate as u64).max(1)), in_flight, within: push.deadline }
     };
     // All operations may be in flight on one connection. The node has to refuse what is too much.
