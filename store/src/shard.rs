@@ -446,7 +446,7 @@ impl Shard {
     }
 
     /// Whether the index is being rebuilt, or about to be.
-    fn is_rebuilding(&self) -> bool {
+    pub fn is_rebuilding(&self) -> bool {
         !matches!(self.rebuilding, Rebuilding::No)
     }
 

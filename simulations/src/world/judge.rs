@@ -497,6 +497,11 @@ impl World {
     /// Checks that a node still lists its durable hints. Only needed when their number fell.
     pub(super) fn look_for_hints(&mut self, number: u16) {
         let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
+        if life.shard.is_rebuilding() {
+            // It lists none yet, and says nothing about them. All are looked for afterwards.
+            life.hinted = usize::MAX;
+            return;
+        }
         let hinted = life.shard.hint_stats().keys;
         if std::mem::replace(&mut life.hinted, hinted) <= hinted {
             return;

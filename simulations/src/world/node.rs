@@ -767,8 +767,11 @@ fn shard_options(plan: &Plan) -> ShardOptions {
     if plan.buggify == 1 {
         options.spare_ms = 300;
     }
-    if plan.buggify >= 2 {
+    if plan.buggify >= 2 && plan.planted.is_none() {
+        // What such a start has recovered cannot be judged at once, and repair would hide a planted loss.
         options.rebuilt_first_bytes = 0;
+    }
+    if plan.buggify >= 2 {
         options.bearing_bytes = 4 * 1024;
         options.spare_bytes = 3 * 1024;
         options.pending_bytes = divide(options.pending_bytes);
