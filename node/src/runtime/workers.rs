@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::{self, JoinHandle};
@@ -35,7 +36,7 @@ pub(crate) struct Workers {
     readers: Vec<Lane<ReadJob>>,
     next_reader: usize,
     /// A reader for the driver's own thread.
-    at_once: Box<dyn Fn(ReadJob) -> Result<Done, ReadJob>>,
+    at_once: Box<dyn Fn(ReadJob) -> ControlFlow<Done, ReadJob>>,
     threads: Vec<JoinHandle<()>>,
     watchdog: Watchdog,
 }
@@ -84,7 +85,7 @@ impl Workers {
 
     /// Does a job here if memory has all that it needs, or else hands the rest of it to a reader.
     pub(crate) fn load(&mut self, job: ReadJob) -> Option<Done> {
-        (self.at_once)(job).map_err(|rest| self.hand_out(Job::Read(rest))).ok()
+        (self.at_once)(job).map_continue(|rest| self.hand_out(Job::Read(rest))).break_value()
     }
 
     /// Hands a job to its worker.

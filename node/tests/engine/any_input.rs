@@ -678,19 +678,14 @@ impl World {
                 self.applied(token, write)
             }
             StoreRequest::Read { .. } => {
-                let held = Ok(Some(self.set()));
-                let result = self.dice.pick(&[held, Ok(None), Err(ReadError::Damaged)]);
+                let result = self.read();
                 StoreEvent::Read { token, result, synced: self.dice.one_in(2), refilling }
             }
             StoreRequest::Digest { .. } => {
-                let held = Ok(Some(self.set().digest()));
-                let result = self.dice.pick(&[held, Ok(None), Err(ReadError::Damaged)]);
+                let result = self.read().map(|set| set.map(|set| set.digest()));
                 StoreEvent::Digest { token, result, synced: self.dice.one_in(2), refilling }
             }
-            StoreRequest::Inspect { key, .. } => {
-                let inspection = Box::new(self.inspection(key.space));
-                StoreEvent::Inspected { token, inspection, refilling }
-            }
+            StoreRequest::Inspect { key, .. } => self.inspected(token, key.space, refilling),
             StoreRequest::Scan { .. } => {
                 let result =
                     self.dice.pick(&[Ok(ScanPage::default()), Err(ReadError::IndexDamaged)]);
@@ -729,6 +724,15 @@ impl World {
             }
         };
         self.handle(Input::Store(event));
+    }
+
+    fn read(&mut self) -> Result<Option<EncodedSet>, ReadError> {
+        let held = Ok(Some(self.set()));
+        self.dice.pick(&[held, Ok(None), Err(ReadError::Damaged)])
+    }
+
+    fn inspected(&mut self, token: Token, space: Space, refilling: bool) -> StoreEvent {
+        StoreEvent::Inspected { token, inspection: Box::new(self.inspection(space)), refilling }
     }
 
     fn hints(&mut self, token: Token) -> StoreEvent {

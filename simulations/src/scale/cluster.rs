@@ -167,7 +167,7 @@ impl Cluster {
                 }
                 Output::Keep => self.schedule.push(now_ns + KEEP_NS, 0, (from, Event::Kept)),
                 Output::Down => self.downs += 1,
-                Output::Reply(Response::Done(_)) => {}
+                Output::Reply(response) if matches!(*response, Response::Done(_)) => {}
                 Output::Reply(_) => self.schedule.push(now_ns + SPREAD_NS, 0, (from, Event::Order)),
             }
         }

@@ -36,7 +36,7 @@ pub(super) enum Output {
     /// It has taken a peer for dead.
     Down,
     /// Its answer to the operator.
-    Reply(Response),
+    Reply(Box<Response>),
 }
 
 /// See the module's page.
@@ -190,7 +190,7 @@ impl Node {
                     bytes: encode(&frame),
                 });
             }
-            Effect::Reply { response, .. } => return Some(Output::Reply(response)),
+            Effect::Reply { response, .. } => return Some(Output::Reply(Box::new(response))),
             Effect::Keep(_) => return Some(Output::Keep),
             Effect::Store(request) => self.store.shard.submit(now, request),
             Effect::KeepUp(upkeep) => self.store.shard.keep_up(now, upkeep),

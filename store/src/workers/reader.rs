@@ -76,11 +76,11 @@ impl<F: Files, I: Index> Reader<F, I> {
     }
 
     /// Runs a job as far as that takes no waiting for a disk or a lock, so that whoever drives the shard can spare it the way to a thread.
-    ///
-    /// # Errors
-    /// What is left of the job, for [`Reader::run`].
-    pub fn run_at_once(&self, job: ReadJob) -> Result<Done, ReadJob> {
-        let Reading::Load { number, keys: all, mut found } = job.0 else { return Err(job) };
+    /// It is done, or what is left of it continues with [`Reader::run`].
+    pub fn run_at_once(&self, job: ReadJob) -> ControlFlow<Done, ReadJob> {
+        let Reading::Load { number, keys: all, mut found } = job.0 else {
+            return ControlFlow::Continue(job);
+        };
         let mut keys = Vec::new();
         found.reserve(all.len());
         for (key, need) in all {
@@ -90,8 +90,8 @@ impl<F: Files, I: Index> Reader<F, I> {
             }
         }
         match keys.is_empty() {
-            true => Ok(Done(Finished::Loaded { number, found })),
-            false => Err(ReadJob(Reading::Load { number, keys, found })),
+            true => ControlFlow::Break(Done(Finished::Loaded { number, found })),
+            false => ControlFlow::Continue(ReadJob(Reading::Load { number, keys, found })),
         }
     }
 

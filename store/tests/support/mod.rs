@@ -6,6 +6,7 @@ pub(crate) mod history;
 pub(crate) mod trees;
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -165,62 +166,53 @@ impl Store {
             );
             match event {
                 StoreEvent::Applied { token, set, minted, changed } => {
-                    let outcome = self.outcomes.entry(token).or_default();
+                    let outcome = self.of(token);
                     assert!(!outcome.durable, "Applied comes before Durable");
                     (outcome.applied, outcome.minted, outcome.changed) =
                         (Some(set), minted, changed);
                 }
-                StoreEvent::Durable { token } => {
-                    self.outcomes.entry(token).or_default().durable = true
-                }
+                StoreEvent::Durable { token } => self.of(token).durable = true,
                 StoreEvent::Read { token, result, refilling, .. } => {
-                    let outcome = self.outcomes.entry(token).or_default();
+                    let outcome = self.of(token);
                     (outcome.read, outcome.refilling) = (Some(result), refilling);
                 }
                 StoreEvent::Digest { token, result, refilling, .. } => {
-                    let outcome = self.outcomes.entry(token).or_default();
+                    let outcome = self.of(token);
                     (outcome.digest, outcome.refilling) = (Some(result), refilling);
                 }
                 StoreEvent::Inspected { token, inspection, .. } => {
-                    self.outcomes.entry(token).or_default().inspection = Some(*inspection);
+                    self.of(token).inspection = Some(*inspection);
                 }
-                StoreEvent::Scanned { token, result, .. } => {
-                    self.outcomes.entry(token).or_default().scanned = Some(result);
-                }
+                StoreEvent::Scanned { token, result, .. } => self.of(token).scanned = Some(result),
                 StoreEvent::Roots { token, roots } => {
-                    self.outcomes.entry(token).or_default().roots = Some(roots);
+                    self.of(token).roots = Some(roots);
                 }
                 StoreEvent::Leaves { token, leaves } => {
-                    self.outcomes.entry(token).or_default().leaves = Some(leaves);
+                    self.of(token).leaves = Some(leaves);
                 }
-                StoreEvent::Contents { token, result } => {
-                    self.outcomes.entry(token).or_default().held = Some(result);
-                }
-                StoreEvent::Records { token, result } => {
-                    self.outcomes.entry(token).or_default().records = Some(result);
-                }
+                StoreEvent::Contents { token, result } => self.of(token).held = Some(result),
+                StoreEvent::Records { token, result } => self.of(token).records = Some(result),
                 StoreEvent::Refilled { token, is_over } => {
-                    self.outcomes.entry(token).or_default().refilled = Some(is_over);
+                    self.of(token).refilled = Some(is_over);
                 }
                 StoreEvent::AllHints { token, hints, more, awaited } => {
-                    self.outcomes.entry(token).or_default().all_hints =
-                        Some((hints, more, awaited));
+                    self.of(token).all_hints = Some((hints, more, awaited));
                 }
                 StoreEvent::Refilling { run } => self.refilling = Some(run),
                 StoreEvent::Scrubbing { token, progress } => {
-                    self.outcomes.entry(token).or_default().scrubbing = Some(progress);
+                    self.of(token).scrubbing = Some(progress);
                 }
                 StoreEvent::Refused { token, reason } => {
-                    self.outcomes.entry(token).or_default().refused = Some(reason);
+                    self.of(token).refused = Some(reason);
                 }
                 StoreEvent::Hints { token, keys, unread, .. } => {
-                    self.outcomes.entry(token).or_default().hints = Some((keys, unread));
+                    self.of(token).hints = Some((keys, unread));
                 }
                 StoreEvent::Tombstones { token, result } => {
-                    self.outcomes.entry(token).or_default().tombstones = Some(result);
+                    self.of(token).tombstones = Some(result)
                 }
                 StoreEvent::HintTargets { token, holds, targets } => {
-                    self.outcomes.entry(token).or_default().hint_targets = Some((holds, targets));
+                    self.of(token).hint_targets = Some((holds, targets));
                 }
                 StoreEvent::Reclaiming { .. } => {}
                 StoreEvent::HintDropped { key } => self.dropped.push(key),
@@ -230,6 +222,10 @@ impl Store {
                 StoreEvent::Closed => self.closed = true,
             }
         }
+    }
+
+    fn of(&mut self, token: Token) -> &mut Outcome {
+        self.outcomes.entry(token).or_default()
     }
 
     /// Runs one job, if there is any.
@@ -251,7 +247,10 @@ impl Store {
         match job {
             Job::Read(job) if self.at_once => {
                 let reader = &self.opened.reader;
-                reader.run_at_once(job).unwrap_or_else(|rest| reader.run(rest))
+                match reader.run_at_once(job) {
+                    ControlFlow::Break(done) => done,
+                    ControlFlow::Continue(rest) => reader.run(rest),
+                }
             }
             job => self.opened.run(job),
         }
