@@ -114,10 +114,10 @@ mod tests {
             })
         };
         let machine = ("/proc/meminfo", "MemTotal:    8 kB\nMemFree:    1 kB\n");
-        let second = ("/proc/self/cgroup", "0::/a/b\n");
-        let own = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
+        let second = ("/proc/self/cgroup", "0::/srv/b\n");
+        let own = ("/sys/fs/cgroup/srv/b/memory.max", "max\n");
         assert_eq!((of(&[]), of(&[machine, second, own])), (None, Some(8_192)));
-        let above = ("/sys/fs/cgroup/a/memory.max", "4096\n");
+        let above = ("/sys/fs/cgroup/srv/memory.max", "4096\n");
         assert_eq!(of(&[machine, second, own, above]), Some(4_096));
         let first = ("/proc/self/cgroup", "5:cpu:/\n4:memory:/unseen\n");
         let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
