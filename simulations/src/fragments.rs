@@ -32,6 +32,8 @@ pub struct Fragments {
     held: BTreeMap<u16, BTreeSet<Fragment>>,
     /// What has rotted, by node. A power cut may bring it back after it was removed.
     rotten: BTreeSet<(u16, Fragment)>,
+    /// What went with a disk, and was not sealed again. Whoever had handed it to that node may not have heard of the loss.
+    wiped: BTreeSet<Fragment>,
     /// For each part how many fragments give it back.
     needed: BTreeMap<u64, usize>,
 }
@@ -42,6 +44,7 @@ impl Fragments {
         // To seal once more what is there writes nothing, so it mends no rot.
         if self.held.entry(node).or_default().insert(fragment) {
             self.rotten.remove(&(node, fragment));
+            self.wiped.remove(&fragment);
         }
         self.needed.insert(fragment.part, needed.into());
     }
@@ -67,7 +70,7 @@ impl Fragments {
 
     /// Notes that nothing of a node is left.
     pub fn wipe(&mut self, node: u16) {
-        self.held.remove(&node);
+        self.wiped.extend(self.held.remove(&node).into_iter().flatten());
         self.rotten.retain(|(holder, ..)| *holder != node);
     }
 
@@ -82,9 +85,9 @@ impl Fragments {
         self.held.get(&node).into_iter().flatten().copied()
     }
 
-    /// Whether some node has a fragment, as far as it knows: it may have rotted a moment ago.
+    /// Whether some node has a fragment, as far as it knows: it may have rotted, or gone with its disk, a moment ago.
     pub fn is_held(&self, fragment: Fragment) -> bool {
-        self.held.values().any(|held| held.contains(&fragment))
+        self.held.values().any(|held| held.contains(&fragment)) || self.wiped.contains(&fragment)
     }
 
     /// The different sound fragments of a part, without those on one node.
@@ -104,7 +107,15 @@ impl Fragments {
 
     /// Whether a disk may be lost: every part that could be given back still can be.
     pub fn may_lose(&self, node: u16) -> bool {
-        self.of(node).all(|fragment| self.may_rot(node, fragment))
+        self.of(node).all(|Fragment { upload, part, .. }| {
+            // Other copies of its fragments may be about to go, because it has them.
+            let mut left = self.left(upload, part, Some(node));
+            left.retain(|index| {
+                !self.held[&node].contains(&Fragment { upload, part, index: *index })
+            });
+            self.left(upload, part, None).len() < self.needed(part)
+                || left.len() >= self.needed(part)
+        })
     }
 
     /// Whether a node's fragments of a part may rot.

@@ -290,8 +290,9 @@ impl World {
     }
 
     /// Whether in some epoch since a mint the owner was none, or the minter was not in the key's row.
+    /// The write may have begun in the epoch before its mint.
     fn has_moved(&self, key: u16, owner: u16, mint: Mint) -> bool {
-        self.epochs_since(mint.epoch).any(|epoch| {
+        self.epochs_since(mint.epoch.saturating_sub(1)).any(|epoch| {
             let owners = self.owners_in(epoch, key);
             let is_asked =
                 owners.contains(&mint.node) || self.others_in(epoch, key).contains(&mint.node);

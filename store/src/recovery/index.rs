@@ -27,8 +27,7 @@ pub(super) struct OpenedIndex<I> {
     pub(super) index: I,
     pub(super) waiting: Waiting,
     pub(super) sentinel: Sentinel,
-    /// Bytes of frames that the index names, by segment.
-    pub(super) live: Vec<(SegmentId, u64)>,
+    pub(super) live: Live,
     pub(super) tail: Tail,
     pub(super) fate: IndexFate,
     /// It is yet to be rebuilt. Its sentinel stays older than the manifest until then, so no start trusts it.
@@ -64,19 +63,11 @@ pub(super) fn open_index<F: Files, O: IndexOpener>(
     if start.log_bytes() > options.rebuilt_first_bytes
         && !matches!(fault, IndexFault::Ahead | IndexFault::LogDamaged)
     {
-        let (existing, mut waiting) = (start.existing(), waiting());
-        match catch_up(&index, sentinel, handles, start, &existing, &mut waiting) {
-            Ok((sentinel, tail)) => {
-                let (live, fate) = (Vec::new(), IndexFate::Rebuilt(fault));
-                return Ok(OpenedIndex {
-                    index,
-                    waiting,
-                    sentinel,
-                    live,
-                    tail,
-                    fate,
-                    is_lacking: true,
-                });
+        let mut waiting = waiting();
+        match replay(&index, sentinel, handles, start, &mut waiting) {
+            Ok((sentinel, live, tail)) => {
+                let (fate, is_lacking) = (IndexFate::Rebuilt(fault), true);
+                return Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking });
             }
             Err(Failure::File(error)) => return Err(error.into()),
             Err(Failure::Index(_)) => {}
@@ -146,13 +137,28 @@ fn use_index<F: Files, O: IndexOpener>(
         let tail = Tail::default();
         return Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false });
     }
+    let (sentinel, live, tail) = replay(&index, sentinel, handles, start, &mut waiting)?;
+    Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false })
+}
+
+/// Bytes of frames that the index names, by segment.
+type Live = Vec<(SegmentId, u64)>;
+
+/// Reads what the log holds beyond the checkpoint, and leaves in the backlog what the index does not name.
+fn replay<F: Files, I: Index>(
+    index: &I,
+    sentinel: Sentinel,
+    handles: &Handles<F>,
+    start: &Start,
+    waiting: &mut Waiting,
+) -> Result<(Sentinel, Live, Tail), Failure> {
     let existing = start.existing();
-    let (sentinel, tail) = catch_up(&index, sentinel, handles, start, &existing, &mut waiting)?;
+    let (sentinel, tail) = catch_up(index, sentinel, handles, start, &existing, waiting)?;
     // An entry that the log lacks hides older ones that it holds.
     let unproven: BTreeSet<Location> = tail.unproven().map(|found| found.location).collect();
     let mut ahead = false;
     let mut comparing = waiting.comparing(&existing);
-    let (sum, live) = count(&index, |key, entry| {
+    let (sum, live) = count(index, |key, entry| {
         let superseded = comparing.visit(key, entry);
         let lost = tail.is_behind_its_end(entry.location) && !unproven.contains(&entry.location);
         ahead |= lost && !superseded;
@@ -163,7 +169,7 @@ fn use_index<F: Files, O: IndexOpener>(
     if ahead {
         return Err(Failure::Index(IndexFault::Ahead));
     }
-    Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false })
+    Ok((sentinel, live, tail))
 }
 
 /// Whether the index agrees with the manifest, if nothing was written since. Its sentinel is compared, and if its files have shrunk
