@@ -71,6 +71,16 @@ impl IndexEntry {
             && *self == IndexEntry { sequence, location, state, ..*other }
     }
 
+    /// Whether both are copies of a marker, and this one reaches further, because a start has written it again. The index has to name that
+    /// one, or it would forget the marker while a copy looks needed.
+    pub(crate) fn covers_more(&self, other: &IndexEntry) -> bool {
+        let reach = |entry: &IndexEntry| match entry.state {
+            EntryState::Removed { covers_through } => Some(covers_through),
+            EntryState::Record => None,
+        };
+        reach(self) > reach(other)
+    }
+
     /// Whether nothing of a record is live, as in a tombstone.
     pub fn holds_nothing(&self) -> bool {
         self.values == 0 && !self.has_uploads

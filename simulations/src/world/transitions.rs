@@ -186,7 +186,8 @@ impl World {
         let hint = self.record_of(self.keys[usize::from(key)].clone()).in_space(Space::Hinted);
         let counts = self.epoch_of(number).number == self.view.epoch.number
             && !life.shard.is_refilling()
-            && !life.shard.holds_hint(&hint);
+            && !life.shard.holds_hint(&hint)
+            && !life.shard.doubts(&hint.in_space(Space::Owned));
         let mut held = self.holders.at_most(number, key).filter(|_| counts)?;
         let applied = life.pending.iter().filter(|one| one.key == key);
         applied.filter_map(|one| one.covered.as_ref()).for_each(|covered| held.union_with(covered));

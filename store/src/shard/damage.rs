@@ -44,6 +44,11 @@ impl Shard {
         placed.map(|placed| placed.location)
     }
 
+    /// Whether a record is known to be damaged or in doubt, so that it counts for no quorum.
+    pub fn doubts(&self, key: &RecordKey) -> bool {
+        self.doubts.keys.contains(key)
+    }
+
     /// A record that the index names has an invalid frame.
     pub(super) fn record_is_damaged(&mut self, key: &RecordKey, at: Location) {
         let Location { segment, offset, .. } = at;

@@ -302,7 +302,10 @@ impl<'a, I: Index> Reindex<'a, I> {
         match self.newest.get_mut(&*key) {
             Some(known) if known.sequence > found.sequence => {}
             // Of the two copies of a marker the main one is named. Bulk segments are read after it.
-            Some(known) if known.sequence == found.sequence && known.is_removed() => {}
+            Some(known)
+                if known.sequence == found.sequence
+                    && known.is_removed()
+                    && !index_entry(found).covers_more(known) => {}
             Some(known) => *known = index_entry(found),
             None => drop(self.newest.insert(key.into(), index_entry(found))),
         }
@@ -324,7 +327,9 @@ impl<'a, I: Index> Reindex<'a, I> {
         let mut changes = Vec::new();
         for (key, new) in std::mem::take(&mut self.newest) {
             let old = if self.is_empty { None } else { self.index.get(&key)? };
-            let is_true = |old: &IndexEntry| old.sequence > new.sequence || old.says_the_same(&new);
+            let is_true = |old: &IndexEntry| {
+                old.sequence > new.sequence || old.says_the_same(&new) && !new.covers_more(old)
+            };
             if old.is_some_and(|old| stands(self.existing, &old, new.sequence) && is_true(&old)) {
                 continue;
             }
