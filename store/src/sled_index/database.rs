@@ -5,6 +5,8 @@
 //! - After a power cut it may open empty, without an error. An index without the sentinel that the manifest expects is damaged.
 //! - On damaged or missing pages it panics, while opening and later. So every call is guarded, a panic counts as an error, and the
 //!   index is rebuilt from the segments. (This is why every build profile unwinds.)
+//! - Its cache lets pages go only after some thousand uses, whatever its size, and a visit of all keys uses each page once. So each key is
+//!   looked up, too.
 //! - Its directory may be a mount point, which cannot be removed and may hold a `lost+found`. So sled's files are removed by name.
 //! - After a write that found no space it refuses all others for ever. So it is opened again once there is space, without what it had not
 //!   flushed.
@@ -143,6 +145,8 @@ impl Database {
         let mut range = self.db.range(..end);
         while let Some((key, value)) = guarded(|| range.next().transpose())? {
             visit(&key, &value)?;
+            // See the module's page. Without this, sled would keep a second copy of the index.
+            guarded(|| self.db.contains_key(&key))?;
         }
         Ok(())
     }

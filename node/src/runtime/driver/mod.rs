@@ -683,7 +683,7 @@ fn log_damage(notice: &DamageNotice) {
             tracing::warn!(%segment, bytes, "bytes of the log are damaged");
         }
         DamageNotice::IndexRebuildStarted => {
-            tracing::warn!("the index is damaged and is rebuilt from the log");
+            tracing::warn!("the index is missing or damaged, and is rebuilt from the log");
         }
         DamageNotice::IndexRebuilt { repaired } => tracing::warn!(repaired, "the index is rebuilt"),
         DamageNotice::Tree { class, partition } => tracing::warn!(
