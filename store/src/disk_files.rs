@@ -143,6 +143,10 @@ impl File for DiskFile {
             == Ok(length)
     }
 
+    fn block_bytes(&self) -> u32 {
+        4_096
+    }
+
     fn sync_data(&self) -> Result<(), FileError> {
         self.file.sync_data().map_err(|error| FileError::from_io(FileOperation::SyncData, &error))
     }

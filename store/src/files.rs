@@ -180,6 +180,11 @@ pub trait File: Send + Sync + 'static {
         false
     }
 
+    /// The bytes of a block. To write a part of one that is not in memory, the system has to read it first.
+    fn block_bytes(&self) -> u32 {
+        1
+    }
+
     /// Makes all bytes written to this file so far durable, and its length with them (fdatasync).
     ///
     /// # Errors

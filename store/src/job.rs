@@ -65,8 +65,6 @@ pub(crate) enum Reading {
     Load {
         number: u64,
         keys: Vec<(RecordKey, Need)>,
-        /// What was found before the job came to a reader.
-        found: Vec<(RecordKey, Loaded)>,
     },
     Scan {
         token: Token,
@@ -105,6 +103,9 @@ pub(crate) enum Need {
     /// The digest of its set will do.
     Digest,
 }
+
+/// Loads a key if that takes no waiting.
+pub(crate) type LoadAtOnce<'a> = &'a dyn Fn(&RecordKey, Need) -> Option<Loaded>;
 
 /// A record whose digest is wanted for its hash tree.
 #[derive(Clone, Debug)]

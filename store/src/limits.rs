@@ -60,8 +60,8 @@ pub const TABLE_BYTES: usize = 128 * 1024 * 1024;
 /// would fill the memory long before the backlog is full.
 pub const TABLE_PINNED_MULTIPLE: usize = 2;
 
-/// Records that are loaded for reads alone, of which a full table keeps one. Making room for one costs as much as loading it.
-pub const READS_FOR_A_KEPT_ONE: usize = 8;
+/// Records that were used once, of which a full table keeps one. Making room for one costs as much as loading it.
+pub const NEWCOMERS_FOR_A_KEPT_ONE: usize = 8;
 
 /// Operations that wait for a record to be read from the disk.
 pub const QUEUED_OPERATIONS: usize = 16 * 1024;
@@ -78,8 +78,11 @@ pub const LOADS_PER_JOB: usize = 64;
 /// Entries of one index job. A checkpoint or a close waits for one at most.
 pub const INDEX_BATCH: usize = 4_096;
 
+/// Keys that were written once and are fed together: so few that their records are still in the processor's cache.
+pub const FED_EARLY: usize = 2_048;
+
 /// Portions in which a job's changes are applied. Lookups wait while the index takes one.
-pub const INDEX_PORTIONS: usize = 16;
+pub const INDEX_PORTIONS: usize = 8;
 
 /// The share of an index job that a spread sweep feeds at a time: one in this many.
 pub const SPREAD_SHARE: usize = 4;
@@ -240,11 +243,11 @@ pub const SEQUENCE_JUMP: u64 = 1 << 20;
 /// Bytes beyond which a page of the index is split: some 70 keys. A lookup goes through half a page, and sled is told of whole ones.
 pub const PAGE_BYTES: usize = 4 * 1024;
 
-/// Memory that a usual key will take in the index.
+/// Memory that a usual key will take in the index. A longer one is expected to take its length.
 pub const KEY_BYTES: u64 = 64;
 
 /// The steps in which the memory of a page grows. Half a step lies idle.
-pub const PAGE_GROWTH_BYTES: usize = 256;
+pub const PAGE_GROWTH_BYTES: usize = 128;
 
 /// Bytes of pages that are saved for each byte of the index's journal. A start plays the journal, which is so many times smaller than they.
 pub const SAVED_FOR_A_BYTE: usize = 2;

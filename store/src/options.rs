@@ -27,7 +27,7 @@ pub struct ShardOptions {
     /// Bytes of records that the table tries to keep below.
     pub table_bytes: usize,
     /// Bytes of memory that the index may take before clients are refused new keys.
-    pub index_bytes: u64,
+    pub index_limit_bytes: u64,
     /// Bytes of a log up to which a start rebuilds a lost index before the shard opens. Beyond it the shard opens at once, and refuses requests
     /// until that is done.
     pub rebuilt_first_bytes: u64,
@@ -49,6 +49,8 @@ pub struct ShardOptions {
     pub queued_operations: usize,
     /// Entries of one index job.
     pub index_batch: usize,
+    /// Keys that were written once, from which on they are fed without waiting for a sweep.
+    pub fed_early: usize,
     /// Log bytes after which a checkpoint is due.
     pub checkpoint_bytes: u64,
     /// Longest time between checkpoints while anything is written, in milliseconds.
@@ -85,7 +87,7 @@ impl Default for ShardOptions {
             reserve_segments: limits::RESERVE_SEGMENTS,
             spent_entries: limits::SPENT_ENTRIES,
             table_bytes: limits::TABLE_BYTES,
-            index_bytes: u64::MAX,
+            index_limit_bytes: u64::MAX,
             rebuilt_first_bytes: limits::REBUILT_FIRST_BYTES,
             pending_bytes: limits::PENDING_BYTES,
             paced_entries: limits::PACED_ENTRIES,
@@ -96,6 +98,7 @@ impl Default for ShardOptions {
             leaf_key: LeafKey::new([0; 32]),
             queued_operations: limits::QUEUED_OPERATIONS,
             index_batch: limits::INDEX_BATCH,
+            fed_early: limits::FED_EARLY,
             checkpoint_bytes: limits::CHECKPOINT_BYTES,
             checkpoint_ms: limits::CHECKPOINT_MS,
             spread_ms: limits::SPREAD_MS,

@@ -4,16 +4,19 @@
 //! through [`Shard::poll_event`] and [`Shard::poll_job`].
 //!
 //! - `write.rs`: the way of a write, from admission to its sync.
-//! - `table.rs`: the newest records, and reads of those that it lacks.
-//! - `feed.rs`: what the index is told, and checkpoints.
+//! - `table.rs`: the newest records. `loads.rs`: reads of those that it lacks. `lists.rs`: reads of many.
+//! - `backlog.rs`: what the index lacks. `feed.rs`: what it is told, and checkpoints.
 //! - `space.rs`: segments, spare files and compaction.
 //! - `hints.rs`, `trees.rs`, `tombstones.rs`: lists and sums that are derived from the records.
 //! - `scrub.rs`, `damage.rs`: finding damage, and mending it.
 
+mod backlog;
 mod damage;
 mod feed;
 mod hints;
 mod inspect;
+mod lists;
+mod loads;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod table;
@@ -28,22 +31,25 @@ use kvorum_protocol::{Run, Space as KeySpace};
 use crate::clock::Now;
 use crate::event::{PoisonReason, ReadError, StoreEvent, StoreRefusal};
 use crate::index::EntrySum;
-use crate::job::{Done, Finished, HintedKey, Job, ReadJob};
+use crate::job::{Done, Finished, HintedKey, Job, LoadAtOnce};
 use crate::log::record_bytes;
 use crate::options::ShardOptions;
 use crate::random::Stream;
 use crate::request::{StoreRequest, Token};
+use backlog::Backlog;
 pub use damage::RebuildProgress;
 use damage::{Doubts, Ending, Rebuilding};
-use feed::{Backlog, Checkpointing, Feed};
+use feed::{Checkpointing, Feed};
 use hints::Hints;
 pub use hints::{HintStats, TargetHints};
 pub use inspect::{Inspected, Inspection};
+use lists::Listing;
+use loads::Loads;
 use scrub::Scrub;
 pub use scrub::{ScrubPhase, ScrubProgress};
 pub use space::CompactionProgress;
 use space::{Compaction, Segments, Space};
-use table::{Listing, Loads, Operation, Seeded, Slot, Table};
+use table::{Seeded, Slot, Table};
 use tombstones::Tombstones;
 use trees::Trees;
 use write::Commits;
@@ -200,6 +206,10 @@ impl Shard {
 
     /// Takes a request. Its answers come out of [`Shard::poll_event`]. After `Poisoned` or `Closed` it is ignored.
     pub fn submit(&mut self, now: Now, request: StoreRequest) {
+        self.submit_with(now, request, &|_, _| None);
+    }
+
+    pub(crate) fn submit_with(&mut self, now: Now, request: StoreRequest, load: LoadAtOnce<'_>) {
         self.now = now;
         if matches!(self.life, Life::Closed | Life::Poisoned) {
             return;
@@ -216,14 +226,12 @@ impl Shard {
             (&request, self.options.planted)
             && self.table.find(key).is_some_and(|slot| self.table.entry(slot).feeds_index())
         {
-            return self.loads.queue(key.clone(), Operation::Serve(request));
+            return self.loads.queue(key.clone(), loads::Operation::Serve(request));
         }
-        match request.key().cloned() {
+        match request.key().map(|key| self.table.find(key)) {
             None => self.serve(None, request),
-            Some(key) => match self.table.find(&key) {
-                Some(slot) => self.serve(Some(slot), request),
-                None => self.loads.queue(key, Operation::Serve(request)),
-            },
+            Some(Some(slot)) => self.serve(Some(slot), request),
+            Some(None) => self.serve_cold(request, load),
         }
     }
 
@@ -355,13 +363,6 @@ impl Shard {
             .or_else(|| self.compact_job().map(Job::Compact))
     }
 
-    /// The next job that loads keys, ahead of its turn in [`Shard::poll_job`]. Writes whose keys [are found at once](crate::Reader::run_at_once)
-    /// then come in time for the next batch.
-    pub fn poll_load(&mut self) -> Option<ReadJob> {
-        let is_over = matches!(self.life, Life::Closed | Life::Poisoned);
-        if is_over || self.readers_are_busy() { None } else { self.load_job() }
-    }
-
     /// When [`Shard::tick`] wants to be called next, in monotonic nanoseconds.
     pub fn next_deadline(&self) -> Option<u64> {
         if matches!(self.life, Life::Closed | Life::Poisoned) {
@@ -429,11 +430,16 @@ impl Shard {
         self.advance_checkpoint();
         self.advance_questions();
         self.advance_scrub();
-        self.table.shrink(self.compaction.pinned_from.unwrap_or(u64::MAX));
+        self.table.shrink(self.pinned_from());
         if self.life == Life::Closing && self.is_quiet() && self.checkpoint.clean {
             self.life = Life::Closed;
             self.events.push_back(StoreEvent::Closed);
         }
+    }
+
+    /// The index job from which on what was fed stays in the table, for compaction.
+    fn pinned_from(&self) -> u64 {
+        self.compaction.pinned_from.unwrap_or(u64::MAX)
     }
 
     /// Whether no request waits for a disk.
@@ -593,7 +599,7 @@ impl Shard {
             live_bytes: self.segments.iter().map(|segment| segment.live).sum(),
             index_backlog: backlog,
             index_bytes: self.index_bytes(),
-            index_limit_bytes: self.options.index_bytes,
+            index_limit_bytes: self.options.index_limit_bytes,
             indexed: self.feed.fed,
             record_credits: self
                 .options

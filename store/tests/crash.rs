@@ -9,8 +9,8 @@ mod support;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Recording, SimFiles};
 use kvorum_store::{ShardOptions, ShardStats};
-use support::Store;
 use support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
+use support::{Store, small_for};
 
 /// A recorded workload.
 struct Recorded {
@@ -23,7 +23,7 @@ struct Recorded {
 
 fn record(seed: u64, mix: Mix) -> Recorded {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let options = ShardOptions::small();
+    let options = small_for(seed);
     let recording = files.start_recording();
     let mut store = Store::open(&files, &disk, options.clone(), seed).unwrap();
     let mut history = History::new();

@@ -45,7 +45,7 @@ fn a_write_that_comes_while_a_digest_is_looked_up_keeps_its_place_in_the_order()
     let mut store = open(&files, &disk, 2);
     let (old, _) = store.digest("k1");
     let before = store.submit(|token| StoreRequest::Digest { token, key: key("k1") });
-    let job = kvorum_store::Job::Read(store.opened.shard.poll_load().unwrap());
+    let job = store.poll_job().unwrap();
     let write = store.put("k1", "new");
     let after = store.submit(|token| StoreRequest::Digest { token, key: key("k1") });
     store.run(job);
@@ -88,7 +88,7 @@ fn rot_that_was_found_is_told_and_so_is_the_doubt_after_it_also_after_a_restart(
 #[test]
 fn without_memory_clients_get_no_new_keys_and_everything_else_goes_on() {
     let (files, disk) = closed();
-    let options = ShardOptions { index_bytes: 6 * KEY_BYTES, ..ShardOptions::small() };
+    let options = ShardOptions { index_limit_bytes: 6 * KEY_BYTES, ..ShardOptions::small() };
     let mut store = Store::open(&files, &disk, options, 2).unwrap();
     let set = store.get_set("k0").unwrap();
     let tokens = ["sixth", "seventh"].map(|name| store.put(name, "value"));

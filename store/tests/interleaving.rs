@@ -11,7 +11,7 @@ use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{DamageNotice, Done, Job, ShardOptions, StoreRequest, Token};
 use support::history::Rng;
-use support::{Store, key, texts};
+use support::{Store, key, small_for, texts};
 
 /// A store whose jobs and results are delayed at random.
 struct Scattered {
@@ -142,10 +142,12 @@ fn no_interleaving_of_the_workers_brings_an_overwritten_record_back() {
     let mut moved = 0;
     for seed in 1..=25 {
         let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-        let options = ShardOptions { table_bytes: 1, ..ShardOptions::small() };
+        let options =
+            ShardOptions { table_bytes: [1, 3_000][seed as usize / 2 % 2], ..small_for(seed) };
         let store = Store::open(&files, &disk, options.clone(), seed).unwrap();
         let mut scattered = Scattered::new(store, seed);
         for round in 0..3_000 {
+            scattered.store.at_once = round % 3 == 0;
             scattered.step(round);
         }
         scattered.end();
@@ -171,11 +173,13 @@ fn an_index_that_fails_while_everybody_works_is_rebuilt_and_nothing_is_lost() {
     let mut rebuilds = 0;
     for seed in 1..=25 {
         let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-        let options = ShardOptions { table_bytes: 1, ..ShardOptions::small() };
+        let options =
+            ShardOptions { table_bytes: [1, 3_000][seed as usize / 2 % 2], ..small_for(seed) };
         let store = Store::open(&files, &disk, options, seed).unwrap();
         let mut scattered = Scattered::new(store, seed);
         scattered.failing = Some((disk, 20));
         for round in 0..3_000 {
+            scattered.store.at_once = round % 3 == 0;
             scattered.step(round);
         }
         scattered.end();

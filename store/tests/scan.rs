@@ -62,7 +62,7 @@ fn name(rng: &mut Rng) -> String {
 fn a_listing_agrees_with_a_sorted_map_at_any_moment() {
     for seed in 1..=4 {
         let (files, disk, mut rng) = (SimFiles::new(), MemoryDisk::new(), Rng(seed));
-        let mut store = Store::open(&files, &disk, ShardOptions::small(), seed).unwrap();
+        let mut store = Store::open(&files, &disk, support::small_for(seed), seed).unwrap();
         let mut model: BTreeMap<String, u16> = BTreeMap::new();
         let mut refused = 0;
         for round in 0..250_u128 {

@@ -35,7 +35,7 @@ fn fill(store: &mut Store) {
 #[test]
 fn bug_13_and_55_kept_trees_are_those_of_the_records_through_any_history_and_crash() {
     for seed in 1..=120 {
-        live_and_die(&ShardOptions::small(), seed).unwrap_or_else(|what| panic!("{what}"));
+        live_and_die(&support::small_for(seed), seed).unwrap_or_else(|what| panic!("{what}"));
     }
 }
 

@@ -6,6 +6,7 @@ use crate::dev::{Dev, directory};
 use crate::until::until;
 
 const REFUSED: i32 = 5;
+const IN_PART: i32 = 6;
 const DEGRADED: i32 = 10;
 
 /// Neighbours differ within their first bytes, so the index holds nearly all 2 KiB of each.
@@ -16,12 +17,11 @@ fn key(number: usize) -> String {
 #[test]
 fn a_node_without_memory_for_its_index_refuses_new_keys_and_serves_those_that_it_has() {
     let home = directory();
-    // Filled first and limited then, the index is far beyond its limit however soon it takes keys in.
     let dev = Dev::start(home.path(), 1);
     let (name, table) = (dev.node_names().remove(0), home.path().join("table.csv"));
-    let rows: Vec<String> = (0..1_000).map(|number| format!("{};old\n", key(number))).collect();
-    fs::write(&table, format!("key;value\n{}", rows.concat())).expect("written");
-    dev.kv(&["import", table.to_str().expect("UTF-8")]).expect(0);
+    for number in [1, 2] {
+        dev.kv(&["put", &key(number), "old"]).expect(0);
+    }
     dev.stop();
     let settings = home.path().join("cluster").join(&name).join("kvorum.toml");
     let text = fs::read_to_string(&settings).expect("readable");
@@ -29,6 +29,9 @@ fn a_node_without_memory_for_its_index_refuses_new_keys_and_serves_those_that_it
     fs::write(&settings, text.replace("# index_mib = 0", "index_mib = 1")).expect("written");
 
     let dev = Dev::reopen(home.path(), None);
+    let rows: Vec<String> = (3..1_000).map(|number| format!("{};old\n", key(number))).collect();
+    fs::write(&table, format!("key;value\n{}", rows.concat())).expect("written");
+    dev.kv(&["import", table.to_str().expect("UTF-8")]).expect(IN_PART);
     let figures = until("the memory is full", || {
         let node = dev.kv(&["status", "--json"]).json()["nodes"][0].clone();
         let is_full = node["troubles"].as_array()?.iter().any(|one| one["kind"] == "memory_full");
@@ -36,6 +39,7 @@ fn a_node_without_memory_for_its_index_refuses_new_keys_and_serves_those_that_it
     });
     assert_eq!(figures["index_limit_bytes"], 1 << 20);
     assert!(figures["index_bytes"].as_u64() >= Some(1 << 20), "{figures}");
+    assert!(figures["keys"].as_u64() <= Some(512), "no more than fit: {figures}");
     let status = dev.kv(&["status"]).expect(DEGRADED).text();
     for said in ["MEMORY FULL", &format!("index memory: {name} "), " of 1.0 MiB"] {
         assert!(status.contains(said), "{status}");

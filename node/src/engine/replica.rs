@@ -33,7 +33,6 @@ enum Reply {
         credit: u32,
     },
     Fetched {
-        digest_only: bool,
         hinted: bool,
     },
     Scanned {
@@ -49,9 +48,7 @@ impl Reply {
                 Reply::Held { targets: u8::try_from(held.targets.len()).unwrap_or(u8::MAX) }
             }
             PeerMessage::Deliver { .. } => Reply::Delivered { credit },
-            PeerMessage::Fetch { key, digest_only, .. } => {
-                Reply::Fetched { digest_only: *digest_only, hinted: key.space == Space::Hinted }
-            }
+            PeerMessage::Fetch { key, .. } => Reply::Fetched { hinted: key.space == Space::Hinted },
             PeerMessage::Scan { scan, .. } => Reply::Scanned { scan: *scan },
             _ => unreachable!("nothing else is asked of a replica"),
         }
@@ -337,17 +334,8 @@ impl Machine for Replica {
                 turn.hinted(&self.targets);
                 reply.written(ReplicateOutcome::Durable)
             }
-            (
-                Reply::Fetched { digest_only, hinted },
-                StoreEvent::Read { result, refilling, synced, .. },
-            ) => {
+            (Reply::Fetched { hinted }, StoreEvent::Read { result, refilling, synced, .. }) => {
                 let Some(outcome) = self.gather(turn, result) else { return Progress::Waiting };
-                let outcome = match outcome {
-                    FetchOutcome::Held { set } if digest_only => {
-                        FetchOutcome::Digest { digest: set.digest() }
-                    }
-                    outcome => outcome,
-                };
                 let handovers = if hinted { turn.peers.own_handovers() } else { 0 };
                 PeerMessage::Fetched { outcome, refilling, handovers, synced }
             }

@@ -6,14 +6,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use kvorum_store::{
-    CommitJob, Committer, CompactJob, Compactor, Done, Files, Index, IndexJob, Indexer, Job,
-    ReadJob, Reader,
+    CommitJob, Committer, CompactJob, Compactor, Done, Files, Index, IndexJob, Indexer, Job, Now,
+    ReadJob, Reader, Shard, StoreRequest,
 };
 use tokio::sync::mpsc;
 
@@ -28,6 +27,8 @@ pub(crate) enum WorkerReport<D = Done> {
     Died(&'static str),
 }
 
+type Submit = dyn Fn(&mut Shard, Now, StoreRequest);
+
 /// Queues to the threads.
 pub(crate) struct Workers {
     commit: Lane<CommitJob>,
@@ -36,7 +37,7 @@ pub(crate) struct Workers {
     readers: Vec<Lane<ReadJob>>,
     next_reader: usize,
     /// A reader for the driver's own thread.
-    at_once: Box<dyn Fn(ReadJob) -> ControlFlow<Done, ReadJob>>,
+    at_once: Box<Submit>,
     threads: Vec<JoinHandle<()>>,
     watchdog: Watchdog,
 }
@@ -79,13 +80,15 @@ impl Workers {
         let using = [&index.pulse, &compact.pulse].into_iter();
         let using = using.chain(readers.iter().map(|reader| &reader.pulse)).cloned().collect();
         let watchdog = Watchdog::start(using, remove_index)?;
-        let at_once = Box::new(move |job| reader.run_at_once(job));
+        let at_once = Box::new(move |shard: &mut Shard, now, request| {
+            reader.submit_at_once(shard, now, request)
+        });
         Ok(Workers { commit, index, compact, readers, next_reader: 0, at_once, threads, watchdog })
     }
 
-    /// Does a job here if memory has all that it needs, or else hands the rest of it to a reader.
-    pub(crate) fn load(&mut self, job: ReadJob) -> Option<Done> {
-        (self.at_once)(job).map_continue(|rest| self.hand_out(Job::Read(rest))).break_value()
+    /// Gives the shard a request, and its key with it if memory has that.
+    pub(crate) fn submit(&self, shard: &mut Shard, now: Now, request: StoreRequest) {
+        (self.at_once)(shard, now, request);
     }
 
     /// Hands a job to its worker.

@@ -564,8 +564,12 @@ impl World {
             Effect::Store(request) => {
                 self.note_request(number, &request);
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-                if let Some(life) = self.life(number) {
-                    life.shard.submit(life.time(now), request);
+                let is_at_once = self.plan.buggify % 2 == 1;
+                let Some(life) = self.life(number) else { return };
+                let now = life.time(now);
+                match is_at_once {
+                    true => life.reader.submit_at_once(&mut life.shard, now, request),
+                    false => life.shard.submit(now, request),
                 }
             }
             Effect::Keep(kept) => self.begin_keeping(number, kept),
@@ -790,6 +794,7 @@ fn shard_options(plan: &Plan) -> ShardOptions {
         // About what a sync of the simulated disk takes, so that some batches wait and some do not.
         options.paced_entries = 2;
         options.pace_ns = 1_000_000;
+        options.fed_early = 2;
     }
     #[cfg(feature = "planted")]
     {

@@ -357,7 +357,13 @@ impl<F: Files> Committer<F> {
             let header = SegmentHeader { kind, shard, id, store_id, first_batch };
             handle.file.write_at(0, &header.encode())?;
         }
-        handle.file.write_at(u64::from(extent.end), buffer)?;
+        // Zeros up to the end of a block, or the batch would wait until that was read from the disk.
+        let length = buffer.len();
+        let end = (extent.end + length as u32).next_multiple_of(handle.file.block_bytes());
+        buffer.resize(length.max((end.min(extent.size) - extent.end) as usize), 0);
+        let result = handle.file.write_at(u64::from(extent.end), buffer);
+        buffer.truncate(length);
+        result?;
         handle.file.sync_data()?;
         written.syncs += 1;
         Ok(())

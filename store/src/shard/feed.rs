@@ -1,8 +1,5 @@
 //! The indexer's work: feeding the index, and checkpoints.
 //!
-//! **The backlog** holds the keys whose newest version the index does not name. They are grouped by *region* (space, class and
-//! partition), without order within one: a key joins on the path of every write, and sorting is left to the indexer.
-//!
 //! **The feed** is late, in key order, and of synced versions only. The manifest lists what the index lacks, so a record may wait as
 //! long as there is room. A key that is overwritten meanwhile is fed once, and the more keys are fed together, the nearer they
 //! lie in the index and the less each costs. So nothing is fed until the backlog is half full, or the table exceeds its budget.
@@ -10,21 +7,21 @@
 //! the backlog in small portions spread over some seconds. An idle shard feeds everything. After a checkpoint, a busy one feeds
 //! removal markers, for which segments may wait, and records that were not written for long.
 //!
+//! **Newcomers** do not wait: keys that were written once since they came into the table. Where there are more keys than the table holds, most
+//! are not written again soon, and they cost least while their records are still in the processor's cache.
+//!
 //! **A checkpoint** says of everything synced where a start finds it: in the index, or at a place in the log that the manifest lists.
 //! The index is flushed, which is proven by reading its sentinel back, and only then the manifest is written that relies on it.
 //! A checkpoint also frees emptied segments. The index may still name frames in them, of keys that were written again and wait in
 //! the backlog, which is looked up first. But a removal marker whose covered records were all in such a segment goes with
 //! it, so the index must have been told of the marker before: else the key's old entry would show again.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::{BTreeSet, VecDeque};
 
-use kvorum_protocol::{RecordKey, Space};
-use kvorum_ring::{ClassId, PartitionId};
-
+use super::backlog::Region;
 use super::damage::Rebuilding;
 use super::space::State;
-use super::table::{Body, Entry, Placed, Slot, Synced, Table};
+use super::table::{Body, Entry, Placed, Slot, Synced};
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};
 use crate::event::PoisonReason;
@@ -33,136 +30,7 @@ use crate::job::{CheckpointError, IndexChange, IndexJob, Indexed, Indexing, NewE
 use crate::limits;
 use crate::log::{Location, SegmentId};
 use crate::manifest::{Manifest, StoreId};
-
-/// Space, class and partition of a key, as a number in index order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Region(u64);
-
-impl Region {
-    pub(crate) fn new(space: Space, class: ClassId, partition: PartitionId) -> Region {
-        let space = match space {
-            Space::Owned => 0,
-            Space::Hinted => 1 << 40,
-        };
-        Region(space | u64::from(class.0) << 32 | u64::from(partition.0))
-    }
-
-    pub(crate) fn of(key: &RecordKey) -> Region {
-        Region::new(key.space, key.class, key.partition)
-    }
-}
-
-/// Keys whose newest version the index does not name, and the position of the sweep over them. An entry knows its position in its
-/// region, so it can be removed at once.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Backlog {
-    regions: BTreeMap<Region, Vec<Slot>>,
-    len: usize,
-    /// Those of them that the index does not know.
-    unknown: usize,
-    /// The region in which the sweep is; `None` at its beginning.
-    cursor: Option<Region>,
-    /// Keys of that region that the sweep has yet to look at.
-    rest: Vec<Slot>,
-}
-
-impl Backlog {
-    /// Keys in the backlog.
-    pub(crate) fn len(&self) -> usize {
-        self.len
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// Keys in the backlog that the index does not know.
-    pub(crate) fn unknown(&self) -> usize {
-        self.unknown
-    }
-
-    /// Adds a key, unless it is there already.
-    pub(crate) fn note(&mut self, table: &mut Table, slot: Slot) {
-        let entry = table.entry_mut(slot);
-        if entry.noted.is_some() {
-            return;
-        }
-        let region = self.regions.entry(Region::of(&entry.key)).or_default();
-        entry.noted = Some(region.len() as u32);
-        region.push(slot);
-        self.len += 1;
-        self.unknown += usize::from(entry.indexed.is_none());
-    }
-
-    /// Removes a key whose newest version the index names, or that is forgotten.
-    pub(crate) fn settle(&mut self, table: &mut Table, slot: Slot) {
-        let entry = table.entry_mut(slot);
-        let (region, place) = (Region::of(&entry.key), entry.noted.take());
-        let is_unknown = entry.indexed.is_none();
-        if let (Some(place), Some(slots)) = (place, self.regions.get_mut(&region)) {
-            slots.swap_remove(place as usize);
-            if let Some(moved) = slots.get(place as usize) {
-                table.entry_mut(*moved).noted = Some(place);
-            }
-            if slots.is_empty() {
-                self.regions.remove(&region);
-            }
-            self.len -= 1;
-            self.unknown -= usize::from(is_unknown);
-        }
-    }
-
-    /// The index was fed a key of the backlog. It may have forgotten the key although that was written again meanwhile.
-    pub(crate) fn fed(&mut self, knew: bool, knows: bool) {
-        match (knew, knows) {
-            (false, true) => self.unknown -= 1,
-            (true, false) => self.unknown += 1,
-            (false, false) | (true, true) => {}
-        }
-    }
-
-    /// Moves the sweep to the first key.
-    pub(crate) fn restart(&mut self) {
-        self.cursor = None;
-        self.rest.clear();
-    }
-
-    /// The next key of the sweep. `None` at the end, after which it begins again.
-    pub(crate) fn next(&mut self) -> Option<Slot> {
-        loop {
-            if let Some(slot) = self.rest.pop() {
-                return Some(slot);
-            }
-            let from = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some((region, slots)) = self.regions.range((from, Bound::Unbounded)).next() else {
-                self.restart();
-                return None;
-            };
-            self.rest.extend_from_slice(slots);
-            self.cursor = Some(*region);
-        }
-    }
-
-    /// All keys, region by region.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.regions.values().flatten().copied()
-    }
-
-    /// One key of each region.
-    pub(crate) fn region_heads(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.regions.values().filter_map(|slots| slots.first().copied())
-    }
-
-    /// The keys of a region, in no order.
-    pub(crate) fn region(&self, region: Region) -> &[Slot] {
-        self.regions.get(&region).map_or(&[], Vec::as_slice)
-    }
-
-    /// Removes all keys: the index names everything.
-    pub(crate) fn clear(&mut self) {
-        *self = Backlog::default();
-    }
-}
+use crate::options::ShardOptions;
 
 /// A pass over the backlog.
 #[derive(Clone, Copy, Debug)]
@@ -196,6 +64,8 @@ impl Sweep {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feed {
     sweep: Option<Sweep>,
+    /// The slots of newcomers, oldest first. A sweep may have fed them, and other keys may have them by now.
+    newcomers: VecDeque<Slot>,
     /// The highest synced sequence when the feed was last at the first key.
     began_at: u64,
     /// The index was fed every removal marker up to this sequence.
@@ -217,6 +87,13 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
+    /// A key's first write is synced. If too many such wait, it is left to a sweep.
+    pub(super) fn note_newcomer(&mut self, slot: Slot, options: &ShardOptions) {
+        if self.newcomers.len() < options.unindexed_records / 2 {
+            self.newcomers.push_back(slot);
+        }
+    }
+
     /// Whether the index had no space when it was last fed.
     pub(super) fn is_full(&self) -> bool {
         self.full_until.is_some()
@@ -250,6 +127,7 @@ impl Shard {
                 .or_else(|| if self.counts_next() { self.count_job() } else { None })
                 .or_else(|| self.feed_job())
                 .or_else(|| self.checkpoint_job())
+                .or_else(|| self.newcomers_job())
                 .or_else(|| self.count_job())
                 .or_else(|| self.scrub_index_job())?,
         };
@@ -311,6 +189,27 @@ impl Shard {
             rounds -= u32::from(is_end);
         }
         None
+    }
+
+    fn newcomers_job(&mut self) -> Option<Indexing> {
+        let Feed { newcomers, in_flight, changes, .. } = &mut self.feed;
+        if newcomers.len() < self.options.fed_early {
+            return None;
+        }
+        let oldest = newcomers.drain(..newcomers.len().min(self.options.index_batch));
+        let waiting = oldest.filter_map(|slot| {
+            let entry = self.table.get_mut(slot)?;
+            (entry.noted.is_some() && entry.feeds_index()).then(|| (Region::of(&entry.key), slot))
+        });
+        let mut waiting: Vec<(Region, Slot)> = waiting.collect();
+        waiting.sort_unstable();
+        waiting.dedup();
+        for (_, slot) in waiting {
+            let (change, sent) = change_of(self.table.entry(slot));
+            in_flight.push((slot, sent));
+            changes.push(change);
+        }
+        (!changes.is_empty()).then(|| Indexing::Apply { changes: std::mem::take(changes) })
     }
 
     /// Collects the changes of the next keys of the backlog, in the order of regions. Returns them, and whether the end was
@@ -388,9 +287,9 @@ impl Shard {
         self.feed.fed += digests.len() as u64;
         for ((slot, sent), digest) in fed.drain(..).zip(digests) {
             let entry = self.table.entry_mut(slot);
-            self.unindexed.fed(entry.indexed.is_some(), sent.is_some());
+            self.unindexed.fed(&entry.key, entry.indexed.is_some(), sent.is_some());
             entry.indexed = sent;
-            entry.fed_by = self.feed.jobs;
+            let is_newcomer = std::mem::replace(&mut entry.fed_by, self.feed.jobs) == 0;
             let is_forgotten = matches!(entry.body, Body::Gone) && sent.is_none();
             let forgotten = if is_forgotten { entry.sequence } else { 0 };
             let sequence = sent.map_or(forgotten, |sent| sent.sequence);
@@ -401,6 +300,8 @@ impl Shard {
             }
             if is_forgotten {
                 self.table.remove(slot);
+            } else if is_newcomer {
+                self.table.pass_newcomer(slot, self.pinned_from());
             }
         }
         self.feed.in_flight = fed;

@@ -24,7 +24,8 @@ use bytes::Bytes;
 use kvorum_protocol::{BucketName, EncodedSet, Key, Record, RecordKey, Space};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
-use super::table::{Body, Operation, Slot};
+use super::loads::Operation;
+use super::table::{Body, Slot};
 use super::{Life, Shard};
 use crate::clock::NS_PER_MS;
 use crate::event::{StoreEvent, StoreRefusal};

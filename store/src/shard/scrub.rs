@@ -24,8 +24,9 @@ use std::collections::VecDeque;
 
 use kvorum_protocol::RecordKey;
 
+use super::loads::Operation;
 use super::space::State;
-use super::table::{Body, Operation, Slot};
+use super::table::{Body, Slot};
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};
 use crate::event::{DamageNotice, StoreEvent};

@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvorum_protocol::{Change, RecordKey};
 
-use super::table::{Body, Entry, Operation, Placed, Slot};
+use super::loads::Operation;
+use super::table::{Body, Entry, Placed, Slot};
 use super::write::Move;
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};

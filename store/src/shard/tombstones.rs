@@ -11,8 +11,9 @@ use kvorum_protocol::{Clock, Dot, EncodedSet, Record, RecordKey, Space};
 use kvorum_ring::KeyHash;
 
 use super::Shard;
-use super::feed::Region;
-use super::table::{Listing, Slot};
+use super::backlog::Region;
+use super::lists::Listing;
+use super::table::Slot;
 use crate::event::{ReadError, StoreEvent, StoreRefusal};
 use crate::index::expiry;
 use crate::job::TombstoneOverlay;

@@ -23,7 +23,7 @@ use kvorum_antientropy::{Digest, LeafKey, Tree};
 use kvorum_protocol::{Record, RecordKey, Space};
 use kvorum_ring::{ClassId, PartitionId};
 
-use super::feed::Region;
+use super::backlog::Region;
 use super::table::{Body, Entry, Slot};
 use super::{Life, Shard};
 use crate::event::{DamageNotice, StoreEvent};

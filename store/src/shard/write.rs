@@ -106,12 +106,12 @@ impl Shard {
 
     /// Whether the index takes all the memory that it may.
     pub(super) fn refuses_new_keys(&self) -> bool {
-        self.index_bytes() >= self.options.index_bytes
+        self.index_bytes() >= self.options.index_limit_bytes
     }
 
     /// The memory of the index, with the keys that it is yet to be told of.
     pub(super) fn index_bytes(&self) -> u64 {
-        self.index_bytes + self.unindexed.unknown() as u64 * limits::KEY_BYTES
+        self.index_bytes + self.unindexed.unknown_bytes()
     }
 
     /// Whether a write of so many bytes would exceed what may wait for the disk or the index. A single write is always taken.
@@ -442,11 +442,7 @@ impl Shard {
 
 /// Whether a write of an absent key is a client's first of it. What ends something, and what another node has taken, is not.
 fn makes_key(write: &StoreWrite) -> bool {
-    let StoreWrite::Update { change, .. } = write else { return false };
-    matches!(
-        change,
-        Change::Value { .. } | Change::Stamped(_) | Change::Operation(_) | Change::Begin { .. }
-    )
+    matches!(write, StoreWrite::Update { change, .. } if change.end_dot().is_none() && *change != Change::Delete)
 }
 
 /// The owners that a record is held for with this hint.
@@ -744,6 +740,9 @@ impl Shard {
         if entry.sequence == placed.sequence && matches!(body, Body::Removed { .. }) {
             // Which segments a marker covers is known only now.
             entry.body = body.clone();
+        }
+        if entry.fed_by == 0 && entry.placed() == entry.indexed {
+            self.feed.note_newcomer(slot, &self.options);
         }
         if let Some(before) = entry.synced.replace(Synced { placed, body }) {
             self.segments.release(before.placed.location);

@@ -116,12 +116,12 @@ impl Journal {
     /// What is to be written, all or nothing, before these changes are [played](play) on the pages.
     pub(super) fn record(&mut self, pages: &mut Pages, changes: &Page) -> Vec<Write> {
         let mut writes = Vec::new();
-        let bytes = changes.bytes().len().max(JOURNAL_ENTRY_BYTES_LEAST);
+        let bytes = changes.len().max(JOURNAL_ENTRY_BYTES_LEAST);
         self.owed += (bytes * SAVED_FOR_A_BYTE) as isize;
         while self.owed > 0 {
             let (bound, length, unsaved) = pages.save_below(self.position.bound());
-            let value = |bytes: Vec<u8>| Some(bytes).filter(|bytes| !bytes.is_empty());
-            writes.extend(unsaved.map(|bytes| (key_of(PAGE, &bound), value(bytes))));
+            writes
+                .extend(unsaved.map(|bytes| (key_of(PAGE, &bound), (length > 0).then_some(bytes))));
             self.owed -= length as isize;
             self.position = Position::at(self.position.round + u64::from(bound.is_empty()), &bound);
             if bound.is_empty() {
@@ -134,9 +134,9 @@ impl Journal {
             writes.push((key_of(ENTRY, &self.first.to_be_bytes()), None));
             self.first += 1;
         }
-        let mut value = Vec::with_capacity(changes.bytes().len() + 64);
+        let mut value = Vec::new();
         self.position.write(&mut value);
-        value.extend_from_slice(changes.bytes());
+        changes.write(&mut value);
         let number = self.note_entry().expect("no index has so many batches");
         writes.push((key_of(ENTRY, &number.to_be_bytes()), Some(value)));
         writes

@@ -1,7 +1,9 @@
-//! A page: some dozen keys with their values, ascending, in one run of bytes that is the same in memory and on the disk.
+//! A page: some dozen keys with their values, ascending, in two runs of bytes. A search goes through the keys alone, and so touches little
+//! memory.
 //!
 //! ```text
-//!   item = shared: varint │ length of the rest: varint │ length of the value: u8 │ rest of the key │ value
+//!   on the disk = length of the items: varint │ items │ values
+//!   item        = shared: varint │ length of the rest: varint │ length of the value: u8 │ rest of the key
 //! ```
 //!
 //! `shared` is the length of the longest prefix that a key has in common with the one before it (front coding). Because it is the longest, a
@@ -15,29 +17,32 @@ use crate::log::{put_varint, take_varint};
 
 /// See the module's page.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Page(Vec<u8>);
+pub(super) struct Page {
+    items: Vec<u8>,
+    values: Vec<u8>,
+}
 
 #[derive(Clone, Copy)]
 struct Item<'a> {
     shared: usize,
     rest: &'a [u8],
-    value: &'a [u8],
+    /// Of its value.
+    length: usize,
 }
 
 impl<'a> Item<'a> {
     /// Takes an item off the front; `None` if there is none, or no whole one.
     fn take(bytes: &mut &'a [u8]) -> Option<Item<'a>> {
         let (shared, rest) = (take_varint(bytes)? as usize, take_varint(bytes)? as usize);
-        let value = usize::from(*bytes.split_off_first()?);
-        Some(Item { shared, rest: bytes.split_off(..rest)?, value: bytes.split_off(..value)? })
+        let length = usize::from(*bytes.split_off_first()?);
+        Some(Item { shared, rest: bytes.split_off(..rest)?, length })
     }
 
     fn write(self, out: &mut Vec<u8>) {
         put_varint(out, self.shared as u64);
         put_varint(out, self.rest.len() as u64);
-        out.push(u8::try_from(self.value.len()).expect("an entry has less than a hundred bytes"));
+        out.push(u8::try_from(self.length).expect("an entry has less than a hundred bytes"));
         out.extend_from_slice(self.rest);
-        out.extend_from_slice(self.value);
     }
 }
 
@@ -48,63 +53,102 @@ struct Place<'a> {
     /// That item, and the length of the prefix that the key has in common with it.
     item: Option<(Item<'a>, usize)>,
     is_found: bool,
-    /// The same length for the item before.
+    /// Of the key's value; empty if it has none.
+    value: Range<usize>,
+    /// The length of the prefix that it has in common with the item before.
     shared: usize,
 }
 
 /// The length of the longest common prefix.
-pub(super) fn common(one: &[u8], other: &[u8]) -> usize {
+fn common(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
+}
+
+/// As [`Vec::splice`], with which a vector would double, and never shrink.
+fn replace(bytes: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
+    let (before, after) = (bytes.len(), bytes.len() - old.len() + new.len());
+    if after > bytes.capacity() {
+        bytes.reserve_exact(after.next_multiple_of(PAGE_GROWTH_BYTES) - before);
+    }
+    bytes.resize(before.max(after), 0);
+    if before != after {
+        bytes.copy_within(old.end..before, old.start + new.len());
+    }
+    bytes[old.start..][..new.len()].copy_from_slice(new);
+    bytes.truncate(after);
+    if bytes.capacity() > after + 2 * PAGE_GROWTH_BYTES {
+        bytes.shrink_to_fit();
+    }
 }
 
 impl Page {
     /// The page of these keys, which ascend.
     pub(super) fn of<K: AsRef<[u8]>, V: AsRef<[u8]>>(
-        items: impl IntoIterator<Item = (K, V)>,
+        pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Page {
-        let (mut bytes, mut last) = (Vec::new(), None::<K>);
-        for (key, value) in items {
+        let (mut page, mut last) = (Page::default(), None::<K>);
+        for (key, value) in pairs {
             let shared = last.map_or(0, |last| common(last.as_ref(), key.as_ref()));
-            Item { shared, rest: &key.as_ref()[shared..], value: value.as_ref() }.write(&mut bytes);
+            let (rest, length) = (&key.as_ref()[shared..], value.as_ref().len());
+            Item { shared, rest, length }.write(&mut page.items);
+            page.values.extend_from_slice(value.as_ref());
             last = Some(key);
         }
-        Page(bytes)
+        page
     }
 
-    /// The page that was saved as these bytes; `None` if they are none.
-    pub(super) fn read(bytes: &[u8]) -> Option<Page> {
-        let (mut left, mut key) = (bytes, Vec::new());
+    /// The page that was written as these bytes; `None` if they are none.
+    pub(super) fn read(mut bytes: &[u8]) -> Option<Page> {
+        let length = take_varint(&mut bytes)? as usize;
+        let (items, values) = bytes.split_at_checked(length)?;
+        let (mut left, mut key, mut lengths) = (items, Vec::new(), 0);
         while !left.is_empty() {
-            let Item { shared, rest, .. } = Item::take(&mut left)?;
+            let Item { shared, rest, length } = Item::take(&mut left)?;
             let before = key.get(shared..)?;
             if rest.first() <= before.first() {
                 return None;
             }
             key.truncate(shared);
             key.extend_from_slice(rest);
+            lengths += length;
         }
-        Some(Page(bytes.to_vec()))
+        (lengths == values.len()).then(|| Page { items: items.to_vec(), values: values.to_vec() })
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.0
+    /// Appends its bytes on the disk.
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.reserve(self.len() + 4);
+        put_varint(out, self.items.len() as u64);
+        out.extend_from_slice(&self.items);
+        out.extend_from_slice(&self.values);
+    }
+
+    /// Bytes of its keys and values.
+    pub(super) fn len(&self) -> usize {
+        self.items.len() + self.values.len()
     }
 
     /// Bytes of memory that it has taken.
     pub(super) fn capacity(&self) -> usize {
-        self.0.capacity()
+        self.items.capacity() + self.values.capacity()
     }
 
     fn find(&self, key: &[u8]) -> Place<'_> {
-        let (mut left, mut shared) = (&self.0[..], 0);
+        let (mut left, mut shared, mut at) = (&self.items[..], 0, 0);
         loop {
-            let start = self.0.len() - left.len();
+            let start = self.items.len() - left.len();
             let Some(item) = Item::take(&mut left) else {
-                return Place { bytes: start..start, item: None, is_found: false, shared };
+                return Place {
+                    bytes: start..start,
+                    item: None,
+                    is_found: false,
+                    value: at..at,
+                    shared,
+                };
             };
             let (alike, order) = match item.shared.cmp(&shared) {
                 // It differs from the key where the one before does.
-                Ordering::Greater => continue,
+                Ordering::Greater => (shared, Ordering::Less),
                 Ordering::Less => (item.shared, Ordering::Greater),
                 Ordering::Equal => {
                     let more = common(item.rest, &key[shared..]);
@@ -112,25 +156,27 @@ impl Page {
                 }
             };
             if order.is_ge() {
-                let bytes = start..self.0.len() - left.len();
-                return Place { bytes, item: Some((item, alike)), is_found: order.is_eq(), shared };
+                let bytes = start..self.items.len() - left.len();
+                let is_found = order.is_eq();
+                let value = at..at + if is_found { item.length } else { 0 };
+                return Place { bytes, item: Some((item, alike)), is_found, value, shared };
             }
-            shared = alike;
+            (shared, at) = (alike, at + item.length);
         }
     }
 
     /// The value of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        let place = self.find(key);
-        place.item.filter(|_| place.is_found).map(|(item, _)| item.value)
+        let Place { is_found, value, .. } = self.find(key);
+        is_found.then(|| &self.values[value])
     }
 
     /// Gives a key a value, or removes it if that is empty. `room` is any buffer.
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], room: &mut Vec<u8>) {
-        let Place { mut bytes, item, is_found, shared } = self.find(key);
+        let Place { mut bytes, item, is_found, value: old, shared } = self.find(key);
         room.clear();
         if !value.is_empty() {
-            Item { shared, rest: &key[shared..], value }.write(room);
+            Item { shared, rest: &key[shared..], length: value.len() }.write(room);
         }
         match (item, is_found, value.is_empty()) {
             (_, false, true) => return,
@@ -138,33 +184,17 @@ impl Page {
                 Item { shared: alike, rest: &next.rest[alike - next.shared..], ..next }.write(room);
             }
             (_, true, true) => {
-                let mut left = &self.0[bytes.end..];
+                let mut left = &self.items[bytes.end..];
                 if let Some(next) = Item::take(&mut left).filter(|next| next.shared > shared) {
                     let rest = &[&key[shared..next.shared], next.rest].concat();
                     Item { shared, rest, ..next }.write(room);
-                    bytes.end = self.0.len() - left.len();
+                    bytes.end = self.items.len() - left.len();
                 }
             }
             (_, _, false) => {}
         }
-        self.replace(bytes, room);
-    }
-
-    /// A vector would double, and never shrink.
-    fn replace(&mut self, old: Range<usize>, new: &[u8]) {
-        let (before, after) = (self.0.len(), self.0.len() - old.len() + new.len());
-        if after > self.0.capacity() {
-            self.0.reserve_exact(after.next_multiple_of(PAGE_GROWTH_BYTES) - before);
-        }
-        self.0.resize(before.max(after), 0);
-        if before != after {
-            self.0.copy_within(old.end..before, old.start + new.len());
-        }
-        self.0[old.start..][..new.len()].copy_from_slice(new);
-        self.0.truncate(after);
-        if self.0.capacity() > after + 2 * PAGE_GROWTH_BYTES {
-            self.0.shrink_to_fit();
-        }
+        replace(&mut self.items, bytes, room);
+        replace(&mut self.values, old, value);
     }
 
     /// Visits the keys from `start` on, until the visitor breaks.
@@ -173,39 +203,49 @@ impl Page {
         start: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
+        let Place { bytes, value, .. } = self.find(start);
         // The first of them shares no more with the one before it than with `start`.
-        let (mut left, mut key) = (&self.0[self.find(start).bytes.start..], start.to_vec());
-        while let Some(Item { shared, rest, value }) = Item::take(&mut left) {
+        let (mut left, mut key, mut at) = (&self.items[bytes.start..], start.to_vec(), value.start);
+        while let Some(Item { shared, rest, length }) = Item::take(&mut left) {
             key.truncate(shared);
             key.extend_from_slice(rest);
-            visit(&key, value)?;
+            visit(&key, &self.values[at..at + length])?;
+            at += length;
         }
         ControlFlow::Continue(())
     }
 
     /// Removes the keys from `bound` on. Returns whether there were any.
     pub(super) fn cut(&mut self, bound: &[u8]) -> bool {
-        let behind = self.find(bound).bytes.start..self.0.len();
-        self.replace(behind.clone(), &[]);
-        !behind.is_empty()
+        let Place { bytes, value, .. } = self.find(bound);
+        self.truncate(bytes.start, value.start);
+        !bytes.is_empty()
+    }
+
+    fn truncate(&mut self, items: usize, values: usize) {
+        for (bytes, length) in [(&mut self.items, items), (&mut self.values, values)] {
+            replace(bytes, length..bytes.len(), &[]);
+        }
     }
 
     /// Takes the second half away, unless there is one key alone. Returns it with the shortest key that is above the first half and not
     /// above the second.
     pub(super) fn split(&mut self) -> Option<(Vec<u8>, Page)> {
-        let (mut left, mut key) = (&self.0[..], Vec::new());
+        let (mut left, mut key, mut at) = (&self.items[..], Vec::new(), 0);
         loop {
-            let start = self.0.len() - left.len();
+            let start = self.items.len() - left.len();
             let item = Item::take(&mut left)?;
             key.truncate(item.shared);
             key.extend_from_slice(item.rest);
-            if start > 0 && (start >= self.0.len() / 2 || left.is_empty()) {
-                let mut second = Page::of([(&key, item.value)]);
-                second.replace(second.0.len()..second.0.len(), left);
+            if start > 0 && (start + at >= self.len() / 2 || left.is_empty()) {
+                let mut items = Vec::new();
+                Item { shared: 0, rest: &key, ..item }.write(&mut items);
+                let (items, values) = ([&items, left].concat(), self.values[at..].to_vec());
                 key.truncate(item.shared + 1);
-                self.replace(start..self.0.len(), &[]);
-                return Some((key, second));
+                self.truncate(start, at);
+                return Some((key, Page { items, values }));
             }
+            at += item.length;
         }
     }
 }

@@ -1,23 +1,24 @@
-//! All keys of the index with their values, in memory: [`Page`]s in a tree, each under the lowest key that it may hold, its *bound*.
+//! All keys of the index with their values, in memory: [`Page`]s in order, each under the lowest key that it may hold, its *bound*.
 //!
 //! A page that outgrows its size is split. One that has become empty goes when it is next saved. The first page has the empty bound, and stays.
-
-use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Included, Unbounded};
+//!
+//! A search waits for memory most of its time. So pages are grouped by the first eight bytes of their bounds, which name the partition: the list
+//! of groups is one of numbers, and stays short however many keys there are.
 
 use smallvec::SmallVec;
 
 use super::page::Page;
 use crate::limits::PAGE_BYTES;
 
-/// Most bounds are so short that a search finds them within the nodes of the tree.
+/// Most bounds are so short that a search finds them within their group.
 pub(super) type Bound = SmallVec<[u8; 40]>;
 
-/// Memory that a page takes beside its bytes, about: its part of the tree, and what the allocator keeps.
+/// Memory that a page takes beside its bytes, about: its part of a group, and what the allocator keeps.
 const PAGE_OVERHEAD_BYTES: usize = 160;
 
 #[derive(Debug, Default)]
 struct Kept {
+    bound: Bound,
     page: Page,
     /// It is on the disk as it is here.
     is_saved: bool,
@@ -26,45 +27,99 @@ struct Kept {
 /// See the module's page.
 #[derive(Debug)]
 pub(super) struct Pages {
-    pages: BTreeMap<Bound, Kept>,
-    /// The sum of their capacities.
+    /// Of the groups, ascending.
+    numbers: Vec<u64>,
+    /// None is empty.
+    groups: Vec<Vec<Kept>>,
+    /// The memory of all pages.
     bytes: usize,
     room: Vec<u8>,
+}
+
+/// The number of a key's group. That of a greater key is no lower.
+fn number_of(key: &[u8]) -> u64 {
+    let (mut head, length) = ([0; 8], key.len().min(8));
+    head[..length].copy_from_slice(&key[..length]);
+    u64::from_be_bytes(head)
 }
 
 impl Pages {
     /// No keys.
     pub(super) fn new() -> Pages {
-        Pages { pages: [(Bound::new(), Kept::default())].into(), bytes: 0, room: Vec::new() }
+        let (numbers, groups) = (vec![0], vec![vec![Kept::default()]]);
+        Pages { numbers, groups, bytes: PAGE_OVERHEAD_BYTES, room: Vec::new() }
+    }
+
+    /// The last page whose bound is below a key, or `or_at` it: its group, and its place there.
+    fn last_below(&self, key: &[u8], or_at: bool) -> (usize, usize) {
+        let number = number_of(key);
+        let is_below =
+            |kept: &Kept| if or_at { kept.bound[..] <= *key } else { kept.bound[..] < *key };
+        let group = self.numbers.partition_point(|other| *other <= number) - 1;
+        match self.groups[group].partition_point(is_below) {
+            0 => (group - 1, self.groups[group - 1].len() - 1),
+            below => (group, below - 1),
+        }
+    }
+
+    /// Adds a page behind the one that has held its keys.
+    fn insert(&mut self, kept: Kept) {
+        self.bytes += kept.page.capacity() + PAGE_OVERHEAD_BYTES;
+        let ((group, at), number) = (self.last_below(&kept.bound, true), number_of(&kept.bound));
+        let (group, at) = match self.numbers.binary_search(&number) {
+            Ok(own) => (own, if own == group { at + 1 } else { 0 }),
+            Err(own) => {
+                self.numbers.insert(own, number);
+                self.groups.insert(own, Vec::new());
+                (own, 0)
+            }
+        };
+        let pages = &mut self.groups[group];
+        if pages.len() == pages.capacity() {
+            pages.reserve_exact(pages.len() / 8 + 1);
+        }
+        pages.insert(at, kept);
+    }
+
+    fn remove(&mut self, group: usize, at: usize) {
+        self.bytes -= self.groups[group].remove(at).page.capacity() + PAGE_OVERHEAD_BYTES;
+        if self.groups[group].is_empty() {
+            self.numbers.remove(group);
+            self.groups.remove(group);
+        }
     }
 
     /// Adds a page that was saved, behind all others. The one before it may have been saved before the two were split.
     pub(super) fn push_saved(&mut self, bound: &[u8], page: Page) {
+        let saved = Kept { bound: bound.into(), page, is_saved: true };
+        if bound.is_empty() {
+            return self.change(bound, |first| *first = saved);
+        }
         self.change(bound, |before| before.is_saved &= !before.page.cut(bound));
-        self.bytes += page.capacity();
-        self.pages.insert(bound.into(), Kept { page, is_saved: true });
+        self.insert(saved);
     }
 
     /// Bytes of memory that all of it takes, about.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.bytes + self.pages.len() * PAGE_OVERHEAD_BYTES
+        self.bytes
     }
 
     /// The page that holds a key, if any does.
     pub(super) fn page_of(&self, key: &[u8]) -> &Page {
-        let mut up_to = self.pages.range::<[u8], _>((Unbounded, Included(key)));
-        &up_to.next_back().expect("the first page stays").1.page
+        let (group, at) = self.last_below(key, true);
+        &self.groups[group][at].page
     }
 
     /// The bound of the page behind that one.
     pub(super) fn bound_above(&self, key: &[u8]) -> Option<Bound> {
-        let mut above = self.pages.range::<[u8], _>((Excluded(key), Unbounded));
-        above.next().map(|(bound, _)| bound.clone())
+        let (group, at) = self.last_below(key, true);
+        let above = self.groups[group].get(at + 1).or_else(|| self.groups.get(group + 1)?.first());
+        above.map(|kept| kept.bound.clone())
     }
 
     fn change<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Kept) -> T) -> T {
-        let mut up_to = self.pages.range_mut::<[u8], _>((Unbounded, Included(key)));
-        let (_, kept) = up_to.next_back().expect("the first page stays");
+        let (group, at) = self.last_below(key, true);
+        let kept = &mut self.groups[group][at];
         let before = kept.page.capacity();
         let result = change(kept);
         self.bytes = self.bytes - before + kept.page.capacity();
@@ -77,27 +132,29 @@ impl Pages {
         let second = self.change(key, |kept| {
             kept.page.set(key, value, &mut room);
             kept.is_saved = false;
-            (kept.page.bytes().len() > PAGE_BYTES).then(|| kept.page.split())?
+            (kept.page.len() > PAGE_BYTES).then(|| kept.page.split())?
         });
         self.room = room;
         if let Some((bound, page)) = second {
-            self.bytes += page.capacity();
-            self.pages.insert(bound[..].into(), Kept { page, is_saved: false });
+            self.insert(Kept { bound: bound[..].into(), page, is_saved: false });
         }
     }
 
     /// Takes the last page below a bound, or the last of all, for saved. Returns its bound, its length, and its bytes unless it was saved
     /// already.
     pub(super) fn save_below(&mut self, bound: Option<&[u8]>) -> (Bound, usize, Option<Vec<u8>>) {
-        let mut below =
-            self.pages.range_mut::<[u8], _>((Unbounded, bound.map_or(Unbounded, Excluded)));
-        let (bound, kept) = below.next_back().expect("nobody asks below the first page");
-        let (bound, bytes) = (bound.clone(), kept.page.bytes());
-        let unsaved = (!std::mem::replace(&mut kept.is_saved, true)).then(|| bytes.to_vec());
-        let length = bytes.len();
+        let last = self.groups.len() - 1;
+        let (group, at) = bound
+            .map_or((last, self.groups[last].len() - 1), |bound| self.last_below(bound, false));
+        let Kept { bound, page, is_saved } = &mut self.groups[group][at];
+        let unsaved = (!std::mem::replace(is_saved, true)).then(|| {
+            let mut bytes = Vec::new();
+            page.write(&mut bytes);
+            bytes
+        });
+        let (bound, length) = (bound.clone(), page.len());
         if length == 0 && !bound.is_empty() {
-            self.bytes -= kept.page.capacity();
-            self.pages.remove(&bound);
+            self.remove(group, at);
         }
         (bound, length, unsaved)
     }

@@ -176,7 +176,7 @@ fn entries_and_sentinels_read_back() {
 
 #[test]
 fn an_index_of_an_earlier_version_is_known_as_such_and_not_misread() {
-    for version in [1, 2] {
+    for version in [1, 2, 3] {
         let root = TempDir::new().unwrap();
         let mut opener = SledOpener::new(root.path(), CACHE_BYTES);
         let entry = [&[version, 0, 9, 3, 0x80, 0x20, 0xac, 2, 1, 5][..], &[0; 16]].concat();
@@ -214,6 +214,10 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 fn any_key(stream: &mut Stream) -> Vec<u8> {
     let mut key: Vec<u8> =
         (0..=stream.below(7)).map(|_| [0, 1, 255][stream.below(3) as usize]).collect();
+    if stream.one_in(2) {
+        // So that groups have many pages.
+        key.splice(..0, [stream.below(2) as u8; 7]);
+    }
     if stream.one_in(60) {
         key.resize(2_500, 7);
     }

@@ -9,13 +9,15 @@ use kvorum_protocol::{Key, RecordKey, Rollup, Upload};
 use kvorum_ring::PartitionId;
 
 use super::contents;
+use crate::clock::Now;
 use crate::event::ReadError;
 use crate::files::{File, Files};
 use crate::index::{EntryState, Index, IndexEntry, IndexError, summary_at};
 use crate::job::{Digested, Done, Finished, Loaded, Need, Overlay, ReadJob, Reading, Undigested};
 use crate::limits;
 use crate::log::{Handle, Handles, Location, Logged, SegmentKind, parse_frame};
-use crate::request::{ScanPage, ScanRange, ScannedKey, Wanted};
+use crate::request::{ScanPage, ScanRange, ScannedKey, StoreRequest, Wanted};
+use crate::shard::Shard;
 
 /// A reader. There may be several; cloning makes another.
 pub struct Reader<F: Files, I: Index> {
@@ -37,7 +39,8 @@ impl<F: Files, I: Index> Reader<F, I> {
     /// Runs one job.
     pub fn run(&self, job: ReadJob) -> Done {
         Done(match job.0 {
-            Reading::Load { number, keys, mut found } => {
+            Reading::Load { number, keys } => {
+                let mut found = Vec::with_capacity(keys.len());
                 for (key, need) in keys {
                     let loaded = self.load(&key, need);
                     found.push((key, loaded));
@@ -75,24 +78,10 @@ impl<F: Files, I: Index> Reader<F, I> {
         })
     }
 
-    /// Runs a job as far as that takes no waiting for a disk or a lock, so that whoever drives the shard can spare it the way to a thread.
-    /// It is done, or what is left of it continues with [`Reader::run`].
-    pub fn run_at_once(&self, job: ReadJob) -> ControlFlow<Done, ReadJob> {
-        let Reading::Load { number, keys: all, mut found } = job.0 else {
-            return ControlFlow::Continue(job);
-        };
-        let mut keys = Vec::new();
-        found.reserve(all.len());
-        for (key, need) in all {
-            match self.load_at_once(&key, need) {
-                Some(loaded) => found.push((key, loaded)),
-                None => keys.push((key, need)),
-            }
-        }
-        match keys.is_empty() {
-            true => ControlFlow::Break(Done(Finished::Loaded { number, found })),
-            false => ControlFlow::Continue(ReadJob(Reading::Load { number, keys, found })),
-        }
+    /// As [`Shard::submit`], on the thread that drives the shard. A key that the table lacks is spared the way to a reader's thread if loading
+    /// it takes no waiting for a disk or a lock.
+    pub fn submit_at_once(&self, shard: &mut Shard, now: Now, request: StoreRequest) {
+        shard.submit_with(now, request, &|key, need| self.load_at_once(key, need));
     }
 
     /// Nothing is concluded here from a read that fails.

@@ -6,7 +6,6 @@ pub(crate) mod history;
 pub(crate) mod trees;
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -77,6 +76,12 @@ pub(crate) struct Store {
     operations: u128,
 }
 
+/// Small options. With every other seed, newcomers do not wait for a sweep.
+pub(crate) fn small_for(seed: u64) -> ShardOptions {
+    let small = ShardOptions::small();
+    if seed % 2 == 1 { ShardOptions { fed_early: 2, ..small } } else { small }
+}
+
 pub(crate) fn bucket() -> BucketName {
     "b".parse().unwrap()
 }
@@ -137,7 +142,11 @@ impl Store {
     /// Submits without running any job.
     pub(crate) fn submit(&mut self, make: impl FnOnce(Token) -> StoreRequest) -> Token {
         let token = self.token();
-        self.opened.shard.submit(self.now, make(token));
+        let Opened { shard, reader, .. } = &mut self.opened;
+        match self.at_once {
+            true => reader.submit_at_once(shard, self.now, make(token)),
+            false => shard.submit(self.now, make(token)),
+        }
         self.collect();
         token
     }
@@ -244,16 +253,7 @@ impl Store {
 
     /// Runs a job without returning its result to the shard.
     pub(crate) fn work(&mut self, job: Job) -> Done {
-        match job {
-            Job::Read(job) if self.at_once => {
-                let reader = &self.opened.reader;
-                match reader.run_at_once(job) {
-                    ControlFlow::Break(done) => done,
-                    ControlFlow::Continue(rest) => reader.run(rest),
-                }
-            }
-            job => self.opened.run(job),
-        }
+        self.opened.run(job)
     }
 
     pub(crate) fn run(&mut self, job: Job) {

@@ -518,11 +518,6 @@ impl Driver {
                 quiet = false;
                 self.carry_engine(now, effect);
             }
-            while let Some(job) = self.parts.shard.poll_load() {
-                if let Some(done) = self.parts.workers.load(job) {
-                    self.parts.shard.complete(self.parts.engine.time(now), done);
-                }
-            }
             while let Some(event) = self.parts.shard.poll_event() {
                 quiet = false;
                 self.carry_store(now, event);
@@ -551,7 +546,10 @@ impl Driver {
             }
             Effect::Judged { number, verdict } => self.parts.bulk.judged(number, verdict),
             Effect::Send { to, frame } => self.send(to, &frame),
-            Effect::Store(request) => self.parts.shard.submit(self.parts.engine.time(now), request),
+            Effect::Store(request) => {
+                let Parts { workers, shard, engine, .. } = &mut self.parts;
+                workers.submit(shard, engine.time(now), request);
+            }
             Effect::Keep(kept) => {
                 self.parts.keeper.save(epoch_file::encode(self.parts.shard.store_id(), &kept));
                 self.keeping = Some(kept);

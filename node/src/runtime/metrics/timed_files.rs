@@ -103,6 +103,10 @@ impl<F: File> File for TimedFile<F> {
         self.file.read_at_once(offset, buffer)
     }
 
+    fn block_bytes(&self) -> u32 {
+        self.file.block_bytes()
+    }
+
     fn sync_data(&self) -> Result<(), FileError> {
         self.times.time(|| self.file.sync_data())
     }

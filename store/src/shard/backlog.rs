@@ -1,0 +1,158 @@
+//! The backlog: the keys whose newest version the index does not name.
+//!
+//! They are grouped by *region* (space, class and partition), without order within one: a key joins on the path of every write, and sorting is
+//! left to the indexer.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use kvorum_protocol::{RecordKey, Space};
+use kvorum_ring::{ClassId, PartitionId};
+
+use super::table::{Slot, Table};
+use crate::limits;
+
+/// Space, class and partition of a key, as a number in index order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Region(u64);
+
+impl Region {
+    pub(crate) fn new(space: Space, class: ClassId, partition: PartitionId) -> Region {
+        let space = match space {
+            Space::Owned => 0,
+            Space::Hinted => 1 << 40,
+        };
+        Region(space | u64::from(class.0) << 32 | u64::from(partition.0))
+    }
+
+    pub(crate) fn of(key: &RecordKey) -> Region {
+        Region::new(key.space, key.class, key.partition)
+    }
+}
+
+/// Keys whose newest version the index does not name, and the position of the sweep over them. An entry knows its position in its
+/// region, so it can be removed at once.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Backlog {
+    regions: BTreeMap<Region, Vec<Slot>>,
+    len: usize,
+    /// Those of them that the index does not know.
+    unknown: usize,
+    /// The memory that these will take there, about.
+    unknown_bytes: u64,
+    /// The region in which the sweep is; `None` at its beginning.
+    cursor: Option<Region>,
+    /// Keys of that region that the sweep has yet to look at.
+    rest: Vec<Slot>,
+}
+
+impl Backlog {
+    /// Keys in the backlog.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Keys in the backlog that the index does not know.
+    pub(crate) fn unknown(&self) -> usize {
+        self.unknown
+    }
+
+    /// The memory that these will take there, about.
+    pub(crate) fn unknown_bytes(&self) -> u64 {
+        self.unknown_bytes
+    }
+
+    /// Adds a key, unless it is there already.
+    pub(crate) fn note(&mut self, table: &mut Table, slot: Slot) {
+        let entry = table.entry_mut(slot);
+        if entry.noted.is_some() {
+            return;
+        }
+        let region = self.regions.entry(Region::of(&entry.key)).or_default();
+        entry.noted = Some(region.len() as u32);
+        region.push(slot);
+        self.len += 1;
+        self.fed(&entry.key, true, entry.indexed.is_some());
+    }
+
+    /// Removes a key whose newest version the index names, or that is forgotten.
+    pub(crate) fn settle(&mut self, table: &mut Table, slot: Slot) {
+        let entry = table.entry_mut(slot);
+        let Some(place) = entry.noted.take() else { return };
+        self.fed(&entry.key, entry.indexed.is_some(), true);
+        let region = Region::of(&entry.key);
+        if self.cursor == Some(region) {
+            self.rest.retain(|other| *other != slot);
+        }
+        if let Some(slots) = self.regions.get_mut(&region) {
+            slots.swap_remove(place as usize);
+            if let Some(moved) = slots.get(place as usize) {
+                table.entry_mut(*moved).noted = Some(place);
+            }
+            if slots.is_empty() {
+                self.regions.remove(&region);
+            }
+            self.len -= 1;
+        }
+    }
+
+    /// The index was fed a key of the backlog. It may have forgotten the key although that was written again meanwhile.
+    pub(crate) fn fed(&mut self, key: &RecordKey, knew: bool, knows: bool) {
+        let bytes = limits::KEY_BYTES.max(key.key.as_bytes().len() as u64);
+        match (knew, knows) {
+            (false, true) => {
+                (self.unknown, self.unknown_bytes) = (self.unknown - 1, self.unknown_bytes - bytes)
+            }
+            (true, false) => {
+                (self.unknown, self.unknown_bytes) = (self.unknown + 1, self.unknown_bytes + bytes)
+            }
+            (false, false) | (true, true) => {}
+        }
+    }
+
+    /// Moves the sweep to the first key.
+    pub(crate) fn restart(&mut self) {
+        self.cursor = None;
+        self.rest.clear();
+    }
+
+    /// The next key of the sweep. `None` at the end, after which it begins again.
+    pub(crate) fn next(&mut self) -> Option<Slot> {
+        loop {
+            if let Some(slot) = self.rest.pop() {
+                return Some(slot);
+            }
+            let from = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
+            let Some((region, slots)) = self.regions.range((from, Bound::Unbounded)).next() else {
+                self.restart();
+                return None;
+            };
+            self.rest.extend_from_slice(slots);
+            self.cursor = Some(*region);
+        }
+    }
+
+    /// All keys, region by region.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + '_ {
+        self.regions.values().flatten().copied()
+    }
+
+    /// One key of each region.
+    pub(crate) fn region_heads(&self) -> impl Iterator<Item = Slot> + '_ {
+        self.regions.values().filter_map(|slots| slots.first().copied())
+    }
+
+    /// The keys of a region, in no order.
+    pub(crate) fn region(&self, region: Region) -> &[Slot] {
+        self.regions.get(&region).map_or(&[], Vec::as_slice)
+    }
+
+    /// Removes all keys: the index names everything.
+    pub(crate) fn clear(&mut self) {
+        *self = Backlog::default();
+    }
+}

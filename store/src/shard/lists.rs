@@ -1,0 +1,82 @@
+//! What the readers do next, and the lists that wait for them.
+
+use super::Shard;
+use super::backlog::Region;
+use crate::index::summary_at;
+use crate::job::{Overlay, ReadJob, Reading};
+use crate::limits;
+use crate::request::{ContentsRange, RecordsRange, ScanRange, TombstoneRange};
+
+/// A list that waits for a reader.
+#[derive(Clone, Debug)]
+pub(super) enum Listing {
+    Scan(ScanRange),
+    Contents(ContentsRange),
+    Records(RecordsRange),
+    Tombstones(TombstoneRange),
+}
+
+impl Shard {
+    /// The keys of a scan that the index does not know in their newest version.
+    fn overlays(&self, range: &ScanRange) -> Vec<Overlay> {
+        let (mut overlay, wall_ms) = (Vec::new(), self.now.wall_ms);
+        for partition in &range.partitions {
+            let region = Region::new(range.space, range.class, *partition);
+            let entries = self.unindexed.region(region).iter().map(|slot| self.table.entry(*slot));
+            let wanted = entries.filter(|entry| {
+                let (bucket, key) = (&entry.key.bucket, &entry.key.key);
+                let is_after = range.after.as_ref().is_none_or(|after| key > after);
+                is_after && *bucket == range.bucket && key.as_bytes().starts_with(&range.prefix)
+            });
+            overlay.extend(wanted.map(|entry| Overlay {
+                key: entry.key.to_index_bytes().into(),
+                values: entry.body.record().map(|record| summary_at(&record.set, wall_ms)),
+                undigested: entry.body.record().filter(|_| range.digests).cloned(),
+                uploads:
+                    entry.body.record().map_or(Vec::new(), |record| record.set.uploads().collect()),
+            }));
+        }
+        overlay.sort_unstable_by(|left, right| left.key.cmp(&right.key));
+        overlay
+    }
+
+    pub(super) fn readers_are_busy(&self) -> bool {
+        self.loads.jobs.len() + self.scans_out >= limits::READ_JOBS
+    }
+
+    /// The next job for a reader: loads and digests, then lists, then the scrub.
+    pub(super) fn read_job(&mut self) -> Option<ReadJob> {
+        if self.readers_are_busy() {
+            return None;
+        }
+        if let Some(job) = self.loads.job(&self.doubts.keys).or_else(|| self.digest_job()) {
+            return Some(job);
+        }
+        // Lists take long, so only some readers serve them.
+        if self.scans_out >= limits::LIST_JOBS {
+            return self.scrub_job();
+        }
+        let Some((token, listing)) = self.scans.pop_front() else { return self.scrub_job() };
+        self.scans_out += 1;
+        // Overlays are made only now: they may be large, and many lists may wait.
+        Some(ReadJob(match listing {
+            Listing::Scan(range) => {
+                let (overlay, wall_ms) = (self.overlays(&range), self.now.wall_ms);
+                Reading::Scan { token, range, overlay, wall_ms }
+            }
+            Listing::Contents(range) => {
+                let overlay = self.contents_overlays(range.class, range.partition);
+                Reading::Contents { token, range, by: self.options.leaf_key, overlay }
+            }
+            Listing::Records(range) => {
+                let overlay = self.contents_overlays(range.class, range.partition);
+                Reading::Records { token, range, overlay }
+            }
+            Listing::Tombstones(range) => {
+                let overlay = self.tombstone_overlays(&range);
+                let expired_by_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
+                Reading::Tombstones { token, range, overlay, expired_by_ms }
+            }
+        }))
+    }
+}

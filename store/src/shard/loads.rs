@@ -1,0 +1,467 @@
+//! Operations on keys that the table lacks.
+//!
+//! Where memory has all that it takes, a request's key is loaded at once. Otherwise the operations on it wait, in order, until a reader has
+//! fetched the record. A digest is told by the index, and most reads are answered in passing: both leave the table as it is.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use kvorum_protocol::{EncodedSet, RecordKey, Space};
+
+use super::Shard;
+use super::table::{Body, Entry, KeyMap, Placed, Seeded, Slot};
+use crate::event::{DamageNotice, ReadError, StoreEvent, StoreRefusal};
+use crate::index::IndexEntry;
+use crate::job::{LoadAtOnce, Loaded, Missing, Need, ReadJob, Reading};
+use crate::limits;
+use crate::log::{Location, Logged};
+use crate::request::{StoreRequest, Token};
+
+/// What waits for a record that the table lacks.
+#[derive(Clone, Debug)]
+pub(crate) enum Operation {
+    /// Serve an admitted request.
+    Serve(StoreRequest),
+    /// Have the index forget a removal marker that covers nothing any more, if its sequence is still the newest.
+    DropMarker { sequence: u64 },
+    /// Check whether the index lacks an entry, as a scrub found.
+    Confirm(Missing),
+    /// Note that a record is in doubt, as a scrub found.
+    Doubt,
+    /// Write an entry again that a scrub could not read at this place.
+    Mend { location: Location },
+    /// List a hint of which only the key is known.
+    LearnHint,
+    /// Drop a spare hint, or under a planted bug any.
+    DropHint { even_bearing: bool },
+}
+
+impl Operation {
+    /// Bytes that it will add to what waits for the disk, about.
+    fn bytes(&self) -> usize {
+        match self {
+            Operation::Serve(StoreRequest::Write { write, .. }) => write.bytes(),
+            _ => 0,
+        }
+    }
+
+    fn is_hint(&self) -> bool {
+        matches!(self, Operation::Serve(StoreRequest::Write { hint: Some(_), .. }))
+    }
+
+    fn wants_digest(&self) -> bool {
+        matches!(self, Operation::Serve(StoreRequest::Digest { .. }))
+    }
+
+    fn token(&self) -> Option<Token> {
+        match self {
+            Operation::Serve(request) => Some(request.token()),
+            _ => None,
+        }
+    }
+}
+
+/// The operations on a key that is being read.
+#[derive(Clone, Debug)]
+struct Queue {
+    /// The job that reads it; `None` before it is out.
+    job: Option<u64>,
+    operations: VecDeque<Operation>,
+}
+
+/// Keys that are being read.
+#[derive(Clone, Debug)]
+pub(crate) struct Loads {
+    keys: KeyMap<Queue>,
+    /// Keys that no job reads yet, in order.
+    wanted: VecDeque<RecordKey>,
+    /// The number of the next job. A record that a lower one read may be outdated.
+    pub(super) next_job: u64,
+    /// Jobs that are out.
+    pub(super) jobs: BTreeSet<u64>,
+    /// Operations that wait, and the bytes that they will write.
+    pub(super) queued: usize,
+    pub(super) queued_bytes: usize,
+    /// Those of them that write hints.
+    pub(super) hints: usize,
+}
+
+impl Loads {
+    pub(crate) fn new(hasher: Seeded) -> Loads {
+        Loads {
+            keys: KeyMap::with_hasher(hasher),
+            wanted: VecDeque::new(),
+            next_job: 0,
+            jobs: BTreeSet::new(),
+            queued: 0,
+            queued_bytes: 0,
+            hints: 0,
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.keys.is_empty() && self.jobs.is_empty()
+    }
+
+    /// The keys for which a write waits, ascending.
+    pub(super) fn to_be_written(&self) -> Vec<RecordKey> {
+        let writes = |queue: &Queue| {
+            let mut operations = queue.operations.iter();
+            operations.any(|one| matches!(one, Operation::Serve(StoreRequest::Write { .. })))
+        };
+        let waiting = self.keys.iter().filter(|(_, queue)| writes(queue));
+        let mut keys: Vec<RecordKey> = waiting.map(|(key, _)| key.clone()).collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Whether every job below `number` has come back.
+    pub(crate) fn all_back_before(&self, number: u64) -> bool {
+        self.jobs.first().is_none_or(|first| *first >= number)
+    }
+
+    /// A job that reads keys, if any are wanted.
+    pub(super) fn job(&mut self, in_doubt: &BTreeSet<RecordKey>) -> Option<ReadJob> {
+        let number = self.next_job;
+        let mut keys = Vec::new();
+        while keys.len() < limits::LOADS_PER_JOB {
+            let Some(key) = self.wanted.pop_front() else { break };
+            // Compaction may have brought the key in meanwhile.
+            if let Some(waiting) = self.keys.get_mut(&key).filter(|waiting| waiting.job.is_none()) {
+                waiting.job = Some(number);
+                let is_little = waiting.operations.iter().all(Operation::wants_digest);
+                let need = need(is_little, &key, in_doubt);
+                keys.push((key, need));
+            }
+        }
+        if keys.is_empty() {
+            return None;
+        }
+        self.next_job += 1;
+        self.jobs.insert(number);
+        Some(ReadJob(Reading::Load { number, keys }))
+    }
+
+    /// Has an operation wait until its key was read.
+    pub(super) fn queue(&mut self, key: RecordKey, operation: Operation) {
+        self.queued += 1;
+        self.queued_bytes += operation.bytes();
+        self.hints += usize::from(operation.is_hint());
+        match self.keys.get_mut(&key) {
+            Some(waiting) => waiting.operations.push_back(operation),
+            None => {
+                // The key outlives the frame that it came in.
+                let key = key.detached();
+                self.wanted.push_back(key.clone());
+                self.keys.insert(key, Queue { job: None, operations: VecDeque::from([operation]) });
+            }
+        }
+    }
+
+    /// Takes the operations that wait for a key: if this job read it, or without a job in any case.
+    pub(crate) fn take(&mut self, key: &RecordKey, job: Option<u64>) -> VecDeque<Operation> {
+        let mine = self.keys.get(key).is_some_and(|waiting| job.is_none() || waiting.job == job);
+        let operations = match mine {
+            true => self.keys.remove(key).map(|waiting| waiting.operations).unwrap_or_default(),
+            false => VecDeque::new(),
+        };
+        self.queued -= operations.len();
+        self.queued_bytes -= operations.iter().map(Operation::bytes).sum::<usize>();
+        self.hints -= operations.iter().filter(|operation| operation.is_hint()).count();
+        operations
+    }
+}
+
+/// What is to be loaded of a key. One that is `in_doubt` is read even if its digest would do.
+fn need(wants_digest: bool, key: &RecordKey, in_doubt: &BTreeSet<RecordKey>) -> Need {
+    if wants_digest && !in_doubt.contains(key) { Need::Digest } else { Need::Record }
+}
+
+/// Why operations are refused after a failed read.
+enum Unserved {
+    /// The index is damaged.
+    Index,
+    /// The record cannot be read now.
+    Record,
+}
+
+/// An entry whose bytes are damaged.
+fn damaged(key: &RecordKey, entry: &IndexEntry) -> Entry {
+    let placed = Placed { sequence: entry.sequence, location: entry.location };
+    Entry::loaded(key.clone(), Body::Damaged, placed, entry.digest)
+}
+
+impl Shard {
+    /// Does an operation now if the table has the key, else when it was read.
+    pub(super) fn operate(&mut self, key: RecordKey, operation: Operation) {
+        match self.table.find(&key) {
+            Some(slot) => self.perform(Some(slot), &key, operation),
+            None => self.loads.queue(key, operation),
+        }
+    }
+
+    /// Serves a request for a key that the table lacks: now if that can be loaded at once and nothing else waits for it.
+    pub(super) fn serve_cold(&mut self, request: StoreRequest, load: LoadAtOnce<'_>) {
+        let key = request.key().expect("only what has a key is looked up");
+        let is_little = matches!(request, StoreRequest::Digest { .. });
+        let need = need(is_little, key, &self.doubts.keys);
+        let loaded = if self.loads.keys.contains_key(key) { None } else { load(key, need) };
+        let Some(loaded) = loaded else {
+            return self.loads.queue(key.clone(), Operation::Serve(request));
+        };
+        if self.answer_in_passing(&request, &loaded) {
+            return;
+        }
+        // An entry outlives the frame that its key came in.
+        let key = if matches!(loaded, Loaded::Absent) { key.clone() } else { key.detached() };
+        let operation = Operation::Serve(request);
+        match self.take_in(&key, loaded) {
+            Ok(()) => self.perform(self.table.find(&key), &key, operation),
+            Err(unserved) => self.leave_unserved(unserved, [operation].into()),
+        }
+    }
+
+    /// A reader has looked keys up: the operations on them go on, in order.
+    pub(super) fn loaded(&mut self, number: u64, found: Vec<(RecordKey, Loaded)>) {
+        self.loads.jobs.remove(&number);
+        for (key, loaded) in found {
+            let mut operations = self.loads.take(&key, Some(number));
+            while let Some(Operation::Serve(request)) = operations.front()
+                && self.answer_in_passing(request, &loaded)
+            {
+                operations.pop_front();
+            }
+            match loaded {
+                _ if operations.is_empty() => {}
+                Loaded::Digest(_) if self.is_rebuilding() => self.refuse_all(operations),
+                // They have come meanwhile, and want more.
+                Loaded::Digest(_) => {
+                    operations.into_iter().for_each(|more| self.loads.queue(key.clone(), more));
+                }
+                loaded => match self.take_in(&key, loaded) {
+                    Ok(()) => self.perform_all(&key, operations),
+                    Err(unserved) => self.leave_unserved(unserved, operations),
+                },
+            }
+        }
+    }
+
+    /// Answers a request with what was loaded, unless that is to go into the table. Returns whether it did.
+    fn answer_in_passing(&mut self, request: &StoreRequest, loaded: &Loaded) -> bool {
+        let event = match (request, loaded) {
+            (StoreRequest::Digest { token, key }, Loaded::Digest(digest)) => {
+                let (result, refilling) = (Ok(Some(*digest)), self.may_lack_writes(key));
+                StoreEvent::Digest { token: *token, result, synced: true, refilling }
+            }
+            (StoreRequest::Read { token, key }, Loaded::Found { logged, .. }) => {
+                let Logged::Record(record) = &**logged else { return false };
+                if record.in_doubt || key.space != Space::Owned || self.table.keeps_newcomer() {
+                    return false;
+                }
+                let (result, refilling) = (Ok(Some(record.set.clone())), self.may_lack_writes(key));
+                StoreEvent::Read { token: *token, result, synced: true, refilling }
+            }
+            _ => return false,
+        };
+        self.events.push_back(event);
+        true
+    }
+
+    fn leave_unserved(&mut self, unserved: Unserved, operations: VecDeque<Operation>) {
+        match unserved {
+            Unserved::Index => self.refuse_all(operations),
+            Unserved::Record => self.answer_unreadable(operations),
+        }
+    }
+
+    /// Puts what was read into the table. Absent keys and records that may be readable later are not put in.
+    fn take_in(&mut self, key: &RecordKey, loaded: Loaded) -> Result<(), Unserved> {
+        #[cfg(feature = "planted")]
+        if self.options.planted == Some(crate::Planted::DigestStale)
+            && self.table.find(key).is_some()
+        {
+            return Ok(());
+        }
+        let (entry, body) = match loaded {
+            Loaded::Absent if key.space == Space::Hinted && self.holds_hint(key) => {
+                // A listed hint has a record or a marker, so the index has lost it.
+                self.index_is_damaged();
+                return Err(Unserved::Index);
+            }
+            Loaded::Absent => return Ok(()),
+            Loaded::Digest(_) => unreachable!("a digest is not taken in"),
+            Loaded::Found { entry, logged } => match *logged {
+                Logged::Record(record) => {
+                    self.note_read(&record);
+                    (entry, Body::Record(record.into()))
+                }
+                Logged::Removal { covers_through, .. } => {
+                    (entry, Body::Removed { covers_through: Some(covers_through) })
+                }
+            },
+            Loaded::Removed { entry, covers_through } => {
+                (entry, Body::Removed { covers_through: Some(covers_through) })
+            }
+            Loaded::Damaged { entry } | Loaded::Unreadable { entry }
+                if key.space == Space::Hinted && self.gives_up_unreadable() =>
+            {
+                let slot = self.table.insert(damaged(key, &entry));
+                self.remove(None, Some(slot), key);
+                return Ok(());
+            }
+            Loaded::Damaged { entry } if key.space == Space::Hinted => {
+                return self.hint_is_damaged(key, &entry);
+            }
+            Loaded::Damaged { entry } => {
+                self.record_is_damaged(key, entry.location);
+                (entry, Body::Damaged)
+            }
+            Loaded::Unreadable { entry } => {
+                if key.space == Space::Owned || self.set_hint_aside(key) {
+                    let Location { segment, offset, .. } = entry.location;
+                    let notice = DamageNotice::Unreadable { segment, offset };
+                    self.events.push_back(StoreEvent::Damage(notice));
+                }
+                return Err(Unserved::Record);
+            }
+            Loaded::IndexFailed => {
+                self.index_is_damaged();
+                return Err(Unserved::Index);
+            }
+        };
+        if let (Space::Hinted, Body::Record(record)) = (key.space, &body) {
+            self.hint_is_readable(record);
+        }
+        let placed = Placed { sequence: entry.sequence, location: entry.location };
+        self.table.insert(Entry::loaded(key.clone(), body, placed, entry.digest));
+        Ok(())
+    }
+
+    /// The bytes of a hinted record are damaged. A spare one is given up. A bearing one is a copy that was counted, so it is set
+    /// aside and read again later.
+    fn hint_is_damaged(&mut self, key: &RecordKey, entry: &IndexEntry) -> Result<(), Unserved> {
+        if self.may_give_up(key) {
+            self.record_is_damaged(key, entry.location);
+            let slot = self.table.insert(damaged(key, entry));
+            self.give_up_hint(slot, key);
+            return Ok(());
+        }
+        if self.set_hint_aside(key) {
+            self.record_is_damaged(key, entry.location);
+        }
+        Err(Unserved::Record)
+    }
+
+    /// Refuses operations that cannot be done now.
+    pub(super) fn refuse_all(&mut self, operations: VecDeque<Operation>) {
+        let is_learning = |operation: &&Operation| matches!(operation, Operation::LearnHint);
+        self.hints.end_reading(operations.iter().filter(is_learning).count());
+        for token in operations.iter().filter_map(Operation::token) {
+            self.refuse(token, StoreRefusal::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS });
+        }
+    }
+
+    /// Answers operations on a record that cannot be read now. Writes are refused, because they build on it.
+    fn answer_unreadable(&mut self, operations: VecDeque<Operation>) {
+        let (error, synced, refilling) = (ReadError::Unreadable, false, self.refilling);
+        let mut others = VecDeque::new();
+        for operation in operations {
+            match operation {
+                Operation::Serve(StoreRequest::Read { token, .. }) => {
+                    self.events.push_back(StoreEvent::Read {
+                        token,
+                        result: Err(error),
+                        synced,
+                        refilling,
+                    });
+                }
+                Operation::Serve(StoreRequest::Digest { token, .. }) => {
+                    self.events.push_back(StoreEvent::Digest {
+                        token,
+                        result: Err(error),
+                        synced,
+                        refilling,
+                    });
+                }
+                other => others.push_back(other),
+            }
+        }
+        self.refuse_all(others);
+    }
+
+    /// Refuses all operations that wait for a read.
+    pub(super) fn refuse_queued(&mut self) {
+        let wanted = std::mem::take(&mut self.loads.wanted);
+        for key in wanted {
+            let operations = self.loads.take(&key, None);
+            self.refuse_all(operations);
+        }
+    }
+
+    /// Does the operations that waited for a key, in order.
+    pub(super) fn perform_all(&mut self, key: &RecordKey, operations: VecDeque<Operation>) {
+        for operation in operations {
+            // The first one may have brought an absent key into the table.
+            let slot = self.table.find(key);
+            self.perform(slot, key, operation);
+        }
+    }
+
+    /// Does an operation on a key that is in the table, or known to be absent.
+    fn perform(&mut self, slot: Option<Slot>, key: &RecordKey, operation: Operation) {
+        if let Some(slot) = slot {
+            self.table.touch(slot);
+        }
+        match operation {
+            Operation::Serve(StoreRequest::Inspect { token, key }) => {
+                let was_in_memory = false;
+                self.inspect(token, slot, &key, was_in_memory);
+            }
+            Operation::Serve(request) => self.serve(slot, request),
+            Operation::LearnHint => self.learn_hint(slot, key),
+            Operation::DropHint { even_bearing } => self.drop_hint(slot, key, even_bearing),
+            Operation::Confirm(missing) => self.confirm(slot, &missing),
+            Operation::Doubt => {
+                let record = self.table.record(slot).cloned();
+                record.iter().for_each(|record| self.note_read(record));
+            }
+            Operation::Mend { location } => self.mend(slot, key, location),
+            Operation::DropMarker { sequence } => self.drop_marker(slot, sequence),
+        }
+    }
+
+    /// Answers a read with the newest version, synced or not.
+    pub(super) fn read(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
+        let (synced, refilling) = self.standing(slot, key);
+        let result = self.newest(slot).map(Option::<&EncodedSet>::cloned);
+        self.events.push_back(StoreEvent::Read { token, result, synced, refilling });
+    }
+
+    /// Answers with its digest.
+    pub(super) fn digest(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
+        let (synced, refilling) = self.standing(slot, key);
+        let result = self.newest(slot).map(|set| set.map(EncodedSet::digest));
+        self.events.push_back(StoreEvent::Digest { token, result, synced, refilling });
+    }
+
+    fn newest(&self, slot: Option<Slot>) -> Result<Option<&EncodedSet>, ReadError> {
+        match slot.map(|slot| &self.table.entry(slot).body) {
+            Some(Body::Record(record)) => Ok(Some(&record.set)),
+            Some(Body::Damaged) if !self.takes_damage_for_absence() => Err(ReadError::Damaged),
+            Some(Body::Damaged | Body::Removed { .. } | Body::Gone) | None => Ok(None),
+        }
+    }
+
+    /// Whether the newest version is synced, and whether it may lack writes.
+    fn standing(&self, slot: Option<Slot>, key: RecordKey) -> (bool, bool) {
+        let is_in_doubt = self.table.record(slot).is_some_and(|record| record.in_doubt);
+        let is_synced = slot.is_none_or(|slot| self.table.entry(slot).is_synced());
+        (is_synced, is_in_doubt || self.may_lack_writes(&key))
+    }
+
+    /// Whether writes of a key may be missing from its record, whatever that is.
+    fn may_lack_writes(&self, key: &RecordKey) -> bool {
+        // A fallback that has become an owner has yet to take its hints over.
+        let may_be_hinted = key.space == Space::Owned && !self.hints.keys.is_empty();
+        self.refilling || may_be_hinted && self.holds_hint(&key.clone().in_space(Space::Hinted))
+    }
+}
