@@ -4,20 +4,17 @@
 //! that of the first size in the same turn.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use tokio::time::sleep;
 
 use crate::bench::recorder::median;
 use crate::bench::report::Report;
 use crate::bench::site::Site;
 use crate::bench::workload::Workload;
-use crate::bench::{self, Bench, Check, PATIENCE};
+use crate::bench::{self, Bench, Check};
 use crate::failure::Outcome;
 use crate::local::LocalCluster;
-use crate::metrics::Moment;
-use crate::output::{Output, Step, units};
+use crate::output::{Output, units};
 use crate::verb::bench::RunArguments;
 
 /// The version of what `--json` prints.
@@ -25,15 +22,6 @@ const FORMAT: u32 = 1;
 
 /// How often each workload is measured on each size.
 pub(crate) const TURNS: usize = 3;
-
-/// Fewer keys than these are all in memory: there is nothing to wait for.
-const SETTLE_KEYS_MIN: u64 = 200_000;
-
-/// A backlog that has not fallen for so long will stay.
-const STILL: Duration = Duration::from_secs(35);
-
-/// The longest wait for the nodes to settle.
-const SETTLE_MAX: Duration = Duration::from_secs(90);
 
 /// A whole comparison: everything of `--json`.
 #[derive(Debug, Serialize)]
@@ -126,7 +114,6 @@ pub(crate) async fn run(
         let keys = options.keys.count();
         sizes.push(Size { keys, reports: Vec::new(), check: Check::default() });
     }
-    settle(&benches, output).await;
     let mut comparison = Vec::new();
     for workload in &each[0].workloads {
         let from = sizes[0].reports.len();
@@ -152,42 +139,6 @@ pub(crate) async fn run(
     let transport = Site::of(&clusters[0], each[0].place(), output).transport();
     let nodes = clusters[0].nodes().len();
     Ok(SizesReport { format: FORMAT, nodes, transport, comparison, sizes })
-}
-
-/// Waits until the indexes have taken in what was loaded, or take in no more: that work would slow the first turns of all sizes.
-async fn settle(benches: &[Arc<Bench>], output: Output) {
-    let large = benches.iter().filter(|bench| bench.options.keys.count() >= SETTLE_KEYS_MIN);
-    let large: Vec<&Bench> = large.map(Arc::as_ref).collect();
-    if large.is_empty() {
-        return;
-    }
-    let step = Step::measured(output, "letting the nodes settle", SETTLE_MAX.as_secs());
-    let begun = Instant::now();
-    let (mut last, mut fell) = (u64::MAX, begun);
-    let mut said = "index backlog not known".to_owned();
-    while last > 0 && fell.elapsed() < STILL && begun.elapsed() < SETTLE_MAX {
-        sleep(Duration::from_secs(1)).await;
-        if let Some(records) = backlog(&large).await {
-            if records < last {
-                fell = Instant::now();
-            }
-            last = records;
-            said = format!("index backlog {}", units::count(records));
-        }
-        step.reach_saying(begun.elapsed().as_secs(), said.clone());
-    }
-    step.end(&said);
-}
-
-/// The index backlog of all nodes together, in records; `None` when one does not answer.
-async fn backlog(benches: &[&Bench]) -> Option<u64> {
-    let mut records = 0.0;
-    for bench in benches {
-        for told in Moment::ask(&bench.clients[0], None, PATIENCE).await.nodes {
-            records += told.metrics.ok()?.sum("kvorum_store_index_backlog", &[]).unwrap_or(0.0);
-        }
-    }
-    Some(records as u64)
 }
 
 #[cfg(test)]
