@@ -6,7 +6,10 @@ use kvorum_protocol::{Change, Replaces};
 use kvorum_store::limits::KEY_BYTES;
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
-use kvorum_store::{ReadError, ShardOptions, StoreRefusal, StoreRequest, StoreWrite};
+use kvorum_store::{
+    Index, IndexBatch, IndexEntry, IndexOpener, ReadError, ShardOptions, StoreRefusal,
+    StoreRequest, StoreWrite,
+};
 use support::{Store, key, update};
 
 /// A store that was closed with five keys, so that they are in the index alone.
@@ -83,6 +86,42 @@ fn rot_that_was_found_is_told_and_so_is_the_doubt_after_it_also_after_a_restart(
     store.close();
     let mut store = open(&files, &disk, 4);
     assert_eq!(store.digest("k0"), (Ok(Some(set.digest())), true));
+}
+
+#[test]
+fn a_stale_place_in_the_index_is_damage_and_never_an_older_value() {
+    for at_once in [false, true] {
+        let (files, mut disk) = closed();
+        let name = key("k1").to_index_bytes();
+        let stale = disk.open().unwrap().get(&name).unwrap().unwrap().location;
+        let mut store = open(&files, &disk, 2);
+        store.put("k1", "new");
+        store.close();
+        let index = disk.open().unwrap();
+        let entry = IndexEntry { location: stale, ..index.get(&name).unwrap().unwrap() };
+        let (changes, sentinel) =
+            (vec![(name.into(), Some(entry))], index.sentinel().unwrap().unwrap());
+        index.apply(&IndexBatch { changes, sentinel }).unwrap();
+        let mut store = open(&files, &disk, 3);
+        store.at_once = at_once;
+        let read = store.submit(|token| StoreRequest::Read { token, key: key("k1") });
+        store.settle();
+        assert_eq!(store.outcome(read).read, Some(Err(ReadError::Damaged)));
+    }
+}
+
+#[test]
+fn keys_that_were_written_once_are_fed_early_and_those_written_again_wait() {
+    let options = ShardOptions { fed_early: 4, checkpoint_bytes: 1 << 20, ..ShardOptions::small() };
+    let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
+    store.at_once = true;
+    let mut backlogs = Vec::new();
+    for number in 0..8 {
+        store.put(&format!("k{}", number % 4), "value");
+        store.settle();
+        backlogs.push(store.opened.shard.stats().index_backlog);
+    }
+    assert_eq!(backlogs, [1, 2, 3, 0, 1, 2, 3, 4]);
 }
 
 #[test]

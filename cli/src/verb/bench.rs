@@ -56,7 +56,7 @@ Examples:
 A put is an overwrite under the context of the last reply for its key, or a new key; a key has one write on its way at a
 time. At the end the keys are read again: a sibling or a missing key fails the run (exit codes 4 and 7).
 Keys are named bench/.. and stay there; give --bucket to keep them apart from others.
-With several sizes all clusters are loaded and left to settle (at most 90 s); then each workload has three turns of --time
+With several sizes all clusters are loaded; then each workload has three turns of --time
 on each. Told are the medians, and the rate as a multiple of that of the first size in the same turn.
 ";
 

@@ -435,10 +435,12 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
+    use std::hash::{BuildHasher, Hash, Hasher};
+
     use kvorum_protocol::{EncodedSet, Key, Record, RecordKey, VersionSet};
     use kvorum_ring::{ClassId, PartitionCount};
 
-    use super::{Body, Entry, Placed, Seeded, Table};
+    use super::{Body, Entry, Placed, Seeded, SeededHasher, Table};
     use crate::log::{Location, SegmentId};
 
     fn key(number: u32) -> RecordKey {
@@ -468,6 +470,57 @@ mod tests {
         for slot in [unsynced, unindexed, moving] {
             assert_eq!(table.find(&table.entry(slot).key.clone()), Some(slot));
         }
+    }
+
+    /// Stops in the middle of a key of sixteen bytes.
+    struct Halfway(SeededHasher);
+
+    impl Hasher for Halfway {
+        fn write(&mut self, bytes: &[u8]) {
+            match bytes.first_chunk().filter(|_| bytes.len() == 16) {
+                Some(word) => self.0.take(u64::from_le_bytes(*word)),
+                None => self.0.write(bytes),
+            }
+        }
+
+        fn write_u8(&mut self, number: u8) {
+            self.0.write_u8(number);
+        }
+
+        fn write_u32(&mut self, number: u32) {
+            self.0.write_u32(number);
+        }
+
+        fn write_usize(&mut self, number: usize) {
+            self.0.write_usize(number);
+        }
+
+        fn finish(&self) -> u64 {
+            self.0.0
+        }
+    }
+
+    #[test]
+    fn two_keys_with_one_hash_are_two_entries() {
+        let hasher = Seeded::from_seed(1);
+        let of = |words: [u64; 2]| {
+            let bytes = words.map(u64::to_le_bytes).concat();
+            RecordKey { key: Key::new(bytes).unwrap(), ..key(0) }
+        };
+        // Who knows the seed can have the second half of a key undo the first.
+        let [one, other] = [1, 2].map(|first| {
+            let mut halfway = Halfway(hasher.build_hasher());
+            of([first, 0]).hash(&mut halfway);
+            of([first, halfway.finish()])
+        });
+        assert_eq!(hasher.hash_one(&one), hasher.hash_one(&other));
+        let mut table = Table::new(20_000, hasher);
+        let first = table.insert(Entry { key: one.clone(), ..entry(1) });
+        assert_eq!(table.find(&other), None);
+        let second = table.insert(Entry { key: other.clone(), ..entry(2) });
+        assert_eq!([table.find(&one), table.find(&other)], [Some(first), Some(second)]);
+        table.remove(second);
+        assert_eq!([table.find(&one), table.find(&other)], [Some(first), None]);
     }
 
     #[test]
