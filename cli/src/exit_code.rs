@@ -4,6 +4,8 @@
 //! 6 means that something may have been applied, and that only a retry under the printed operation id is safe.
 //! The numbers are promised: a new meaning takes a new number, and none is ever reused.
 
+use kvorum_simulations::violation::FailureClass;
+
 /// The exit code of a `kv` process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -38,21 +40,23 @@ pub(crate) enum ExitCode {
     NotRepaired = 14,
     /// `kv key why`: some owner lacks something that others hold.
     OwnersDiffer = 16,
-    /// `kv sim`: the simulated node, or the simulator, panicked.
+    /// `kv sim`, `kv chaos`: a node, or the simulator, panicked.
     SimulationCrash = 20,
-    /// `kv sim`: a safety property was violated.
+    /// `kv sim`, `kv chaos`: a safety property was violated.
     SimulationSafety = 21,
-    /// `kv sim`: something did not happen in bounded time.
+    /// `kv sim`, `kv chaos`: something did not happen in bounded time.
     SimulationLiveness = 22,
     /// `kv sim`: one seed gave two different traces.
     SimulationNotDeterministic = 23,
     /// `kv sim swarm`: no property was violated, and a rare state was missed by so many seeds that the swarm proves little.
     SimulationMissed = 24,
+    /// `kv sim run`, `kv chaos run`: no property was violated, and a figure is not what the scenario expects.
+    ExpectationUnmet = 25,
 }
 
 impl ExitCode {
     /// Every code, in order: help and tests walk over it.
-    pub(crate) const ALL: [ExitCode; 20] = [
+    pub(crate) const ALL: [ExitCode; 21] = [
         ExitCode::Success,
         ExitCode::NotFound,
         ExitCode::Usage,
@@ -73,6 +77,7 @@ impl ExitCode {
         ExitCode::SimulationLiveness,
         ExitCode::SimulationNotDeterministic,
         ExitCode::SimulationMissed,
+        ExitCode::ExpectationUnmet,
     ];
 
     /// The number that the shell sees.
@@ -103,6 +108,7 @@ impl ExitCode {
             ExitCode::SimulationLiveness => "simulation_liveness",
             ExitCode::SimulationNotDeterministic => "simulation_not_deterministic",
             ExitCode::SimulationMissed => "simulation_missed",
+            ExitCode::ExpectationUnmet => "expectation_unmet",
         }
     }
 
@@ -130,13 +136,14 @@ impl ExitCode {
             }
             ExitCode::NotRepaired => "repair: some owner is not known to hold what the others hold",
             ExitCode::OwnersDiffer => "key why: some owner lacks something that others hold",
-            ExitCode::SimulationCrash => "sim: crash",
-            ExitCode::SimulationSafety => "sim: safety violated",
-            ExitCode::SimulationLiveness => "sim: liveness violated",
+            ExitCode::SimulationCrash => "sim, chaos: crash",
+            ExitCode::SimulationSafety => "sim, chaos: safety violated",
+            ExitCode::SimulationLiveness => "sim, chaos: liveness violated",
             ExitCode::SimulationNotDeterministic => "sim: not deterministic",
             ExitCode::SimulationMissed => {
                 "sim swarm: a rare state was missed; the search is at fault"
             }
+            ExitCode::ExpectationUnmet => "sim, chaos: a figure is not what the scenario expects",
         }
     }
 
@@ -147,6 +154,17 @@ impl ExitCode {
             text.push_str(&format!("  {:>2}  {}\n", code.number(), code.meaning()));
         }
         text
+    }
+}
+
+impl From<FailureClass> for ExitCode {
+    fn from(class: FailureClass) -> ExitCode {
+        match class {
+            FailureClass::Crash => ExitCode::SimulationCrash,
+            FailureClass::Safety => ExitCode::SimulationSafety,
+            FailureClass::Liveness => ExitCode::SimulationLiveness,
+            FailureClass::NotDeterministic => ExitCode::SimulationNotDeterministic,
+        }
     }
 }
 

@@ -3,9 +3,11 @@
 //! Each verb has one file in `verb`, from its arguments to its output. Everything that they share lies beside it.
 #![allow(clippy::disallowed_methods)] // The edge of the system: it reads clocks, the environment and the network.
 
+mod answer;
 mod args;
 mod bench;
 mod change;
+mod chaos;
 mod cluster;
 mod encoding;
 mod exit_code;
@@ -13,6 +15,7 @@ mod failure;
 mod local;
 mod metrics;
 mod output;
+mod page;
 mod transfer;
 mod verb;
 

@@ -124,6 +124,7 @@ pub fn expand(seed: u64) -> Plan {
         over_budget,
         reach,
         large: None,
+        lifelike: None,
         events,
     };
     set_one_clock_wrong(&mut plan);

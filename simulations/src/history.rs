@@ -44,7 +44,7 @@ pub struct Row {
     pub deadline_ns: u64,
     /// How it ended.
     pub outcome: Outcome,
-    /// For a read: the writes that a quorum of owners had acknowledged when it began.
+    /// For a strict read: the writes that a quorum of owners had acknowledged when it began.
     #[serde(skip)]
     pub owed: Bits,
     /// For a strict read: the writes that earlier strict reads returned and that its own owners must include.
@@ -95,6 +95,11 @@ impl History {
     pub fn row_mut(&mut self, operation: WriteId) -> Option<&mut Row> {
         let index = *self.by_operation.get(operation as usize)?;
         self.rows.get_mut(index as usize)
+    }
+
+    /// A number that no operation has, nor any higher one.
+    pub fn unused(&self) -> WriteId {
+        self.by_operation.len().max(1) as WriteId
     }
 
     /// All rows.

@@ -8,11 +8,14 @@
 //! history, and the [`checkers`], one file for each property, judge every store event and every response. After a
 //! failure the run is repeated with its text, and [`shrink`] looks for a smaller plan.
 //!
+//! A [`scenario`] is a plan that a user writes, and [`consistency`] says how often reads are stale.
+//!
 //! Not simulated: QUIC, frames to clients, threads. Peer messages are not split, and only a part of the runs encodes
 //! them.
 
 pub mod bits;
 pub mod checkers;
+pub mod consistency;
 pub mod expand;
 pub mod fragments;
 pub mod history;
@@ -24,6 +27,7 @@ pub mod plan;
 pub mod reached;
 pub mod run;
 pub mod scale;
+pub mod scenario;
 pub mod schedule;
 pub mod shrink;
 pub mod streams;

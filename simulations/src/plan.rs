@@ -6,11 +6,13 @@
 //! every bit of the run.
 
 mod changes;
+mod lifelike;
 
 use kvorum_protocol::limits::SESSION_VERSIONS;
 use serde::{Deserialize, Serialize};
 
 pub use changes::{Ambush, Moment, Move, Operator, Step};
+pub use lifelike::{Lifelike, Placing, Probe};
 
 use crate::violation::Property;
 
@@ -97,6 +99,9 @@ pub struct Plan {
     /// Present if clients store large values: how these are cut and looked after.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub large: Option<LargePlan>,
+    /// Present if the plan is to show how long things take.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifelike: Option<Lifelike>,
     /// Operations and faults in the order of their times.
     pub events: Vec<PlanEvent>,
 }
@@ -458,6 +463,7 @@ impl Plan {
         if self.format != PLAN_FORMAT {
             return Err(PlanError::Format(self.format));
         }
+        let probe = self.lifelike.as_ref().and_then(|lifelike| lifelike.probe.as_ref());
         let sound = topology.nodes > self.spares
             && topology.nodes <= crate::limits::MAX_NODES
             && topology.keys > 0
@@ -466,6 +472,7 @@ impl Plan {
             && self.sessions.is_none_or(|room| usize::from(room) <= SESSION_VERSIONS)
             && self.gossip.is_none_or(|gossip| gossip.node < topology.nodes)
             && self.large.is_none_or(|large| large.piece_bytes > 0 && large.part_pieces > 0)
+            && probe.is_none_or(|probe| !probe.delays_us.is_empty())
             && topology.partitions.is_power_of_two();
         if !sound {
             return Err(PlanError::Topology);
@@ -742,6 +749,53 @@ pub enum Fault {
         /// How far, in milliseconds.
         by_ms: i64,
     },
+    /// The process is stopped in good order, so that its peers know at once, and starts again.
+    Stop {
+        /// The node.
+        node: u16,
+        /// How long it is down.
+        down_us: u64,
+        /// What its index loses.
+        index: IndexDamage,
+    },
+    /// In a lifelike plan: a link loses packets, which its connections send again.
+    Lossy {
+        /// The sender.
+        from: u16,
+        /// The receiver.
+        to: u16,
+        /// Lost of a million.
+        ppm: u32,
+        /// How long.
+        for_us: u64,
+    },
+    /// In a lifelike plan: everything on a link takes longer.
+    Far {
+        /// The sender.
+        from: u16,
+        /// The receiver.
+        to: u16,
+        /// By how much.
+        by_us: u64,
+        /// How long.
+        for_us: u64,
+    },
+    /// Each commit of a node takes longer.
+    SlowSync {
+        /// The node.
+        node: u16,
+        /// By how much.
+        by_us: u64,
+        /// How long.
+        for_us: u64,
+    },
+    /// No file of a node can grow. What it has preallocated or removed it can use.
+    NoRoom {
+        /// The node.
+        node: u16,
+        /// How long.
+        for_us: u64,
+    },
     /// A node considers a healthy peer down.
     Suspect {
         /// The node.
@@ -778,6 +832,8 @@ impl Fault {
         match self {
             Self::Cut { from, to, .. }
             | Self::Clog { from, to, .. }
+            | Self::Lossy { from, to, .. }
+            | Self::Far { from, to, .. }
             | Self::Degrade { from, to, .. } => {
                 vec![*from, *to]
             }
@@ -795,6 +851,9 @@ impl Fault {
             | Self::FullDisk { node, .. }
             | Self::SlowDisk { node, .. }
             | Self::Unreadable { node, .. }
+            | Self::Stop { node, .. }
+            | Self::SlowSync { node, .. }
+            | Self::NoRoom { node, .. }
             | Self::ClockJump { node, .. } => vec![*node],
             Self::Bipartition { side, .. } => side.clone(),
             Self::PowerCut { .. }

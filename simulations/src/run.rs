@@ -8,6 +8,7 @@ use crate::checkers::p22_determinism;
 use crate::expand::expand;
 use crate::plan::{Plan, PlanError};
 use crate::reached::{Reached, Visits};
+use crate::scenario::Record;
 use crate::shrink::{Shrunk, shrink_with};
 use crate::trace::last_lines;
 use crate::violation::{FailureClass, Property, Violation};
@@ -33,12 +34,15 @@ pub struct RunOptions {
     pub trace: bool,
 }
 
-/// Why a run cannot begin.
+/// Why a run cannot begin, or tells nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
+    /// A run that was only to measure something has violated a property.
+    #[error("{:?} was violated: {}", .0.property, .0.what)]
+    Violated(Violation),
     /// No such planted bug in this build.
     #[error("no planted bug {name:?} in this build; it has: {known}")]
     UnknownPlanted {
@@ -88,6 +92,19 @@ pub fn run(options: &RunOptions) -> Result<RunReport, RunError> {
         verdict = play(&plan, true)?;
     }
     Ok(report(options, plan, verdict))
+}
+
+/// Plays a lifelike plan, and tells what was seen of it. The time of a violation counts from when the keys were loaded.
+pub fn watch(plan: Plan, planted: Option<&str>) -> Result<Record, RunError> {
+    let plan = plan_of(&Source::Plan(Box::new(plan)), planted)?;
+    let Verdict { mut record, violation, .. } = play(&plan, false)?;
+    if let Some(mut violation) = violation {
+        record.last_events = last_lines(&play(&plan, true)?.lines, violation.key);
+        let begins_at_us = plan.lifelike.map_or(0, |lifelike| lifelike.begins_at_us);
+        violation.at_ns = violation.at_ns.saturating_sub(begins_at_us * 1_000);
+        record.violation = Some(violation);
+    }
+    Ok(record)
 }
 
 /// Plays a plan twice. Different traces violate P22.
@@ -176,6 +193,7 @@ pub(crate) fn play(plan: &Plan, text: bool) -> Result<Verdict, PlanError> {
                 explained: 0,
                 reclaimed_ms: Vec::new(),
                 lines: Vec::new(),
+                record: Record::default(),
             })
         }
     }

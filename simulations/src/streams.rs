@@ -52,6 +52,10 @@ pub enum Purpose {
     OperatorPause = 19,
     /// Whether a node that dies while it writes its epoch and its vote finds them again.
     KeepRemains = 20,
+    /// What wires lose in a lifelike plan, and how long its nodes and clients wait.
+    Hardware = 21,
+    /// The trials of the model of stale reads.
+    Staleness = 22,
 }
 
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;

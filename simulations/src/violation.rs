@@ -82,6 +82,36 @@ impl FailureClass {
 }
 
 impl Property {
+    /// What it promises, in a few words.
+    pub const fn promise(self) -> &'static str {
+        match self {
+            Self::P1 => "no acknowledged write is lost",
+            Self::P2 => "owners come to hold the same",
+            Self::P3 => "siblings are concurrent",
+            Self::P4 => "no write is replaced unseen",
+            Self::P5 => "no two writes share a dot",
+            Self::P6 => "a context covers what was read",
+            Self::P7 => "sessions and strict reads never go back",
+            Self::P8 => "nothing deleted comes back",
+            Self::P9 => "a hint is kept until its owner has it",
+            Self::P10 => "nodes agree on each change, and it ends",
+            Self::P11 => "quorums hold while owners change",
+            Self::P12 => "hash trees match the records",
+            Self::P13 => "reads return the bytes that were written",
+            Self::P14 => "what an answer calls certain is so",
+            Self::P15 => "a large value is read whole or not at all",
+            Self::P16 => "lost fragments are computed anew",
+            Self::P17 => "no fragment goes that is needed",
+            Self::P18 => "what nobody needs is reclaimed",
+            Self::P19 => "every request ends, and every queue drains",
+            Self::P22 => "one seed has one trace",
+            Self::P23 => "an operation has one effect",
+            Self::P24 => "every difference between owners has a true reason",
+            Self::P25 => "a value lives as long as its write said",
+            Self::Crash => "no node ends by itself",
+        }
+    }
+
     /// The class that a violation of this property belongs to.
     pub const fn class(self) -> FailureClass {
         match self {

@@ -34,15 +34,13 @@ pub(crate) struct RunReport {
 }
 
 impl RunReport {
-    /// The page of `--html`: `page.html` with this report in it, which a script in the page draws.
+    /// The page of `--html`: `page.js` draws this report.
     pub(crate) fn page(&self) -> String {
         let mut document = json!(self);
         for (position, workload) in self.workloads.iter().enumerate() {
             document["workloads"][position]["remarks"] = json!(workload.remarks());
         }
-        // A name with </script> in it would end the element that holds the report.
-        let report = document.to_string().replace('<', "\\u003c");
-        include_str!("page.html").replacen("REPORT", &report, 1)
+        crate::page::page(include_str!("page.js"), &document)
     }
 }
 

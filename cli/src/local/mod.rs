@@ -1,9 +1,10 @@
-//! Clusters of real processes on this machine, for `kv dev`, `kv demo` and `kv bench`.
+//! Clusters of real processes on this machine, for `kv dev`, `kv demo`, `kv bench` and `kv chaos`.
 //!
 //! Each node is a process of `kv node start` with its own directory, as on its own machine, plus a plaintext client port on loopback. The cluster's
 //! directory has `cluster.toml`, a directory and a log for each node, the CA, and a client directory.
 
 pub(crate) mod process;
+
 use std::fs::{self, File};
 use std::future::{Future, poll_fn};
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use std::time::Duration;
 use kvorum_client::{Config, Endpoint, Transport};
 use kvorum_node::config::StoreConfig;
 use kvorum_node::runtime::GONE_FILE;
-use kvorum_ring::NodeId;
+use kvorum_ring::{NodeId, Weight, Zone};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::time::sleep;
@@ -24,7 +25,7 @@ use crate::cluster::config_file::ClientConfig;
 use crate::cluster::create::{CLIENT_DIRECTORY, Creation, create};
 use crate::encoding::quoted;
 use crate::failure::{Failure, Outcome};
-use crate::local::process::NodeProcess;
+use crate::local::process::{Launch, NodeProcess};
 use crate::verb::cluster_init::NodeSpec;
 
 /// How clients connect.
@@ -92,6 +93,9 @@ pub(crate) struct Plan {
     pub(crate) sizing: Sizing,
 }
 
+/// The name, zone and weight of a node of a new cluster.
+pub(crate) type Founder = (String, Zone, Weight);
+
 /// A cluster on this machine, its processes running or not.
 #[derive(Debug)]
 pub(crate) struct LocalCluster {
@@ -109,6 +113,16 @@ impl LocalCluster {
     /// # Errors
     /// A port is in use, or the plan and the directory disagree.
     pub(crate) fn open(plan: &Plan) -> Outcome<LocalCluster> {
+        let founder = |number| (format!("n{number}"), Zone::default(), Weight::default());
+        let founders = (1..=plan.nodes.unwrap_or(DEFAULT_NODES)).map(founder).collect();
+        LocalCluster::open_with(plan, founders)
+    }
+
+    /// The same with these nodes in a new cluster.
+    ///
+    /// # Errors
+    /// As for [`LocalCluster::open`].
+    pub(crate) fn open_with(plan: &Plan, founders: Vec<Founder>) -> Outcome<LocalCluster> {
         let (directory, temporary) = match &plan.directory {
             Some(directory) => {
                 fs::create_dir_all(directory)
@@ -125,7 +139,7 @@ impl LocalCluster {
         };
         let file = match ClusterFile::read(&directory)? {
             Some(file) => reopened(file, plan, &directory)?,
-            None => made(plan, &directory)?,
+            None => made(plan, founders, &directory)?,
         };
         if temporary.is_some() {
             mark(&directory)?;
@@ -219,10 +233,27 @@ impl LocalCluster {
 
     /// Starts one node.
     pub(crate) fn start(&mut self, node: usize) -> Outcome<()> {
+        self.launch(node, &Launch::default())
+    }
+
+    /// Takes in a node that was invited, and whose directory lies beside those of the others.
+    pub(crate) fn adopt(&mut self, node: LocalNode) -> Outcome<()> {
+        self.file.nodes.push(node);
+        self.processes.push(None);
+        self.file.write(&self.directory)
+    }
+
+    /// The process of a node, from its start until it is killed.
+    pub(crate) fn process(&mut self, node: usize) -> Option<&mut NodeProcess> {
+        self.processes[node].as_mut()
+    }
+
+    /// Starts one node in this way.
+    pub(crate) fn launch(&mut self, node: usize, launch: &Launch) -> Outcome<()> {
         let directory = self.directory.join(&self.file.nodes[node].name);
         let occupies = self.temporary.as_ref().map(TempDir::path);
         let (log, level) = (self.log(node), &self.log_level);
-        let process = NodeProcess::start(&directory, &log, level, occupies, self.access)?;
+        let process = NodeProcess::start(&directory, &log, level, occupies, (self.access, launch))?;
         self.processes[node] = Some(process);
         Ok(())
     }
@@ -335,18 +366,18 @@ fn reopened(file: ClusterFile, plan: &Plan, directory: &Path) -> Outcome<Cluster
 }
 
 /// Makes a new cluster in an empty directory.
-fn made(plan: &Plan, directory: &Path) -> Outcome<ClusterFile> {
-    let nodes = plan.nodes.unwrap_or(DEFAULT_NODES);
+fn made(plan: &Plan, founders: Vec<Founder>, directory: &Path) -> Outcome<ClusterFile> {
+    let nodes = founders.len() as u16;
     let bases = match plan.port_base.unwrap_or(DEFAULT_PORT_BASE) {
         0 => process::free(nodes)?,
         first => process::fixed(first, nodes)?,
     };
-    let specs = bases.iter().enumerate().map(|(position, base)| NodeSpec {
-        name: format!("n{}", position + 1),
+    let specs = bases.iter().zip(founders).map(|(base, (name, zone, weight))| NodeSpec {
+        name,
         host: "127.0.0.1".to_owned(),
         port_base: *base,
-        zone: kvorum_ring::Zone::default(),
-        weight: kvorum_ring::Weight::default(),
+        zone,
+        weight,
     });
     let creation = Creation {
         name: "dev".to_owned(),

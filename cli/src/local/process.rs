@@ -9,6 +9,10 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use kvorum_client::Client;
+use kvorum_node::runtime::handicap::Handicap;
+use rustix::process::{Pid, kill_process};
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -17,6 +21,15 @@ use crate::cluster::health::{Health, NodeHealth};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::local::{Access, LocalCluster, LocalNode};
+
+/// How a node is started, if not as usual.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Launch {
+    /// Another `kv` than this one.
+    pub(crate) program: Option<PathBuf>,
+    /// More options of `kv node start`.
+    pub(crate) options: Vec<String>,
+}
 
 /// A running node.
 #[derive(Debug)]
@@ -35,18 +48,19 @@ impl NodeProcess {
         log: &Path,
         level: &str,
         occupies: Option<&Path>,
-        access: Access,
+        (access, launch): (Access, &Launch),
     ) -> Outcome<NodeProcess> {
         let file = OpenOptions::new().create(true).append(true).open(log);
         let file = file.map_err(|error| Failure::file("open", log, &error))?;
         let errors = file.try_clone().map_err(|error| Failure::file("open", log, &error))?;
-        let program = own_binary()?;
+        let program = launch.program.clone().map_or_else(own_binary, Ok)?;
         let mut child = Command::new(&program)
             .args(["node", "start"])
             .arg(directory)
             .args(occupies.iter().flat_map(|home| [OsStr::new("--occupies"), home.as_os_str()]))
             .args(["--until-stdin-closes", "--log-level", level])
             .args(access.node_option())
+            .args(&launch.options)
             .stdin(Stdio::piped())
             .stdout(file)
             .stderr(errors)
@@ -78,6 +92,22 @@ impl NodeProcess {
         self.child.kill().await
     }
 
+    /// Sends a signal, unless the process has ended.
+    pub(crate) fn signal(&self, signal: rustix::process::Signal) {
+        if let Some(pid) = self.pid().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+            // It may be ending just now.
+            let _ = kill_process(pid, signal);
+        }
+    }
+
+    /// Imposes a handicap in place of the last one.
+    pub(crate) async fn impose(&mut self, handicap: Handicap) {
+        if let Some(lifeline) = &mut self.lifeline {
+            // A process that has ended is noticed elsewhere.
+            let _ = lifeline.write_all(format!("{}\n", json!(handicap)).as_bytes()).await;
+        }
+    }
+
     /// Asks the node to stop, without waiting for it.
     pub(crate) fn ask_to_stop(&mut self) {
         self.lifeline = None;
@@ -91,7 +121,7 @@ impl NodeProcess {
 }
 
 /// This binary, which is also the node's.
-fn own_binary() -> Outcome<PathBuf> {
+pub(crate) fn own_binary() -> Outcome<PathBuf> {
     std::env::current_exe()
         .map_err(|error| Failure::unavailable(format!("cannot find the running binary: {error}")))
 }
@@ -124,7 +154,7 @@ const LEAVING: Duration = Duration::from_secs(3);
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How many ports a node takes, one behind the other.
-const PORTS: u16 = 3;
+pub(crate) const PORTS: u16 = 3;
 
 /// The sockets of one node's ports, which reserve them.
 struct Held {
@@ -289,11 +319,15 @@ fn check_ready(node: &NodeHealth, members: usize) -> Result<(), String> {
 
 /// The same failure with the end of a node's log.
 fn with_log(failure: Failure, log: &Path) -> Failure {
+    let failure = end_of(log).into_iter().fold(failure, Failure::advise);
+    failure.advise(format!("The whole log: {}", log.display()))
+}
+
+/// The last lines of a node's log.
+pub(crate) fn end_of(log: &Path) -> Vec<String> {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    let last = lines[lines.len().saturating_sub(LOG_LINES)..].iter();
-    let failure = last.fold(failure, |failure, line| failure.advise(*line));
-    failure.advise(format!("The whole log: {}", log.display()))
+    lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|line| (*line).to_owned()).collect()
 }
 
 /// Waits for any of SIGINT, SIGTERM, SIGQUIT and SIGHUP.

@@ -219,13 +219,13 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
 }
 
 /// The authority of a directory, with its key.
-pub(super) fn authority(ca: &Path, now: SystemTime) -> Outcome<ClusterAuthority> {
+pub(crate) fn authority(ca: &Path, now: SystemTime) -> Outcome<ClusterAuthority> {
     let (root, key) =
         (read_text(&ca.join(AUTHORITY_FILE))?, read_text(&ca.join(AUTHORITY_KEY_FILE))?);
     ClusterAuthority::reopen(&root, &key, now).map_err(|error| refused(&error))
 }
 
-pub(super) fn refused(error: &dyn std::fmt::Display) -> Failure {
+pub(crate) fn refused(error: &dyn std::fmt::Display) -> Failure {
     Failure::new(ExitCode::Refused, error.to_string())
 }
 

@@ -14,7 +14,8 @@ use crate::output::{ColorChoice, Format, Output};
 mod auth;
 pub(crate) mod bench;
 mod bucket;
-mod cert;
+pub(crate) mod cert;
+mod chaos;
 mod cluster_change;
 pub(crate) mod cluster_init;
 mod cluster_invite;
@@ -37,7 +38,6 @@ mod put;
 mod repair;
 mod ring;
 mod sim;
-mod sim_scale;
 mod stat;
 mod stats;
 mod status;
@@ -232,9 +232,12 @@ pub(crate) enum Verb {
     /// Measure a cluster
     #[command(subcommand)]
     Bench(bench::BenchVerb),
-    /// Run the simulator
+    /// Play faults and changes on a simulated cluster
     #[command(subcommand)]
     Sim(sim::SimVerb),
+    /// Play them on real processes, in a cluster of its own on this machine
+    #[command(subcommand)]
+    Chaos(chaos::ChaosVerb),
     /// Print a completion script for a shell
     #[command(after_help = COMPLETIONS_EXAMPLES)]
     Completions {
@@ -274,6 +277,7 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         }
         Verb::Node(verb) => node_start::run_verb(&verb, output),
         Verb::Sim(verb) => sim::run(verb, output),
+        Verb::Chaos(chaos::ChaosVerb::Run(options)) => wait(chaos::run(&options, output)),
         Verb::Demo(options) => wait(demo::run(&options, output)),
         Verb::Dev(options) => wait(dev::run(&options, output)),
         Verb::Put(options) => wait(put::run(&options, output)),
@@ -381,7 +385,7 @@ impl std::fmt::Display for Version {
         let Version { version, protocol, profile, target, planted_bugs } = self;
         write!(formatter, "kv {version} (protocol {protocol}, {target}, {profile} build)")?;
         if *planted_bugs {
-            formatter.write_str(", WITH PLANTED BUGS: for the simulator only")?;
+            formatter.write_str(", WITH PLANTED BUGS: for kv sim and kv chaos only")?;
         }
         Ok(())
     }

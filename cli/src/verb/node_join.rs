@@ -98,6 +98,7 @@ pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode>
             until_stdin_closes: false,
             occupies: None,
             plaintext_loopback: false,
+            bug: Default::default(),
         };
         return run_node(&start, output);
     }

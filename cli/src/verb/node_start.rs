@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 use std::future::Future;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand, ValueEnum};
 use kvorum_node::config::{self, Config, LogConfig};
+use kvorum_node::runtime::handicap::{Handicap, plant};
 use kvorum_node::runtime::{JoinError, RunError, recent, run, run_until, told_to_stop};
 use tokio::sync::oneshot;
 use tracing::field::{Field, Visit};
@@ -24,6 +25,7 @@ use crate::failure::{Failure, Outcome, without_context_keys};
 use crate::local::Occupant;
 use crate::output::Output;
 use crate::verb::node_join::{self, JoinArguments, RequestArguments};
+use crate::verb::sim::BugArguments;
 
 /// The verbs of `kv node`.
 #[derive(Debug, Clone, Subcommand)]
@@ -79,6 +81,8 @@ pub(crate) struct StartArguments {
     /// Accept unauthenticated plaintext from clients on 127.0.0.1; only for children of kv dev and kv demo
     #[arg(long, hide = true, requires = "until_stdin_closes")]
     pub(crate) plaintext_loopback: bool,
+    #[command(flatten)]
+    pub(crate) bug: BugArguments,
 }
 
 /// How a node writes its log.
@@ -97,6 +101,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(8);
 pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<ExitCode> {
     let config = settings(options, output)?;
     begin(&config.log)?;
+    options.bug.in_engine()?.into_iter().for_each(plant);
     let ended = if options.until_stdin_closes {
         let home = Home::of(options.occupies.as_deref());
         let parent = parent_gone(home.clone())?;
@@ -177,11 +182,13 @@ impl Home {
 }
 
 /// Completes when standard input ends. A thread reads it, because that blocks. The thread also kills a node that does not stop in time.
+///
+/// Until then `kv chaos` may send handicaps there, one on each line.
 fn parent_gone(home: Home) -> Outcome<impl Future<Output = ()>> {
     let (gone, wait) = oneshot::channel::<()>();
     let watch = move || {
-        let mut ignored = [0; 64];
-        while io::stdin().lock().read(&mut ignored).is_ok_and(|count| count > 0) {}
+        let lines = io::stdin().lock().split(b'\n').map_while(Result::ok);
+        lines.filter_map(|line| serde_json::from_slice(&line).ok()).for_each(Handicap::impose);
         home.orphan();
         // The node may have ended already.
         let _ = gone.send(());
@@ -312,6 +319,7 @@ mod tests {
             until_stdin_closes: false,
             occupies: None,
             plaintext_loopback: false,
+            bug: Default::default(),
         }
     }
 

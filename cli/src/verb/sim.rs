@@ -1,16 +1,25 @@
-//! `kv sim run|swarm|twins|scale`: the simulator at the command line.
+//! `kv sim`: the simulator at the command line. Here are the verbs of seeds; scenarios and the others have files of their own.
 //!
 //! The simulator reads no clock and starts no thread: this file does both. The exit code tells the kind of the violated property.
 
+mod consistency;
+mod corpus;
+mod rehearse;
+mod scale;
+pub(super) mod scenario;
+
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::{Args, Subcommand};
+use kvorum_node::engine::planted::Planted;
 use kvorum_simulations::limits::SHRINK_RUNS;
 use kvorum_simulations::plan::Plan;
 use kvorum_simulations::run::{
-    RunError, RunOptions, RunReport, Source, run as run_once, shrink, twins as run_twins,
+    RunError, RunOptions, RunReport, Source, run as run_once, twins as run_twins,
 };
 use kvorum_simulations::swarm::{Swarm, SwarmOptions, SwarmReport};
 use kvorum_simulations::violation::{FailureClass, Violation};
@@ -18,12 +27,14 @@ use kvorum_simulations::violation::{FailureClass, Violation};
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
-use crate::output::{Align, Output, Table, units};
-use crate::verb::sim_scale;
+use crate::output::{Align, Output, Step, Table, units};
 
 const RUN_EXAMPLES: &str = "\
 Examples:
-  kv sim run --seed 42                 one simulated cluster: its plan, what happened, its trace hash
+  kv sim run zone-lost                 a scenario that kv sim scenarios lists
+  kv sim run mine.toml --seeds 100     one of your own, in many variations
+  kv sim run mine.toml --html run.html the same with a page to look at
+  kv sim run --seed 42                 without a scenario the seed draws everything: its plan, what happened, its trace hash
   kv sim run --plan failing.json       an edited or shrunk plan
 ";
 
@@ -45,26 +56,53 @@ Examples:
 /// The verbs of `kv sim`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SimVerb {
-    /// Run one seed
+    /// List the scenarios that come with kv, or print one to copy
+    #[command(after_help = scenario::LIST_EXAMPLES)]
+    Scenarios {
+        /// Print this one
+        name: Option<String>,
+    },
+    /// Play a scenario, or what one seed draws
     #[command(after_help = RUN_EXAMPLES)]
     Run(RunArguments),
-    /// Run seeds until time is up
+    /// Play a change on a simulated likeness of a running cluster, which is only asked for its figures
+    #[command(after_help = rehearse::EXAMPLES)]
+    Rehearse(Box<rehearse::RehearseArguments>),
+    /// Say how often a read is stale, and for how long
+    #[command(after_help = consistency::EXAMPLES)]
+    Consistency(consistency::ConsistencyArguments),
+    /// Run random seeds until time is up
     #[command(after_help = SWARM_EXAMPLES)]
     Swarm(SwarmArguments),
     /// Run seeds twice and compare
     #[command(after_help = TWINS_EXAMPLES)]
     Twins(TwinsArguments),
+    /// Find the smallest plan that still violates a property
+    #[command(after_help = corpus::SHRINK_EXAMPLES)]
+    Shrink(corpus::ShrinkArguments),
+    /// Play saved plans again
+    #[command(after_help = corpus::REPLAY_EXAMPLES)]
+    Replay(corpus::ReplayArguments),
     /// Measure what the number of nodes costs each of them
-    #[command(after_help = sim_scale::EXAMPLES)]
-    Scale(sim_scale::ScaleArguments),
+    #[command(after_help = scale::EXAMPLES)]
+    Scale(scale::ScaleArguments),
 }
 
 /// Arguments of `kv sim run`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RunArguments {
-    /// The seed that the plan is drawn from
-    #[arg(long, required_unless_present = "plan", conflicts_with = "plan")]
+    /// A scenario: its file, its name, or all
+    #[arg(conflicts_with_all = ["plan", "trace", "shrink"])]
+    scenario: Option<String>,
+    /// The seed that everything random is drawn from [default with a scenario: 1]
+    #[arg(long, required_unless_present_any = ["plan", "scenario"], conflicts_with = "plan")]
     pub(crate) seed: Option<u64>,
+    /// Play the scenario with so many seeds from --seed on, and tell of the worst
+    #[arg(long, value_name = "COUNT", requires = "scenario", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    seeds: Option<u64>,
+    /// Write a page about the scenario's run to this file
+    #[arg(long, value_name = "FILE", requires = "scenario", help_heading = "Output")]
+    html: Option<PathBuf>,
     /// Run this plan instead of drawing one
     #[arg(long, value_name = "FILE")]
     pub(crate) plan: Option<PathBuf>,
@@ -96,6 +134,9 @@ pub(crate) struct SwarmArguments {
     /// The first seed; the others follow
     #[arg(long, default_value_t = 0, value_name = "SEED")]
     pub(crate) first_seed: u64,
+    /// Shrink the seeds that violate something, and write their plans into this directory
+    #[arg(long, value_name = "DIR")]
+    corpus: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) bug: BugArguments,
 }
@@ -137,15 +178,36 @@ impl BugArguments {
         #[cfg(not(feature = "planted"))]
         None
     }
+
+    /// The bug, for a real node.
+    pub(crate) fn in_engine(&self) -> Outcome<Option<Planted>> {
+        let named = |name: String| {
+            Planted::named(&name).ok_or_else(|| {
+                let known = Planted::ALL.map(Planted::name).join(", ");
+                Failure::usage(format!(
+                    "real nodes have no planted bug {name:?}; they have: {known}"
+                ))
+            })
+        };
+        self.name().map(named).transpose()
+    }
 }
 
 /// Runs one of the simulator's verbs.
 pub(super) fn run(verb: SimVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
-        SimVerb::Run(options) => one(&options, output),
+        SimVerb::Scenarios { name } => scenario::list(name.as_deref(), output),
+        SimVerb::Run(options) => match &options.scenario {
+            Some(named) => scenario::run(named, &options, output),
+            None => one(&options, output),
+        },
+        SimVerb::Rehearse(options) => super::wait(rehearse::run(&options, output)),
+        SimVerb::Consistency(options) => consistency::run(&options, output),
+        SimVerb::Shrink(options) => corpus::shrink(&options, output),
+        SimVerb::Replay(options) => corpus::replay(&options, output),
         SimVerb::Swarm(options) => swarm(&options, output),
         SimVerb::Twins(options) => twins(&options, output),
-        SimVerb::Scale(options) => sim_scale::run(&options, output),
+        SimVerb::Scale(options) => scale::run(&options, output),
     }
 }
 
@@ -159,8 +221,10 @@ fn one(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
     if let Some(path) = &options.plan {
         report.replay = report.replay.replace("FILE", &quoted(path.display().to_string()));
     }
-    if let (Some(path), Some(_)) = (&options.shrink, &report.violation) {
-        write_shrunk(&options_of_run, path, output)?;
+    if let Some(path) = &options.shrink
+        && let Some(shrunk) = corpus::write_shrunk(&options_of_run, SHRINK_RUNS, path)?
+    {
+        output.remark(&corpus::told(&shrunk, path));
     }
     say_run(&report, output)?;
     Ok(code_of(report.class))
@@ -171,14 +235,29 @@ fn read_plan(path: &Path) -> Outcome<Plan> {
     Plan::from_json(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
-fn write_shrunk(options: &RunOptions, path: &Path, output: Output) -> Outcome<()> {
-    let Some(shrunk) = shrink(options, SHRINK_RUNS).map_err(refused)? else { return Ok(()) };
-    fs::write(path, shrunk.plan.to_json() + "\n")
-        .map_err(|error| Failure::file("write", path, &error))?;
-    let events = units::plural(shrunk.plan.events.len() as u64, "event");
-    let file = quoted(path.as_os_str().as_encoded_bytes());
-    output.remark(&format!("shrunk to {events}: kv sim run --plan {file}"));
-    Ok(())
+/// Does `work` for each of the items, on all cores, and returns the results in their order.
+fn on_all_cores<Item: Sync, Done: Send>(
+    items: &[Item],
+    (output, title): (Output, &str),
+    work: impl Fn(&Item) -> Done + Sync,
+) -> Vec<Done> {
+    let (next, step) = (AtomicUsize::new(0), Step::begin(output, title, items.len() as u64));
+    let share = || {
+        let places = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        let done = places.map_while(|place| Some((place, work(items.get(place)?))));
+        done.inspect(|_| step.advance(1)).collect::<Vec<_>>()
+    };
+    let mut done: Vec<(usize, Done)> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores()).map(|_| scope.spawn(share)).collect();
+        let shares = workers.into_iter().map(|worker| worker.join());
+        shares.flat_map(|share| share.unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    });
+    done.sort_by_key(|(place, _)| *place);
+    done.into_iter().map(|(_, done)| done).collect()
+}
+
+fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn twins(options: &TwinsArguments, output: Output) -> Outcome<ExitCode> {
@@ -216,20 +295,28 @@ fn swarm(options: &SwarmArguments, output: Output) -> Outcome<ExitCode> {
     let swarm = swarm.map_err(refused)?;
     let begun = Instant::now();
     let budget = options.budget();
-    let threads = match options.threads {
-        Some(threads) => usize::from(threads),
-        None => thread::available_parallelism().map_or(1, usize::from),
-    };
+    let threads = options.threads.map_or_else(cores, usize::from);
+    let step = Step::measured(output, "swarm", options.seconds);
     let outcomes: Vec<Result<(), RunError>> = thread::scope(|scope| {
-        let work = || swarm.work(|_| begun.elapsed() < budget);
+        let work = || {
+            swarm.work(|progress| {
+                let said = units::plural(progress.seeds, "seed");
+                step.reach_saying(begun.elapsed().as_secs(), said);
+                begun.elapsed() < budget
+            })
+        };
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         workers.into_iter().filter_map(|worker| worker.join().ok()).collect()
     });
+    drop(step);
     let finished = outcomes.len();
     outcomes.into_iter().collect::<Result<(), RunError>>().map_err(refused)?;
     let elapsed = begun.elapsed();
     let report = swarm.report(elapsed.as_millis() as u64).map_err(refused)?;
     say_swarm(&report, elapsed, threads, output)?;
+    if let Some(directory) = &options.corpus {
+        corpus::add(directory, &report.violations, options.bug.name(), output)?;
+    }
     if finished < threads {
         return Err(Failure::new(ExitCode::SimulationCrash, "a thread of the swarm panicked"));
     }
@@ -246,17 +333,14 @@ fn code_of_swarm(report: &SwarmReport) -> ExitCode {
 }
 
 fn code_of(class: Option<FailureClass>) -> ExitCode {
-    match class {
-        None => ExitCode::Success,
-        Some(FailureClass::Crash) => ExitCode::SimulationCrash,
-        Some(FailureClass::Safety) => ExitCode::SimulationSafety,
-        Some(FailureClass::Liveness) => ExitCode::SimulationLiveness,
-        Some(FailureClass::NotDeterministic) => ExitCode::SimulationNotDeterministic,
-    }
+    class.map_or(ExitCode::Success, ExitCode::from)
 }
 
-fn refused(error: RunError) -> Failure {
-    Failure::usage(error.to_string())
+pub(super) fn refused(error: RunError) -> Failure {
+    match &error {
+        RunError::Violated(it) => Failure::new(it.property.class().into(), error.to_string()),
+        _ => Failure::usage(error.to_string()),
+    }
 }
 
 fn say_run(report: &RunReport, output: Output) -> Outcome<()> {

@@ -10,6 +10,7 @@ use kvorum_protocol::message::{
     ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, Diag, Diagnosis, HintsAsk,
     HintsDone, Nothing, Repair, RepairDone, RepairTarget, Request, RequestOptions, Response,
     StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
+    Why, WhyDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -147,6 +148,22 @@ impl Client {
     ) -> Result<Diagnosis, OperationError> {
         let sections = sections.iter().map(|name| (*name).to_owned()).collect();
         self.ask_node(node, Request::Diag(Diag { sections }), only!(Response::Diag)).await
+    }
+
+    /// [`Bucket::why`](crate::Bucket::why) as one node sees it, which waits for the others for half of `deadline`.
+    ///
+    /// # Errors
+    /// [`OperationError`] when it cannot be reached or does not answer.
+    pub async fn why_of(
+        &self,
+        node: NodeId,
+        (bucket, key): (BucketName, Key),
+        deadline: Duration,
+    ) -> Result<WhyDone, OperationError> {
+        let deadline_ms = deadline.as_millis().clamp(1, DEADLINE_MAX_MS.into()) as u32;
+        let options =
+            RequestOptions { deadline_ms, ..RequestOptions::new(Client::draw_operation()) };
+        self.ask_node(node, Request::Why(Why { bucket, key, options }), only!(Response::Why)).await
     }
 
     /// The hints that one node holds for owners that were down. `paused` makes it keep them back from now on (`true`) or deliver them at once

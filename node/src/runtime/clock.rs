@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::engine::Now;
+use crate::runtime::handicap;
 
 /// By how many milliseconds this node's wall clock is ahead of the time that most nodes share, as the driver knows and the doors need.
 pub(crate) type ClockOff = Rc<Cell<i64>>;
@@ -24,7 +25,8 @@ impl Clock {
     pub(crate) fn now(&self) -> Now {
         let mono_ns = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Now { mono_ns, wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX) }
+        let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+        Now { mono_ns, wall_ms: wall_ms.saturating_add_signed(handicap::clock_ms()) }
     }
 
     /// A moment of the machines as a moment of the timer.

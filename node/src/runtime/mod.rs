@@ -9,6 +9,7 @@
 //! - `access`: who may do what. `cluster`: members, buckets, layout and access tokens as facts. `directory`: the node's directory and its lock.
 //! - `resume`: what a start finds there, or is given by a member. `epoch_file`: what the engine keeps.
 //! - `security`: certificates as the doors use them. `renewal`: takes renewed ones.
+//! - `handicap`: the slow disks, full disks and wrong clocks of `kv chaos`.
 //!
 //! **Not here:** any decision about data. What a request means is the engine's business, what is durable the store's.
 
@@ -28,6 +29,7 @@ mod error;
 mod faults;
 mod fragment_lanes;
 mod gate;
+pub mod handicap;
 pub mod limits;
 mod listener;
 mod making_way;

@@ -35,6 +35,7 @@ use crate::runtime::disks::{DiskSpace, Disks};
 use crate::runtime::driver::{Driver, Inbox, Parts, seed};
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::faults::Faults;
+use crate::runtime::handicap::{self, Handicapped};
 use crate::runtime::limits;
 use crate::runtime::listener::{Door, Guard, TcpSecurity, accept_quic, accept_tcp};
 use crate::runtime::memory::{MemoryNotice, index_limit_bytes};
@@ -206,6 +207,7 @@ fn engine(config: &Config, cluster: &Cluster) -> Engine {
         reclaim_every_ms: RECLAIM_EVERY_MS,
         abandoned_every_ms: ABANDONED_EVERY_MS,
         ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
+        planted: handicap::planted(),
         ..EngineOptions::default()
     };
     Engine::new(config.node.id, options, rand::random(), view)
@@ -246,7 +248,9 @@ fn open_ports(config: &Config, current: &Current) -> Result<Ports, RunError> {
     })
 }
 
-type DiskShard = (Shard, StoreWorkers<TimedFiles<DiskFiles>, kvorum_store::SledIndex>);
+type LogFiles = TimedFiles<Handicapped<DiskFiles>>;
+
+type DiskShard = (Shard, StoreWorkers<LogFiles, kvorum_store::SledIndex>);
 
 /// Opens the store, which reads its index and the end of its log: seconds at most, and nothing else has begun yet. One that cannot be read is set aside,
 /// and an empty one takes its place. This process holds the directory's lock.
@@ -277,7 +281,7 @@ fn open_store(
     Ok((shard, StoreWorkers { committer, reader, indexer, compactor }))
 }
 
-type OpenedLog = Opened<TimedFiles<DiskFiles>, kvorum_store::SledIndex>;
+type OpenedLog = Opened<LogFiles, kvorum_store::SledIndex>;
 
 fn open_log(
     directory: &Directory,
@@ -287,7 +291,7 @@ fn open_log(
 ) -> Result<OpenedLog, OpenError> {
     let log = directory.path(&config.paths.log);
     let files = DiskFiles::new(&log)?;
-    let files = TimedFiles::new(files, Arc::clone(syncs));
+    let files = TimedFiles::new(Handicapped(files), Arc::clone(syncs));
     let opener = index_opener(directory, config);
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
     let mut options = ShardOptions {
@@ -331,7 +335,7 @@ fn index_opener(directory: &Directory, config: &Config) -> SledOpener {
 }
 
 fn start_workers(
-    workers: StoreWorkers<TimedFiles<DiskFiles>, kvorum_store::SledIndex>,
+    workers: StoreWorkers<LogFiles, kvorum_store::SledIndex>,
     reports: &mpsc::Sender<WorkerReport>,
     directory: &Directory,
     config: &Config,
@@ -347,7 +351,7 @@ fn start_bulk(
     (reports, meters): (mpsc::Sender<BulkReport>, &Meters),
 ) -> Result<(BulkThread, BulkDoor), RunError> {
     let path = directory.path(&config.paths.log).join(set_aside::FRAGMENTS);
-    let files = Arc::new(DiskFiles::new(&path).map_err(OpenError::from)?);
+    let files = Arc::new(Handicapped(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "files of large values open");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);

@@ -28,18 +28,15 @@ pub fn check_counter(
     };
     let rest = value - sum(&mut must.iter().copied());
     let open: Vec<WriteId> = may.difference(must).copied().collect();
-    let count = usize::try_from(rest >> 32).unwrap_or(usize::MAX);
-    let is_possible = match count {
-        _ if rest < 0 || count > open.len() => false,
-        0 => rest == 0,
-        1 => open.iter().any(|write| i128::from(amount(*write)) == rest),
-        // The open writes ascend, and so do their amounts.
-        count => {
-            let least = sum(&mut open.iter().take(count).copied());
-            let most = sum(&mut open.iter().rev().take(count).copied());
-            (least..=most).contains(&rest)
-        }
-    };
+    let amounts = || open.iter().map(|write| i128::from(amount(*write)));
+    // The open writes ascend, and so do their amounts. These are the least and the most that one of them make, two, and so on.
+    let bounds = amounts().zip(amounts().rev()).scan((0, 0), |(least, most), (low, high)| {
+        (*least, *most) = (*least + low, *most + high);
+        Some(*least..=*most)
+    });
+    let is_possible = rest == 0
+        || amounts().any(|amount| amount == rest)
+        || bounds.skip(1).any(|bounds| bounds.contains(&rest));
     if is_possible {
         return Ok(());
     }

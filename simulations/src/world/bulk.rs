@@ -82,6 +82,10 @@ const NEVER_MS: u64 = u64::MAX / 4_000_000;
 /// Short rounds and little patience, so that a short run meets what takes real nodes hours.
 fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool)) -> BulkOptions {
     let rounds = |ms| if is_tending { ms } else { NEVER_MS };
+    let planted = plan.planted.as_deref().and_then(Planted::named);
+    if plan.lifelike.is_some() && !is_healed {
+        return BulkOptions { planted, ..BulkOptions::default() };
+    }
     BulkOptions {
         piece_bytes: large.piece_bytes,
         most_bytes: 16 * large.piece_bytes as usize,
@@ -93,7 +97,7 @@ fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool))
         hand_over_ms: 2_000,
         scrub_bytes_per_s: 1 << 20,
         scrub_every_ms: rounds(1_000),
-        planted: plan.planted.as_deref().and_then(Planted::named),
+        planted,
     }
 }
 
@@ -233,9 +237,10 @@ impl World {
         let mut buffer = Vec::new();
         frame.write(&mut Writer::new(&mut buffer));
         let (digest, now_ns) = (self.digest_message(from, to, &buffer), self.schedule.now_ns());
+        let sent_ns = self.sent_ns((from, to), buffer.len(), true);
         let frame = Bytes::from(buffer);
         for Arrival { at_ns, connection } in
-            self.network.send_fragment(now_ns, from, to).into_iter().flatten()
+            self.network.send_fragment(sent_ns, from, to).into_iter().flatten()
         {
             let frame = frame.clone();
             let happening = Happening::Fragment { from, to, connection, digest, frame };
@@ -294,7 +299,9 @@ impl World {
         let (node, now_ns) = (&self.nodes[usize::from(number)], self.schedule.now_ns());
         node.files.set_unreadable(now_ns < node.unreadable_until_ns);
         let is_full = now_ns < node.full_until_ns;
-        node.files.set_capacity(is_full.then(|| node.files.used() + KEPT_FREE_BYTES / 2));
+        if !self.hardware.is_full(number, now_ns) {
+            node.files.set_capacity(is_full.then(|| node.files.used() + KEPT_FREE_BYTES / 2));
+        }
         let Some(bulk) = self.bulk(number) else { return };
         let Some(what) = bulk.jobs.remove(&job) else { return };
         self.note_fragment_job(number, &what);

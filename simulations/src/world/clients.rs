@@ -37,6 +37,9 @@ use crate::violation::Violation;
 /// How long after its deadline a response may still reach the client.
 pub(super) const GRACE_NS: u64 = 100_000_000;
 
+/// The least time between a client and a node, and the mean of what comes on top.
+pub(crate) const CLIENT_DELAY_NS: (u64, u64) = (50_000, 300_000);
+
 /// A context that a client was given.
 #[derive(Clone, Debug)]
 pub(super) struct Held {
@@ -196,10 +199,9 @@ impl World {
                 ended_ns: 0,
                 deadline_ns: deadline_ns + GRACE_NS,
                 outcome: Outcome::Pending,
-                owed: if write {
-                    Bits::new()
-                } else {
-                    self.acked_by_owners[usize::from(*key)].clone()
+                owed: match operation.strict && !write {
+                    true => self.acked_by_owners[usize::from(*key)].clone(),
+                    false => Bits::new(),
                 },
                 told: match operation.strict && !write {
                     true => self.told_to_strict_reads(*key, operation.quorum),
@@ -222,7 +224,9 @@ impl World {
         }
         let (slot, held) = (self.running.len() as u32, self.owed_by(&operation.kind));
         let in_session = self.enter_session(operation.client, &operation.kind);
-        let node = self.reachable_from(operation.client, operation.node);
+        let node = self.chosen_node(&operation, 0);
+        let node = node.unwrap_or_else(|| self.reachable_from(operation.client, operation.node));
+        self.serving += 1;
         self.running.push(Running {
             node,
             held,
@@ -292,7 +296,7 @@ impl World {
         let id = self.running[attempt.slot as usize].operation.id;
         let entity = u64::from(id) << 8 | u64::from(attempt.number);
         let mut stream = Stream::new(self.plan.seed, Purpose::ClientDelay, entity << 1 | leg);
-        stream.exponential(50_000, 300_000)
+        stream.exponential(CLIENT_DELAY_NS.0, CLIENT_DELAY_NS.1)
     }
 
     fn send_attempt(&mut self, slot: u32, extra_ns: u64) {
@@ -323,6 +327,7 @@ impl World {
         if matches!(running.operation.kind, OperationKind::Put { .. }) {
             self.reached.mark(Rare::WrittenTwiceAtOnce);
         }
+        self.avoid(attempt);
         self.retry_or_end(attempt.slot, 0);
     }
 
@@ -423,7 +428,7 @@ impl World {
             return;
         }
         let client = ClientId(running.operation.client.into());
-        let request_id = u64::from(attempt.slot) << 8 | u64::from(attempt.number);
+        let request_id = attempt.request_id();
         self.note_arrival(number, attempt);
         self.feed(number, Input::Client { client, request_id, request });
         self.arriving = None;
@@ -447,11 +452,6 @@ impl World {
         !running.done && running.attempt == attempt.number
     }
 
-    /// Whether a client waits for the end of an operation.
-    pub(super) fn is_serving(&self) -> bool {
-        self.running.iter().any(|running| !running.done)
-    }
-
     /// Whether an attempt is an earlier one that its client still waits for.
     pub(super) fn is_awaited(&self, attempt: Attempt) -> bool {
         let running = &self.running[attempt.slot as usize];
@@ -462,7 +462,10 @@ impl World {
     pub(super) fn lose_attempt(&mut self, attempt: Attempt, was_sent: bool) {
         if self.is_current(attempt) {
             self.running[attempt.slot as usize].uncertain |= was_sent;
-            self.retry_or_end(attempt.slot, 0);
+            self.avoid(attempt);
+            // A client goes on at once where it could not connect.
+            let pause_ns = if was_sent { self.backoff_ns(attempt) } else { 0 };
+            self.retry_or_end(attempt.slot, pause_ns);
         }
     }
 
@@ -474,8 +477,11 @@ impl World {
         if running.attempt < running.operation.retries && now_ns + wait_ns < running.deadline_ns {
             running.attempt += 1;
             running.arrived_ns = None;
-            let (client, next) = (running.operation.client, (running.node + 1) % nodes);
-            self.running[slot as usize].node = self.reachable_from(client, next);
+            let (operation, next) = (running.operation.clone(), (running.node + 1) % nodes);
+            let attempt = running.attempt;
+            let node = self.chosen_node(&operation, attempt);
+            self.running[slot as usize].node =
+                node.unwrap_or_else(|| self.reachable_from(operation.client, next));
             self.send_attempt(slot, wait_ns);
             return;
         }
@@ -504,7 +510,7 @@ impl World {
     /// Ends an operation: all of its rows that are still pending.
     pub(super) fn end(&mut self, slot: u32, outcome: Outcome) {
         let running = &mut self.running[slot as usize];
-        running.done = true;
+        self.serving -= usize::from(!std::mem::replace(&mut running.done, true));
         let thread = &mut self.clients[usize::from(running.operation.client)].thread;
         thread.is_busy &= !running.in_session;
         let ids =
@@ -524,6 +530,9 @@ impl World {
         (row.outcome, row.ended_ns) = (outcome, now_ns);
         let (key, write) = (row.key, row.write);
         self.log(None, Some(key), || format!("operation {id} ended: {outcome:?}"));
+        if write && outcome == Outcome::Ok {
+            self.watch_write(id, key);
+        }
         if write && outcome == Outcome::Failed {
             let judgement = p14_honest_results::check_failure(&self.oracle[usize::from(key)], id);
             self.oracle[usize::from(key)].fail(id);

@@ -134,7 +134,8 @@ impl World {
     /// The link between two nodes changed: the detectors of both check after a delay.
     pub(super) fn notice_pair(&mut self, left: u16, right: u16) {
         for (observer, target) in [(left, right), (right, left)] {
-            let delay = self.peer_views.delay_ns(observer, target);
+            let delay = self.notice_ns(observer, target);
+            let delay = delay.unwrap_or_else(|| self.peer_views.delay_ns(observer, target));
             self.after(delay, Happening::CheckPeer { observer, target });
         }
     }
@@ -155,15 +156,21 @@ impl World {
         self.after(for_ns, Happening::CheckPeer { observer, target });
     }
 
+    /// Whether `observer` could have a connection to `target` now.
+    pub(super) fn reaches(&mut self, observer: u16, target: u16) -> bool {
+        let now_ns = self.schedule.now_ns();
+        self.nodes[usize::from(target)].is_awake()
+            && !self.network.is_cut(now_ns, observer, target)
+            && !self.network.is_cut(now_ns, target, observer)
+    }
+
     /// `observer` checks whether it reaches `target`, and reports a change to its engine.
     pub(super) fn check_peer(&mut self, observer: u16, target: u16) {
         if observer == target || !self.nodes[usize::from(observer)].is_up() {
             return;
         }
         let now_ns = self.schedule.now_ns();
-        let reaches = self.nodes[usize::from(target)].is_awake()
-            && !self.network.is_cut(now_ns, observer, target)
-            && !self.network.is_cut(now_ns, target, observer);
+        let reaches = self.reaches(observer, target);
         let connection = self.network.connection(observer, target);
         let alive = self.is_thought_alive(observer, target);
         let view = self.peer_views.pair(observer, target);
@@ -305,7 +312,8 @@ impl World {
                 let (now_ns, to) = (self.schedule.now_ns(), self.number_of(to));
                 self.trace.hash.word(u64::from(number) << 16 | u64::from(to));
                 self.trace.hash.bytes(&datagram);
-                for arrival in self.network.send_datagram(now_ns, number, to).into_iter().flatten()
+                let Some(sent_ns) = self.datagram_sent_ns(number, to) else { return };
+                for arrival in self.network.send_datagram(sent_ns, number, to).into_iter().flatten()
                 {
                     let (connection, datagram) = (arrival.connection, datagram.clone());
                     let happening = Happening::Datagram { from: number, to, connection, datagram };

@@ -36,6 +36,42 @@ impl World {
             | Fault::Late { .. }
             | Fault::SlowNode { .. }
             | Fault::Reset { .. } => self.begin_network_fault(fault),
+            Fault::Crash { .. }
+            | Fault::CrashAfterMint { .. }
+            | Fault::OwnersAway { .. }
+            | Fault::FallbacksRestart { .. }
+            | Fault::PowerCut { .. }
+            | Fault::Stop { .. } => self.begin_deaths(fault),
+            Fault::Pause { node, for_us } => self.pause(*node, *for_us * 1_000),
+            Fault::Wipe { node, down_us } => {
+                if !self.wipe(*node, down_us * 1_000) {
+                    self.watch_left_out(*node);
+                }
+            }
+            Fault::Lossy { for_us, .. }
+            | Fault::Far { for_us, .. }
+            | Fault::SlowSync { for_us, .. }
+            | Fault::NoRoom { for_us, .. } => {
+                self.begin_lifelike_fault(fault, self.until_ns(*for_us))
+            }
+            Fault::DiskError { .. }
+            | Fault::Rot { .. }
+            | Fault::RotFragment { .. }
+            | Fault::FullDisk { .. }
+            | Fault::SlowDisk { .. }
+            | Fault::Unreadable { .. } => {
+                self.begin_disk_fault(fault);
+            }
+            Fault::ClockJump { node, by_ms } => self.jump_clock(*node, *by_ms),
+            Fault::Suspect { observer, target, for_us } => {
+                let until_ns = self.until_ns(*for_us);
+                self.suspect(*observer, *target, until_ns.saturating_sub(self.schedule.now_ns()));
+            }
+        }
+    }
+
+    fn begin_deaths(&mut self, fault: &Fault) {
+        match fault {
             Fault::Crash { node, down_us, within_io, index } => {
                 let death = Death {
                     within_io: *within_io,
@@ -69,29 +105,20 @@ impl World {
                 }
                 self.reached.mark(Rare::AllDown);
             }
-            Fault::Pause { node, for_us } => self.pause(*node, *for_us * 1_000),
-            Fault::Wipe { node, down_us } => self.wipe(*node, down_us * 1_000),
-            Fault::DiskError { .. }
-            | Fault::Rot { .. }
-            | Fault::RotFragment { .. }
-            | Fault::FullDisk { .. }
-            | Fault::SlowDisk { .. }
-            | Fault::Unreadable { .. } => {
-                self.begin_disk_fault(fault);
+            Fault::Stop { node, down_us, index } => {
+                let death = Death { within_io: false, index: *index, power: false };
+                self.stop(*node, death, down_us * 1_000);
             }
-            Fault::ClockJump { node, by_ms } => {
-                (0..self.plan.topology.keys).for_each(|key| self.note_lapses(key));
-                let now_ns = self.schedule.now_ns();
-                self.latest_ms = self.latest_ms.max(self.wall_clocks().1);
-                self.jumped_ns = now_ns;
-                self.nodes[usize::from(*node)].clock.offset_ms += by_ms;
-                self.note_clock(*node);
-            }
-            Fault::Suspect { observer, target, for_us } => {
-                let until_ns = self.until_ns(*for_us);
-                self.suspect(*observer, *target, until_ns.saturating_sub(self.schedule.now_ns()));
-            }
+            _ => {}
         }
+    }
+
+    fn jump_clock(&mut self, node: u16, by_ms: i64) {
+        (0..self.plan.topology.keys).for_each(|key| self.note_lapses(key));
+        self.latest_ms = self.latest_ms.max(self.wall_clocks().1);
+        self.jumped_ns = self.schedule.now_ns();
+        self.nodes[usize::from(node)].clock.offset_ms += by_ms;
+        self.note_clock(node);
     }
 
     fn begin_disk_fault(&mut self, fault: &Fault) {
@@ -213,23 +240,24 @@ impl World {
         self.after(left_ns, Happening::CheckAllPeers);
     }
 
-    fn wipe(&mut self, node: u16, down_ns: u64) {
+    /// False if it is left out.
+    fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
         let nodes = self.plan.topology.nodes;
         if !self.may_lose_fragments(node) {
             self.reached.mark(Rare::WipeOverBudget);
-            return;
+            return false;
         }
         if !self.holders.may_lose(node, nodes, &self.oracle) {
             self.reached.mark(Rare::WipeOverBudget);
             // A rotten record without another copy could never be healed.
             if !self.plan.over_budget || self.has_rotted || self.epochs.may_change {
-                return;
+                return false;
             }
             self.holders.lose(node, nodes, &self.oracle);
             self.reached.mark(Rare::LastCopyDestroyed);
         }
         if self.epochs.may_change && !self.allow_wipe(node) {
-            return;
+            return false;
         }
         let death = Death { within_io: false, index: IndexDamage::Whole, power: true };
         self.die(node, death, down_ns);
@@ -244,6 +272,7 @@ impl World {
         if self.oracle.iter().any(|oracle| !oracle.reclaimed().is_empty()) {
             self.reached.mark(Rare::WipedAfterReclaim);
         }
+        true
     }
 
     fn pause(&mut self, node: u16, for_ns: u64) {

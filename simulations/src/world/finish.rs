@@ -175,6 +175,7 @@ pub(super) struct Reclaiming {
 impl World {
     /// All faults end.
     pub(super) fn heal(&mut self) {
+        self.end_watch();
         self.healed = true;
         self.log(None, None, || "all faults end".to_owned());
         self.network.heal();
@@ -456,7 +457,7 @@ impl World {
         let Some(key) = reading.left.pop() else { return self.end_reading(&reading) };
         let owners = self.owners[usize::from(key)].clone();
         let whole = owners.iter().filter(|owner| !self.is_refilling(**owner)).count();
-        let id = self.history.rows().iter().map(|row| row.operation).max().unwrap_or(0) + 1;
+        let id = self.history.unused();
         reading.owed = whole > 0;
         self.phase = Phase::Reading(reading);
         self.invoke(Operation {

@@ -13,6 +13,7 @@
 //! - `epochs`: what each node keeps and acts by; `operators`: who changes the cluster; `ambushes`: what waits for a moment of a change;
 //!   `harm`: what a changing cluster has to bear; `transitions`: what is judged of it;
 //! - `explanations`: `why` requests while faults run, and whether the reasons in their responses are true;
+//! - `lifelike`: processors, wires and clients that take their time; `watch`: what such a plan shows;
 //! - `finish`: the phases after healing; `tending`: the last one of plans with large values.
 //!
 //! The loop stops at the first violation.
@@ -32,12 +33,14 @@ mod finish;
 mod fragments;
 mod harm;
 mod judge;
+mod lifelike;
 mod node;
 mod operators;
 mod responses;
 mod tending;
 mod transfers;
 mod transitions;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,11 +65,13 @@ use crate::holders::Holders;
 use crate::limits;
 use crate::network::Network;
 use crate::oracle::KeyOracle;
-use crate::plan::{Action, Ambush, Plan, PlanError, Rule, Topology};
+use crate::plan::{Action, Ambush, Lifelike, Plan, PlanError, Rule, Topology};
 use crate::reached::Reached;
+use crate::scenario::Record;
 use crate::schedule::Schedule;
 use crate::trace::{Trace, TraceHash, TraceLine};
 use crate::violation::{Property, Violation};
+pub(crate) use clients::CLIENT_DELAY_NS;
 use clients::{Client, Running};
 use detectors::{Absence, PeerViews};
 use epochs::Epochs;
@@ -75,12 +80,14 @@ use explanations::Explanations;
 use finish::Phase;
 use harm::Harm;
 use judge::Owed;
+use lifelike::Hardware;
 use node::{Node, PlannedDeath};
 use operators::{Errand, Question};
 use responses::Told;
 use tending::Live;
 use transfers::Transfers;
 use transitions::Transitions;
+use watch::Watch;
 
 /// A message between nodes in transit, as a value or as bytes.
 #[derive(Debug, Clone)]
@@ -162,6 +169,12 @@ enum Happening {
     DetectorTick { node: u16, run: u32 },
     /// The bound within which membership must notice a change has passed.
     Absence(Absence),
+    /// A node's processor has come to this.
+    Turn(Box<Happening>),
+    /// A node's disk may have room again.
+    Room { node: u16 },
+    /// The watch looks at the cluster.
+    Look,
 }
 
 impl Happening {
@@ -176,6 +189,13 @@ impl Happening {
 struct Attempt {
     slot: u32,
     number: u8,
+}
+
+impl Attempt {
+    /// The number of its request.
+    const fn request_id(self) -> u64 {
+        (self.slot as u64) << 8 | self.number as u64
+    }
 }
 
 /// The result of a run.
@@ -197,6 +217,8 @@ pub(crate) struct Verdict {
     pub reclaimed_ms: Vec<u64>,
     /// The trace's text, if it was asked for.
     pub lines: Vec<TraceLine>,
+    /// What was seen of a lifelike plan.
+    pub record: Record,
 }
 
 /// The cluster of a plan, with its clients and the oracle.
@@ -240,6 +262,8 @@ pub(crate) struct World {
     owners: Vec<Vec<u16>>,
     clients: Vec<Client>,
     running: Vec<Running>,
+    /// How many of them have not ended.
+    serving: usize,
     /// The operation whose request a node is handling now.
     arriving: Option<u32>,
     /// Fetch replies that coordinators received: coordinator, token of its machine, replica.
@@ -271,6 +295,8 @@ pub(crate) struct World {
     losses: BTreeMap<u16, Vec<Owed>>,
     /// Whether a record has rotted on its disk.
     has_rotted: bool,
+    hardware: Hardware,
+    watch: Watch,
     trace: Trace,
     reached: Reached,
     violation: Option<Violation>,
@@ -281,7 +307,8 @@ impl World {
     /// The cluster of `plan`, started. `text` asks for the trace's text.
     pub(crate) fn new(plan: Plan, text: bool) -> Result<Self, PlanError> {
         plan.validate()?;
-        let view = view(&plan.topology, plan.spares, plan.rule).ok_or(PlanError::Topology)?;
+        let view = view(&plan.topology, plan.spares, plan.rule, plan.lifelike.as_ref());
+        let view = view.ok_or(PlanError::Topology)?;
         let mut world = Self::before_start(plan, Arc::new(view), text);
         for node in 0..world.plan.topology.nodes {
             world.note_clock(node);
@@ -329,6 +356,7 @@ impl World {
                 .map(|number| Client::new(plan.seed, number, keys.len(), plan.sessions))
                 .collect(),
             running: Vec::new(),
+            serving: 0,
             arriving: None,
             replies: BTreeSet::new(),
             history: History::default(),
@@ -348,6 +376,8 @@ impl World {
             explanations: Explanations::default(),
             losses: BTreeMap::new(),
             has_rotted: false,
+            hardware: Hardware::new(&plan),
+            watch: Watch::default(),
             trace: Trace::new(text),
             reached: Reached::default(),
             violation: None,
@@ -365,6 +395,8 @@ impl World {
         }
         self.plan.events = plan;
         self.schedule_explanations();
+        self.begin_watch();
+        let most_events = self.most_events();
         self.schedule.push(self.plan.heal_at_us * 1_000, 0, Happening::Heal);
         while self.violation.is_none() {
             if self.schedule.len() == self.background {
@@ -378,18 +410,14 @@ impl World {
                 self.current = (fired.number, fired.cause);
                 self.events += 1;
                 self.count_vain(&fired.event);
-                self.happen(fired.event);
-                if self.events > limits::MAX_EVENTS {
-                    self.report(
-                        p19_liveness::check_rest(self.events, limits::MAX_EVENTS),
-                        None,
-                        None,
-                    );
-                }
+                self.take_turn(fired.event).into_iter().for_each(|now| self.happen(now));
+                self.report(p19_liveness::check_rest(self.events, most_events), None, None);
             }
         }
+        let record = self.take_record();
         self.sum_up();
         Verdict {
+            record,
             trace_hash: self.trace.hash.value(),
             events: self.events,
             end_ns: self.schedule.now_ns(),
@@ -401,13 +429,21 @@ impl World {
         }
     }
 
+    /// The events after which the run counts as endless.
+    fn most_events(&self) -> u64 {
+        let Plan { topology, events, heal_at_us, lifelike, .. } = &self.plan;
+        let seconds = (heal_at_us + limits::COMPLETE_WITHIN_US) / 1_000_000;
+        let steps = events.len() as u64 + u64::from(topology.nodes) * seconds;
+        limits::MAX_EVENTS + lifelike.as_ref().map_or(0, |_| steps * limits::EVENTS_PER_STEP)
+    }
+
     /// Counts ticks in a row after healing: background work that only waits for ever is a violation.
     fn count_vain(&mut self, happening: &Happening) {
         self.vain_ticks = match happening {
             // Reclaim rounds tick for ever. Their phase limits them.
             Happening::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
             // A request whose message was lost ticks until its deadline.
-            Happening::Tick { .. } if self.healed && !self.is_serving() => self.vain_ticks + 1,
+            Happening::Tick { .. } if self.healed && self.serving == 0 => self.vain_ticks + 1,
             other if other.is_background() => self.vain_ticks,
             _ => 0,
         };
@@ -454,7 +490,13 @@ impl World {
             Happening::Start { node } => self.start(node),
             Happening::Wake { node } => self.wake(node),
             Happening::Explain { key } => self.ask_why(key),
+            Happening::Heal if self.is_watching() => {
+                self.after(limits::LOOK_EVERY_US * 1_000, Happening::Heal);
+            }
             Happening::Heal => self.heal(),
+            Happening::Turn(waited) => self.happen(*waited),
+            Happening::Room { node } => self.limit_disk(node),
+            Happening::Look => self.look(),
             Happening::Exchanged => self.go_on_exchanging(),
             Happening::Reclaimed => self.go_on_reclaiming(),
             Happening::Datagram { from, to, connection, datagram } => {
@@ -647,7 +689,7 @@ fn preference<'a>(view: &'a ClusterView, bucket: &BucketName, key: &Key) -> Opti
 
 /// The owners of the first key, then its fallbacks, then the other nodes.
 pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
-    let view = view(topology, 0, Rule::Siblings)?;
+    let view = view(topology, 0, Rule::Siblings, None)?;
     let row = preference(&view, &bucket(), &key(0))?;
     let row: Vec<NodeId> = row.owners().chain(row.fallbacks()).collect();
     let place = |node: &u16| row.iter().position(|id| *id == view.members[usize::from(*node)].id);
@@ -657,11 +699,22 @@ pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
 }
 
 /// The view that all nodes have of the cluster at first. Node ids ascend with the nodes' numbers.
-fn view(topology: &Topology, spares: u16, rule: Rule) -> Option<ClusterView> {
+fn view(
+    topology: &Topology,
+    spares: u16,
+    rule: Rule,
+    lifelike: Option<&Lifelike>,
+) -> Option<ClusterView> {
     let ids: Vec<NodeId> =
         (1..=u128::from(topology.nodes)).map(|number| NodeId(number << 64 | 0x5eed)).collect();
     let replicas = topology.replicas.min(u8::try_from(topology.nodes).ok()?);
     let class = ReplicationClass::new(ClassId::default(), replicas).ok()?;
+    let member = |(number, id): (usize, &NodeId)| {
+        let placing = lifelike.and_then(|it| it.placings.get(number)).copied().unwrap_or_default();
+        let weight = placing.weight.and_then(|weight| Weight::new(weight).ok());
+        let zone = placing.zone.map(operators::zone).unwrap_or_default();
+        Member { id: *id, zone, weight: weight.unwrap_or_default() }
+    };
     let input = LayoutInput {
         lineage: 1,
         version: 1,
@@ -669,7 +722,8 @@ fn view(topology: &Topology, spares: u16, rule: Rule) -> Option<ClusterView> {
         members: ids
             .iter()
             .take((topology.nodes - spares).into())
-            .map(|id| Member::new(*id))
+            .enumerate()
+            .map(member)
             .collect(),
         classes: vec![class],
     };
@@ -694,7 +748,10 @@ fn view(topology: &Topology, spares: u16, rule: Rule) -> Option<ClusterView> {
         Rule::Set => MergeRule::Set,
         Rule::LossyLww => MergeRule::LossyLww,
     };
-    let settings = BucketSettings { class: ClassId::default(), rule, ..BucketSettings::default() };
+    // Requests name their own quorums, but a strict write may not ask for less than its bucket.
+    let w = lifelike.map(|lifelike| lifelike.w).filter(|w| (1..=replicas / 2).contains(w));
+    let settings =
+        BucketSettings { class: ClassId::default(), rule, w, ..BucketSettings::default() };
     Some(ClusterView {
         cluster_name: "simulated".to_owned(),
         members,

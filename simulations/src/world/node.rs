@@ -24,7 +24,7 @@ use kvorum_store::memory_index::{MemoryDisk, MemoryIndex};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
     Committer, Compactor, Done, IndexFate, Indexer, Job, Opened, Reader, RecoveryReport, Shard,
-    ShardOptions, StoreEvent, Token, memory_index, sim_files,
+    ShardOptions, StoreEvent, StoreRequest, Token, memory_index, sim_files,
 };
 
 use super::bulk::BulkLife;
@@ -312,13 +312,19 @@ impl World {
         node.starts += 1;
         let mut options = node.shard_options.clone();
         options.expects_existing = node.run > 1;
-        if node.run.is_multiple_of(2) && options.unindexed_records > MANY_KEYS {
+        let is_tight = node.run.is_multiple_of(2) && self.plan.lifelike.is_none();
+        if is_tight && options.unindexed_records > MANY_KEYS {
             // Limits differ between versions and machines, so a store may find more unindexed records than its limit.
             options.unindexed_records /= 4;
         }
         let seed = node.draw(Purpose::ShardSeed);
         node.engine_options.exchange_every_ms = self.exchange_every_ms;
         let had_fault = node.files.fault_is_pending();
+        let is_full = self.hardware.is_full(number, self.schedule.now_ns());
+        if is_full {
+            // A real node gives up a part of its reserve for a start.
+            node.files.set_capacity(None);
+        }
         let opened =
             kvorum_store::open(Arc::new(node.files.clone()), node.index.clone(), options, seed);
         let opened = opened.map_err(|error| error.to_string()).and_then(|opened| {
@@ -330,6 +336,9 @@ impl World {
             Err(error) => return self.fail_to_start(number, had_fault, &error),
         };
         self.judge_opened(number, &opened);
+        if is_full {
+            self.limit_disk(number);
+        }
         let node = &mut self.nodes[usize::from(number)];
         let store = *node.store.insert(opened.shard.store_id());
         let kept = node.kept.as_deref().cloned();
@@ -464,6 +473,7 @@ impl World {
 
     fn mark_work(&mut self, engine: &Engine) {
         let stats = engine.stats();
+        self.watch.ended(&stats);
         let counts = [
             (stats.repairs, Rare::ReadRepair),
             (stats.hints_delivered, Rare::HintDelivered),
@@ -563,6 +573,9 @@ impl World {
             Effect::Judged { number: task, verdict } => self.hear_verdict(number, task, verdict),
             Effect::Store(request) => {
                 self.note_request(number, &request);
+                if matches!(request, StoreRequest::Write { .. }) {
+                    self.spend_on_record(number);
+                }
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 let is_at_once = self.plan.buggify % 2 == 1;
                 let Some(life) = self.life(number) else { return };
@@ -618,6 +631,7 @@ impl World {
         let node = &mut self.nodes[usize::from(number)];
         let usual_ns = node.latency[worker].exponential(5_000, mean_us * 1_000);
         let took_ns = node.slowed(usual_ns, now_ns, self.epochs.may_change);
+        let took_ns = took_ns + if worker == 0 { self.hardware.sync_ns(number, now_ns) } else { 0 };
         let run = node.run;
         let Some(life) = &mut node.life else { return };
         let free_ns = &mut life.free_ns[worker];
@@ -698,7 +712,8 @@ impl World {
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));
         let digest = self.digest_message(from, to, &buffer);
-        let arrivals = self.network.send(self.schedule.now_ns(), from, to);
+        let sent_ns = self.sent_ns((from, to), buffer.len(), false);
+        let arrivals = self.network.send(sent_ns, from, to);
         if self.trace.wants_text() {
             self.log_message(from, to, &frame.message, arrivals[0].is_some());
         }
@@ -761,8 +776,24 @@ impl World {
     }
 }
 
-/// The shard's settings: small, and the smaller the higher the plan's `buggify` is.
 fn shard_options(plan: &Plan) -> ShardOptions {
+    #[cfg_attr(not(feature = "planted"), expect(unused_mut, reason = "nothing can be armed"))]
+    let mut options = match plan.lifelike {
+        Some(_) => {
+            let segment_bytes = limits::SEGMENT_MIB << 20;
+            ShardOptions { segment_bytes, scrub_every_ms: 0, ..ShardOptions::default() }
+        }
+        None => small_shard(plan),
+    };
+    #[cfg(feature = "planted")]
+    {
+        options.planted = plan.planted.as_deref().and_then(kvorum_store::Planted::named);
+    }
+    options
+}
+
+/// The settings of a shard that is small, and the smaller the higher the plan's `buggify` is.
+fn small_shard(plan: &Plan) -> ShardOptions {
     let mut options = ShardOptions::small();
     let divide = |value: usize| (value >> plan.buggify.min(3)).max(1);
     options.table_bytes = divide(options.table_bytes);
@@ -796,10 +827,6 @@ fn shard_options(plan: &Plan) -> ShardOptions {
         options.pace_ns = 1_000_000;
         options.fed_early = 2;
     }
-    #[cfg(feature = "planted")]
-    {
-        options.planted = plan.planted.as_deref().and_then(kvorum_store::Planted::named);
-    }
     options
 }
 
@@ -820,7 +847,9 @@ fn engine_options(plan: &Plan) -> EngineOptions {
         (options.reclaim_every_ms, options.reclaim_rest_ms) = (pace.every_ms, pace.rest_ms);
         // With few keys, only small pages lead to two reclaim rounds of one partition at a time.
         options.reclaim_page = if plan.buggify > 0 { 1 } else { options.reclaim_page };
-        options.stamp_ms = options.stamp_ms.min(pace.rest_ms.clamp(100, 400));
+        if plan.lifelike.is_none() {
+            options.stamp_ms = options.stamp_ms.min(pace.rest_ms.clamp(100, 400));
+        }
     }
     #[cfg(feature = "planted")]
     {

@@ -53,7 +53,20 @@ pub(super) struct Question {
     number: u32,
 }
 
+/// The zone of this number.
+pub(super) fn zone(number: u8) -> Zone {
+    Zone::try_from(format!("z{number}")).expect("the name is valid")
+}
+
 impl World {
+    /// Whether an operator is at work, or some node has yet to end a change.
+    pub(super) fn is_changing(&self) -> bool {
+        let rests = |node: &u16| {
+            self.epoch_of(*node).is_resting() && self.epoch_of(*node).leaving.is_empty()
+        };
+        self.errands.iter().any(|errand| !errand.is_over) || !self.present().iter().all(rests)
+    }
+
     /// An operator of the plan begins. A machine that is to be named lost dies first.
     pub(super) fn begin_errand(&mut self, operator: Operator) {
         if self.healed {
@@ -63,7 +76,7 @@ impl World {
         if let Step::Lose { lost, anew, back_us } = operator.step
             && !self.doom(lost, anew, back_us)
         {
-            return;
+            return self.watch_left_out(lost);
         }
         self.send_out(operator, false);
     }
@@ -123,7 +136,8 @@ impl World {
         let errand = &mut self.errands[question.errand as usize];
         errand.is_over = errand.operator.retries == 0 || self.healed && !errand.is_last;
         if !errand.is_over {
-            errand.operator.retries -= 1;
+            // The operator of a scenario waits for as long as it takes.
+            errand.operator.retries -= u8::from(self.plan.lifelike.is_none());
             errand.operator.node = (errand.operator.node + 1) % self.plan.topology.nodes;
             let pause_ns = errand.pause.exponential(0, PAUSE_NS);
             self.ask_cluster(question.errand, pause_ns);
@@ -182,7 +196,7 @@ impl World {
                 member.weight = Weight::new(*weight).unwrap_or(member.weight);
             }
             for (_, zone) in wanted.zones.iter().filter(|(node, _)| *node == number) {
-                member.zone = Zone::try_from(format!("z{zone}")).expect("the name is valid");
+                member.zone = self::zone(*zone);
             }
             (!wanted.leave.contains(&number) && !self.harm.doomed.contains(&number))
                 .then_some(member)

@@ -97,6 +97,9 @@ impl World {
         let attempt = Attempt { slot: (request_id >> 8) as u32, number: request_id as u8 };
         let id = self.running[attempt.slot as usize].operation.id;
         self.judge_claims(number, attempt, response.bare());
+        if !matches!(response, Response::Error { .. }) {
+            self.watch_answer(id, number);
+        }
         match response.bare() {
             Response::Put(done) => {
                 self.note_acknowledged(number, id, done.acked_owners, done.acked_fallbacks);
@@ -227,7 +230,10 @@ impl World {
         let key = running.operation.keys().first().copied();
         self.log(None, key, || format!("the client hears: {error}: {error:?}"));
         match error.retry() {
-            Retry::After { ms } => self.retry_or_end(attempt.slot, u64::from(ms) * 1_000_000),
+            Retry::After { ms } => {
+                let pause_ns = u64::from(ms) * 1_000_000 + self.backoff_ns(attempt);
+                self.retry_or_end(attempt.slot, pause_ns);
+            }
             Retry::AfterTopology => self.retry_or_end(attempt.slot, 0),
             Retry::No => {
                 let outcome = if uncertain { Outcome::Indeterminate } else { Outcome::Failed };
@@ -324,6 +330,7 @@ impl World {
         let live = done.values.iter().map(|value| shadow(value.dot)).collect();
         let seen = Seen { clock: clock.clone().unwrap_or_default(), live };
         self.log(None, Some(key), || format!("operation {read} reads {}", describe(&seen)));
+        self.watch_read(read, &seen);
         let oracle = &self.oracle[usize::from(key)];
         for value in &done.values {
             let write = match value.value.is_empty() {
@@ -692,7 +699,9 @@ impl World {
         };
         let clock = done.context.as_ref().map(|context| self.open(key, context)).transpose();
         let judgement = clock
-            .and_then(|clock| self.judge_strict_read(read, &clock.unwrap_or_default()))
+            .map(|clock| Seen { clock: clock.unwrap_or_default(), live: Vec::new() })
+            .inspect(|seen| self.watch_read(read, seen))
+            .and_then(|seen| self.judge_strict_read(read, &seen.clock))
             .and_then(|()| self.judge_value(key, done.value.as_ref().unwrap_or(&nothing), &must));
         self.report(judgement, None, Some(key));
         self.end_row(read, Outcome::Ok);

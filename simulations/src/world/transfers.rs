@@ -580,6 +580,7 @@ impl World {
         let id = self.transfer(slot).operation.id;
         self.transfer(slot).step = Step::Over;
         self.end_row(id, outcome);
+        self.watch_transfer(id);
     }
 }
 

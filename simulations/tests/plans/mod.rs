@@ -42,6 +42,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         over_budget: false,
         reach: Vec::new(),
         large: None,
+        lifelike: None,
         events: Vec::new(),
     }
 }

@@ -66,9 +66,11 @@ impl Nodes {
         let dev = Dev::start(home, NODES);
         let (names, ports) = (dev.node_names(), dev.peer_ports());
         dev.stop();
-        let relay = Relay::start(&ports, seed);
+        let relay = Relay::start(&ports, seed).expect("a relay");
         for name in &names {
-            relay.introduce(&home.join("cluster").join(name).join("kvorum.toml"));
+            relay
+                .introduce(&home.join("cluster").join(name).join("kvorum.toml"))
+                .expect("rewritten");
         }
         let dev = Dev::reopen(home, None);
         let (home, pids, stopped) = (home.to_owned(), dev.node_pids(), BTreeSet::new());

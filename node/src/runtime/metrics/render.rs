@@ -112,6 +112,8 @@ fn exchanges(out: &mut Exposition, engine: &EngineStats) {
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
     let help = "Records that came back from other owners after this node had lost its log, or a part of it.";
     counter("kvorum_refilled_records_total", help, number(engine.refilled));
+    let help = "Records that were copied here because a new layout makes this node their owner.";
+    counter("kvorum_copied_records_total", help, number(engine.copied));
     let help = "Times that everything had come back.";
     counter("kvorum_refills_total", help, number(engine.refills));
     let help = "Exchanges with other owners that this node asked for and that came to their end.";

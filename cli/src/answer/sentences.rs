@@ -1,0 +1,213 @@
+//! The figures of a run in sentences.
+
+use kvorum_simulations::scenario::{Expect, Figures, Kind, Scenario, Work};
+
+use super::{Run, Span, moment, time};
+use crate::output::units::{bytes, count, percent, plural};
+
+/// Incidents that are listed one by one.
+const LISTED: usize = 12;
+
+pub(super) fn setting(scenario: &Scenario) -> String {
+    let Scenario { n, r, w, workload, .. } = scenario;
+    let mut zones: Vec<&String> = scenario.nodes.iter().flat_map(|node| &node.zone).collect();
+    zones.sort();
+    zones.dedup();
+    let zones = match zones.len() as u64 {
+        0 => String::new(),
+        zones => format!(" in {}", plural(zones, "zone")),
+    };
+    let (keys, size) = (u64::from(workload.keys), bytes(workload.value_bytes.into()));
+    let keys = match workload.kind {
+        Kind::Register | Kind::Large => format!("{} of {size}", plural(keys, "value")),
+        Kind::Set => plural(keys, "set"),
+        Kind::Counter => plural(keys, "counter"),
+    };
+    format!(
+        "{}{zones}; n = {n}, r = {r}, w = {w}{}; {} a second for {}, {} % of them reads, on {keys}.",
+        plural(scenario.founders() as u64, "node"),
+        if scenario.strict { ", strict" } else { "" },
+        plural(workload.rate.into(), "request"),
+        moment(scenario.time_us),
+        workload.read_percent,
+    )
+}
+
+pub(super) fn happenings(spans: &[Span]) -> Vec<String> {
+    let told = |Span { words, at_us, until_us }: &Span| {
+        format!("{} to {}: {words}", moment(*at_us), moment(*until_us))
+    };
+    let more = spans.len().checked_sub(LISTED + 1).map(|more| format!("and {} more", more + 1));
+    spans.iter().take(LISTED).map(told).chain(more).collect()
+}
+
+/// `None` or a number with its share of a whole, as the subject of a sentence.
+fn some(part: u64, whole: u64) -> String {
+    match part {
+        0 => "none".to_owned(),
+        _ if part * 1_000 < whole => count(part),
+        _ => format!("{} ({})", count(part), percent(part as f64 / whole as f64)),
+    }
+}
+
+fn copies(copies: u8) -> String {
+    format!("{copies} {}", if copies == 1 { "copy" } else { "copies" })
+}
+
+pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
+    let Figures { requests, reads, refused, unknown, late, stale, with_siblings, .. } = *figures;
+    let mut said = vec![match (refused, unknown) {
+        (0, 0) => format!("Of {}, none failed.", plural(requests, "request")),
+        (_, 0) => format!(
+            "Of {}, {} failed, with nothing applied.",
+            plural(requests, "request"),
+            some(refused, requests)
+        ),
+        _ => format!(
+            "Of {}, {} failed with nothing applied, and of {} it is not known whether they were.",
+            plural(requests, "request"),
+            some(refused, requests),
+            plural(unknown, "write"),
+        ),
+    }];
+    if refused + unknown < requests {
+        said.push(format!(
+            "Half of the answers came within {}, and 99 % within {}; {} took longer than {}.",
+            time(figures.p50_us),
+            time(figures.p99_us),
+            some(late, requests),
+            time(scenario.workload.late_us),
+        ));
+    }
+    if reads < requests {
+        said.push(format!(
+            "The longest gap in the writes of any key was {}.",
+            time(figures.gap_us)
+        ));
+    }
+    if reads > 0 {
+        let (stale, reads_said) = (some(stale, reads), plural(reads, "read"));
+        said.push(format!("Of {reads_said}, {stale} missed a write that was acknowledged before."));
+    }
+    if with_siblings > 0 {
+        let reads = plural(with_siblings, "read");
+        said.push(format!(
+            "{reads} showed siblings: concurrent values, which the application has to merge."
+        ));
+    }
+    said
+}
+
+pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
+    let figures = &run.figures;
+    let mut said = vec![match figures.copies {
+        fewest if fewest >= scenario.n => {
+            format!("Every key had {} throughout.", copies(scenario.n))
+        }
+        fewest => format!(
+            "Redundancy fell from {} to {} on running nodes, for {} in all.",
+            scenario.n,
+            copies(fewest),
+            time(figures.copies_for_us)
+        ),
+    }];
+    if figures.most_behind > 0.0 {
+        let behind = percent(figures.most_behind);
+        said.push(format!(
+            "At worst {behind} of the keys had an owner that lacked their latest write."
+        ));
+    }
+    if figures.most_hints > 0 {
+        let keys = plural(figures.most_hints, "key");
+        said.push(format!(
+            "Fallbacks held up to {keys} as hints for owners that could not take them."
+        ));
+    }
+    said.push(work(scenario, figures.work));
+    said.extend(
+        figures.changing_us.map(|us| format!("The cluster was changing for {}.", time(us))),
+    );
+    if figures.lost > 0 {
+        let keys = plural(figures.lost, "key");
+        said.push(format!(
+            "{keys} lost an acknowledged write: all of its copies were on destroyed disks."
+        ));
+    }
+    said.push(match figures.complete_us {
+        _ if run.record.violation.is_some() && figures.complete_us.is_none() => {
+            "The run ended at the violation, before the cluster was complete.".to_owned()
+        }
+        None => "The cluster did not become complete while it was watched.".to_owned(),
+        Some(0) => {
+            "The cluster was complete when the last step ended: every key on all its owners."
+                .to_owned()
+        }
+        Some(us) => format!(
+            "The cluster was complete {} after the last step: every key on all its owners.",
+            time(us)
+        ),
+    });
+    said
+}
+
+fn work(scenario: &Scenario, work: Work) -> String {
+    let kinds = [
+        (work.hints_delivered, "handed over as hints"),
+        (work.read_repairs, "repaired by reads"),
+        (work.exchanged, "found by hash trees"),
+        (work.refilled, "given back to emptied nodes"),
+        (work.copied, "copied to new owners"),
+    ];
+    let kinds = kinds.iter().filter(|(records, _)| *records > 0);
+    let kinds: Vec<String> =
+        kinds.map(|(records, how)| format!("{} {how}", count(*records))).collect();
+    let sent = format!("In all, nodes sent each other {}.", bytes(work.peer_bytes));
+    let size = match scenario.workload.kind {
+        Kind::Register => {
+            format!(
+                " with {} of values",
+                bytes(work.records() * u64::from(scenario.workload.value_bytes))
+            )
+        }
+        _ => String::new(),
+    };
+    match work.records() {
+        0 => format!("No record had to be repaired or moved. {sent}"),
+        records => {
+            format!("It moved {}{size}: {}. {sent}", plural(records, "record"), kinds.join(", "))
+        }
+    }
+}
+
+/// What the scenario expects, and the run has not shown.
+pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
+    let Expect { failed, late, stale, lost, gap_us, copies: fewest, complete_us } = scenario.expect;
+    let figures = &run.figures;
+    let over = |name: &str, is: u64, most: Option<u64>, told: fn(u64) -> String| {
+        let most = most.filter(|most| is > *most)?;
+        Some(format!("{name} is {}, and at most {} is expected", told(is), told(most)))
+    };
+    let left_out = run.record.left_out.iter().map(|(at_us, node)| {
+        format!(
+            "the loss of {} at {} was not played: the simulator cannot judge a last copy or a majority that is lost in a scenario with a change, or with large values; `kv chaos run` plays it",
+            scenario.nodes[usize::from(*node)].name,
+            moment(*at_us),
+        )
+    });
+    let unmet = [
+        over("`failed`", figures.refused + figures.unknown, failed, count),
+        over("`late`", figures.late, late, count),
+        over("`stale`", figures.stale, stale, count),
+        over("`lost`", figures.lost, Some(lost), count),
+        over("`gap`", figures.gap_us, gap_us, time),
+        fewest.filter(|fewest| figures.copies < *fewest).map(|fewest| {
+            format!("`copies` is {}, and at least {fewest} is expected", figures.copies)
+        }),
+        match figures.complete_us {
+            Some(us) => over("`complete`", us, complete_us, time),
+            None if run.record.violation.is_some() => None,
+            None => Some("the cluster did not become complete".to_owned()),
+        },
+    ];
+    unmet.into_iter().flatten().chain(left_out).collect()
+}

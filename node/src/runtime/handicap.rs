@@ -1,0 +1,159 @@
+//! Handicaps: a slow disk, a full disk and a wrong clock for one process, without privileges. `kv chaos` imposes them on the nodes that it
+//! has started.
+//!
+//! They stand between the node and the system, so that the node meets them as it would meet the real thing. No setting and no request
+//! leads here. The index, the small files beside the log, and the clock by which certificates are judged are spared.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use kvorum_store::files::{FileErrorKind, FileOperation};
+use kvorum_store::{File, FileError, Files};
+use serde::{Deserialize, Serialize};
+
+use crate::engine::planted::Planted;
+
+/// The room of a disk that is not full.
+const UNLIMITED: u64 = u64::MAX;
+
+static SYNC_US: AtomicU64 = AtomicU64::new(0);
+static ROOM_BYTES: AtomicU64 = AtomicU64::new(UNLIMITED);
+static CLOCK_MS: AtomicI64 = AtomicI64::new(0);
+static PLANTED: OnceLock<Planted> = OnceLock::new();
+
+/// All that a process has to bear. The default is nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Handicap {
+    /// Microseconds that each sync takes longer.
+    pub sync_us: u64,
+    /// Files can grow only by what is removed from now on.
+    pub is_full: bool,
+    /// Milliseconds by which the wall clock is ahead.
+    pub clock_ms: i64,
+}
+
+impl Handicap {
+    /// Has this process bear it, in place of the last one.
+    pub fn impose(self) {
+        SYNC_US.store(self.sync_us, Relaxed);
+        CLOCK_MS.store(self.clock_ms, Relaxed);
+        if self.is_full != room().is_some() {
+            ROOM_BYTES.store(if self.is_full { 0 } else { UNLIMITED }, Relaxed);
+        }
+    }
+}
+
+/// Plants a bug in the engines that this process starts. Without the feature `planted` it does nothing there.
+pub fn plant(bug: Planted) {
+    PLANTED.get_or_init(|| bug);
+}
+
+pub(crate) fn planted() -> Option<Planted> {
+    PLANTED.get().copied()
+}
+
+pub(crate) fn clock_ms() -> i64 {
+    CLOCK_MS.load(Relaxed)
+}
+
+fn room() -> Option<u64> {
+    Some(ROOM_BYTES.load(Relaxed)).filter(|room| *room != UNLIMITED)
+}
+
+/// Changes the room of a full disk; false if `change` has no result.
+fn change_room(change: impl Fn(u64) -> Option<u64>) -> bool {
+    let changed = |room| if room == UNLIMITED { Some(room) } else { change(room) };
+    ROOM_BYTES.fetch_update(Relaxed, Relaxed, changed).is_ok()
+}
+
+fn slowly<T>(sync: impl FnOnce() -> T) -> T {
+    if let us @ 1.. = SYNC_US.load(Relaxed) {
+        thread::sleep(Duration::from_micros(us));
+    }
+    sync()
+}
+
+/// A directory or a file that bears the handicap of the process.
+#[derive(Debug)]
+pub(crate) struct Handicapped<F>(pub(crate) F);
+
+impl<F: Files> Files for Handicapped<F> {
+    type File = Handicapped<F::File>;
+
+    fn create(&self, name: &str) -> Result<Self::File, FileError> {
+        self.0.create(name).map(Handicapped)
+    }
+
+    fn open(&self, name: &str) -> Result<Self::File, FileError> {
+        self.0.open(name).map(Handicapped)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<(), FileError> {
+        self.0.rename(from, to)
+    }
+
+    fn link(&self, from: &str, to: &str) -> Result<(), FileError> {
+        self.0.link(from, to)
+    }
+
+    fn remove(&self, name: &str) -> Result<(), FileError> {
+        if let Some(bytes) = room().and_then(|_| self.0.open(name).ok()?.len().ok()) {
+            change_room(|room| Some(room + bytes));
+        }
+        self.0.remove(name)
+    }
+
+    fn list(&self) -> Result<Vec<String>, FileError> {
+        self.0.list()
+    }
+
+    fn sync_dir(&self) -> Result<(), FileError> {
+        slowly(|| self.0.sync_dir())
+    }
+
+    fn free_bytes(&self) -> Result<u64, FileError> {
+        room().map_or_else(|| self.0.free_bytes(), Ok)
+    }
+}
+
+impl<F: File> File for Handicapped<F> {
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        if room().is_some() {
+            let grown = (offset + bytes.len() as u64).saturating_sub(self.0.len()?);
+            if !change_room(|room| room.checked_sub(grown)) {
+                return Err(FileError::new(FileOperation::Write, FileErrorKind::NoSpace));
+            }
+        }
+        self.0.write_at(offset, bytes)
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError> {
+        self.0.read_at(offset, buffer)
+    }
+
+    fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        self.0.read_at_once(offset, buffer)
+    }
+
+    fn block_bytes(&self) -> u32 {
+        self.0.block_bytes()
+    }
+
+    fn sync_data(&self) -> Result<(), FileError> {
+        slowly(|| self.0.sync_data())
+    }
+
+    fn len(&self) -> Result<u64, FileError> {
+        self.0.len()
+    }
+
+    fn read_no_further(&self) {
+        self.0.read_no_further();
+    }
+
+    fn truncate(&self, len: u64) -> Result<(), FileError> {
+        self.0.truncate(len)
+    }
+}

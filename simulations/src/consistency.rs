@@ -1,0 +1,204 @@
+//! How often a read is stale, and for how long: probabilistically bounded staleness (Bailis and others, VLDB 2012).
+//!
+//! Their model draws four times for each replica: the write's way there, its acknowledgement, the read's way there, and its response. A
+//! read is stale if it reached the first r replicas that respond before the write did. Kvorum differs in four things, and so does the model:
+//!
+//! - Both coordinators are owners, and have no way to themselves. That of the write is the first owner, that of the read any.
+//! - A replica shows a write when it arrives, and acknowledges it after a sync.
+//! - Other owners respond with digests. One that differs takes another round trip, in which stale owners may make the quorum.
+//! - Messages between two nodes stay in order: nothing from the write's coordinator overtakes the write.
+//!
+//! [`Question::simulated`] asks the same of the real engine. Neither has faults.
+
+use serde::Serialize;
+
+use crate::history::Outcome;
+use crate::limits;
+use crate::plan::{
+    Action, ContextChoice, Lifelike, Operation, OperationKind, Plan, PlanEvent, Probe, Topology,
+};
+use crate::run::{RunError, watch};
+use crate::scenario::{Record, parse_time};
+use crate::streams::{Purpose, Stream};
+use crate::world::CLIENT_DELAY_NS;
+
+/// Keys that the writes of a run take turns at.
+const KEYS: u16 = 32;
+
+/// The times that messages between nodes take: half of each round trip that was measured. Ascending, and not empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Latencies(Vec<u64>);
+
+/// Why a text is no list of round trips.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LatencyError {
+    /// A line is no time, or a time that is too long.
+    #[error(
+        "line {0}: write one round trip of up to 2 s on each line, such as 0.4 (milliseconds) or 400us"
+    )]
+    Line(usize),
+    /// There is none.
+    #[error("there is no round trip in it")]
+    Empty,
+}
+
+impl Latencies {
+    /// Reads round trips: one on each line, in milliseconds or with a unit, or what `ping` prints. `#` begins a comment.
+    ///
+    /// # Errors
+    /// [`LatencyError`] names the line.
+    pub fn parse(text: &str) -> Result<Self, LatencyError> {
+        let is_of_ping = text.contains("time=");
+        let mut delays_us = Vec::new();
+        for (line, number) in text.lines().zip(1..) {
+            let time = match is_of_ping {
+                true => line.split_once("time=").map_or("", |(_, time)| time),
+                false => line,
+            };
+            let time = time.split(['#', '(']).next().unwrap_or_default().trim();
+            if !time.is_empty() {
+                let us = parse_time(time).or_else(|_| parse_time(&format!("{time}ms"))).ok();
+                let us = us.filter(|us| *us <= limits::MAX_ROUND_TRIP_US);
+                delays_us.push(us.ok_or(LatencyError::Line(number))? / 2);
+            }
+        }
+        delays_us.sort_unstable();
+        (!delays_us.is_empty()).then_some(Self(delays_us)).ok_or(LatencyError::Empty)
+    }
+
+    /// How many were measured.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The microseconds within which so many of a hundred messages arrive.
+    pub fn percentile_us(&self, percent: usize) -> u64 {
+        self.0[(self.0.len() * percent / 100).min(self.0.len() - 1)]
+    }
+}
+
+/// Quorums, and the times of the machines.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Question<'a> {
+    /// Owners, from 1 to 5.
+    pub n: u8,
+    /// Answers that a read waits for, from 1 to n.
+    pub r: u8,
+    /// Durable copies that a write waits for, from 1 to n.
+    pub w: u8,
+    /// The mean time of a sync, in microseconds.
+    #[serde(skip)]
+    pub disk_us: u64,
+    /// The network.
+    #[serde(skip)]
+    pub latencies: &'a Latencies,
+}
+
+impl Question<'_> {
+    /// By the model: the share of reads that are stale if they begin so long after the writer has its acknowledgement.
+    pub fn modelled(&self, after_us: u64) -> f64 {
+        let mut stream = Stream::new(0, Purpose::Staleness, 0);
+        let stale = (0..limits::MODEL_TRIALS).filter(|_| self.is_stale(&mut stream, after_us));
+        stale.count() as f64 / f64::from(limits::MODEL_TRIALS)
+    }
+
+    /// By the model: from how many microseconds after the acknowledgement on at most this share of reads is stale.
+    pub fn fresh_after_us(&self, share: f64) -> u64 {
+        let (mut low, mut high) = (0, self.latencies.percentile_us(100));
+        while high - low > high / 100 {
+            let middle = low.midpoint(high);
+            (low, high) =
+                if self.modelled(middle) > share { (middle + 1, high) } else { (low, middle) };
+        }
+        high
+    }
+
+    /// One trial. Times are nanoseconds from when the write reaches owner 0.
+    fn is_stale(&self, stream: &mut Stream, after_us: u64) -> bool {
+        let way = |stream: &mut Stream| stream.pick(&self.latencies.0) * 1_000;
+        let owners = 0..usize::from(self.n);
+        let mut has_it = [0; 5];
+        let mut durable = [u64::MAX; 5];
+        for owner in owners.clone() {
+            let (there, back) = if owner == 0 { (0, 0) } else { (way(stream), way(stream)) };
+            has_it[owner] = there;
+            durable[owner] = there + stream.exponential(5_000, self.disk_us * 1_000) + back;
+        }
+        durable.sort_unstable();
+        let (least_ns, mean_ns) = CLIENT_DELAY_NS;
+        let by_clients = [(); 2].map(|()| stream.exponential(least_ns, mean_ns));
+        let asked =
+            durable[usize::from(self.w) - 1] + by_clients[0] + after_us * 1_000 + by_clients[1];
+        let reader = stream.below(self.n.into()) as usize;
+        if has_it[reader] <= asked {
+            return false;
+        }
+        let mut stale = [u64::MAX; 5];
+        let mut first_fresh = u64::MAX;
+        for owner in owners.filter(|owner| *owner != reader) {
+            let there = asked + way(stream);
+            let back = (there + way(stream)).max(if owner == 0 { has_it[reader] } else { 0 });
+            match has_it[owner] <= there {
+                true => first_fresh = first_fresh.min(back + way(stream) + way(stream)),
+                false => stale[owner] = back,
+            }
+        }
+        stale[reader] = asked;
+        stale.sort_unstable();
+        stale[usize::from(self.r) - 1] < first_fresh
+    }
+
+    /// By the real engine in the simulator, of so many reads: the same share as [`Question::modelled`].
+    ///
+    /// # Errors
+    /// The question cannot be played.
+    pub fn simulated(&self, after_us: u64, reads: u32) -> Result<f64, RunError> {
+        let (mut stale, mut done) = (0, 0);
+        for run in 0..reads.div_ceil(limits::PROBES_PER_RUN) {
+            let writes = (reads - run * limits::PROBES_PER_RUN).min(limits::PROBES_PER_RUN);
+            let Record { sightings, violation, .. } =
+                watch(self.plan(after_us << 20 | u64::from(run), after_us, writes), None)?;
+            violation.map_or(Ok(()), |violation| Err(RunError::Violated(violation)))?;
+            let is_counted = |id| id > 2 * u32::from(KEYS);
+            for read in sightings.iter().filter(|one| !one.is_write && is_counted(one.id)) {
+                (stale, done) = (
+                    stale + u32::from(read.is_stale),
+                    done + u32::from(read.outcome == Outcome::Ok),
+                );
+            }
+        }
+        Ok(f64::from(stale) / f64::from(done.max(1)))
+    }
+
+    /// Writes that lie so far apart that each finds the cluster at rest. The first of each key does not count: it replaces nothing.
+    fn plan(&self, seed: u64, after_us: u64, writes: u32) -> Plan {
+        let apart_us =
+            after_us + 10 * self.latencies.percentile_us(100) + 30 * self.disk_us + 20_000;
+        let write = |number: u32| {
+            let (key, replaces) = ((number % u32::from(KEYS)) as u16, ContextChoice::Latest);
+            let action = Action::Operation(Operation {
+                id: 2 * number + 1,
+                client: 0,
+                node: 0,
+                kind: OperationKind::Put { key, replaces, size: 16, ttl_ms: None },
+                quorum: self.w,
+                strict: false,
+                timeout_us: limits::PROBE_TIMEOUT_US,
+                retries: 0,
+            });
+            PlanEvent { at_us: u64::from(number + 1) * apart_us, action }
+        };
+        let events: Vec<PlanEvent> = (0..writes + u32::from(KEYS)).map(write).collect();
+        let topology = Topology {
+            nodes: self.n.into(),
+            replicas: self.n,
+            partitions: 4,
+            keys: KEYS,
+            clients: 1,
+        };
+        let probe = Some(Probe { after_us, r: self.r, delays_us: self.latencies.0.clone() });
+        let lifelike = Lifelike { probe, ..Lifelike::default() };
+        let heal_at_us = (events.len() as u64 + 1) * apart_us;
+        Plan { heal_at_us, events, ..Plan::lifelike(seed, topology, (0, self.disk_us), lifelike) }
+    }
+}

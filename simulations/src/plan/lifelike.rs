@@ -1,0 +1,101 @@
+//! The part of a plan that makes it lifelike.
+//!
+//! The plans of seeds hunt bugs: their queues are tiny, their links do what no connection does, and their times mean nothing. A lifelike
+//! plan answers how long something takes. Its nodes have the settings of production, work costs processor time, links have a speed and
+//! send again what they lose, and clients choose their nodes as the client libraries do. The same checkers judge both.
+
+use kvorum_node::limits::{RECLAIM_EVERY_MS, RECLAIM_REST_MS};
+use serde::{Deserialize, Serialize};
+
+use super::{DetectorPlan, DiskPlan, NetworkPlan, PLAN_FORMAT, Plan, ReclaimPlan, Rule, Topology};
+
+/// See the page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lifelike {
+    /// The zone and weight of each node; the usual ones for those without an entry.
+    pub placings: Vec<Placing>,
+    /// The bucket's w.
+    pub w: u8,
+    /// The processor time for a message or a request. A record that is stored takes twice as much.
+    pub cpu_us: u64,
+    /// When the keys are loaded, and the watch begins.
+    pub begins_at_us: u64,
+    /// Present if the plan measures stale reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<Probe>,
+}
+
+/// Where a node stands in a layout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placing {
+    /// The number of its zone.
+    pub zone: Option<u8>,
+    /// Its weight.
+    pub weight: Option<u16>,
+}
+
+/// A read that follows each acknowledged write, through any owner, under the next operation id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// How long after the acknowledgement it begins.
+    pub after_us: u64,
+    /// Its quorum.
+    pub r: u8,
+    /// Each message between nodes takes one of these times.
+    pub delays_us: Vec<u64>,
+}
+
+impl ReclaimPlan {
+    /// The pace of real nodes.
+    pub const fn of_production() -> Self {
+        Self { every_ms: RECLAIM_EVERY_MS, rest_ms: RECLAIM_REST_MS }
+    }
+}
+
+impl Plan {
+    /// A lifelike plan in which nothing happens yet. Messages and syncs take these times on average.
+    pub fn lifelike(
+        seed: u64,
+        topology: Topology,
+        (network_us, disk_us): (u64, u64),
+        lifelike: Lifelike,
+    ) -> Self {
+        Self {
+            format: PLAN_FORMAT,
+            seed,
+            planted: None,
+            note: None,
+            expect: None,
+            rule: Rule::Siblings,
+            topology,
+            spares: 0,
+            network: NetworkPlan {
+                minimum_us: network_us - network_us / 4,
+                mean_us: network_us / 4,
+                loss_ppm: 0,
+                duplicate_ppm: 0,
+                reorder_ppm: 0,
+            },
+            disk: DiskPlan { commit_us: disk_us, load_us: 100, index_us: 1_000, compact_us: 1_000 },
+            detector: DetectorPlan { minimum_us: 0, mean_us: 0 },
+            gossip: None,
+            clocks: Vec::new(),
+            through_codec: false,
+            buggify: 0,
+            heal_at_us: lifelike.begins_at_us,
+            final_cut: None,
+            index_loss: false,
+            exchange_every_ms: 0,
+            ask_clock_every_ms: 0,
+            reclaim: None,
+            explain_at_us: Vec::new(),
+            sessions: None,
+            over_budget: false,
+            patience_us: 0,
+            reach: Vec::new(),
+            large: None,
+            lifelike: Some(lifelike),
+            events: Vec::new(),
+        }
+    }
+}

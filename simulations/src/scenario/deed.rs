@@ -1,0 +1,341 @@
+//! The words of a step: `kill n3`, `cut n1 to n2`, `replace n3 n6`.
+//!
+//! A step names its nodes by words that may stand for others at each repetition (`any`, `each`). The script settles them.
+
+use kvorum_ring::{Weight, Zone};
+
+use super::Node;
+use super::file::parse_time;
+use crate::limits;
+
+/// How each verb is written.
+const FORMS: [(&str, &str); 17] = [
+    ("kill", "kill NODES"),
+    ("restart", "restart NODES"),
+    ("upgrade", "upgrade NODES"),
+    ("pause", "pause NODES"),
+    ("wipe", "wipe NODES"),
+    ("cut", "cut NODES, cut NODES from NODES, or cut NODES to NODES"),
+    ("drop", "drop NODES 5%"),
+    ("delay", "delay NODES 50ms"),
+    ("slow-disk", "slow-disk NODES 200ms"),
+    ("fill-disk", "fill-disk NODES"),
+    ("clock", "clock NODES +1h"),
+    ("load", "load 20000"),
+    ("join", "join NEW"),
+    ("leave", "leave NODE"),
+    ("replace", "replace OLD NEW, or replace OLD NEW --lost"),
+    ("weight", "weight NODE 300"),
+    ("zone", "zone NODE ZONE"),
+];
+
+/// Words that name no node or zone.
+pub(super) const RESERVED: [&str; 4] = ["any", "each", "all", "others"];
+
+/// What is done to some nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Deed {
+    /// They die without a word, and start again.
+    Kill,
+    /// They are stopped in good order, and started again.
+    Restart,
+    /// The same, into a release that has to rebuild their indexes.
+    Upgrade,
+    /// They stand still, and go on.
+    Pause,
+    /// They die, and start again with empty disks.
+    Wipe,
+    /// Nothing that they send reaches the incident's other nodes.
+    Cut {
+        /// Nothing comes back, either.
+        both: bool,
+    },
+    /// Packets to them and from them are lost.
+    Drop {
+        /// Of a million.
+        ppm: u32,
+    },
+    /// Packets to them and from them take longer.
+    Delay {
+        /// By so much.
+        us: u64,
+    },
+    /// Their syncs take longer.
+    SlowDisk {
+        /// By so much.
+        us: u64,
+    },
+    /// None of their files can grow.
+    FillDisk,
+    /// Their wall clocks are wrong.
+    Clock {
+        /// Ahead by so much; behind if negative.
+        ms: i64,
+    },
+    /// Clients ask at another rate.
+    Load {
+        /// Requests a second.
+        rate: u32,
+    },
+    /// An operator changes the cluster.
+    Change(Change),
+}
+
+/// A change of the cluster, as the verbs of `kv cluster` make one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Change {
+    /// Doors that get partitions.
+    pub join: Vec<u16>,
+    /// Nodes that go.
+    pub leave: Vec<u16>,
+    /// Whether those are dead for good.
+    pub lost: bool,
+    /// A node with its new weight.
+    pub weight: Option<(u16, u16)>,
+    /// A node with its new zone.
+    pub zone: Option<(u16, String)>,
+}
+
+impl Deed {
+    /// Whether the process is gone while it lasts.
+    pub const fn ends_process(&self) -> bool {
+        matches!(self, Self::Kill | Self::Restart | Self::Upgrade | Self::Wipe)
+    }
+
+    /// Whether the process is gone or stands still while it lasts.
+    pub const fn halts(&self) -> bool {
+        self.ends_process() || matches!(self, Self::Pause)
+    }
+}
+
+/// The nodes that a word stands for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Who {
+    Those(Vec<u16>),
+    /// One that the seed draws.
+    Any,
+    /// The next one at each repetition.
+    Each,
+    /// All that the step does not name otherwise.
+    Others,
+}
+
+/// A deed with its nodes and times.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Step {
+    pub(super) words: String,
+    pub(super) deed: Deed,
+    pub(super) who: Who,
+    /// The other end of a cut.
+    pub(super) whom: Who,
+    /// When it begins, and begins again.
+    pub(super) at_us: Vec<u64>,
+    pub(super) for_us: Option<u64>,
+}
+
+/// The nodes of a scenario, while its steps are read in the order of their times.
+pub(super) struct Roster {
+    pub(super) nodes: Vec<Node>,
+    /// Those that hold partitions after the changes so far.
+    members: Vec<u16>,
+    gone: Vec<u16>,
+    n: u8,
+}
+
+impl Roster {
+    pub(super) fn new(nodes: Vec<Node>, n: u8) -> Self {
+        let members = (0..).zip(&nodes).filter(|(_, node)| !node.door).map(|(number, _)| number);
+        Self { members: members.collect(), nodes, gone: Vec::new(), n }
+    }
+
+    /// The step that these words say, without its times.
+    pub(super) fn read(&mut self, text: &str) -> Result<Step, String> {
+        let text = text.split(',').map(str::trim).collect::<Vec<_>>().join(",");
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let nobody = || Who::Those(Vec::new());
+        let (deed, who, whom) = match words[..] {
+            ["cut", nodes] => (Deed::Cut { both: true }, self.who(nodes)?, Who::Others),
+            ["cut", nodes, way @ ("from" | "to"), others] => {
+                (Deed::Cut { both: way == "from" }, self.who(nodes)?, self.who(others)?)
+            }
+            ["load", rate] => (Deed::Load { rate: parse_rate(rate)? }, nobody(), nobody()),
+            ["join" | "leave" | "replace" | "weight" | "zone", ..] => {
+                (Deed::Change(self.change(&words)?), nobody(), nobody())
+            }
+            [verb, nodes, ref amount @ ..] => (fault(verb, amount)?, self.who(nodes)?, nobody()),
+            _ => return Err(form(words.first().unwrap_or(&""))),
+        };
+        let is_named = |who: &Who| !matches!(who, Who::Others) && *who != nobody();
+        if matches!(who, Who::Others) && !is_named(&whom) {
+            return Err("`others` is the second end of a cut: cut others to n1".to_owned());
+        }
+        if matches!(whom, Who::Any | Who::Each) && !matches!(who, Who::Others) {
+            return Err("`any` and `each` stand alone, or with `others`".to_owned());
+        }
+        Ok(Step { words: words.join(" "), deed, who, whom, at_us: Vec::new(), for_us: None })
+    }
+
+    fn who(&self, word: &str) -> Result<Who, String> {
+        Ok(match word {
+            "any" => Who::Any,
+            "each" => Who::Each,
+            "others" => Who::Others,
+            "all" => Who::Those((0..).take(self.nodes.len()).collect()),
+            names => {
+                let mut nodes = Vec::new();
+                for name in names.split(',') {
+                    let is_meant =
+                        |node: &Node| node.name == name || node.zone.as_deref() == Some(name);
+                    let meant = (0..).zip(&self.nodes).filter(|(_, node)| is_meant(node));
+                    let meant: Vec<u16> = meant.map(|(number, _)| number).collect();
+                    if meant.is_empty() {
+                        return Err(self.unknown(name));
+                    }
+                    nodes.extend(meant);
+                }
+                nodes.sort_unstable();
+                nodes.dedup();
+                Who::Those(nodes)
+            }
+        })
+    }
+
+    fn unknown(&self, name: &str) -> String {
+        let mut known: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
+        known.extend(zones(&self.nodes));
+        format!("no node or zone is called `{name}`; there are {}", known.join(", "))
+    }
+
+    fn change(&mut self, words: &[&str]) -> Result<Change, String> {
+        let mut change = Change::default();
+        match *words {
+            ["join", new] => change.join = vec![self.comes(new, None)?],
+            ["leave", old] => change.leave = vec![self.goes(old)?],
+            ["replace", old, new] | ["replace", old, new, "--lost"] => {
+                let old = self.goes(old)?;
+                (change.join, change.leave) = (vec![self.comes(new, Some(old))?], vec![old]);
+                change.lost = words.len() == 4;
+            }
+            ["weight", node, weight] => {
+                let weight = weight.parse().ok().and_then(|weight| Weight::new(weight).ok());
+                let weight = weight.ok_or("a weight is a number from 1 to 1000")?;
+                change.weight = Some((self.member(node)?, weight.get()));
+            }
+            ["zone", node, zone] => {
+                check_name(zone)?;
+                change.zone = Some((self.member(node)?, zone.to_owned()));
+            }
+            _ => return Err(form(words[0])),
+        }
+        if self.members.len() < usize::from(self.n) {
+            return Err(format!("fewer nodes would be left than n = {}", self.n));
+        }
+        Ok(change)
+    }
+
+    fn position(&self, name: &str) -> Option<u16> {
+        self.nodes.iter().position(|node| node.name == name).map(|position| position as u16)
+    }
+
+    fn member(&self, name: &str) -> Result<u16, String> {
+        let node = self.position(name).ok_or_else(|| self.unknown(name))?;
+        let is_member = self.members.contains(&node);
+        is_member.then_some(node).ok_or_else(|| format!("{name} holds no partitions by then"))
+    }
+
+    fn goes(&mut self, name: &str) -> Result<u16, String> {
+        let node = self.member(name)?;
+        self.members.retain(|member| *member != node);
+        self.gone.push(node);
+        Ok(node)
+    }
+
+    /// A new name makes a door. Unless it has them, an heir gets the zone and weight of the old node, and another the smallest zone.
+    fn comes(&mut self, name: &str, old: Option<u16>) -> Result<u16, String> {
+        let node = self.position(name).unwrap_or(self.nodes.len() as u16);
+        if self.members.contains(&node) || self.gone.contains(&node) {
+            return Err(format!("{name} is or was a member: a new node needs a new name"));
+        }
+        let old = old.map(|old| self.nodes[usize::from(old)].clone());
+        if usize::from(node) == self.nodes.len() {
+            check_name(name)?;
+            let size = |zone: &&str| {
+                self.nodes.iter().filter(|node| node.zone.as_deref() == Some(zone)).count()
+            };
+            let smallest = zones(&self.nodes).into_iter().min_by_key(size);
+            let zone = smallest.filter(|_| old.is_none()).map(str::to_owned);
+            self.nodes.push(Node { name: name.to_owned(), zone, weight: None, door: true });
+        }
+        if let Some(old) = old {
+            let heir = &mut self.nodes[usize::from(node)];
+            (heir.zone, heir.weight) = (heir.zone.take().or(old.zone), heir.weight.or(old.weight));
+        }
+        self.members.push(node);
+        Ok(node)
+    }
+}
+
+/// The zones of these nodes, each once.
+pub(super) fn zones(nodes: &[Node]) -> Vec<&str> {
+    let mut zones: Vec<&str> = nodes.iter().filter_map(|node| node.zone.as_deref()).collect();
+    zones.sort_unstable();
+    zones.dedup();
+    zones
+}
+
+/// A name has to do for a directory, for a zone, and as a word of a step.
+pub(super) fn check_name(name: &str) -> Result<(), String> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
+    let is_good = name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+        && name.chars().all(is_plain)
+        && name.parse::<Zone>().is_ok()
+        && !RESERVED.contains(&name);
+    is_good.then_some(()).ok_or_else(|| {
+        format!("`{name}` cannot be a name: take letters, digits and dashes, such as n6 or rack-2")
+    })
+}
+
+fn fault(verb: &str, amount: &[&str]) -> Result<Deed, String> {
+    let short = |text: &str| match parse_time(text)? {
+        us @ 1..=limits::MAX_DELAY_US => Ok(us),
+        _ => Err("a delay is from 1us to 10s".to_owned()),
+    };
+    Ok(match (verb, amount) {
+        ("kill", []) => Deed::Kill,
+        ("restart", []) => Deed::Restart,
+        ("upgrade", []) => Deed::Upgrade,
+        ("pause", []) => Deed::Pause,
+        ("wipe", []) => Deed::Wipe,
+        ("fill-disk", []) => Deed::FillDisk,
+        ("delay", [time]) => Deed::Delay { us: short(time)? },
+        ("slow-disk", [time]) => Deed::SlowDisk { us: short(time)? },
+        ("drop", [share]) => {
+            let percent = share.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
+            let most = limits::MAX_LOSS_PERCENT;
+            let percent = percent.filter(|percent| *percent > 0.0 && *percent <= most.into());
+            let percent = percent.ok_or(format!("up to {most}% are dropped; more is a `cut`"))?;
+            Deed::Drop { ppm: (percent * 1e4) as u32 }
+        }
+        ("clock", [time]) if time.starts_with(['+', '-']) => {
+            let ms = (parse_time(&time[1..])? / 1_000) as i64;
+            Deed::Clock { ms: if time.starts_with('-') { -ms } else { ms } }
+        }
+        _ => return Err(form(verb)),
+    })
+}
+
+fn parse_rate(text: &str) -> Result<u32, String> {
+    let rate = text.parse().ok().filter(|rate| *rate <= limits::MAX_RATE);
+    rate.ok_or(format!("a load is a number of requests a second, up to {}", limits::MAX_RATE))
+}
+
+/// How a verb is written, or which there are.
+fn form(verb: &str) -> String {
+    match FORMS.iter().find(|(name, _)| *name == verb) {
+        Some((_, form)) => format!("write {form}"),
+        None => {
+            let verbs = FORMS.map(|(name, _)| name).join(", ");
+            format!("`{verb}` is no verb of a step; there are {verbs}")
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The script of a scenario and a seed: every request and every incident with its time, for the simulator and for real processes alike.
+
+use super::deed::{Deed, Step, Who};
+use super::{Kind, Scenario};
+use crate::oracle::WriteId;
+use crate::streams::{Purpose, Stream};
+
+/// See the page. Times are microseconds from when all keys have been written once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Script {
+    /// The seed that it was drawn from.
+    pub seed: u64,
+    /// The first write of each key.
+    pub loading: Vec<Request>,
+    /// What clients ask afterwards, in the order of time.
+    pub requests: Vec<Request>,
+    /// What happens meanwhile, in the order of time.
+    pub incidents: Vec<Incident>,
+}
+
+/// One request of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// Unique in the script. What a write stores names it.
+    pub id: WriteId,
+    /// When it is due.
+    pub at_us: u64,
+    /// The key.
+    pub key: u16,
+    /// Whether it writes.
+    pub is_write: bool,
+    /// Whether it names the context of the last reply for its key, and does not replace the latest value.
+    pub has_context: bool,
+}
+
+/// One happening of a step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Incident {
+    /// When it begins.
+    pub at_us: u64,
+    /// When it ends. For a change that is when it begins: the cluster says how long it takes.
+    pub until_us: u64,
+    /// The words of its step, with names for `any` and `each`.
+    pub words: String,
+    /// What is done.
+    pub deed: Deed,
+    /// To whom.
+    pub nodes: Vec<u16>,
+    /// The other end of a cut.
+    pub others: Vec<u16>,
+}
+
+impl Incident {
+    /// Whether it has begun and not ended at this time.
+    pub const fn lasts_at(&self, at_us: u64) -> bool {
+        self.at_us <= at_us && at_us < self.until_us
+    }
+
+    /// The links that it disturbs among so many nodes, each from a sender to a receiver.
+    pub fn links(&self, nodes: u16) -> Vec<(u16, u16)> {
+        let is_hit = |(from, to): &(u16, u16)| {
+            let leads = |from, to| self.nodes.contains(from) && self.others.contains(to);
+            match self.deed {
+                Deed::Cut { both } => leads(from, to) || both && leads(to, from),
+                Deed::Drop { .. } | Deed::Delay { .. } => {
+                    self.nodes.contains(from) || self.nodes.contains(to)
+                }
+                _ => false,
+            }
+        };
+        let all = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
+        all.filter(|(from, to)| from != to).filter(is_hit).collect()
+    }
+}
+
+impl Script {
+    /// Draws the script.
+    pub fn of(scenario: &Scenario, seed: u64) -> Self {
+        let first = |key: u16| {
+            let id = WriteId::from(key) + 1;
+            Request { id, at_us: 0, key, is_write: true, has_context: false }
+        };
+        let incidents = incidents(scenario, seed);
+        let loading = (0..scenario.workload.keys).map(first).collect();
+        Self { seed, loading, requests: requests(scenario, seed, &incidents), incidents }
+    }
+
+    /// How many disks are emptied or given up.
+    pub fn lost_disks(&self) -> usize {
+        let disks = |incident: &Incident| match &incident.deed {
+            Deed::Wipe => incident.nodes.len(),
+            Deed::Change(change) if change.lost => change.leave.len(),
+            _ => 0,
+        };
+        self.incidents.iter().map(disks).sum()
+    }
+}
+
+fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
+    let mut due: Vec<(u64, u16, &Step)> = Vec::new();
+    for step in &scenario.steps {
+        due.extend(step.at_us.iter().zip(0..).map(|(at_us, turn)| (*at_us, turn, step)));
+    }
+    due.sort_by_key(|(at_us, ..)| *at_us);
+    let mut stream = Stream::new(seed, Purpose::Faults, 0);
+    let mut incidents: Vec<Incident> = Vec::new();
+    let (founders, all) = (scenario.founders() as u16, scenario.nodes.len() as u16);
+    for (at_us, turn, step) in due {
+        let is_there = |node: &u16| !incidents.iter().any(|earlier| keeps(earlier, *node, at_us));
+        let there: Vec<u16> = (0..founders).filter(is_there).collect();
+        let any = if there.is_empty() { 0 } else { stream.pick(&there) };
+        let named = |who: &Who| match who {
+            Who::Those(nodes) => nodes.clone(),
+            Who::Any => vec![any],
+            Who::Each => vec![turn % founders],
+            Who::Others => Vec::new(),
+        };
+        let settled = |who: &Who, beside: &Who| match who {
+            Who::Others => (0..all).filter(|node| !named(beside).contains(node)).collect(),
+            who => named(who),
+        };
+        let (mut nodes, others) = (settled(&step.who, &step.whom), settled(&step.whom, &step.who));
+        if step.deed.halts() {
+            nodes.retain(is_there);
+            if nodes.is_empty() {
+                continue;
+            }
+        }
+        let words = step.words.split(' ').map(|word| match word {
+            "any" => &scenario.nodes[usize::from(any)].name,
+            "each" => &scenario.nodes[usize::from(turn % founders)].name,
+            word => word,
+        });
+        let until_us = match step.deed {
+            Deed::Change(_) => at_us,
+            _ => at_us.saturating_add(step.for_us.unwrap_or(u64::MAX)).min(scenario.time_us),
+        };
+        let (words, deed) = (words.collect::<Vec<&str>>().join(" "), step.deed.clone());
+        incidents.push(Incident { at_us, until_us, words, deed, nodes, others });
+    }
+    incidents
+}
+
+/// Whether an incident keeps a node from being halted by another one: it is halted already, or dead for good.
+fn keeps(incident: &Incident, node: u16, at_us: u64) -> bool {
+    match &incident.deed {
+        Deed::Change(change) => change.lost && change.leave.contains(&node),
+        deed => deed.halts() && incident.nodes.contains(&node) && at_us <= incident.until_us,
+    }
+}
+
+/// Each request falls at a random moment of its own share of the time.
+fn requests(scenario: &Scenario, seed: u64, incidents: &[Incident]) -> Vec<Request> {
+    let workload = scenario.workload;
+    let loads = incidents.iter().filter_map(|incident| match incident.deed {
+        Deed::Load { rate } => Some((incident, rate)),
+        _ => None,
+    });
+    let loads: Vec<(&Incident, u32)> = loads.collect();
+    let mut ends: Vec<u64> = loads.iter().flat_map(|(it, _)| [it.at_us, it.until_us]).collect();
+    ends.extend([0, scenario.time_us]);
+    ends.sort_unstable();
+    let mut stream = Stream::new(seed, Purpose::Workload, 0);
+    let mut requests = Vec::new();
+    for span in ends.windows(2) {
+        let load = loads.iter().rfind(|(load, _)| load.lasts_at(span[0]));
+        let (rate, span_us) = (load.map_or(workload.rate, |(_, rate)| *rate), span[1] - span[0]);
+        let count = u64::from(rate) * span_us / 1_000_000;
+        for number in 0..count {
+            let id = WriteId::from(workload.keys) + 1 + requests.len() as WriteId;
+            let is_write = stream.below(100) >= workload.read_percent.into();
+            requests.push(Request {
+                id,
+                at_us: span[0] + (number * span_us + stream.below(span_us)) / count,
+                key: stream.below(workload.keys.into()) as u16,
+                is_write,
+                has_context: is_write && workload.kind == Kind::Register && id.is_multiple_of(2),
+            });
+        }
+    }
+    requests
+}
