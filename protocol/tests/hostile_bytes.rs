@@ -1,5 +1,10 @@
 //! Cut, altered and oversized bytes are refused: no panic, and no memory for lengths that the frame cannot hold.
 
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
+mod fuzzed;
+#[path = "../../tests/fuzz/planted.rs"]
+mod planted;
 mod samples;
 
 use bytes::Bytes;

@@ -1,0 +1,117 @@
+//! Changes an input a little, in the ways that parsers get wrong: a bit, an end, a piece from elsewhere, a number at the edge of its type.
+
+/// No input grows beyond this, so that a long run stays as fast as a short one.
+const INPUT_BYTES: usize = 16 * 1_024;
+
+/// What has a meaning in some text format, and characters of two, three and four bytes.
+const WORDS: [&str; 30] = [
+    "\"", "'", "\\", ",", ";", ":", "=", "-", "+", ".", "/", "@", "#", "[", "]", "{", "}", " ",
+    "\t", "\n", "\r", "\r\n", "\0", "\u{feff}", "ü", "€", "𝄞", "null", "NaN", "1e999",
+];
+
+/// The heads of msgpack's lists, bytes, texts and maps with a length of four bytes.
+const LONG_HEADS: [u8; 4] = [0xdd, 0xc6, 0xdb, 0xdf];
+
+/// A stream of choices (SplitMix64), and the mutations that it chooses among.
+pub(super) struct Mutator {
+    state: u64,
+    is_text: bool,
+}
+
+impl Mutator {
+    pub(super) fn new(seed: u64, is_text: bool) -> Mutator {
+        Mutator { state: seed, is_text }
+    }
+
+    fn draw(&mut self) -> u64 {
+        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.state ^ self.state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
+    }
+
+    pub(super) fn below(&mut self, bound: usize) -> usize {
+        (self.draw() % bound as u64) as usize
+    }
+
+    pub(super) fn one_in(&mut self, cases: usize) -> bool {
+        self.below(cases) == 0
+    }
+
+    pub(super) fn pick<'a, T>(&mut self, among: &'a [T]) -> &'a T {
+        &among[self.below(among.len())]
+    }
+
+    /// `sample` after one mutation or a few, never as it was. Pieces are taken from `other`.
+    pub(super) fn mutated(&mut self, sample: &[u8], other: &[u8]) -> Vec<u8> {
+        let mut input = sample.to_vec();
+        while input == sample || self.one_in(3) {
+            let at = self.below(input.len() + 1);
+            let (old, new) = self.edit(&input[at..], other);
+            input.splice(at..input.len().min(at + old), new);
+            input.truncate(INPUT_BYTES);
+        }
+        input
+    }
+
+    /// How many bytes at the beginning of `rest` go, and what comes in their place.
+    fn edit(&mut self, rest: &[u8], other: &[u8]) -> (usize, Vec<u8>) {
+        let (byte, few) = (rest.first().copied().unwrap_or(0), 1 + self.below(24));
+        let foreign = &other[self.below(other.len() + 1)..];
+        match self.below(14) {
+            0 | 1 => (1, vec![byte ^ 1 << self.below(8)]),
+            2 => (1, vec![byte.wrapping_add(*self.pick(&[1, u8::MAX]))]),
+            3 => (self.below(2), vec![self.draw() as u8]),
+            4 => (rest.len(), Vec::new()),
+            5 => (few, Vec::new()),
+            6 => (0, rest[..few.min(rest.len())].repeat(*self.pick(&[1, 1, 2, 40]))),
+            7 => (rest.len(), foreign.to_vec()),
+            8 => (few * self.below(2), foreign[..few.min(foreign.len())].to_vec()),
+            _ if self.is_text => self.edit_text(rest),
+            _ => self.edit_binary(byte),
+        }
+    }
+
+    fn edit_text(&mut self, rest: &[u8]) -> (usize, Vec<u8>) {
+        let is_digit = |byte: &&u8| byte.is_ascii_digit();
+        let line = rest.iter().take_while(|byte| **byte != b'\n').count();
+        match (rest.iter().take_while(is_digit).count(), self.below(6)) {
+            (digits @ 1.., 0..4) => (digits, self.edge(64).to_string().into_bytes()),
+            (_, 0) => (line, Vec::new()),
+            _ => (self.below(2), self.pick(&WORDS).as_bytes().to_vec()),
+        }
+    }
+
+    fn edit_binary(&mut self, marker: u8) -> (usize, Vec<u8>) {
+        // If this is a number of msgpack, all of it goes, and what follows stays readable.
+        let number = if matches!(marker, 0xcc..=0xcf) { 1 + (1 << (marker - 0xcc)) } else { 1 };
+        let width = *self.pick(&[1, 2, 4, 8]);
+        let edge = self.edge(8 * width);
+        let (big, little) = (&edge.to_be_bytes()[16 - width..], &edge.to_le_bytes()[..width]);
+        match self.below(9) {
+            0..3 => (number, [&[0xcc + width.ilog2() as u8], big].concat()),
+            3 => (width, big.to_vec()),
+            4 => (width, little.to_vec()),
+            5 => (1, [&[*self.pick(&LONG_HEADS)], &(edge as u32).to_be_bytes()[..]].concat()),
+            6 => (number, vec![*self.pick(&[0, 0xc0, 0x90])]),
+            // Lists in each other.
+            7 => (0, vec![0x91; 1 + self.below(20)]),
+            _ => (1, varint(edge)),
+        }
+    }
+
+    /// A power of two of so many bits at most, or one of its neighbours. The ends of the range come more often.
+    fn edge(&mut self, bits: usize) -> u128 {
+        let any = self.below(bits);
+        let power = 1_u128 << self.pick(&[0, bits, bits - 1, any, any]);
+        (power + 1).saturating_sub(self.below(4) as u128)
+    }
+}
+
+/// Seven bits a byte, the lowest first, as the store writes numbers.
+fn varint(number: u128) -> Vec<u8> {
+    match number {
+        ..0x80 => vec![number as u8],
+        _ => [vec![number as u8 | 0x80], varint(number >> 7)].concat(),
+    }
+}
