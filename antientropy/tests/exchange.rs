@@ -2,11 +2,15 @@
 //!
 //! Random cases print the smallest failure found and how proptest repeats it.
 
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_antientropy::exchange::{Held, answer_contents, answer_leaves, answer_range};
+use kvorum_antientropy::message::{pack_keys, pack_leaves, unpack_keys, unpack_leaves};
 use kvorum_antientropy::{
     Answer, Digest, End, Exchange, KeyRepair, LeafKey, Leaves, Listed, Question, Refusal, Step,
     Sum, Transfer, Tree, limits,
@@ -18,6 +22,8 @@ use kvorum_protocol::{
 use kvorum_ring::{ClassId, KeyHash, PartitionCount, PartitionId};
 use proptest::collection::vec;
 use proptest::prelude::{prop_assert, prop_assert_eq, proptest};
+
+use crate::fuzz::{Target, reads_back};
 
 const CLASS: ClassId = ClassId(0);
 const SCOPE: u64 = 7;
@@ -449,4 +455,83 @@ fn a_damaged_record_wants_whatever_the_asker_has() {
     assert_eq!(Transfer::of_damaged(&Clock::EMPTY), Transfer::NOTHING);
     let clock = Clock::of([(Actor(1), 1)]);
     assert_eq!(Transfer::of_damaged(&clock), Transfer { gives: false, wants: true });
+}
+
+/// An owner of one partition, and a question of each kind that an exchange could ask it.
+fn questioned() -> (Owner, Vec<Question>) {
+    let mut owner = Owner::new(1);
+    (0..4).for_each(|number| owner.write(number, 1, value("v")));
+    let (class, partition, scope, from) = (CLASS, PartitionId(0), SCOPE, KeyHash(0));
+    let held = owner.contents(partition, Leaves(u16::MAX), from);
+    let keys = pack_keys(held.iter().skip(1).map(|held| (held.0, 7)));
+    let (leaves, through) = (pack_leaves(Tree::default().leaves()), KeyHash(u128::MAX));
+    let questions = vec![
+        Question::Range { class, scope, first: 0, count: 1, sum: Sum(1) },
+        Question::Leaves { class, partition, scope, leaves },
+        Question::Contents { class, partition, scope, leaves: u16::MAX, from, through, keys },
+        Question::Offer { key: owner.key(0), clock: Clock::of([(Actor(2), 1)]), digest: Sum(1) },
+    ];
+    (owner, questions)
+}
+
+#[test]
+fn fuzz_questions_of_exchanges() {
+    let (owner, mut samples) = questioned();
+    let RecordKey { class, partition, bucket, key, .. } = owner.key(0);
+    let (after, held) = (Some((bucket, key)), pack_keys([(KeyHash(1), 2)].into_iter()));
+    samples.push(Question::Records { class, partition, scope: SCOPE, after, through: None, held });
+    Target::new(samples.iter().map(encode)).run(|input| {
+        let question = reads_back(input)?;
+        if let Question::Leaves { leaves: packed, .. }
+        | Question::Contents { keys: packed, .. }
+        | Question::Records { held: packed, .. } = &question
+        {
+            assert!(unpack_leaves(packed).is_none_or(|leaves| pack_leaves(&leaves) == packed));
+            assert!(unpack_keys(packed).is_none_or(|keys| pack_keys(keys.into_iter()) == packed));
+        }
+        // The node checks ranges and partitions before it lets this crate answer.
+        if let Question::Leaves { partition: PartitionId(0), .. }
+        | Question::Contents { .. }
+        | Question::Offer { .. } = question
+        {
+            let answer = owner.answer(question, 3);
+            assert_eq!(decode(encode(&answer)), Ok(answer));
+        }
+        Some(())
+    });
+}
+
+#[test]
+fn fuzz_answers_of_exchanges() {
+    let (owner, questions) = questioned();
+    let mut samples: Vec<Answer> = questions.into_iter().map(|one| owner.answer(one, 3)).collect();
+    let key = owner.key(0);
+    let records = vec![(key.clone(), EncodedSet::new(owner.held(&key).unwrap()))];
+    samples.extend([
+        Answer::Records { records, through: None },
+        Answer::Refused { reason: Refusal::Busy },
+    ]);
+    // One exchange that waits for each kind of answer.
+    let mut exchange = Exchange::new(CLASS, SCOPE, (0..3).map(PartitionId).collect());
+    exchange.start();
+    exchange.on_roots(Some(vec![Sum(1); 3]));
+    let mut waiting = vec![exchange.clone()];
+    exchange.on_answer(Answer::Parts { sums: vec![Sum(2); 3] });
+    exchange.settled();
+    exchange.on_leaves(Some(*Tree::default().leaves()));
+    waiting.push(exchange.clone());
+    exchange.on_answer(Answer::Leaves { leaves: 1 });
+    let step = exchange.on_contents(vec![Listed { hash: key.key_hash(), tag: 1, key }], KeyHash(9));
+    assert!(matches!(step, Step::Ask(Question::Contents { .. })));
+    waiting.push(exchange);
+    Target::new(samples.iter().map(encode)).run(|input| {
+        let answer: Answer = reads_back(input)?;
+        for mut exchange in waiting.clone() {
+            if let Step::Repair(repairs) = exchange.on_answer(answer.clone()) {
+                assert!(repairs.iter().all(|repair| repair.key.class == CLASS));
+                exchange.repaired();
+            }
+        }
+        Some(())
+    });
 }

@@ -1,16 +1,23 @@
 //! The merge is a CRDT's, and exchanges make nodes alike.
 
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
+
 use std::collections::{BTreeMap, VecDeque};
 
-use kvorum_gossip::facts::{FactKind, FactsFileError, Merged, decode_file, encode_file};
+use kvorum_gossip::facts::{
+    FactKind, FactsFileError, Merged, NodeAddresses, decode_file, encode_file,
+};
 use kvorum_gossip::{
-    Fact, FactKey, FactSet, FactVersion, Facts, FactsMessage, FactsOutput, limits,
+    Fact, FactKey, FactSet, FactVersion, Facts, FactsMessage, FactsOutput, MemberFact, limits,
 };
 use kvorum_protocol::codec::{DecodeError, decode, encode};
 use kvorum_ring::NodeId;
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert_eq};
 use proptest::proptest;
+
+use crate::fuzz::{Target, reads_back};
 
 /// Few names, versions and bodies, so that most runs have conflicts, equal versions included.
 fn fact() -> impl Strategy<Value = Fact> {
@@ -64,11 +71,6 @@ proptest! {
         file[at] ^= 1 << bit;
         assert!(decode_file(&file).is_err());
         assert!(decode_file(&file[..at]).is_err());
-    }
-
-    #[test]
-    fn no_bytes_make_the_decoder_panic(bytes in vec(any::<u8>(), 0..200)) {
-        let _ = decode::<FactsMessage>(bytes.into());
     }
 }
 
@@ -253,4 +255,55 @@ fn fields_of_a_later_version_survive_merging_saving_and_sending() {
     };
     let set = decode_file(&encode_file(&merged(&facts))).unwrap();
     assert_eq!(encode(&FactsMessage::Bodies { facts: set.iter().cloned().collect() }), bytes);
+}
+
+fn member() -> MemberFact {
+    let addresses = NodeAddresses::from_base(([10, 0, 0, 1], 7_400).into());
+    MemberFact::new(NodeId(1), "n1".to_owned(), addresses, Default::default(), Default::default())
+}
+
+fn two_facts() -> FactSet {
+    let version = FactVersion { lamport: 3, node: NodeId(1) };
+    merged(&[
+        Fact::new(FactKey::member(NodeId(1)), version, member().encode()),
+        Fact::new(FactKey::bucket("photos"), FactVersion::DERIVED, "settings"),
+    ])
+}
+
+#[test]
+fn fuzz_messages_about_facts() {
+    let set = two_facts();
+    let samples = [
+        FactsMessage::Digest { digest: set.digest() },
+        FactsMessage::Summaries { summaries: set.summaries() },
+        FactsMessage::Pull { keys: set.iter().map(|fact| fact.key.clone()).collect() },
+        FactsMessage::Bodies { facts: set.iter().cloned().collect() },
+    ];
+    Target::new(samples.iter().map(encode)).run(|input| {
+        let mut facts = Facts::new(NodeId(2), set.clone());
+        facts.handle(NodeId(1), reads_back(input)?);
+        while let Some(output) = facts.poll_output() {
+            if let FactsOutput::Send { message, .. } = output {
+                assert_eq!(decode(encode(&message)), Ok(message));
+            }
+        }
+        assert_eq!(decode_file(&encode_file(facts.set())).as_ref(), Ok(facts.set()));
+        Some(())
+    });
+}
+
+#[test]
+fn fuzz_member_facts() {
+    Target::new([member().encode()]).run(|input| reads_back::<MemberFact>(input).map(drop));
+}
+
+#[test]
+fn fuzz_facts_files() {
+    let file = encode_file(&two_facts());
+    let seal = |body: &[u8]| [body, blake3::hash(body).as_bytes()].concat();
+    Target::new([&file[..file.len() - blake3::OUT_LEN]]).sealed(seal).run(|input| {
+        let set = decode_file(input).ok()?;
+        assert_eq!(decode_file(&encode_file(&set)), Ok(set));
+        Some(())
+    });
 }

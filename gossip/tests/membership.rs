@@ -1,5 +1,9 @@
 //! Membership over a virtual clock and a network that loses what the test says.
 
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
+
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -9,6 +13,8 @@ use kvorum_gossip::{
     FactKey, FactSet, Facts, FactsOutput, Membership, MembershipOptions, MembershipOutput, Seed,
 };
 use kvorum_ring::NodeId;
+
+use crate::fuzz::Target;
 
 const SECOND: u64 = 1_000_000_000;
 const DELAY: u64 = 1_000_000;
@@ -440,4 +446,52 @@ fn the_same_seeds_give_the_same_run() {
         (network.sent, network.views())
     };
     assert_eq!(trace(), trace());
+}
+
+/// Node 2 as it starts.
+fn second() -> Membership {
+    let seeds = (1..=3).map(seed_of).collect();
+    Membership::new(MembershipOptions { me: NodeId(2), address: address(2), renewal: 1, seeds }, 2)
+}
+
+/// What node 1 says to node 2 while three nodes meet, a fact is announced, and the third one is lost.
+fn datagrams() -> BTreeSet<Bytes> {
+    let (mut network, mut said) = (Network::new(3), BTreeSet::new());
+    let mut facts = Facts::new(NodeId(1), FactSet::default());
+    facts.write(FactKey::bucket("photos"), "settings").unwrap();
+    network.nodes.get_mut(&NodeId(1)).unwrap().announce_fact(&facts.set().summaries()[0]);
+    while network.step(10 * SECOND) {
+        if network.now > 3 * SECOND {
+            network.isolate(3);
+        }
+        let ours = network.under_way.values().filter(|(from, to, _)| (from.0, to.0) == (1, 2));
+        said.extend(ours.map(|(.., datagram)| datagram.clone()));
+    }
+    said
+}
+
+#[test]
+fn fuzz_datagrams() {
+    let (samples, listener) = (datagrams(), RefCell::new(second()));
+    // A new machine has the room for its news from the start.
+    Target::new(&samples).rounds(300).memory(1 << 20).run(|input| {
+        let mut machine = second();
+        machine.datagram(0, NodeId(1), samples.first().unwrap()).unwrap();
+        let taken = machine.datagram(0, NodeId(1), input);
+        // What it has believed must not keep it from going on.
+        (1..8).for_each(|seconds| machine.tick(seconds * SECOND));
+        assert!(!machine.alive().contains_key(&NodeId(2)), "no node is its own peer");
+        while let Some(output) = machine.poll_output() {
+            if let MembershipOutput::Send { datagram, .. } = output {
+                assert!(datagram.len() <= kvorum_gossip::limits::MAX_DATAGRAM_BYTES);
+                let read = listener.borrow_mut().datagram(0, NodeId(3), &datagram);
+                assert_eq!(
+                    read,
+                    Err(DatagramError::Forged { claimed: NodeId(2) }),
+                    "its head reads"
+                );
+            }
+        }
+        taken.ok()
+    });
 }
