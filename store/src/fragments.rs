@@ -26,6 +26,8 @@
 //! Any number of workers run side by side. Whatever writes and seals one part goes to the same one.
 
 mod format;
+#[cfg(test)]
+mod fuzzed;
 mod sealed;
 mod unsealed;
 mod worker;

@@ -23,6 +23,9 @@ pub mod disk_files;
 pub mod event;
 pub mod files;
 pub mod fragments;
+#[cfg(test)]
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
 pub mod index;
 pub mod job;
 pub mod limits;

@@ -672,6 +672,7 @@ mod tests {
         segment_name, take_varint,
     };
     use crate::files::Files;
+    use crate::fuzz::Target;
     use crate::limits::OPEN_SEGMENTS;
     use crate::sim_files::SimFiles;
 
@@ -771,5 +772,24 @@ mod tests {
         let mut rest = &out[..];
         assert_eq!(numbers.map(|_| take_varint(&mut rest)), numbers.map(Some));
         assert_eq!((take_varint(&mut rest), take_varint(&mut &[255; 11][..])), (None, None));
+    }
+
+    #[test]
+    fn fuzz_segment_headers() {
+        let (kind, id) = (SegmentKind::Bulk, SegmentId(9));
+        let sample = SegmentHeader { kind, shard: 3, id, store_id: 5, first_batch: 12 }.encode();
+        let seal = |body: &[u8]| [body, blake3::hash(body).as_bytes()].concat();
+        Target::new([&sample[..SEGMENT_HEADER_COVERED]]).sealed(seal).run(|input| {
+            let header = SegmentHeader::decode(input)?;
+            assert_eq!(SegmentHeader::decode(&header.encode()), Some(header));
+            Some(())
+        });
+    }
+
+    #[test]
+    fn fuzz_segment_names() {
+        Target::new(["0000001f.main", "ffffffff.bulk", "00000000.spare"]).run_on_text(|name| {
+            FileName::parse(name).map(|read| assert_eq!(read.to_string(), name))
+        });
     }
 }

@@ -349,10 +349,12 @@ impl SavedTree {
 mod tests {
     use bytes::Bytes;
     use kvorum_antientropy::{LEAVES, Sum, Tree};
+    use kvorum_protocol::codec::encode;
     use kvorum_ring::{ClassId, PartitionId};
 
     use super::{Manifest, Partition, SavedTree, SavedTrees, Sealed, SegmentRecord, StoreId};
     use crate::files::{File, Files};
+    use crate::fuzz::Target;
     use crate::log::{Location, SegmentId, SegmentKind};
     use crate::sim_files::SimFiles;
 
@@ -436,7 +438,11 @@ mod tests {
     }
 
     fn sealed(body: &[u8]) -> Vec<u8> {
-        let mut bytes = b"kvorummf\x01\x00".to_vec();
+        sealed_as::<Manifest>(body)
+    }
+
+    fn sealed_as<T: Sealed>(body: &[u8]) -> Vec<u8> {
+        let mut bytes = [&T::MAGIC[..], &[1, 0]].concat();
         bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
         bytes.extend_from_slice(body);
         let checksum = blake3::hash(&bytes);
@@ -452,6 +458,7 @@ mod tests {
 
     #[test]
     fn a_manifest_of_version_1_reads_back_as_it_was_written() {
+        assert_eq!(Manifest::MAGIC, b"kvorummf");
         let appended = [
             &[207, 0, 0, 1, 139, 207, 229, 104, 0, 5][..],
             &[207, 255, 255, 255, 255, 255, 255, 255, 255, 205, 2, 0, 13],
@@ -545,5 +552,30 @@ mod tests {
         Manifest::remove(&files).unwrap();
         Manifest::remove(&files).unwrap();
         assert_eq!(versions(&files.crash(1)), [], "gone for good");
+    }
+
+    #[test]
+    fn fuzz_manifests_of_stores() {
+        let samples = [encode(&manifest(1)).to_vec(), [&[155][..], &FIRST_FIELDS].concat()];
+        Target::new(samples).sealed(sealed).run(|input| {
+            let manifest = Manifest::unseal(&Bytes::copy_from_slice(input))?;
+            for segment in &manifest.segments {
+                assert!(segment.listed().is_sorted_by_key(|place| place.offset));
+            }
+            assert_eq!(Manifest::unseal(&manifest.seal().into()), Some(manifest));
+            Some(())
+        });
+    }
+
+    #[test]
+    fn fuzz_saved_trees() {
+        Target::new([encode(&saved())]).sealed(sealed_as::<SavedTrees>).run(|input| {
+            let saved = SavedTrees::unseal(&Bytes::copy_from_slice(input))?;
+            for one in &saved.trees {
+                assert!(one.tree().is_none_or(|tree| SavedTree::new(one.of, &tree) == *one));
+            }
+            assert_eq!(SavedTrees::unseal(&saved.seal().into()), Some(saved));
+            Some(())
+        });
     }
 }

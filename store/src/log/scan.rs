@@ -214,7 +214,14 @@ pub(crate) fn read_window<F: Files>(
 
 #[cfg(test)]
 mod tests {
-    use super::{Scan, Step};
+    use bytes::Bytes;
+    use kvorum_protocol::{
+        Actor, Change, EncodedSet, Key, OperationId, Record, RecordKey, Replaces, Space, VersionSet,
+    };
+    use kvorum_ring::{ClassId, NodeId, PartitionId};
+
+    use super::{Piece, Scan, Step};
+    use crate::fuzz::Target;
     use crate::log::{BatchHeader, FrameKind, SegmentId, SegmentKey, append_frame};
 
     fn segment(zeros_behind: usize) -> (Vec<u8>, SegmentKey) {
@@ -277,5 +284,56 @@ mod tests {
         assert_eq!(out.len(), BatchHeader::FRAME_BYTES);
         let Step::Frame(frame) = Scan::new(&out, &key, 0).step() else { panic!("no frame") };
         assert_eq!(BatchHeader::parse(&frame), Some(header));
+    }
+
+    /// The kind and the payload of a batch's header, a hint and a removal.
+    fn payloads() -> [Vec<u8>; 3] {
+        let (bucket, key) = ("b".parse().unwrap(), Key::new("k").unwrap());
+        let key =
+            RecordKey::hashed(ClassId(0), PartitionId(5), bucket, key).in_space(Space::Hinted);
+        let change = Change::Value { bytes: "v".into(), expires_at_ms: None };
+        let minted = VersionSet::empty().mint(Actor(7), Replaces::Nothing, change, OperationId(9));
+        let record = Record::new(key.clone(), EncodedSet::new(&minted.unwrap().set));
+        let mut hint = vec![FrameKind::Record.to_byte()];
+        Record { hinted_for: vec![NodeId(3)], ..record }.encode(&mut hint);
+        let removal =
+            [&[FrameKind::Removal.to_byte(), 1, 0, 0, 0][..], &key.to_index_bytes()].concat();
+        [vec![FrameKind::Batch.to_byte(); 1 + BatchHeader::PAYLOAD_BYTES], hint, removal]
+    }
+
+    /// The changed frame stands between two sound ones. A segment counts as accepted when all three are read.
+    #[test]
+    fn fuzz_segments() {
+        let (key, payloads) = (SegmentKey::new(9, SegmentId(1)), payloads());
+        let seal = |body: &[u8]| {
+            let mut out = Vec::new();
+            for body in [&payloads[0][..], body, &payloads[2]] {
+                let (kind, payload) = body.split_first().unwrap_or((&0, &[]));
+                let kind = FrameKind::from_byte(*kind).unwrap_or(FrameKind::Record);
+                append_frame(&mut out, &key, 100, kind, 7, |out| out.extend_from_slice(payload));
+            }
+            out
+        };
+        Target::new(&payloads).sealed(seal).run(|input| {
+            let (mut next, mut read) = (100, 0);
+            let end = super::walk(
+                SegmentId(1),
+                &key,
+                100,
+                &Bytes::copy_from_slice(input),
+                &mut |piece| {
+                    read += u32::from(!matches!(piece, Piece::Gap { .. }));
+                    let (offset, length) = match piece {
+                        Piece::Batch { offset, .. } => (offset, BatchHeader::FRAME_BYTES as u32),
+                        Piece::Entry(found) => (found.location.offset, found.location.length),
+                        Piece::Gap { offset, length } => (offset, length),
+                    };
+                    assert!(offset == next && length > 0, "every byte is told of once");
+                    next += length;
+                },
+            );
+            assert!(end == next && end as usize <= 100 + input.len());
+            (read == 3).then_some(())
+        });
     }
 }

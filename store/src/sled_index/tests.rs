@@ -14,6 +14,7 @@ use super::page::Page;
 use super::pages::{Bound, Pages};
 use super::{SledOpener, decode_entry, decode_sentinel, encode_entry, encode_sentinel};
 use crate::conformance::index_checks;
+use crate::fuzz::Target;
 use crate::index::{
     EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexOpener, Sentinel, verify,
 };
@@ -343,4 +344,68 @@ fn a_journal_with_a_gap_is_damage_and_no_bytes_are_a_panic() {
             contents(&pages, &[]);
         }
     }
+}
+
+#[test]
+fn fuzz_index_entries() {
+    let encoded = |entry: &IndexEntry| {
+        let mut bytes = Vec::new();
+        encode_entry(entry, &mut bytes);
+        bytes
+    };
+    let removed = entry_of(EntryState::Removed { covers_through: SegmentId(3) }, Some(1 << 40));
+    let samples = [encoded(&entry(7)), encoded(&removed), encode_sentinel(&Sentinel::default())];
+    Target::new(samples).run(|input| {
+        let entry =
+            decode_entry(input).map(|entry| assert_eq!(decode_entry(&encoded(&entry)), Ok(entry)));
+        let sentinel = decode_sentinel(input).map(|read| assert_eq!(encode_sentinel(&read), input));
+        entry.or(sentinel).ok()
+    });
+}
+
+fn few_changes(value: &[u8]) -> Map {
+    ["a", "ab", "abc", "abd", "b"].map(|key| (key.into(), value.to_vec())).into()
+}
+
+/// Pages that were read hold each key once, find it, and take changes as a sorted map does.
+fn behave_as_a_map(journal: Journal, pages: Pages) {
+    let all = contents(&pages, &[]);
+    assert!(all.is_sorted_by(|left, right| left.0 < right.0), "{all:?}");
+    assert!(all.iter().all(|(key, value)| pages.page_of(key).get(key) == Some(value)));
+    let mut life = Life { journal, pages, disk: Map::new(), model: all.into_iter().collect() };
+    for value in [&b"new"[..], b""] {
+        life.apply(&few_changes(value));
+        assert_eq!(contents(&life.pages, &[]), Vec::from_iter(life.model.clone()));
+    }
+}
+
+#[test]
+fn fuzz_index_pages() {
+    let mut sample = Vec::new();
+    Page::of(few_changes(b"v")).write(&mut sample);
+    Target::new([sample]).run(|input| {
+        let mut pages = Pages::new();
+        pages.push_saved(&[], Page::read(input)?);
+        behave_as_a_map(Journal::default(), pages);
+        Some(())
+    });
+}
+
+/// An input is one pair of the database, which takes its place among sound ones: the key's length, the key, the value.
+#[test]
+fn fuzz_index_journals() {
+    let mut life = Life::new();
+    [&b"one"[..], b"", b"two"].into_iter().for_each(|value| life.apply(&few_changes(value)));
+    life.apply(&[(b"c".to_vec(), b"three".to_vec())].into());
+    let samples =
+        life.disk.iter().map(|(key, value)| [&[key.len() as u8][..], key, value].concat());
+    Target::new(samples).run(|input| {
+        let (length, pair) = input.split_first()?;
+        let (key, value) = pair.split_at_checked(usize::from(*length))?;
+        let mut disk = life.disk.clone();
+        disk.insert(key.to_vec(), value.to_vec());
+        let (journal, pages) = start(&disk).ok()?;
+        behave_as_a_map(journal, pages);
+        Some(())
+    });
 }
