@@ -205,8 +205,9 @@ mod tests {
     use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
     use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-    use super::{Guest, Invitation, InvitationError};
-    use crate::config::{ClusterConfig, MemberConfig};
+    use super::{Guest, Invitation, InvitationError, Papers};
+    use crate::config::{ClusterConfig, ListenConfig, MemberConfig};
+    use crate::fuzz::Target;
     use crate::identity::{ClusterAuthority, PeerName};
 
     fn invitation() -> Invitation {
@@ -240,5 +241,23 @@ mod tests {
         assert_eq!(error(&text[..text.len() - 20]), Some(InvitationError::Malformed));
         assert_eq!(error(""), Some(InvitationError::Malformed));
         assert_eq!(error("format = 2"), Some(InvitationError::Format(2)));
+    }
+
+    #[test]
+    fn fuzz_invitations() {
+        // Real papers have fresh keys, and no seed would repeat a run.
+        let [node, metrics, authority, key] = ["a\nb\n", "c", "d", "e"].map(str::to_owned);
+        let certificates = Papers { node, metrics, authority, revoked: None, key: Some(key) };
+        let [peers, clients, admin] = [1, 2, 3].map(|port| ([10, 0, 0, 4], port).into());
+        let listen = ListenConfig { peers, clients, admin, dev_plaintext: false };
+        let sample = Invitation { certificates, ..invitation() }.render();
+        Target::new([sample]).rounds(200).run_on_text(|text| {
+            let read = Invitation::parse(text).ok()?;
+            assert!(Invitation::parse(&read.render()).as_ref() == Ok(&read));
+            let config = read.settings(NodeAddresses::from_base(peers), listen.clone()).ok()?;
+            assert_eq!((&config.me().name, &config.cluster.name), (&read.node.name, &read.cluster));
+            assert_eq!(config.cluster.members.len(), read.members.len() + 1);
+            Some(())
+        });
     }
 }

@@ -9,6 +9,9 @@ pub mod bulk;
 pub mod config;
 pub mod engine;
 pub mod epoch;
+#[cfg(test)]
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
 pub mod identity;
 pub mod invitation;
 pub mod limits;

@@ -1,11 +1,16 @@
 //! `kvorum.toml`: what is rendered parses, and what is wrong is named.
 
+#[path = "../../tests/fuzz/mod.rs"]
+mod fuzz;
+
 use kvorum_gossip::facts::NodeAddresses;
 use kvorum_node::config::{
     ClusterConfig, Config, ConfigError, Invalid, ListenConfig, LogConfig, LogFormat, MemberConfig,
     NodeConfig, PathsConfig, StoreConfig,
 };
 use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
+
+use crate::fuzz::Target;
 
 fn member(number: u128) -> MemberConfig {
     MemberConfig {
@@ -221,4 +226,27 @@ fn a_missing_file_is_an_error_that_names_it() {
     let error = Config::load(directory.path()).unwrap_err();
     assert!(matches!(error, ConfigError::Read { .. }));
     assert!(error.to_string().contains("kvorum.toml"), "{error}");
+}
+
+#[test]
+fn fuzz_node_configs() {
+    // Without the comments, which are most of the file and take any change.
+    let text = config().render();
+    let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
+    Target::new([lines.join("\n")]).rounds(200).run_on_text(|text| {
+        let config = Config::parse(text).inspect_err(|why| assert_ne!(why.to_string(), "")).ok()?;
+        assert_eq!(config.me().name, config.node.name);
+        assert_eq!(Config::parse(&config.render()), Ok(config));
+        Some(())
+    });
+}
+
+#[test]
+fn fuzz_log_levels() {
+    Target::new(["info,kvorum_node::engine=debug", " 'WARN, quinn=3' "]).run_on_text(|text| {
+        let level = LogConfig::parse_level(text).ok()?;
+        // It is written into the settings, and checked again when they are read.
+        assert!(LogConfig::parse_level(&level).is_ok(), "{level:?}");
+        Some(())
+    });
 }

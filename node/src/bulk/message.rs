@@ -310,8 +310,14 @@ mod tests {
     use bytes::{Bytes, BytesMut};
     use kvorum_protocol::codec;
     use kvorum_protocol::frame::FrameDecoder;
+    use kvorum_protocol::{Actor, Coding, ContentHash, Key, PartId, RecordKey};
+    use kvorum_ring::{ClassId, PartitionId};
+    use kvorum_store::{FragmentHead, SealedFragment};
 
-    use super::{BulkFrame, BulkMessage, Refusal};
+    use super::{
+        BulkFrame, BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName,
+    };
+    use crate::fuzz::{Target, reads_back};
 
     #[test]
     fn a_frame_in_chunks_is_the_frame() {
@@ -328,5 +334,52 @@ mod tests {
             assert_eq!(codec::decode::<BulkFrame>(read).unwrap(), frame);
             assert!(decoder.is_between_frames());
         }
+    }
+
+    /// A message of every shape.
+    fn messages() -> Vec<BulkMessage> {
+        let (bucket, key, partition) =
+            ("b".parse().unwrap(), Key::new("k").unwrap(), PartitionId(3));
+        let key = RecordKey::hashed(ClassId(0), partition, bucket, key);
+        let (upload, part, hash) = (Actor(7), PartId(8), ContentHash([9; 16]));
+        let (number, coding) = (0, Coding { data: 2, parity: 1, piece_bytes: 100 });
+        let head =
+            FragmentHead { key: key.clone(), upload, part, number, partition, coding, index: 1 };
+        let (name, bytes, length) = (head.name(), Bytes::from("four"), 8);
+        let write = FragmentWrite {
+            head: head.clone(),
+            piece: 0,
+            piece_length: length,
+            piece_hash: hash,
+            bytes,
+        };
+        let held =
+            HeldPart { id: part, number, partition, coding, length, hash, fragments: vec![1] };
+        vec![
+            BulkMessage::Write(write.clone()),
+            BulkMessage::Exported(write),
+            BulkMessage::Seal { name, length },
+            BulkMessage::Read { name, piece: 0, offset: 0, length },
+            BulkMessage::Find(UploadName::of(&name)),
+            BulkMessage::Share { from: UploadName::of(&name), upload },
+            BulkMessage::Vouch { name, most: 1 },
+            BulkMessage::Written,
+            BulkMessage::Sealed(SealedFragment { head, length, hash }),
+            BulkMessage::Range { bytes: "four".into() },
+            BulkMessage::Found { fragments: vec![HeldFragment { part, index: 1 }] },
+            BulkMessage::Described { key: Some(key), parts: vec![held] },
+            BulkMessage::Refused { reason: Refusal::Full },
+        ]
+    }
+
+    #[test]
+    fn fuzz_bulk_frames() {
+        let encoded = |message| codec::encode(&BulkFrame { task: 9, number: 3, message });
+        Target::new(messages().into_iter().map(encoded)).run(|input| {
+            let frame: BulkFrame = reads_back(input)?;
+            let sent = frame.clone().into_chunks().unwrap().concat();
+            assert_eq!(reads_back(&sent[size_of::<u32>()..]), Some(frame));
+            Some(())
+        });
     }
 }

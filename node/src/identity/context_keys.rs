@@ -71,6 +71,7 @@ fn parse_key(line: &str) -> Option<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::{ContextKeysError, parse_context_keys, render_context_keys};
+    use crate::fuzz::Target;
     use kvorum_protocol::ContextKeys;
 
     #[test]
@@ -97,5 +98,16 @@ mod tests {
         );
         assert_eq!(error("# nothing\n"), Some(ContextKeysError::Count(0)));
         assert_eq!(error(&format!("{key}\n{key}\n{key}\n")), Some(ContextKeysError::Count(3)));
+    }
+
+    #[test]
+    fn fuzz_context_keys() {
+        let sample =
+            render_context_keys(&ContextKeys { current: [1; 32], previous: Some([0xab; 32]) });
+        Target::new([sample]).rounds(1_000).run_on_text(|text| {
+            let keys = parse_context_keys(text).ok()?;
+            assert!(parse_context_keys(&render_context_keys(&keys)) == Ok(keys));
+            Some(())
+        });
     }
 }

@@ -82,10 +82,12 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use kvorum_ring::NodeId;
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
     use rustls::pki_types::{CertificateDer, pem::PemObject};
 
     use super::{ExpiryStage, expires_at_ms};
-    use crate::identity::ClusterAuthority;
+    use crate::fuzz::Target;
+    use crate::identity::{ClusterAuthority, PeerName};
 
     #[test]
     fn a_certificate_comes_nearer_to_its_end_in_stages() {
@@ -114,5 +116,25 @@ mod tests {
             assert_eq!(of(authority.certificate_pem()), Some(now_ms + 20 * YEAR_MS));
         }
         assert_eq!(expires_at_ms(&CertificateDer::from(vec![0x30, 0x03, 1, 2, 3])), None);
+    }
+
+    #[test]
+    fn fuzz_certificates() {
+        // An Ed25519 key in PKCS #8: its signatures are the same in each run, so a seed repeats one.
+        let head = [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 43, 101, 112, 4, 34, 4, 32];
+        let key = KeyPair::try_from([&head[..], &[7; 32]].concat()).unwrap();
+        let samples = [2031, 2060].map(|year| {
+            let mut params = CertificateParams::new([NodeId(1).dns_name()]).unwrap();
+            params.not_after = date_time_ymd(year, 12, 31);
+            params.self_signed(&key).unwrap().der().to_vec()
+        });
+        Target::new(samples).run(|input| {
+            let certificate = CertificateDer::from(input);
+            if let Ok(PeerName::Node(node)) = PeerName::of(std::slice::from_ref(&certificate)) {
+                assert!(String::from_utf8_lossy(input).contains(&node.dns_name()));
+            }
+            expires_at_ms(&certificate)
+                .map(|at_ms| assert!(at_ms < 8_040 * YEAR_MS, "a year has four digits"))
+        });
     }
 }

@@ -20,7 +20,8 @@ use super::{
     FetchOutcome, OfferedPage, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage, PeerScan,
     ReclaimAnswer, ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled, Tombstone,
 };
-use crate::epoch::{Accepted, Ballot, Epoch, Kept, Vote, Walked};
+use crate::epoch::{Accepted, Ballot, Epoch, Kept, Vote, Walked, decode_layout, encode_layout};
+use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
 
 fn frame(token: u64, message: PeerMessage) -> PeerFrame {
     PeerFrame { token, epoch: 0, message }
@@ -375,4 +376,44 @@ fn tags_are_pinned() {
         encode(&fetch)[..],
         [0x95, 3, 3, 0x95, 0, 0, 5, 0xc4, 1, b'b', 0xc4, 1, b'k', 0xc2, 5]
     );
+}
+
+#[test]
+fn fuzz_peer_frames() {
+    Target::new(every_kind().iter().map(encode))
+        .memory(LAYOUT_MEMORY_BYTES)
+        .run(|input| reads_back::<PeerFrame>(input).map(drop));
+}
+
+#[test]
+fn fuzz_layouts() {
+    let members = (1..=4).map(|id| Member::new(NodeId(id))).collect();
+    let (partitions, classes) = (PartitionCount::new(4).unwrap(), vec![Default::default()]);
+    let input = LayoutInput { lineage: 1, version: 2, partitions, classes, members };
+    let samples = [&Layout::plan(input, None).unwrap(), &epoch().layout].map(encode_layout);
+    Target::new(samples).memory(LAYOUT_MEMORY_BYTES).run(|input| {
+        let layout = decode_layout(input).ok()?;
+        for class in layout.classes() {
+            for partition in layout.partitions().partitions() {
+                let row =
+                    layout.preference(class.id(), partition).expect("every partition has one");
+                assert_eq!(row.owners().len(), layout.members().len().min(class.n().into()));
+                assert!(row.nodes().all(|node| layout.member(node).is_some()));
+            }
+        }
+        assert_eq!(decode_layout(&encode_layout(&layout)), Ok(layout));
+        Some(())
+    });
+}
+
+#[test]
+fn fuzz_epochs() {
+    let samples = [encode(&epoch()), encode(&epoch().advanced())];
+    Target::new(samples).memory(LAYOUT_MEMORY_BYTES).run(|input| {
+        let epoch: Epoch = reads_back(input)?;
+        assert!(epoch.voters().is_subset(&epoch.people()));
+        assert!(!epoch.is_stuck() || epoch.target().is_some());
+        assert!(epoch.advanced().without(&[NodeId(1)], true).number > epoch.number);
+        Some(())
+    });
 }

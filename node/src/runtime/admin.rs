@@ -256,6 +256,7 @@ mod tests {
     use tokio_rustls::TlsConnector;
 
     use super::{AdminSecurity, Port, Question, answer, readiness};
+    use crate::fuzz::Target;
     use crate::identity::{
         AUTHORITY_FILE, CERTIFICATE_FILE, ClusterAuthority, Credentials, KEY_FILE, dial,
     };
@@ -439,5 +440,37 @@ mod tests {
         for address in ["0.0.0.0:7402", "10.0.0.1:7402", "[::]:7402"] {
             assert!(matches!(of(address), AdminSecurity::Tls(_)), "{address}");
         }
+    }
+
+    /// Whatever is answered is HTTP. A request counts as accepted when it gets its page.
+    #[test]
+    fn fuzz_admin_requests() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let samples = [
+            "GET /healthz?x=1 HTTP/1.1\r\nhost: a\r\n\r\n",
+            "HEAD http://n1:7402/healthz HTTP/1.0\r\n\r\n",
+        ];
+        Target::new(samples).textual().rounds(1_000).run(|input| {
+            let (driver, mut questions) = mpsc::channel::<Question>(1);
+            let drive = async {
+                while let Some(question) = questions.recv().await {
+                    assert!(question.send(Figures::sample()).is_ok());
+                }
+            };
+            let mut written = Vec::new();
+            let answered = answer(tokio::io::join(input, &mut written), driver);
+            runtime.block_on(async { tokio::join!(answered, drive) }).0.expect("written");
+            let text = String::from_utf8(written).expect("text");
+            let Some((head, body)) = text.split_once("\r\n\r\n") else {
+                assert_eq!(text, "");
+                return None;
+            };
+            let has_length = head.contains(&format!("content-length: {}\r\n", body.len()));
+            assert!(
+                head.starts_with("HTTP/1.1 ") && (has_length || input.starts_with(b"HEAD ")),
+                "{text}"
+            );
+            head.starts_with("HTTP/1.1 200").then_some(())
+        });
     }
 }

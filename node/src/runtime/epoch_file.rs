@@ -113,6 +113,7 @@ mod tests {
 
     use super::{Found, MAGIC, decode, encode, load};
     use crate::epoch::{Epoch, Kept};
+    use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target};
 
     fn kept() -> Kept {
         let member = Member { id: NodeId(1), zone: Default::default(), weight: Default::default() };
@@ -165,5 +166,21 @@ mod tests {
         file.extend_from_slice(blake3::hash(&file).as_bytes());
         fs::write(&path, file).unwrap();
         assert!(load(&path, true).unwrap_err().to_string().contains("later release"));
+    }
+
+    #[test]
+    fn fuzz_epoch_files() {
+        let file = encode(7, &kept());
+        let seal = |body: &[u8]| [body, blake3::hash(body).as_bytes()].concat();
+        let read = |bytes: &[u8]| match decode(bytes) {
+            Ok(Some(Found::Kept { store, kept })) => Some((store, kept)),
+            _ => None,
+        };
+        let body = &file[..file.len() - blake3::OUT_LEN];
+        Target::new([body]).sealed(seal).memory(LAYOUT_MEMORY_BYTES).run(|input| {
+            let (store, kept) = read(input)?;
+            assert_eq!(read(&encode(store, &kept)), Some((store, kept)));
+            Some(())
+        });
     }
 }

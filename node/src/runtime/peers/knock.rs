@@ -204,3 +204,41 @@ impl Knocker {
         self.troubles.borrow_mut().insert(member.name.clone(), line);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kvorum_gossip::MemberFact;
+    use kvorum_gossip::facts::NodeAddresses;
+    use kvorum_protocol::codec::encode;
+    use kvorum_ring::{Layout, LayoutInput, NodeId, PartitionCount};
+
+    use super::{Answer, Knock, Welcome};
+    use crate::epoch::Epoch;
+    use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
+    use crate::runtime::peers::link::{PeerHello, Purpose};
+
+    /// What is said first on a connection between nodes, by a member or by a node that wants to be one.
+    #[test]
+    fn fuzz_first_words_of_peers() {
+        let addresses = NodeAddresses::from_base(([10, 0, 0, 1], 7_400).into());
+        let (zone, weight) = Default::default();
+        let member = MemberFact::new(NodeId(1), "n1".to_owned(), addresses, zone, weight);
+        let (partitions, classes) = (PartitionCount::new(1).unwrap(), vec![Default::default()]);
+        let members = vec![member.placement()];
+        let input = LayoutInput { lineage: 0, version: 1, partitions, classes, members };
+        let epoch = Arc::new(Epoch::first(Arc::new(Layout::plan(input, None).unwrap())));
+        let welcome = Welcome { context_keys: "keys".to_owned(), facts: "facts".into(), epoch };
+        let samples = [
+            encode(&PeerHello::new("test", 7, Purpose::Bulk)),
+            encode(&Knock { cluster: "test".to_owned(), member }),
+            encode(&Answer::Welcome { welcome }),
+            encode(&Answer::OldMember { name: "n2".to_owned() }),
+        ];
+        Target::new(samples).memory(LAYOUT_MEMORY_BYTES).run(|input| {
+            let hello = reads_back::<PeerHello>(input).map(drop);
+            hello.or(reads_back::<Knock>(input).map(drop)).or(reads_back::<Answer>(input).map(drop))
+        });
+    }
+}
