@@ -2,6 +2,9 @@
 //!
 //! Single values are parsed into rich types: keys, endpoints, durations.
 
+#[cfg(test)]
+mod fuzzed;
+
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;

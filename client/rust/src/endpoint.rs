@@ -179,6 +179,7 @@ fn host_name(text: &str) -> Result<String, EndpointError> {
 #[cfg(test)]
 mod tests {
     use super::{Endpoint, EndpointError, Transport};
+    use crate::fuzz::{Target, reads_back_as_text};
 
     const ID: &str = "00ab00000000000000000000000000ff";
 
@@ -230,5 +231,20 @@ mod tests {
         assert_eq!(Endpoint::loopback(7401).transports(), [Transport::Plain]);
         let named: Endpoint = format!("{ID}@h:1").parse().expect("a good endpoint");
         assert_eq!(named.transports(), [Transport::Quic, Transport::Tls]);
+    }
+
+    #[test]
+    fn fuzz_endpoints() {
+        let samples = [
+            "10.0.0.1:7401".to_owned(),
+            format!("quic://{ID}@[2001:db8::1]:7401"),
+            " 'plain://n1.example:1/' ".to_owned(),
+        ];
+        Target::new(samples).run_on_text(|text| {
+            let endpoint: Endpoint = reads_back_as_text(text)?;
+            assert!(endpoint.port > 0 && !endpoint.host.is_empty());
+            assert!(endpoint.node.is_some() || endpoint.transports() == [Transport::Plain]);
+            Some(())
+        });
     }
 }

@@ -38,6 +38,9 @@ mod client;
 mod connection;
 pub mod endpoint;
 pub mod error;
+#[cfg(test)]
+#[path = "../../../tests/fuzz/mod.rs"]
+mod fuzz;
 mod identity;
 pub mod large;
 pub mod limits;
