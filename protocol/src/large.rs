@@ -199,9 +199,10 @@ impl Coding {
         usize::from(self.data) + usize::from(self.parity)
     }
 
-    /// How many pieces a part of this length has.
+    /// How many pieces a part of this length has; none if pieces have no bytes. Manifests and peers may name any coding, so no length
+    /// that is computed here needs a valid one.
     pub fn pieces(&self, part_length: u32) -> u32 {
-        part_length.div_ceil(self.piece_bytes)
+        if self.piece_bytes == 0 { 0 } else { part_length.div_ceil(self.piece_bytes) }
     }
 
     /// The length of a piece of a part of this length.
@@ -210,9 +211,10 @@ impl Coding {
         part_length.saturating_sub(before).min(self.piece_bytes)
     }
 
-    /// The length of each fragment of a piece of this length. Even, because the code works on pairs of bytes.
+    /// The length of each fragment of a piece of this length. Even, because the code works on pairs of bytes. 0 if no fragment holds data.
     pub fn fragment_length(&self, piece_length: u32) -> u32 {
-        piece_length.div_ceil(u32::from(self.data)).next_multiple_of(2)
+        let length = if self.data == 0 { 0 } else { piece_length.div_ceil(self.data.into()) };
+        length.saturating_add(1) & !1
     }
 
     /// The fragments of a piece. Those that hold its own bytes share its memory, but for the end of the last one.

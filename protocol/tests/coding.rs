@@ -74,3 +74,14 @@ fn a_part_has_the_hash_of_its_pieces_and_knows_their_lengths() {
     let hashes = [b"a", b"b"].map(|piece| ContentHash::of_piece(piece));
     assert_ne!(ContentHash::of_part(&hashes), ContentHash::of_part(&[hashes[1], hashes[0]]));
 }
+
+#[test]
+fn a_coding_that_is_not_valid_has_lengths_all_the_same() {
+    let nothing = Coding { data: 0, parity: 0, piece_bytes: 0 };
+    assert_eq!(
+        (nothing.pieces(9), nothing.piece_length(9, 0), nothing.fragment_length(9)),
+        (0, 0, 0)
+    );
+    assert_eq!(coding(1, 0).fragment_length(u32::MAX), u32::MAX - 1);
+    assert_eq!([0, 1, 4, 5].map(|length| coding(2, 1).fragment_length(length)), [0, 2, 2, 4]);
+}

@@ -95,7 +95,7 @@ impl Partial {
         let mut hashes = Vec::new();
         let mut bytes = Vec::new();
         let mut at = self.written;
-        if self.file.metadata()?.len() < at + u64::from(part.length) {
+        if !part.coding.is_valid() || self.file.metadata()?.len() < at + u64::from(part.length) {
             return Ok(false);
         }
         for piece in 0..part.coding.pieces(part.length) {
@@ -187,5 +187,17 @@ mod tests {
         partial.end().expect("moved");
         assert_eq!(fs::read(&path).expect("there"), b"abcdy");
         assert_eq!(fs::read_dir(directory.path()).expect("readable").count(), 1);
+    }
+
+    #[test]
+    fn nothing_is_kept_of_a_part_whose_manifest_names_no_way_to_cut_it() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut partial = Partial::open(&directory.path().join("film")).expect("opened");
+        for piece_bytes in [0, u32::MAX] {
+            partial.write(b"abcd").expect("written");
+            let mut value = value(&[b"abcd"]);
+            value.large.as_mut().expect("large").parts[0].coding.piece_bytes = piece_bytes;
+            assert_eq!(partial.keep(&value).expect("read"), 0);
+        }
     }
 }

@@ -9,8 +9,8 @@ use kvorum_protocol::limits::{COUNTER, PART_BYTES, SESSION_VERSIONS};
 use kvorum_protocol::mergeable::{Event, FieldChange, Operation, Stamped, State};
 use kvorum_protocol::{
     AccessToken, Actor, BucketName, BucketSettings, Change, Context, Dot, EncodedSet, Grant,
-    Manifest, OperationId, Record, RecordKey, Replaces, Session, SessionToken, TokenId, TokenName,
-    VersionSet, text,
+    Manifest, OperationId, Part, Record, RecordKey, Replaces, Session, SessionToken, TokenId,
+    TokenName, VersionSet, text,
 };
 use kvorum_ring::{NodeId, Zone};
 
@@ -213,6 +213,10 @@ fn fuzz_manifests_of_large_values() {
     let manifests = uploads.versions().iter().filter_map(|(_, version)| version.manifest());
     Target::new(manifests.map(encode)).run(|input| {
         let manifest: Manifest = reads_back(input)?;
+        for Part { coding, length, .. } in &manifest.parts {
+            let last = coding.piece_length(*length, coding.pieces(*length).saturating_sub(1));
+            assert!(coding.fragment_length(last).is_multiple_of(2));
+        }
         // Readers check as much before they cut a part.
         let parts = manifest.parts.iter().filter(|part| part.length <= PART_BYTES);
         for part in parts.filter(|part| part.coding.is_valid()) {

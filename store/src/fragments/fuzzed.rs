@@ -10,7 +10,8 @@ use kvorum_ring::{ClassId, PartitionId};
 
 use super::format::{BLOCK_BYTES, Checked, HEAD_BYTES, is_storable, trailer_place};
 use super::{
-    FragmentDone, FragmentHead, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
+    FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName, FragmentOptions,
+    FragmentWorker,
 };
 use crate::files::Files;
 use crate::fuzz::Target;
@@ -97,4 +98,15 @@ fn fuzz_fragment_blocks() {
         assert!(is_storable(&head) && read == bytes, "other bytes than were written: {read:?}");
         matches!(scrubbed, FragmentDone::Sound { .. }).then_some(())
     });
+}
+
+#[test]
+fn an_unsealed_fragment_whose_head_names_no_coding_is_damaged() {
+    for coding in [Coding { data: 0, ..CODING }, Coding { piece_bytes: 0, ..CODING }] {
+        let (files, name) = (SimFiles::new(), head().name());
+        let file = Checked::new(files.create(&name.unsealed()).unwrap(), &name);
+        file.write_block(0, HEAD_BYTES, &FragmentHead { coding, ..head() }).unwrap();
+        let done = worker(&files).run(FragmentJob::Seal { name, length: LENGTH });
+        assert_eq!(done, FragmentDone::Failed(FragmentError::Damaged));
+    }
 }

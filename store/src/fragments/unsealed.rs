@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvorum_protocol::ContentHash;
 
 use super::format::{
-    BLOCK_BYTES, Checked, HEAD_BYTES, PieceHead, Trailer, piece_place, trailer_place,
+    BLOCK_BYTES, Checked, HEAD_BYTES, PieceHead, Trailer, is_storable, piece_place, trailer_place,
 };
 use super::{FragmentError, FragmentHead, FragmentName, SealedFragment};
 use crate::files::{File, FileError, Files};
@@ -50,7 +50,8 @@ impl<F: Files> Unsealed<F> {
             Err(error) if error.is_not_found() => return Ok(None),
             file => Checked::new(file?, name),
         };
-        let head = file.read_block(0, HEAD_BYTES)?.ok_or(FragmentError::Damaged)?;
+        let head =
+            file.read_block(0, HEAD_BYTES)?.filter(is_storable).ok_or(FragmentError::Damaged)?;
         Ok(Some(Unsealed { file, head: Arc::new(head), unsynced_bytes: 0, used: 0 }))
     }
 
