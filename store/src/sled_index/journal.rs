@@ -102,6 +102,10 @@ impl Journal {
             self.first = number;
         }
         self.position = Position::take(&mut value)?;
+        // Both go on counting, and no index lives to use up half of the numbers.
+        if number.max(self.position.round) > u64::MAX / 2 {
+            return None;
+        }
         play(&Page::read(value)?, pages);
         (self.note_entry()? == number).then_some(())
     }

@@ -18,7 +18,7 @@ use crate::fuzz::Target;
 use crate::index::{
     EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexOpener, Sentinel, verify,
 };
-use crate::log::{Location, SegmentId};
+use crate::log::{Location, SegmentId, put_varint};
 use crate::random::Stream;
 
 const CACHE_BYTES: u64 = 1 << 20;
@@ -344,6 +344,19 @@ fn a_journal_with_a_gap_is_damage_and_no_bytes_are_a_panic() {
             contents(&pages, &[]);
         }
     }
+}
+
+#[test]
+fn a_journal_whose_numbers_leave_no_room_to_go_on_is_damage() {
+    let opens = |number: u64, round| {
+        let mut value = Vec::new();
+        put_varint(&mut value, round);
+        // No bound, and no changes.
+        value.extend([0, 0]);
+        start(&[([&[0x11][..], &number.to_be_bytes()].concat(), value)].into()).map(drop)
+    };
+    assert_eq!(opens(1 << 60, 1 << 60), Ok(()));
+    assert_eq!([opens(u64::MAX, 1), opens(1, u64::MAX - 1)], [Err(IndexError::Damaged); 2]);
 }
 
 #[test]
