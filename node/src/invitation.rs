@@ -244,6 +244,26 @@ mod tests {
     }
 
     #[test]
+    fn no_text_of_an_invitation_is_taken_for_toml_in_the_settings() {
+        let [peers, clients, admin] = [1, 2, 3].map(|port| ([10, 0, 0, 4], port).into());
+        let listen = ListenConfig { peers, clients, admin, dev_plaintext: false };
+        let texts: [fn(&mut Invitation) -> &mut String; 6] = [
+            |it| &mut it.cluster,
+            |it| &mut it.node.name,
+            |it| &mut it.members[0].node.name,
+            |it| &mut it.members[0].peers,
+            |it| &mut it.members[0].clients,
+            |it| &mut it.members[0].admin,
+        ];
+        for (number, text) in texts.into_iter().enumerate() {
+            let mut invitation = invitation();
+            text(&mut invitation).push_str("\" # and more");
+            let settings = invitation.settings(NodeAddresses::from_base(peers), listen.clone());
+            assert!(settings.is_err(), "text {number}");
+        }
+    }
+
+    #[test]
     fn fuzz_invitations() {
         // Real papers have fresh keys, and no seed would repeat a run.
         let [node, metrics, authority, key] = ["a\nb\n", "c", "d", "e"].map(str::to_owned);

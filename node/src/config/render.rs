@@ -37,11 +37,11 @@ pub(crate) fn render(config: &Config) -> String {
 # Who this node is: 32 hex digits, the same as in its certificate. Never changes, also when the disk is replaced.
 id = "{id}"
 # What people call it.
-name = "{name}"
+name = {name}
 
 [cluster]
 # What people call the cluster. The same in every node's file.
-name = "{cluster_name}"
+name = {cluster_name}
 # Partitions of the first layout: a power of two. The same in every node's file, and fixed once there is data.
 partitions = {partitions}
 {joined}
@@ -98,8 +98,8 @@ format = "{format}"
 
 {members}"#,
         id = node.id,
-        name = node.name,
-        cluster_name = cluster.name,
+        name = quoted(&node.name),
+        cluster_name = quoted(&cluster.name),
         partitions = cluster.partitions.get(),
         peers = listen.peers,
         clients = listen.clients,
@@ -136,19 +136,20 @@ fn render_member(member: &MemberConfig, out: &mut String) {
     let text = format_args!(
         r#"[[members]]
 id = "{id}"
-name = "{name}"
-peers = "{peers}"
-clients = "{clients}"
-admin = "{admin}"
+name = {name}
+peers = {peers}
+clients = {clients}
+admin = {admin}
 # Nodes of one zone share a fate (a rack, a room); owners of one key stand in distinct zones as far as there are enough.
 zone = "{zone}"
 # How much it carries, relative to the others: 1 to 1000.
 weight = {weight}
 
 "#,
-        peers = addresses.peers,
-        clients = addresses.clients,
-        admin = addresses.admin,
+        name = quoted(name),
+        peers = quoted(&addresses.peers),
+        clients = quoted(&addresses.clients),
+        admin = quoted(&addresses.admin),
     );
     out.write_fmt(text).expect("writing to memory does not fail");
 }
