@@ -116,7 +116,7 @@ pub enum Kind {
     Set,
     /// A counter, to which each write adds an amount.
     Counter,
-    /// A value that is stored in fragments.
+    /// A value that is stored in fragments. It goes through a node, because steps disturb the links between nodes alone.
     Large,
 }
 

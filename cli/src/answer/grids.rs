@@ -163,7 +163,7 @@ pub(super) fn spread(variations: &[Variation]) -> Grid {
 
 pub(super) fn overview(answers: &[Answer]) -> Grid {
     let changes = answers.iter().all(|answer| answer.figures.changing_us.is_some());
-    let is_compared = answers.iter().all(|answer| !answer.simulated.is_empty());
+    let is_compared = answers.iter().any(|answer| !answer.simulated.is_empty());
     let row = |answer: &Answer| {
         let mut row = vec![answer.name.clone()];
         row.extend(answer.figures.changing_us.filter(|_| changes).map(time));

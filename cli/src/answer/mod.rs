@@ -179,8 +179,11 @@ impl Answer {
         Answer { variations, ..self }
     }
 
-    /// The same beside a simulation of its script.
+    /// The same beside a simulation of its script, unless a violation has cut it short.
     pub(crate) fn beside(mut self, simulated: &Figures) -> Answer {
+        if self.violation.is_some() {
+            return self;
+        }
         self.simulated = grids::agreements(simulated, &self.figures);
         self.grids.push(grids::side_by_side(&self.simulated));
         self

@@ -63,10 +63,11 @@ function plots({ scenario, incidents, moments, looks, violation }) {
   ];
 }
 
-function verdict({ violation, unmet, replay }) {
+function verdict({ violation, unmet, replay, figures }) {
   const faults = [...(violation ? [`Violated: ${violation.sentence}`] : []), ...unmet.map((text) => `Not as expected: ${text}.`)];
   const said = faults.map((text) => sentence(text, { class: "verdict bad" }));
-  if (!said.length) said.push(sentence("No property was violated: nothing acknowledged was lost, and all owners hold the same in the end.", { class: "verdict good" }));
+  const kept = figures.lost ? "writes were lost with their disks alone" : "nothing acknowledged was lost";
+  if (!said.length) said.push(sentence(`No property was violated: ${kept}, and all owners hold the same in the end.`, { class: "verdict good" }));
   return [...said, sentence(`Run it again: \`${replay}\``, { class: "muted" })];
 }
 

@@ -134,9 +134,7 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
         ));
     }
     said.push(match figures.complete_us {
-        _ if run.record.violation.is_some() && figures.complete_us.is_none() => {
-            "The run ended at the violation, before the cluster was complete.".to_owned()
-        }
+        _ if run.record.violation.is_some() => "The run ended at the violation.".to_owned(),
         None => "The cluster did not become complete while it was watched.".to_owned(),
         Some(0) => {
             "The cluster was complete when the last step ended: every key on all its owners."

@@ -71,12 +71,12 @@ fn story(scenario: &Scenario, record: &Record, (key, until_us): (u16, u64)) -> G
     let sightings: Vec<&Sighting> = record.sightings.iter().filter(is_told).collect();
     let earlier = sightings.len().saturating_sub(TOLD);
     let row = |one: &&Sighting| {
-        let is_over = one.outcome != Outcome::Pending;
+        let is_timed = one.outcome != Outcome::Pending && one.begun_us >= 0;
         vec![
             u64::try_from(one.begun_us).map_or_else(|_| "before".to_owned(), moment),
             if one.is_write { format!("write {}", one.id) } else { "read".to_owned() },
             one.node.map(|node| name(scenario, node)).unwrap_or_default(),
-            if is_over { time(one.took_us) } else { String::new() },
+            if is_timed { time(one.took_us) } else { String::new() },
             outcome(one),
         ]
     };

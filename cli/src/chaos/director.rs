@@ -59,7 +59,7 @@ impl Director {
             wait_until_ready(&mut self.cluster, ready).await?;
         }
         self.set_conditions(&[]).await;
-        self.cluster.client_config(&all, None)
+        Ok(self.cluster.client_config(&all, None)?.direct(false))
     }
 
     /// Gives the cluster back, to be stopped.

@@ -82,7 +82,6 @@ impl Account {
 /// What a read lacks of the writes that were acknowledged before it was sent.
 #[derive(Debug, Default)]
 struct Reading {
-    shown: Vec<WriteId>,
     /// One of those writes, in words.
     lacks: Option<String>,
     /// No late copy of a repeated write can have replaced it.
@@ -188,13 +187,18 @@ impl Ledger {
     }
 
     fn end_read(&mut self, request: Request, sent_us: i64, found: &Found) -> Result<(), Violation> {
-        let Reading { shown, lacks, is_certain } = self.read(request.key, sent_us, &found.shown)?;
+        let reading = self.read(request.key, sent_us, &found.shown);
+        if let Some((sighting, _)) = self.sightings.get_mut(&request.id) {
+            sighting.is_stale = reading.as_ref().is_ok_and(|reading| reading.lacks.is_some());
+            if let Shown::Values(values) = &found.shown {
+                sighting.shown =
+                    values.iter().filter_map(|(_, it)| p13_integrity::write_of(it)).collect();
+            }
+        }
+        let Reading { lacks, is_certain } = reading?;
         if let (Some(context), Shown::Values(values)) = (&found.context, &found.shown) {
             let dots = values.iter().map(|(dot, _)| *dot).collect();
             self.accounts[usize::from(request.key)].context = Some((context.clone(), dots));
-        }
-        if let Some((sighting, _)) = self.sightings.get_mut(&request.id) {
-            (sighting.shown, sighting.is_stale) = (shown, lacks.is_some());
         }
         let Some(lacks) = lacks.filter(|_| is_certain && !self.may_lose) else { return Ok(()) };
         let is_denied =
@@ -212,7 +216,7 @@ impl Ledger {
 
     /// Judges what all owners of a key hold in the end.
     pub(super) fn judge_last(&mut self, key: u16, found: &Found) -> Result<(), Violation> {
-        let Reading { lacks, is_certain, .. } = self.read(key, i64::MAX, &found.shown)?;
+        let Reading { lacks, is_certain } = self.read(key, i64::MAX, &found.shown)?;
         match lacks.filter(|_| is_certain) {
             Some(_) if self.may_lose => self.lost += 1,
             Some(lacks) => {
@@ -246,7 +250,7 @@ impl Ledger {
                 must.difference(&elements).next().map(|id| format!("the element of write {id}"))
             }
         };
-        Ok(Reading { shown: Vec::new(), lacks, is_certain: true })
+        Ok(Reading { lacks, is_certain: true })
     }
 
     fn read_values(
@@ -281,13 +285,13 @@ impl Ledger {
         let Some((owed, last)) =
             account.acknowledged_before(sent_us).max_by_key(|(_, it)| it.sent_us)
         else {
-            return Ok(Reading { shown, ..Reading::default() });
+            return Ok(Reading::default());
         };
         let writes = || shown.iter().map(|id| &account.writes[id]);
         let is_older =
             |write: &Write| write.acknowledged.is_some_and(|(at_us, _)| at_us < last.sent_us);
         let lacks = writes().all(is_older).then(|| format!("write {owed}, which was acknowledged"));
-        Ok(Reading { is_certain: !writes().any(|write| write.was_repeated), shown, lacks })
+        Ok(Reading { is_certain: !writes().any(|write| write.was_repeated), lacks })
     }
 
     /// All requests, and the keys that have lost a write with their disks.

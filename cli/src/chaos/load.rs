@@ -64,7 +64,9 @@ async fn write(
             }
             let done = put.send().await?;
             let (dot, was_repeated) = (done.dot, done.attempts > 1);
-            return Ok((done.node, Written { dot, was_repeated, context: done.answer.context }));
+            // The library puts the empty context where the node gave none.
+            let context = done.answer.context.filter(|context| !context.is_empty());
+            return Ok((done.node, Written { dot, was_repeated, context }));
         }
     };
     let done = on!(terms, bucket.update(name, change)).send().await?;

@@ -161,15 +161,16 @@ pub(crate) async fn play(
     let stopped = cluster.stop(std::future::ready(())).await;
     let record = Record { violation, last_events, ..played? };
     stopped?;
-    step.end(
-        &record
-            .violation
-            .as_ref()
-            .map_or("played".to_owned(), |it| format!("violated {:?}", it.property)),
-    );
-    kept.inspect(|path| {
-        output.remark(&format!("the nodes' directories and logs are kept in {}", path.display()))
-    });
+    match record.violation.as_ref().zip(kept) {
+        None => step.end("no violation"),
+        Some((violation, kept)) => {
+            drop(step);
+            let (name, property, kept) = (&named.name, violation.property, kept.display());
+            output.remark(&format!(
+                "  {name} violated {property:?}; the nodes' directories and logs are kept in {kept}"
+            ));
+        }
+    }
     Ok(Run::of(scenario, script, record))
 }
 

@@ -2,9 +2,11 @@
 //!
 //! It has no option that names a cluster: each scenario gets a new one on this machine, which ends with it.
 
+use std::panic::resume_unwind;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use tokio::task::spawn_blocking;
 
 use crate::answer::{Answer, Run, Stage, check_writable, conclude};
 use crate::chaos::{self, Setup};
@@ -63,8 +65,14 @@ pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
     let mut signals = Signals::watch()?;
     let mut answers = Vec::new();
     for named in &all {
-        let simulated = Run::simulated(&named.scenario, options.seed, None).map_err(refused)?;
         let real = chaos::play(named, &setup, &mut signals, output).await?;
+        let (scenario, seed) = (named.scenario.clone(), options.seed);
+        let simulated = tokio::select! {
+            () = signals.first() => return Err(Failure::unavailable("interrupted")),
+            run = spawn_blocking(move || Run::simulated(&scenario, seed, None)) => run,
+        };
+        let simulated =
+            simulated.unwrap_or_else(|error| resume_unwind(error.into_panic())).map_err(refused)?;
         let mut answer = Answer::of(named, Stage::Processes, &real);
         answer.replay.extend(options.from.iter().map(|it| format!(" --from {}", it.display())));
         let answer = answer.planted(options.bug.name().as_deref()).beside(&simulated.figures);

@@ -16,8 +16,8 @@ use crate::plan::{
 /// How long the nodes have to find each other, and later to store the last of the keys.
 const REST_US: u64 = 2_000_000;
 
-/// How long after a node was named lost its replacement is asked for.
-const AFTER_LOSS_US: u64 = 200_000;
+/// How long after a node has died its replacement begins: `kv cluster` waits until the others miss it.
+const AFTER_LOSS_US: u64 = IDLE_TIMEOUT.as_micros() as u64;
 
 impl Machines {
     /// What the simulator takes for the network, the disk and the processor, in microseconds: one room, and SSDs.
@@ -95,9 +95,9 @@ impl Scenario {
         let kind = match (workload.kind, request.is_write) {
             (Kind::Large, true) => {
                 let (end, resumes, doubled) = (UploadEnd::Finished, false, false);
-                OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct: true }
+                OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct: false }
             }
-            (Kind::Large, false) => OperationKind::Read { key, range: None, direct: true },
+            (Kind::Large, false) => OperationKind::Read { key, range: None, direct: false },
             (_, true) => {
                 let ttl_ms = workload.ttl_us.map(|ttl_us| ttl_us / 1_000);
                 OperationKind::Put { key, replaces, size, ttl_ms }

@@ -317,17 +317,20 @@ impl World {
     /// The client's patience is over: it sends the operation to the next node as well, if it has attempts left.
     pub(super) fn lose_patience(&mut self, attempt: Attempt) {
         let now_ns = self.schedule.now_ns();
-        let running = &mut self.running[attempt.slot as usize];
+        let running = &self.running[attempt.slot as usize];
         let may_ask = running.attempt < running.operation.retries && now_ns < running.deadline_ns;
         if running.done || running.attempt != attempt.number || !may_ask {
             return;
         }
+        if !self.may_hedge(attempt) {
+            return self.after(self.plan.patience_us * 1_000, Happening::Impatient { attempt });
+        }
+        let running = &mut self.running[attempt.slot as usize];
         running.overtaken.push(attempt.number);
         running.uncertain = true;
         if matches!(running.operation.kind, OperationKind::Put { .. }) {
             self.reached.mark(Rare::WrittenTwiceAtOnce);
         }
-        self.avoid(attempt);
         self.retry_or_end(attempt.slot, 0);
     }
 

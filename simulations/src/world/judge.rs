@@ -118,7 +118,7 @@ impl World {
             uploads,
         };
         if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            life.pending.push(pending);
+            life.pending.push_back(pending);
         }
     }
 
@@ -146,9 +146,11 @@ impl World {
                     .pending
                     .iter()
                     .position(|one| one.token == *token && one.covered.is_some());
-                let Some(index) = waiting else { return };
+                let Some(pending) = waiting.and_then(|index| life.pending.remove(index)) else {
+                    return;
+                };
                 let Pending { key, covered, changed, released, uploads, handed_to, shelf, .. } =
-                    life.pending.remove(index);
+                    pending;
                 if let Some(record) = released {
                     match handed_to {
                         Some(owners) => self.judge_handed((number, key, shelf), &owners),
@@ -178,7 +180,7 @@ impl World {
                 let waiting = life.pending.iter().position(|one| {
                     one.token == *token && (one.covered.is_none() || one.released.is_some())
                 });
-                let key = waiting.map(|index| life.pending.remove(index).key);
+                let key = waiting.and_then(|index| life.pending.remove(index)).map(|one| one.key);
                 self.log(Some(number), key, || format!("its store refuses: {reason}"));
             }
             StoreEvent::Damage(notice) => self.note_damage(number, notice),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use kvorum_node::engine::ClientId;
-use kvorum_node::limits::RETRY_AFTER_MS;
+use kvorum_node::limits::{HEDGE_PERCENT, HEDGES_SAVED, RETRY_AFTER_MS};
 use kvorum_node::runtime::limits::{ADMITTED_WITHIN, IDLE_TIMEOUT, RECONNECT_MAX, RECONNECT_MIN};
 use kvorum_protocol::RequestError;
 use kvorum_protocol::message::Response;
@@ -63,6 +63,8 @@ struct Host {
     full_until_ns: u64,
     /// Until when clients pass it over.
     avoided_ns: u64,
+    /// When it last answered a client.
+    answered_ns: u64,
 }
 
 /// See the page.
@@ -71,16 +73,28 @@ pub(super) struct Hardware {
     hosts: Vec<Host>,
     wires: BTreeMap<(u16, u16), Wire>,
     stream: Stream,
+    /// Hundredths of a hedge that clients may still spend.
+    hedges: u32,
 }
 
 impl Hardware {
     pub(super) fn new(plan: &Plan) -> Self {
         let hosts = vec![Host::default(); plan.topology.nodes.into()];
-        Self { hosts, wires: BTreeMap::new(), stream: Stream::new(plan.seed, Purpose::Hardware, 0) }
+        Self {
+            hedges: HEDGES_SAVED,
+            hosts,
+            wires: BTreeMap::new(),
+            stream: Stream::new(plan.seed, Purpose::Hardware, 0),
+        }
     }
 
     fn host(&mut self, number: u16) -> &mut Host {
         &mut self.hosts[usize::from(number)]
+    }
+
+    /// A node answers a client.
+    pub(super) fn note_answer(&mut self, number: u16, now_ns: u64) {
+        self.host(number).answered_ns = now_ns;
     }
 
     /// How much longer a sync of a node takes now.
@@ -235,6 +249,8 @@ impl World {
         if lifelike.probe.is_some() && !operation.is_write() {
             return Some(self.hardware.stream.pick(owners));
         }
+        let earned = if attempt == 0 { HEDGE_PERCENT } else { 0 };
+        self.hardware.hedges = HEDGES_SAVED.min(self.hardware.hedges + earned);
         let others = self.present().into_iter().filter(|node| !owners.contains(node));
         let mut order: Vec<u16> = owners.iter().copied().chain(others).collect();
         let now_ns = self.schedule.now_ns();
@@ -242,15 +258,24 @@ impl World {
         order.get(usize::from(attempt) % order.len().max(1)).copied()
     }
 
-    /// An attempt has lost its connection or its client's patience. A node that is down is tried again soon, and one that stands still when
-    /// it goes on.
+    /// The node of an attempt is down or silent. It is tried again soon; if it stands still, when it goes on.
     pub(super) fn avoid(&mut self, attempt: Attempt) {
         let number = self.running[attempt.slot as usize].node;
-        let node = &self.nodes[usize::from(number)];
-        if !node.is_awake() {
-            let rested_ns = self.schedule.now_ns() + limits::CLIENT_REST_US * 1_000;
-            self.hardware.host(number).avoided_ns = rested_ns.max(node.disturbed_ns);
+        let rested_ns = self.schedule.now_ns() + limits::CLIENT_REST_US * 1_000;
+        let disturbed_ns = self.nodes[usize::from(number)].disturbed_ns;
+        self.hardware.host(number).avoided_ns = rested_ns.max(disturbed_ns);
+    }
+
+    /// Whether a client whose patience is over asks another node as well: always if this one has been silent, else for a few requests of
+    /// a hundred.
+    pub(super) fn may_hedge(&mut self, attempt: Attempt) -> bool {
+        let number = self.running[attempt.slot as usize].node;
+        let silent_ns = self.schedule.now_ns() - self.hardware.host(number).answered_ns;
+        if self.plan.lifelike.is_none() || silent_ns >= self.plan.patience_us * 1_000 {
+            self.avoid(attempt);
+            return true;
         }
+        self.hardware.hedges.checked_sub(100).map(|left| self.hardware.hedges = left).is_some()
     }
 
     /// The pause after the attempt of this number has failed: up to twice as long as the one before.

@@ -9,7 +9,7 @@
 //! channels. A job's file operations happen at its end, so a death before that leaves no trace of it on the disk,
 //! unless the plan has the node die within a disk operation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
@@ -88,7 +88,7 @@ pub(super) struct Life {
     pub(super) free_ns: [u64; 4],
     /// When the next tick is scheduled.
     pub(super) tick_ns: Option<u64>,
-    pub(super) pending: Vec<Pending>,
+    pub(super) pending: VecDeque<Pending>,
     /// What is being written about epochs.
     pub(super) keeping: Option<Arc<Kept>>,
     pub(super) served: bool,
@@ -113,7 +113,7 @@ impl Life {
             next_job: 0,
             free_ns: [0; 4],
             tick_ns: None,
-            pending: Vec::new(),
+            pending: VecDeque::new(),
             keeping: None,
             served: false,
             // So that the first check covers all keys.
@@ -428,8 +428,9 @@ impl World {
         if !life.served {
             self.reached.mark(Rare::CrashLoop);
         }
-        self.mark_lost_mints(&life.pending);
-        self.forget_released(number, &life.pending);
+        let pending = life.pending.make_contiguous();
+        self.mark_lost_mints(pending);
+        self.forget_released(number, pending);
         self.mark_work(&life.engine);
         self.network.process_died(now_ns, number);
         self.disconnect_clients(number);

@@ -97,6 +97,7 @@ impl World {
         let attempt = Attempt { slot: (request_id >> 8) as u32, number: request_id as u8 };
         let id = self.running[attempt.slot as usize].operation.id;
         self.judge_claims(number, attempt, response.bare());
+        self.hardware.note_answer(number, self.schedule.now_ns());
         if !matches!(response, Response::Error { .. }) {
             self.watch_answer(id, number);
         }

@@ -29,9 +29,12 @@ kv() {
     "bucket create") "$KV" "${words[@]}" && all_know_bucket "$3" ;;
     "put k" | "auth revoke") patiently "$KV" "${words[@]}" ;;
     "put cart/"*) "$KV" "${words[@]}" && patiently owners_agree "$2" ;;
+    "sim run") if [[ $* == *--seeds* ]]; then "$KV" "${words[@]/#50/2}"; else "$KV" "${words[@]}"; fi ;;
+    "sim consistency") "$KV" "${words[@]}" --reads 100 ;;
+    "sim replay") "$KV" sim replay "$STAND_INS/../../../$3"/found-twi*.json ;;
     "sim swarm") "$KV" "${words[@]}" --seeds 3 ;;
     # Other tests run these, for less time. Without a place for temporary files they end when their arguments have been read.
-    "bench "*) (TMPDIR=/nonexistent/directory "$KV" "${words[@]}" 2>&1 || true) | grep 'cannot create' ;;
+    "bench "* | "chaos run") (TMPDIR=/nonexistent/directory "$KV" "${words[@]}" 2>&1 || true) | grep 'cannot create' ;;
     *) "$KV" "${words[@]}" ;;
   esac
 }
