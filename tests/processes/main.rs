@@ -35,6 +35,7 @@ mod overload;
 mod pace;
 mod relay;
 mod repair;
+mod scenarios;
 mod scripts;
 mod siblings;
 mod signals;

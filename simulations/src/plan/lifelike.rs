@@ -16,7 +16,7 @@ pub struct Lifelike {
     pub placings: Vec<Placing>,
     /// The bucket's w.
     pub w: u8,
-    /// The processor time for a message or a request. A record that is stored takes twice as much.
+    /// The processor time for a message or a request. A record that is stored takes three times as much.
     pub cpu_us: u64,
     /// When the keys are loaded, and the watch begins.
     pub begins_at_us: u64,

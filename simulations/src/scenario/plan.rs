@@ -22,7 +22,7 @@ const AFTER_LOSS_US: u64 = IDLE_TIMEOUT.as_micros() as u64;
 impl Machines {
     /// What the simulator takes for the network, the disk and the processor, in microseconds: one room, and SSDs.
     pub fn simulated(&self) -> [u64; 3] {
-        [self.network_us.unwrap_or(200), self.disk_us.unwrap_or(1_000), self.cpu_us.unwrap_or(15)]
+        [self.network_us.unwrap_or(200), self.disk_us.unwrap_or(1_000), self.cpu_us.unwrap_or(10)]
     }
 }
 
@@ -32,7 +32,7 @@ impl Scenario {
         let workload = self.workload;
         let [network_us, disk_us, cpu_us] = self.machines.simulated();
         // So slowly that no key is refused.
-        let apart_us = 30 * cpu_us + u64::from(workload.value_bytes) / 20 + disk_us / 100;
+        let apart_us = 40 * cpu_us + u64::from(workload.value_bytes) / 20 + disk_us / 100;
         let begins_at_us = 2 * REST_US + u64::from(workload.keys) * apart_us;
         let loading = script.loading.iter().zip(0..);
         let loading = loading.map(|(request, number)| (REST_US + number * apart_us, request));

@@ -173,7 +173,7 @@ impl World {
 
     /// A node stores a record.
     pub(super) fn spend_on_record(&mut self, number: u16) {
-        self.spend(number, 2 * self.cpu_ns());
+        self.spend(number, 3 * self.cpu_ns());
     }
 
     /// What happens now, unless it has to wait for a processor, or is refused at the gate.
