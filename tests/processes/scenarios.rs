@@ -165,8 +165,9 @@ fn a_rehearsal_takes_the_likeness_of_a_cluster_and_changes_nothing_there() {
     assert!(rehearse("replace n9 n6").expect(2).stderr.contains("there are n1, n2, n3"));
     dev.kv(&["put", "k", "v", "--timeout", "30s"]).expect(0);
     let report = rehearse("replace n3 n6").expect(0).json();
-    let copies = |run: usize| report["answers"][run]["figures"]["copies"].as_u64();
-    assert_eq!([copies(0), copies(1)], [Some(3), Some(2)], "{}", report["findings"]);
+    let figure = |run: usize, name: &str| report["answers"][run]["figures"][name].as_u64();
+    assert_eq!(figure(0, "copies"), Some(3), "{}", report["findings"]);
+    assert!(figure(1, "changing_us") > Some(5_000_000), "it waits for the pause");
     assert_eq!(report["answers"][0]["scenario"]["nodes"][3]["name"], "n6");
     let again = dev.kv(&["sim", "run", &saved, "--json"]).expect(0).json();
     assert_eq!(again["answers"][0]["figures"], report["answers"][1]["figures"]);

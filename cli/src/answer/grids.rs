@@ -71,7 +71,7 @@ const COMPARED: [(Shown, u64, u64); 3] =
 
 impl Shown {
     fn cell(&self, figure: Option<u64>) -> String {
-        figure.map_or_else(|| "never".to_owned(), self.told)
+        figure.map_or_else(|| "-".to_owned(), self.told)
     }
 }
 
@@ -106,17 +106,21 @@ pub(super) fn side_by_side(agreements: &[Agreement]) -> Grid {
         columns: vec!["", "simulated", "real", "factor", "agrees"],
         rows: COMPARED.iter().zip(agreements).map(row).collect(),
         is_of_words: false,
-        notes: vec![
-            format!(
-                "Copies agree when they are equal, and times within a factor of {FACTOR}: both have the same timeouts, but reconnections, exchanges and retries come at random moments, and a real machine has pauses of its own."
-            ),
-            format!(
-                "A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
-                time(LEAST_GAP_US),
-                time(LEAST_COMPLETE_US)
-            ),
-        ],
+        notes: what_agrees(),
     }
+}
+
+fn what_agrees() -> Vec<String> {
+    vec![
+        format!(
+            "Copies agree when they are equal, and times within a factor of {FACTOR}: both have the same timeouts, but reconnections, exchanges and retries come at random moments, and a real machine has pauses of its own."
+        ),
+        format!(
+            "A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
+            time(LEAST_GAP_US),
+            time(LEAST_COMPLETE_US)
+        ),
+    ]
 }
 
 pub(super) fn spread(variations: &[Variation]) -> Grid {
@@ -178,14 +182,12 @@ pub(super) fn overview(answers: &[Answer]) -> Grid {
         row
     };
     let columns = std::iter::once("").chain(changes.then_some("change"));
-    let note = format!(
-        "In parentheses: simulated. With ! it differs: in copies, or by more than a factor of {FACTOR}."
-    );
+    let key = "In parentheses: simulated. With ! it does not agree.".to_owned();
     Grid {
         title: "Overview".to_owned(),
         columns: columns.chain(ALL.map(|shown| shown.name)).chain([""]).collect(),
         rows: answers.iter().map(row).collect(),
         is_of_words: false,
-        notes: is_compared.then_some(note).into_iter().collect(),
+        notes: if is_compared { [vec![key], what_agrees()].concat() } else { Vec::new() },
     }
 }

@@ -254,10 +254,11 @@ impl Answer {
     }
 }
 
-/// A change lasts until the first look that finds none under way.
+/// The incidents that began before the run ended. A change lasts until the first look that finds none under way.
 fn spans(run: &Run) -> Vec<Span> {
     let looks = &run.record.looks;
-    let spans = run.script.incidents.iter().map(|incident| {
+    let ended_us = run.record.violation.as_ref().map_or(u64::MAX, |it| it.at_ns / 1_000);
+    let spans = run.script.incidents.iter().filter(|it| it.at_us <= ended_us).map(|incident| {
         let rest = looks.iter().find(|look| look.at_us > incident.at_us && !look.is_changing);
         let until_us = match incident.deed {
             Deed::Change(_) => {

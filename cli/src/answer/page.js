@@ -90,7 +90,7 @@ function section(answer, heading) {
       tile(count(figures.stale), `of ${plural(figures.reads, "read")} were stale`),
       tile(duration(figures.gap_us), "longest gap in a key's writes"),
       tile(`${figures.copies} of ${scenario.n}`, "copies at the worst moment"),
-      tile(figures.complete_us === null ? "never" : duration(figures.complete_us), "from the last step until all was repaired")),
+      tile(figures.complete_us === null ? (violation ? "not known" : "never") : duration(figures.complete_us), "from the last step until all was repaired")),
     html("div", { class: "stack" }, ...(violation ? story(violation) : [])),
     html("div", { class: "words" }, words("What clients saw", answer.clients), words("What the cluster did", answer.cluster)),
     html("div", { class: "stack" }, ...plots(answer), ...answer.grids.map(grid), words("How far this holds", answer.caveats)));

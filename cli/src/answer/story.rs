@@ -1,7 +1,7 @@
 //! A violation, and the story of its key: what clients asked and were told, request by request.
 
 use kvorum_simulations::history::Outcome;
-use kvorum_simulations::scenario::{Record, Scenario, Sighting};
+use kvorum_simulations::scenario::{Kind, Record, Scenario, Sighting};
 use kvorum_simulations::violation::Property;
 use serde::Serialize;
 
@@ -75,28 +75,30 @@ fn story(scenario: &Scenario, record: &Record, (key, until_us): (u16, u64)) -> G
         vec![
             u64::try_from(one.begun_us).map_or_else(|_| "before".to_owned(), moment),
             if one.is_write { format!("write {}", one.id) } else { "read".to_owned() },
+            outcome(scenario, one),
             one.node.map(|node| name(scenario, node)).unwrap_or_default(),
             if is_timed { time(one.took_us) } else { String::new() },
-            outcome(one),
         ]
     };
     let left_out = format!("Left out: {} before these.", plural(earlier as u64, "request"));
     Grid {
         title: format!("The story of k{key}"),
-        columns: vec!["at", "request", "through", "took", "answer"],
+        columns: vec!["at", "request", "answer", "through", "took"],
         rows: sightings[earlier..].iter().map(row).collect(),
         is_of_words: true,
         notes: (earlier > 0).then_some(left_out).into_iter().collect(),
     }
 }
 
-fn outcome(sighting: &Sighting) -> String {
+fn outcome(scenario: &Scenario, sighting: &Sighting) -> String {
+    let is_merged = matches!(scenario.workload.kind, Kind::Set | Kind::Counter);
     let shown: Vec<String> = sighting.shown.iter().map(|write| format!("write {write}")).collect();
     let stale = if sighting.is_stale { ", stale" } else { "" };
     match (sighting.outcome, sighting.is_write) {
         (Outcome::Pending, _) => "none yet".to_owned(),
         (Outcome::Ok, true) => "acknowledged".to_owned(),
-        (Outcome::Ok, false) if shown.is_empty() => format!("answered{stale}"),
+        (Outcome::Ok, false) if is_merged => format!("answered{stale}"),
+        (Outcome::Ok, false) if shown.is_empty() => format!("finds nothing{stale}"),
         (Outcome::Ok, false) => format!("shows {}{stale}", shown.join(" and ")),
         (Outcome::Failed, true) => "failed, not applied".to_owned(),
         (Outcome::Indeterminate, true) => "failed, perhaps applied".to_owned(),

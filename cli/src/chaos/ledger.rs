@@ -237,7 +237,13 @@ impl Ledger {
         let lacks = match shown {
             Shown::Values(values) => return self.read_values(key, sent_us, values),
             Shown::Counter(value) => {
-                check_counter(*value, &none, &may)?;
+                if check_counter(*value, &none, &may).is_err() {
+                    let what = format!(
+                        "a counter is {value}, more or other than its {} writes can make",
+                        may.len()
+                    );
+                    return Err(Violation::new(Property::P23, what));
+                }
                 check_counter(*value, &must, &may)
                     .err()
                     .map(|_| format!("an increment: it is {value}"))

@@ -39,7 +39,7 @@ pub struct Figures {
     pub most_behind: f64,
     /// The most keys that were held for others at once.
     pub most_hints: u64,
-    /// From the end of the last incident until the cluster was complete for good; absent if it never was.
+    /// From the end of the last incident until the cluster was complete for good; absent if it never was, or a property was violated.
     pub complete_us: Option<u64>,
     /// For how long the cluster was changing; absent without a change.
     pub changing_us: Option<u64>,
@@ -89,6 +89,7 @@ impl Figures {
         let copies = looks.iter().map(|look| look.copies).min().unwrap_or(scenario.n);
         let last_us = script.incidents.iter().map(|incident| incident.until_us).max().unwrap_or(0);
         let complete = looks.iter().rev().take_while(|look| look.is_complete).last();
+        let complete = complete.filter(|_| record.violation.is_none());
         let changes = script.incidents.iter().any(|it| matches!(it.deed, Deed::Change(_)));
         let has_failed = |one: &Sighting| one.outcome != Outcome::Ok;
         let is_unknown = |one: &Sighting| one.is_write && one.outcome == Outcome::Indeterminate;

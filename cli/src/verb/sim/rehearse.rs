@@ -156,9 +156,9 @@ impl Likeness {
         self.record_bytes.clamp(4, INLINE_VALUE_BYTES as u64)
     }
 
-    /// As many of the keys as a run holds.
+    /// As many of the keys as a run holds, and enough to meet every node.
     fn simulated_keys(&self) -> u64 {
-        self.keys.min(BYTES / self.value_bytes()).clamp(1, MAX_KEYS.into())
+        self.keys.max(FEW_KEYS).min(BYTES / self.value_bytes()).min(MAX_KEYS.into())
     }
 
     fn simulated_rate(&self) -> u64 {
