@@ -56,6 +56,8 @@ impl Latencies {
                 false => line,
             };
             let time = time.split(['#', '(']).next().unwrap_or_default().trim();
+            // In some languages ping writes a comma.
+            let time = &if is_of_ping { time.replace(',', ".") } else { time.to_owned() };
             if !time.is_empty() {
                 let us = parse_time(time).or_else(|_| parse_time(&format!("{time}ms"))).ok();
                 let us = us.filter(|us| *us <= limits::MAX_ROUND_TRIP_US);
@@ -73,7 +75,7 @@ impl Latencies {
 
     /// The microseconds within which so many of a hundred messages arrive.
     pub fn percentile_us(&self, percent: usize) -> u64 {
-        self.0[(self.0.len() * percent / 100).min(self.0.len() - 1)]
+        self.0[(self.0.len() * percent).div_ceil(100).clamp(1, self.0.len()) - 1]
     }
 }
 

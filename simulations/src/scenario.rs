@@ -140,7 +140,7 @@ pub struct Expect {
     pub late: Option<u64>,
     /// The most reads that may be stale.
     pub stale: Option<u64>,
-    /// The most keys that may lose their latest write with a disk.
+    /// The most keys that may lose an acknowledged write with their disks.
     pub lost: u64,
     /// The longest gap in the writes of a key.
     pub gap_us: Option<u64>,

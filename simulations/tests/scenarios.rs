@@ -141,6 +141,25 @@ fn what_goes_with_its_only_disk_is_counted_as_lost_or_told_as_left_out() {
 }
 
 #[test]
+fn an_increment_is_lost_with_its_disks_whatever_is_added_later() {
+    let settings = "nodes = 3\n[workload]\nkind = \"counter\"\nkeys = 5\nrate = 50";
+    assert_eq!(figures(settings, &[("wipe all", "1s", "")]).lost, 5);
+}
+
+#[test]
+fn clients_outwait_a_short_outage_of_all_nodes_and_no_strict_request_passes_a_cut_of_all() {
+    let outage = figures("nodes = 3", &[("kill all", "1s", "1s")]);
+    assert_eq!((outage.copies, outage.refused + outage.unknown), (0, 0));
+    assert!(figures("strict = true", &[("cut all", "1s", "4s")]).gap_us > 3 * SECOND_US);
+}
+
+#[test]
+fn a_request_that_has_waited_for_a_paused_node_is_owed_no_answer_by_its_deadline() {
+    let settings = "nodes = 3\n[workload]\nkeys = 5\nrate = 400\ntimeout = \"50ms\"\n[machines]\nnetwork = \"20ms\"";
+    figures(settings, &[("pause n1", "1s", "200ms")]);
+}
+
+#[test]
 #[cfg(feature = "planted")]
 fn a_scenario_finds_a_planted_bug_and_keeps_what_led_to_it() {
     use kvorum_simulations::violation::Property;
@@ -175,8 +194,8 @@ fn a_wrong_scenario_is_told_where_and_what_to_write() {
     let wrong = [
         ("nods = 5".to_owned(), "unknown field `nods`, expected one of `about`, `nodes`"),
         ("time = 20".to_owned(), "a time is a number with a unit"),
-        ("nodes = 2\nn = 3".to_owned(), "n: must be from 1 to 2"),
-        ("w = 4".to_owned(), "w: must be from 1 to 3"),
+        ("nodes = 2\nn = 3".to_owned(), "n: 3 copies need as many nodes"),
+        ("w = 4".to_owned(), "w: must be from 1 to n, which is 3"),
         ("time = \"1h\"".to_owned(), "workload.rate: that makes 720000 requests"),
         ("[workload]\nvalue_bytes = 1000000".to_owned(), "take smaller values"),
         ("node = [{ name = \"../a\" }]".to_owned(), "`../a` cannot be a name"),
@@ -200,7 +219,7 @@ fn a_wrong_scenario_is_told_where_and_what_to_write() {
 
 #[test]
 fn round_trips_are_read_as_ping_prints_them_or_line_by_line() {
-    let ping = "PING a (10.0.0.2)\r\n64 bytes from a: icmp_seq=1 ttl=64 time=0.4 ms\r\n64 bytes from a: time=2 ms (DUP!)\r\n2 packets, time 9ms";
+    let ping = "PING a (10.0.0.2)\r\n64 bytes from a: icmp_seq=1 ttl=64 time=0,4 ms\r\n64 bytes from a: time=2 ms (DUP!)\r\n2 packets, time 9ms";
     assert_eq!(Latencies::parse(ping), Latencies::parse("# two\n2\n\n400us # fast"));
     assert_eq!(Latencies::parse(ping).unwrap().percentile_us(100), 1_000);
     assert_eq!(Latencies::parse("1\n1,5"), Err(LatencyError::Line(2)));

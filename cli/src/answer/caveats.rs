@@ -40,7 +40,7 @@ pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<Stri
         ),
         (
             has(|deed| *deed == Deed::FillDisk),
-            "Segments have 1 MiB here. With the usual 64 MiB a node goes on for longer before it refuses.",
+            "A node notices a full disk only when it has used up what it had preallocated: about 2 MiB here, and 128 MiB with the usual segments.",
         ),
         (
             is_large,

@@ -53,6 +53,7 @@ const FAILED: Shown =
     Shown { key: "failed", name: "failed", of: |it| Some(it.refused + it.unknown), told: count };
 const LATE: Shown = Shown { key: "late", name: "late", of: |it| Some(it.late), told: count };
 const STALE: Shown = Shown { key: "stale", name: "stale", of: |it| Some(it.stale), told: count };
+const LOST: Shown = Shown { key: "lost", name: "lost", of: |it| Some(it.lost), told: count };
 const GAP: Shown =
     Shown { key: "gap_us", name: "gap in writes", of: |it| Some(it.gap_us), told: time };
 const COPIES: Shown =
@@ -95,16 +96,22 @@ pub(super) fn agreements(simulated: &Figures, real: &Figures) -> Vec<Agreement> 
     COMPARED.iter().map(compare).collect()
 }
 
-pub(super) fn side_by_side(agreements: &[Agreement]) -> Grid {
-    let row = |((shown, ..), it): (&(Shown, u64, u64), &Agreement)| {
-        let factor = it.factor.map_or_else(|| "-".to_owned(), |factor| format!("{factor:.1}"));
+pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Grid {
+    let unjudged = [FAILED, LATE, STALE, LOST].map(|shown| {
+        let [simulated, real] = both.map(|figures| shown.cell((shown.of)(figures)));
+        vec![shown.name.to_owned(), simulated, real, String::new(), String::new()]
+    });
+    let row = |((shown, least, _), it): (&(Shown, u64, u64), &Agreement)| {
+        let mark = if it.simulated.min(it.real) < Some(*least) { "*" } else { "" };
+        let factor =
+            it.factor.map_or_else(|| "-".to_owned(), |factor| format!("{mark}{factor:.1}"));
         let agrees = if it.agrees { "yes" } else { "NO" }.to_owned();
         vec![shown.name.to_owned(), shown.cell(it.simulated), shown.cell(it.real), factor, agrees]
     };
     Grid {
         title: "Beside the simulation".to_owned(),
         columns: vec!["", "simulated", "real", "factor", "agrees"],
-        rows: COMPARED.iter().zip(agreements).map(row).collect(),
+        rows: COMPARED.iter().zip(agreements).map(row).chain(unjudged).collect(),
         is_of_words: false,
         notes: what_agrees(),
     }
@@ -116,14 +123,14 @@ fn what_agrees() -> Vec<String> {
             "Copies agree when they are equal, and times within a factor of {FACTOR}: both have the same timeouts, but reconnections, exchanges and retries come at random moments, and a real machine has pauses of its own."
         ),
         format!(
-            "A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
+            "* A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
             time(LEAST_GAP_US),
             time(LEAST_COMPLETE_US)
         ),
     ]
 }
 
-pub(super) fn spread(variations: &[Variation]) -> Grid {
+pub(super) fn spread(variations: &[Variation], worst: u64) -> Grid {
     let row = |shown: &Shown| {
         let figures = variations.iter().map(|it| ((shown.of)(&it.figures), it.seed));
         let mut figures: Vec<(Option<u64>, u64)> = figures.collect();
@@ -155,7 +162,7 @@ pub(super) fn spread(variations: &[Variation]) -> Grid {
     ];
     Grid {
         title: format!(
-            "All {}; the rest is about the worst",
+            "All {}; all else is about the worst, seed {worst}",
             plural(variations.len() as u64, "seed")
         ),
         columns: vec!["", "best", "median", "worst", "its seed"],

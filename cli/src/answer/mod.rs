@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use kvorum_simulations::run::{RunError, watch};
 use kvorum_simulations::scenario::{
-    Deed, Figures, Look, Moment, Record, Scenario, Script, moments,
+    Change, Deed, Expect, Figures, Look, Moment, Record, Scenario, Script, moments,
 };
 use kvorum_simulations::violation::Property;
 use serde::Serialize;
@@ -78,7 +78,24 @@ impl Run {
             violated: self.record.violation.as_ref().map(|violation| violation.property),
             unmet: sentences::unmet(scenario, self),
             figures: self.figures.clone(),
+            excess: self.excess(scenario.expect),
         }
+    }
+
+    /// By how many thousandths of its bound the figure is beyond it that is the furthest.
+    fn excess(&self, expect: Expect) -> u64 {
+        let figures = &self.figures;
+        let bounded = [
+            (figures.refused + figures.unknown, expect.failed),
+            (figures.late, expect.late),
+            (figures.stale, expect.stale),
+            (figures.lost, Some(expect.lost)),
+            (figures.gap_us, expect.gap_us),
+            (figures.complete_us.unwrap_or(0), expect.complete_us),
+        ];
+        let excess =
+            |(is, most): (u64, Option<u64>)| Some(is.checked_sub(most?)? * 1_000 / most?.max(1));
+        bounded.into_iter().filter_map(excess).max().unwrap_or(0)
     }
 }
 
@@ -89,13 +106,15 @@ pub(crate) struct Variation {
     violated: Option<Property>,
     unmet: Vec<String>,
     figures: Figures,
+    #[serde(skip)]
+    excess: u64,
 }
 
 impl Variation {
     /// Greater for a run that a user should rather look at.
     pub(crate) fn badness(&self) -> impl Ord + use<> {
         let Figures { refused, unknown, gap_us, .. } = self.figures;
-        (self.violated.is_some(), !self.unmet.is_empty(), refused + unknown, gap_us)
+        (self.violated.is_some(), !self.unmet.is_empty(), self.excess, refused + unknown, gap_us)
     }
 }
 
@@ -124,7 +143,7 @@ pub(crate) struct Answer {
     pub(crate) caveats: Vec<String>,
     violation: Option<Broken>,
     /// The expectations that the figures do not meet.
-    unmet: Vec<String>,
+    pub(crate) unmet: Vec<String>,
     /// The command that plays it again.
     pub(crate) replay: String,
     /// With `--seeds`: all of them.
@@ -175,17 +194,17 @@ impl Answer {
 
     /// The same as the worst of these.
     pub(crate) fn among(mut self, variations: Vec<Variation>) -> Answer {
-        self.grids.push(grids::spread(&variations));
+        self.grids.push(grids::spread(&variations, self.seed));
         Answer { variations, ..self }
     }
 
-    /// The same beside a simulation of its script, unless a violation has cut it short.
-    pub(crate) fn beside(mut self, simulated: &Figures) -> Answer {
-        if self.violation.is_some() {
+    /// The same beside a simulation of its script, unless one of them has not played all of it.
+    pub(crate) fn beside(mut self, Run { record, figures: simulated, .. }: &Run) -> Answer {
+        if self.violation.is_some() || !record.left_out.is_empty() {
             return self;
         }
         self.simulated = grids::agreements(simulated, &self.figures);
-        self.grids.push(grids::side_by_side(&self.simulated));
+        self.grids.push(grids::side_by_side(&self.simulated, [simulated, &self.figures]));
         self
     }
 
@@ -266,7 +285,10 @@ fn spans(run: &Run) -> Vec<Span> {
             }
             _ => incident.until_us,
         };
-        Span { words: incident.words.clone(), at_us: incident.at_us, until_us }
+        let is_left_out = run.record.left_out.iter().any(|(at_us, _)| *at_us == incident.at_us);
+        let loses = matches!(incident.deed, Deed::Wipe | Deed::Change(Change { lost: true, .. }));
+        let remark = if is_left_out && loses { " (not played in full)" } else { "" };
+        Span { words: format!("{}{remark}", incident.words), at_us: incident.at_us, until_us }
     });
     spans.collect()
 }

@@ -52,13 +52,13 @@ function plots({ scenario, incidents, moments, looks, violation }) {
   const share = () => ({ marks: [0, 25, 50, 75, 100].map((part) => [part, `${part}`]), place: (part) => part / 100 });
   return [
     ...(incidents.length ? [timeline(incidents, time)] : []),
-    over("Latency, ms", "How long the requests took that began at this time, retries included.", logarithmic,
+    over("Latency, ms", "How long the requests took that began at this time, retries included. The scale is logarithmic.", logarithmic,
       line("median", moments, (moment) => moment.p50_us / 1e3), line("longest", moments, (moment) => moment.longest_us / 1e3)),
     over("Availability, %", "The share of those requests that succeeded. Where you see one line, both are the same.", share,
-      line(`within ${duration(scenario.workload.late_us)}`, moments, (moment) => moment.in_time * 100), line("at all", moments, (moment) => moment.done * 100)),
-    over("Divergence, %", "The share of keys with an owner that lacks their latest write. It has to return to 0.", (values) => linear([5, ...values]),
+      line("at all", moments, (moment) => moment.done * 100), line(`within ${duration(scenario.workload.late_us)}`, moments, (moment) => moment.in_time * 100)),
+    over("Divergence, %", "The share of keys with an owner that lacks their latest write. It has to return to 0. A write counts when it is a second old, so the line rises a second after its cause.", (values) => linear([5, ...values]),
       line("keys behind", looks, (look) => look.behind * 100)),
-    over("Redundancy, copies", "On how many running nodes the worst-off key is. At 1, one more lost disk may lose a write.", whole,
+    over("Redundancy, copies", "On how many running nodes the worst-off key is. At 1, one more lost disk may lose a write. This, too, goes by writes that are a second old.", whole,
       line("fewest copies", looks, (look) => look.copies)),
   ];
 }
@@ -67,7 +67,7 @@ function verdict({ violation, unmet, replay, figures }) {
   const faults = [...(violation ? [`Violated: ${violation.sentence}`] : []), ...unmet.map((text) => `Not as expected: ${text}.`)];
   const said = faults.map((text) => sentence(text, { class: "verdict bad" }));
   const kept = figures.lost ? "writes were lost with their disks alone" : "nothing acknowledged was lost";
-  if (!said.length) said.push(sentence(`No property was violated: ${kept}, and all owners hold the same in the end.`, { class: "verdict good" }));
+  if (!said.length) said.push(sentence(`No guarantee was broken: ${kept}, and all owners hold the same in the end.`, { class: "verdict good" }));
   return [...said, sentence(`Run it again: \`${replay}\``, { class: "muted" })];
 }
 
@@ -88,16 +88,30 @@ function section(answer, heading) {
     html("div", { class: "tiles" },
       tile(count(figures.refused + figures.unknown), `of ${plural(figures.requests, "request")} failed`),
       tile(count(figures.stale), `of ${plural(figures.reads, "read")} were stale`),
-      tile(duration(figures.gap_us), "longest gap in a key's writes"),
+      tile(duration(figures.gap_us), "the longest that a key could not be written"),
       tile(`${figures.copies} of ${scenario.n}`, "copies at the worst moment"),
-      tile(figures.complete_us === null ? (violation ? "not known" : "never") : duration(figures.complete_us), "from the last step until all was repaired")),
+      tile(figures.complete_us === null ? (violation ? "not known" : "never") : duration(figures.complete_us), "until all was repaired after the last step")),
     html("div", { class: "stack" }, ...(violation ? story(violation) : [])),
     html("div", { class: "words" }, words("What clients saw", answer.clients), words("What the cluster did", answer.cluster)),
     html("div", { class: "stack" }, ...plots(answer), ...answer.grids.map(grid), words("How far this holds", answer.caveats)));
 }
 
+const TERMS = [
+  ["n, r, w", "Each key has n copies. A read waits for r answers, a write until w nodes have it on their disks."],
+  ["Owner", "One of the n nodes that keep a key."],
+  ["Fallback, hint", "A node that takes a write for an owner that is away, and that write while it is held there."],
+  ["Siblings", "Values of one key that were written without knowing of each other. All are kept."],
+  ["Stale", "A read that lacks a write which was acknowledged before the read began."],
+  ["Cut", "No packet passes between these nodes and the others. Clients still reach both sides."],
+  ["Property", "A guarantee that is checked at every answer, such as P1: no acknowledged write is lost."],
+  ["Seed", "The number from which everything random in a run is drawn."],
+];
+const terms = html("div", { class: "card" }, html("h3", {}, "Words on this page"),
+  ...TERMS.map(([term, meaning]) => html("p", { class: "note" }, html("b", {}, `${term}. `), meaning)));
+
 const { answers, overview, findings } = report;
 document.title = overview ? `Kvorum: ${plural(answers.length, "run")}` : `Kvorum: ${answers[0].name}`;
 document.querySelector("main").replaceChildren(
   ...(overview ? [html("section", {}, html("h1", {}, document.title), ...findings.map((text) => sentence(text)), grid(overview))] : []),
-  ...answers.map((answer) => section(answer, overview ? "h2" : "h1")));
+  ...answers.map((answer) => section(answer, overview ? "h2" : "h1")),
+  terms);

@@ -1,6 +1,8 @@
 //! The figures of a run in sentences.
 
-use kvorum_simulations::scenario::{Expect, Figures, Kind, Scenario, Work};
+use std::collections::BTreeMap;
+
+use kvorum_simulations::scenario::{Deed, Expect, Figures, Kind, Scenario, Work};
 
 use super::{Run, Span, moment, time};
 use crate::output::units::{bytes, count, percent, plural};
@@ -10,13 +12,13 @@ const LISTED: usize = 12;
 
 pub(super) fn setting(scenario: &Scenario) -> String {
     let Scenario { n, r, w, workload, .. } = scenario;
-    let mut zones: Vec<&String> = scenario.nodes.iter().flat_map(|node| &node.zone).collect();
-    zones.sort();
-    zones.dedup();
-    let zones = match zones.len() as u64 {
-        0 => String::new(),
-        zones => format!(" in {}", plural(zones, "zone")),
-    };
+    let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in scenario.nodes.iter().filter(|node| !node.door) {
+        node.zone.iter().for_each(|zone| zones.entry(zone).or_default().push(&node.name));
+    }
+    let zones: Vec<String> =
+        zones.iter().map(|(zone, nodes)| format!("{zone}: {}", nodes.join(" "))).collect();
+    let zones = if zones.is_empty() { String::new() } else { format!(" ({})", zones.join(", ")) };
     let (keys, size) = (u64::from(workload.keys), bytes(workload.value_bytes.into()));
     let keys = match workload.kind {
         Kind::Register | Kind::Large => format!("{} of {size}", plural(keys, "value")),
@@ -56,18 +58,17 @@ fn copies(copies: u8) -> String {
 
 pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
     let Figures { requests, reads, refused, unknown, late, stale, with_siblings, .. } = *figures;
+    let failed = format!(
+        "Of {}, {} failed.",
+        plural(requests, "request"),
+        some(refused + unknown, requests)
+    );
     let mut said = vec![match (refused, unknown) {
-        (0, 0) => format!("Of {}, none failed.", plural(requests, "request")),
-        (_, 0) => format!(
-            "Of {}, {} failed, with nothing applied.",
-            plural(requests, "request"),
-            some(refused, requests)
-        ),
+        (0, 0) => failed,
+        (_, 0) => format!("{failed} Nothing of these was applied."),
         _ => format!(
-            "Of {}, {} failed with nothing applied, and of {} it is not known whether they were.",
-            plural(requests, "request"),
-            some(refused, requests),
-            plural(unknown, "write"),
+            "{failed} {} among them may have been applied all the same.",
+            plural(unknown, "write")
         ),
     }];
     if refused + unknown < requests {
@@ -79,15 +80,15 @@ pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
             time(scenario.workload.late_us),
         ));
     }
-    if reads < requests {
+    if figures.writes > 0 {
         said.push(format!(
-            "The longest gap in the writes of any key was {}.",
+            "The longest gap, in which some key could not be written, was {}.",
             time(figures.gap_us)
         ));
     }
     if reads > 0 {
-        let (stale, reads_said) = (some(stale, reads), plural(reads, "read"));
-        said.push(format!("Of {reads_said}, {stale} missed a write that was acknowledged before."));
+        let (stale, reads) = (some(stale, reads), plural(reads, "answered read"));
+        said.push(format!("Of {reads}, {stale} missed a write that was acknowledged before."));
     }
     if with_siblings > 0 {
         let reads = plural(with_siblings, "read");
@@ -120,7 +121,7 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     if figures.most_hints > 0 {
         let keys = plural(figures.most_hints, "key");
         said.push(format!(
-            "Fallbacks held up to {keys} as hints for owners that could not take them."
+            "Fallbacks held up to {keys} at a time as hints for owners that could not take them."
         ));
     }
     said.push(work(scenario, figures.work));
@@ -130,18 +131,23 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     if figures.lost > 0 {
         let keys = plural(figures.lost, "key");
         said.push(format!(
-            "{keys} lost an acknowledged write: all of its copies were on destroyed disks."
+            "{keys} lost an acknowledged write: the scenario destroyed every disk that had it."
         ));
     }
+    let last = run.script.incidents.iter().max_by_key(|incident| incident.until_us);
+    let since = match last {
+        Some(last) if matches!(last.deed, Deed::Change(_)) => {
+            format!("`{}` was asked for", last.words)
+        }
+        Some(_) => "the last step had ended".to_owned(),
+        None => "the time began".to_owned(),
+    };
     said.push(match figures.complete_us {
         _ if run.record.violation.is_some() => "The run ended at the violation.".to_owned(),
         None => "The cluster did not become complete while it was watched.".to_owned(),
-        Some(0) => {
-            "The cluster was complete when the last step ended: every key on all its owners."
-                .to_owned()
-        }
+        Some(0) => format!("The cluster was complete when {since}: nothing was left to repair."),
         Some(us) => format!(
-            "The cluster was complete {} after the last step: every key on all its owners.",
+            "The cluster was complete {} after {since}: nothing was left to repair.",
             time(us)
         ),
     });
@@ -150,9 +156,9 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
 
 fn work(scenario: &Scenario, work: Work) -> String {
     let kinds = [
-        (work.hints_delivered, "handed over as hints"),
+        (work.hints_delivered, "handed over by fallbacks"),
         (work.read_repairs, "repaired by reads"),
-        (work.exchanged, "found by hash trees"),
+        (work.exchanged, "found by comparing owners"),
         (work.refilled, "given back to emptied nodes"),
         (work.copied, "copied to new owners"),
     ];
@@ -207,5 +213,10 @@ pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
             None => Some("the cluster did not become complete".to_owned()),
         },
     ];
-    unmet.into_iter().flatten().chain(left_out).collect()
+    let refusal = run
+        .record
+        .refusal
+        .iter()
+        .map(|said| format!("too many nodes were destroyed for a change: {said}"));
+    left_out.chain(refusal).chain(unmet.into_iter().flatten()).collect()
 }

@@ -339,8 +339,11 @@ mod tests {
                 };
                 let Some((_, command)) = line.split_once("kv ") else { continue };
                 let command = command.split("  ").next().unwrap_or_default();
-                let words =
-                    command.split_whitespace().take_while(|word| !matches!(*word, ">" | "|" | "<"));
+                // Every second part stands in double quotes, and is one word.
+                let words = command.split('"').enumerate().flat_map(|(place, part)| {
+                    if place % 2 == 1 { vec![part] } else { part.split_whitespace().collect() }
+                });
+                let words = words.take_while(|word| !matches!(*word, ">" | "|" | "<"));
                 let words = words.map(|word| word.trim_matches('\''));
                 let parsed = Arguments::try_parse_from(std::iter::once("kv").chain(words));
                 assert!(parsed.is_ok(), "{path}: {command:?}: {}", parsed.expect_err("checked"));

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_protocol::{Context, Dot};
+use kvorum_protocol::{Clock, Context, Dot};
 use kvorum_simulations::checkers::p13_integrity;
 use kvorum_simulations::checkers::p23_one_effect::{check_counter, check_set};
 use kvorum_simulations::history::Outcome;
@@ -98,7 +98,7 @@ pub(super) struct Ledger {
     accounts: Vec<Account>,
     /// With the time at which each was sent.
     sightings: BTreeMap<WriteId, (Sighting, i64)>,
-    lost: u64,
+    lost: BTreeSet<u16>,
 }
 
 impl Ledger {
@@ -109,7 +109,7 @@ impl Ledger {
             may_lose: script.lost_disks() >= scenario.w.into(),
             accounts: (0..scenario.workload.keys).map(|_| Account::default()).collect(),
             sightings: BTreeMap::new(),
-            lost: 0,
+            lost: BTreeSet::new(),
         }
     }
 
@@ -214,17 +214,26 @@ impl Ledger {
         Err(Violation::new(property, format!("{what}: it lacks {lacks}")))
     }
 
-    /// Judges what all owners of a key hold in the end.
+    /// Judges what all owners of a key show in the end.
     pub(super) fn judge_last(&mut self, key: u16, found: &Found) -> Result<(), Violation> {
         let Reading { lacks, is_certain } = self.read(key, i64::MAX, &found.shown)?;
         match lacks.filter(|_| is_certain) {
-            Some(_) if self.may_lose => self.lost += 1,
+            Some(_) if self.may_lose => drop(self.lost.insert(key)),
             Some(lacks) => {
                 return Err(Violation::new(Property::P1, format!("in the end it lacks {lacks}")));
             }
             None => {}
         }
         Ok(())
+    }
+
+    /// Notes the clock of a key's owners in the end. It shows a write as lost even if a later one has taken its place.
+    pub(super) fn note_clock(&mut self, key: u16, clock: &Clock) {
+        let mut dots =
+            self.accounts[usize::from(key)].writes.values().filter_map(|it| it.acknowledged);
+        if self.may_lose && dots.any(|(_, dot)| !clock.covers(dot)) {
+            self.lost.insert(key);
+        }
     }
 
     /// Judges what no read may show, however stale it is.
@@ -302,7 +311,10 @@ impl Ledger {
 
     /// All requests, and the keys that have lost a write with their disks.
     pub(super) fn sum_up(&self) -> (Vec<Sighting>, u64) {
-        (self.sightings.values().map(|(sighting, _)| sighting.clone()).collect(), self.lost)
+        (
+            self.sightings.values().map(|(sighting, _)| sighting.clone()).collect(),
+            self.lost.len() as u64,
+        )
     }
 }
 

@@ -90,6 +90,10 @@ struct Scene {
     wipes: RefCell<Vec<u32>>,
     /// Changes that were asked for and are not over.
     changes: Cell<usize>,
+    /// Whether the script destroys disks, so that nodes may be right to refuse a change for good.
+    destroys: bool,
+    /// What they said then.
+    refusal: RefCell<Option<String>>,
     violation: RefCell<Option<Violation>>,
 }
 
@@ -104,6 +108,8 @@ impl Scene {
             standings: RefCell::new(vec![Standing::Running; nodes]),
             wipes: RefCell::new(vec![0; nodes]),
             changes: Cell::new(0),
+            destroys: script.lost_disks() > 0,
+            refusal: RefCell::new(None),
             violation: RefCell::new(None),
         }
     }
@@ -123,8 +129,9 @@ impl Scene {
         self.violation.borrow_mut().get_or_insert(Violation { at_ns, ..violation });
     }
 
+    /// Whether the run cannot go on.
     fn is_broken(&self) -> bool {
-        self.violation.borrow().is_some()
+        self.violation.borrow().is_some() || self.refusal.borrow().is_some()
     }
 }
 
@@ -159,10 +166,10 @@ pub(crate) async fn play(
     let last_events = log.collect();
     let kept = violation.as_ref().and_then(|_| cluster.keep());
     let stopped = cluster.stop(std::future::ready(())).await;
-    let record = Record { violation, last_events, ..played? };
+    let record = Record { violation, last_events, refusal: scene.refusal.take(), ..played? };
     stopped?;
     match record.violation.as_ref().zip(kept) {
-        None => step.end("no violation"),
+        None => step.end("played"),
         Some((violation, kept)) => {
             drop(step);
             let (name, property, kept) = (&named.name, violation.property, kept.display());

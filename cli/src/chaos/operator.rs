@@ -30,15 +30,22 @@ pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
     Ok(command)
 }
 
-/// Runs the command until it succeeds. One that is still refused long after the last fault violates P10.
+/// Runs the command until it succeeds. One that is still refused long after the last fault violates P10, unless the script has destroyed disks.
 pub(super) async fn insist(mut command: Command, scene: &Scene) {
     let end_us = scene.scenario.time_us + COMPLETE_WITHIN.as_micros() as u64 / 2;
     loop {
         let said = match command.output().await {
             Ok(output) if output.status.success() => return,
-            Ok(output) => String::from_utf8_lossy(&output.stderr).trim().replace('\n', " "),
+            Ok(output) => String::from_utf8_lossy(&output.stderr)
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
             Err(error) => error.to_string(),
         };
+        if scene.now_us() > end_us && scene.destroys {
+            return drop(scene.refusal.replace(Some(said)));
+        }
         if scene.now_us() > end_us {
             return scene.report(Violation::new(
                 Property::P10,

@@ -201,9 +201,17 @@ impl Watch {
         let keys: Vec<u16> = (0..self.scene.scenario.workload.keys).collect();
         let end = Instant::now() + COMPLETE_WITHIN;
         for keys in keys.chunks(KEYS_WATCHED).take_while(|_| !self.scene.is_broken()) {
-            while let Some(at) =
-                self.hear(keys, LAST_PATIENCE).await.iter().position(|it| !it.is_unanimous())
-            {
+            loop {
+                let hearings = self.hear(keys, LAST_PATIENCE).await;
+                let Some(at) = hearings.iter().position(|it| !it.is_unanimous()) else {
+                    for (key, Hearing { testimonies, .. }) in keys.iter().zip(&hearings) {
+                        let all = testimonies
+                            .iter()
+                            .fold(Clock::default(), |all, it| all.merge(&clock_of(it)));
+                        self.scene.ledger.borrow_mut().note_clock(*key, &all);
+                    }
+                    break;
+                };
                 if Instant::now() > end {
                     let what = "its owners do not come to hold the same".to_owned();
                     return self.scene.report(Violation::new(Property::P2, what).on_key(keys[at]));

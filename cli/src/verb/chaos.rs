@@ -75,7 +75,7 @@ pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
             simulated.unwrap_or_else(|error| resume_unwind(error.into_panic())).map_err(refused)?;
         let mut answer = Answer::of(named, Stage::Processes, &real);
         answer.replay.extend(options.from.iter().map(|it| format!(" --from {}", it.display())));
-        let answer = answer.planted(options.bug.name().as_deref()).beside(&simulated.figures);
+        let answer = answer.planted(options.bug.name().as_deref()).beside(&simulated);
         if all.len() == 1 || output.is_verbose() {
             answer.say(output)?;
         }

@@ -31,11 +31,11 @@ use crate::output::{Align, Output, Step, Table, units};
 
 const RUN_EXAMPLES: &str = "\
 Examples:
-  kv sim run zone-lost                 a scenario that kv sim scenarios lists
-  kv sim run mine.toml --seeds 100     one of your own, in many variations
-  kv sim run mine.toml --html run.html the same with a page to look at
-  kv sim run --seed 42                 without a scenario the seed draws everything: its plan, what happened, its trace hash
-  kv sim run --plan failing.json       an edited or shrunk plan
+  kv sim run zone-lost                  a scenario that kv sim scenarios lists
+  kv sim run mine.toml --seeds 100      one of your own, in many variations
+  kv sim run mine.toml --html run.html  the same with a page to look at
+  kv sim run --seed 42                  without a scenario the seed draws everything: its plan, what happened, its trace hash
+  kv sim run --plan failing.json        an edited or shrunk plan
 ";
 
 const SWARM_EXAMPLES: &str = "\

@@ -167,7 +167,10 @@ impl Roster {
         };
         let is_named = |who: &Who| !matches!(who, Who::Others) && *who != nobody();
         if matches!(who, Who::Others) && !is_named(&whom) {
-            return Err("`others` is the second end of a cut: cut others to n1".to_owned());
+            return Err("`others` is one end of a cut: cut others to n1".to_owned());
+        }
+        if who == whom && matches!(&who, Who::Those(nodes) if nodes.len() == 1) {
+            return Err("a node cannot be cut from itself".to_owned());
         }
         if matches!(whom, Who::Any | Who::Each) && !matches!(who, Who::Others) {
             return Err("`any` and `each` stand alone, or with `others`".to_owned());
@@ -215,6 +218,11 @@ impl Roster {
                 let old = self.goes(old)?;
                 (change.join, change.leave) = (vec![self.comes(new, Some(old))?], vec![old]);
                 change.lost = words.len() == 4;
+                if change.lost && self.members.len() < 3 {
+                    return Err(
+                        "only a majority can name a node lost: that takes three nodes".to_owned()
+                    );
+                }
             }
             ["weight", node, weight] => {
                 let weight = weight.parse().ok().and_then(|weight| Weight::new(weight).ok());
@@ -238,7 +246,10 @@ impl Roster {
     }
 
     fn member(&self, name: &str) -> Result<u16, String> {
-        let node = self.position(name).ok_or_else(|| self.unknown(name))?;
+        let node = self.position(name).ok_or_else(|| match RESERVED.contains(&name) {
+            true => format!("a change names one node, not `{name}`"),
+            false => self.unknown(name),
+        })?;
         let is_member = self.members.contains(&node);
         is_member.then_some(node).ok_or_else(|| format!("{name} holds no partitions by then"))
     }

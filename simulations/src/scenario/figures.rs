@@ -13,7 +13,9 @@ use crate::limits::{LOOK_EVERY_US, MOMENTS};
 pub struct Figures {
     /// Requests that ended.
     pub requests: u64,
-    /// The reads among them.
+    /// The writes among them.
+    pub writes: u64,
+    /// The reads that were answered.
     pub reads: u64,
     /// Reads that failed, and writes that were not applied for certain.
     pub refused: u64,
@@ -39,11 +41,11 @@ pub struct Figures {
     pub most_behind: f64,
     /// The most keys that were held for others at once.
     pub most_hints: u64,
-    /// From the end of the last incident until the cluster was complete for good; absent if it never was, or a property was violated.
+    /// From the end of the last incident, or from when the last change was asked for, until the cluster was complete for good; absent if it never was, or a property was violated.
     pub complete_us: Option<u64>,
     /// For how long the cluster was changing; absent without a change.
     pub changing_us: Option<u64>,
-    /// Keys whose latest write went with destroyed disks.
+    /// Keys of which an acknowledged write went with destroyed disks.
     pub lost: u64,
     /// What nodes did.
     pub work: Work,
@@ -95,7 +97,8 @@ impl Figures {
         let is_unknown = |one: &Sighting| one.is_write && one.outcome == Outcome::Indeterminate;
         Self {
             requests: count(&|_| true),
-            reads: count(&|one| !one.is_write),
+            writes: count(&|one| one.is_write),
+            reads: count(&|one| !one.is_write && !has_failed(one)),
             refused: count(&|one| has_failed(one) && !is_unknown(one)),
             unknown: count(&is_unknown),
             late: count(&|one| !has_failed(one) && one.took_us > scenario.workload.late_us),

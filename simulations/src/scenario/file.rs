@@ -188,7 +188,14 @@ impl Scenario {
         let mut file: ScenarioText = toml::from_str(text)?;
         let nodes = nodes(&mut file)?;
         let founders = nodes.iter().filter(|node| !node.door).count().min(5) as u8;
-        let n = within("n", file.n.unwrap_or(founders.min(3)), 1..=founders)?;
+        let n = within("n", file.n.unwrap_or(founders.min(3)), 1..=5)?;
+        if n > founders {
+            return wrong("n", format!("{n} copies need as many nodes, and there are {founders}"));
+        }
+        let quorum = |name, quorum: Option<u8>| match quorum.unwrap_or(n / 2 + 1) {
+            quorum if (1..=n).contains(&quorum) => Ok(quorum),
+            _ => wrong(name, format!("must be from 1 to n, which is {n}")),
+        };
         let time_us = at_most("time", file.time, limits::MAX_TIME_US)?.unwrap_or(20 * SECOND_US);
         let partitions = file.partitions.unwrap_or(256);
         if let Err(error) = PartitionCount::new(partitions) {
@@ -213,8 +220,8 @@ impl Scenario {
             nodes: roster.nodes,
             partitions,
             n,
-            r: within("r", file.r.unwrap_or(n / 2 + 1), 1..=n)?,
-            w: within("w", file.w.unwrap_or(n / 2 + 1), 1..=n)?,
+            r: quorum("r", file.r)?,
+            w: quorum("w", file.w)?,
             strict: file.strict,
             time_us,
             workload: file.workload.read(n, time_us)?,
@@ -307,14 +314,17 @@ impl WorkloadText {
             _ => (200, 500, 256, 4..=inline),
         };
         if self.kind == Kind::Large && n < 3 {
-            return wrong("n", "large values need 3 or more");
+            return wrong("workload.kind", "large values need n = 3 or more, and as many nodes");
         }
         if self.value_bytes.is_some() && matches!(self.kind, Kind::Set | Kind::Counter) {
             return wrong("workload.value_bytes", "sets and counters have none");
         }
         let outlives = |ttl_us| self.kind == Kind::Register && ttl_us >= time_us + 600 * SECOND_US;
         if !us(self.ttl).is_none_or(outlives) {
-            return wrong("workload.ttl", "is for registers, and 10m longer than `time` or more");
+            return wrong(
+                "workload.ttl",
+                "only registers have one, and it must exceed `time` by 10m or more",
+            );
         }
         let keys = within("workload.keys", self.keys.unwrap_or(keys), 1..=limits::MAX_KEYS.into());
         let value_bytes = self.value_bytes.unwrap_or(value_bytes);
@@ -342,14 +352,18 @@ impl StepText {
         let step = roster.read(self.words.get_ref())?;
         let (every_us, seconds) = (us(self.every), |us: u64| us as f64 / 1e6);
         if matches!(step.deed, Deed::Change(_)) && self.lasts.or(self.every).is_some() {
-            return Err("a change happens once, and takes as long as it takes".to_owned());
+            return Err(
+                "a change has no `for` and no `every`: it takes as long as it takes".to_owned()
+            );
         }
         let is_brief = matches!(step.deed, Deed::Restart | Deed::Upgrade | Deed::Wipe);
         let for_us = us(self.lasts).or(is_brief.then_some(SECOND_US));
         let is_each = step.who == Who::Each || step.whom == Who::Each;
         let founders = roster.nodes.iter().filter(|node| !node.door).count() as u64;
         let times = match (every_us, self.times) {
-            _ if for_us == Some(0) || self.times == Some(0) => Err("it must last, and happen"),
+            _ if for_us == Some(0) || self.times == Some(0) => {
+                Err("`for` and `times` must be above 0")
+            }
             (None, None) if !is_each => Ok(1),
             (None, _) => Err("`each` and `times` need `every`, such as every = \"3s\""),
             (Some(every_us), _) if for_us.is_none_or(|for_us| for_us >= every_us) => {

@@ -16,6 +16,9 @@ use crate::plan::{
 /// How long the nodes have to find each other, and later to store the last of the keys.
 const REST_US: u64 = 2_000_000;
 
+/// Messages and syncs that the last key may take beyond that, if it is a large value.
+const ROUNDS_OF_LOADING: u64 = 20;
+
 /// How long after a node has died its replacement begins: `kv cluster` waits until the others miss it.
 const AFTER_LOSS_US: u64 = IDLE_TIMEOUT.as_micros() as u64;
 
@@ -33,7 +36,9 @@ impl Scenario {
         let [network_us, disk_us, cpu_us] = self.machines.simulated();
         // So slowly that no key is refused.
         let apart_us = 40 * cpu_us + u64::from(workload.value_bytes) / 20 + disk_us / 100;
-        let begins_at_us = 2 * REST_US + u64::from(workload.keys) * apart_us;
+        let begins_at_us = 2 * REST_US
+            + ROUNDS_OF_LOADING * (network_us + disk_us)
+            + u64::from(workload.keys) * apart_us;
         let loading = script.loading.iter().zip(0..);
         let loading = loading.map(|(request, number)| (REST_US + number * apart_us, request));
         let requests = script.requests.iter().map(|it| (begins_at_us + it.at_us, it));

@@ -15,10 +15,12 @@ pub struct Record {
     pub looks: Vec<Look>,
     /// What nodes did to get there.
     pub work: Work,
-    /// Keys whose latest acknowledged write went with the disks that the script destroyed.
+    /// Keys of which an acknowledged write went with the disks that the script destroyed.
     pub lost: u64,
     /// Losses of disks that the simulator did not play, because its checkers could not judge what follows: when, and of which node.
     pub left_out: Vec<(u64, u16)>,
+    /// What real nodes said when they refused a change for good, because the script had destroyed too many of them. The run ended there.
+    pub refusal: Option<String>,
     /// The first violation.
     pub violation: Option<Violation>,
     /// The last that is known of what nodes did before it.

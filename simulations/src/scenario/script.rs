@@ -120,12 +120,11 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
             who => named(who),
         };
         let (mut nodes, others) = (settled(&step.who, &step.whom), settled(&step.whom, &step.who));
-        if step.deed.halts() {
-            nodes.retain(is_there);
-            if nodes.is_empty() {
-                continue;
-            }
-        }
+        // Where nobody else is left, all are cut off from each other.
+        let others =
+            if others.is_empty() && step.whom == Who::Others { nodes.clone() } else { others };
+        nodes.retain(|node| !step.deed.halts() || is_there(node));
+        let is_vain = step.deed.halts() && nodes.is_empty();
         let words = step.words.split(' ').map(|word| match word {
             "any" => &scenario.nodes[usize::from(any)].name,
             "each" => &scenario.nodes[usize::from(turn % founders)].name,
@@ -133,8 +132,10 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
         });
         let until_us = match step.deed {
             Deed::Change(_) => at_us,
+            _ if is_vain => at_us,
             _ => at_us.saturating_add(step.for_us.unwrap_or(u64::MAX)).min(scenario.time_us),
         };
+        let words = words.chain(is_vain.then_some("(in vain: down already)"));
         let (words, deed) = (words.collect::<Vec<&str>>().join(" "), step.deed.clone());
         incidents.push(Incident { at_us, until_us, words, deed, nodes, others });
     }

@@ -424,7 +424,7 @@ impl World {
         }
         let running = &mut self.running[attempt.slot as usize];
         if running.attempt == attempt.number {
-            running.arrived_ns = Some(now_ns);
+            running.arrived_ns.get_or_insert(now_ns);
         }
         if node.paused {
             node.deferred.push(Happening::Request { node: number, attempt, request });
@@ -466,8 +466,9 @@ impl World {
         if self.is_current(attempt) {
             self.running[attempt.slot as usize].uncertain |= was_sent;
             self.avoid(attempt);
-            // A client goes on at once where it could not connect.
-            let pause_ns = if was_sent { self.backoff_ns(attempt) } else { 0 };
+            // A client that could not connect goes on at once, while there is another node to try.
+            let pauses = was_sent || self.avoids_all();
+            let pause_ns = if pauses { self.backoff_ns(attempt) } else { 0 };
             self.retry_or_end(attempt.slot, pause_ns);
         }
     }

@@ -266,6 +266,14 @@ impl World {
         self.hardware.host(number).avoided_ns = rested_ns.max(disturbed_ns);
     }
 
+    /// Whether all nodes have just failed a client.
+    pub(super) fn avoids_all(&self) -> bool {
+        let now_ns = self.schedule.now_ns();
+        self.present()
+            .iter()
+            .all(|node| self.hardware.hosts[usize::from(*node)].avoided_ns > now_ns)
+    }
+
     /// Whether a client whose patience is over asks another node as well: always if this one has been silent, else for a few requests of
     /// a hundred.
     pub(super) fn may_hedge(&mut self, attempt: Attempt) -> bool {

@@ -165,7 +165,11 @@ impl World {
         self.watch.record.work = work.with(before, u64::saturating_sub);
         self.watch.record.looks.push(Look {
             at_us: (self.schedule.now_ns() - begins_at_ns) / 1_000,
-            copies: held.iter().map(|(copies, _)| *copies).min().unwrap_or(0),
+            copies: held
+                .iter()
+                .map(|(copies, _)| *copies)
+                .min()
+                .unwrap_or(self.plan.topology.replicas),
             behind: behind as f64 / held.len().max(1) as f64,
             hints,
             is_changing,
@@ -193,8 +197,11 @@ impl World {
     pub(super) fn end_watch(&mut self) {
         let Some(begins_at_ns) = self.begins_at_ns().filter(|_| !self.healed) else { return };
         let is_lost = |key: &u16| {
-            let latest = self.watch.before(*key, u64::MAX).next();
-            latest.is_some_and(|write| self.holders_of(*key, write).is_empty())
+            let oracle = &self.oracle[usize::from(*key)];
+            self.watch.before(*key, u64::MAX).any(|write| {
+                !oracle.write_is_in(write, oracle.reclaimed())
+                    && self.holders_of(*key, write).is_empty()
+            })
         };
         let keys = (0..self.plan.topology.keys).filter(|_| self.violation.is_none());
         self.watch.record.lost = keys.filter(is_lost).count() as u64;

@@ -62,7 +62,7 @@ pub(crate) struct RehearseArguments {
     /// The change, in the words of kv cluster
     #[arg(long, value_name = "WORDS")]
     change: String,
-    /// What goes wrong for five seconds meanwhile, in the words of a scenario's step; may be given several times, for a run each
+    /// What goes wrong for five seconds from just after its beginning, in the words of a scenario's step; may be given several times, for a run each
     #[arg(long, value_name = "WORDS", default_values = ["kill any", "cut any"])]
     fault: Vec<String>,
     /// The bucket whose n, r and w the simulated keys have
@@ -196,7 +196,7 @@ impl Likeness {
         file.insert("machines".to_owned(), times.collect::<Table>().into());
         file.extend(Value::try_from(&self.nodes).map(|nodes| ("node".to_owned(), nodes)));
         let mut steps = vec![toml! { at = "2s" do = change }];
-        steps.extend(fault.map(|fault| toml! { at = "2500ms" do = fault for = "5s" }));
+        steps.extend(fault.map(|fault| toml! { at = "2100ms" do = fault for = "5s" }));
         file.insert("step".to_owned(), steps.into());
         file.to_string()
     }
@@ -219,7 +219,7 @@ impl Likeness {
     /// What was taken from the cluster, and what was not.
     fn told(&self) -> Vec<String> {
         let mut told = vec![format!(
-            "The cluster has about {} with {} each, and serves {} a second. Simulated are {} and {} a second.",
+            "The cluster has about {}, whose records take {} each, and serves {} a second. The simulation has {} and {} a second.",
             units::plural(self.keys, "key"),
             units::bytes(self.record_bytes),
             units::plural(self.rate, "request"),
@@ -227,7 +227,7 @@ impl Likeness {
             units::plural(self.simulated_rate(), "request"),
         )];
         if !self.silent.is_empty() {
-            told.push(format!("Silent now, and simulated as running: {}.", self.silent.join(", ")));
+            told.push(format!("Silent now, and simulated as running: {}. The real change waits for every node that is neither back nor named lost.", self.silent.join(", ")));
         }
         if self.fragment_bytes > 0 {
             let bytes = units::bytes(self.fragment_bytes);
@@ -267,15 +267,24 @@ async fn measure(client: &Client) -> Figures {
     Figures::of(&each.fold(Interval::default(), |all, one| all.and(&one)))
 }
 
+fn is_change(words: &str) -> bool {
+    let verb = words.split_whitespace().next().unwrap_or_default();
+    ["join", "leave", "replace", "weight", "zone"].contains(&verb)
+}
+
 pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<ExitCode> {
     let (change, html) = (options.change.as_str(), options.html.as_deref());
-    if !["join", "leave", "replace", "weight", "zone"]
-        .iter()
-        .any(|verb| change.trim_start().starts_with(verb))
-    {
+    if !is_change(change) {
         return Err(Failure::usage(format!(
             "`{change}` is no change: join, leave, replace, weight or zone"
         )));
+    }
+    let is_repeated = |fault: &str| fault.split_whitespace().any(|word| word == "each");
+    if let Some(fault) = options.fault.iter().find(|fault| is_change(fault) || is_repeated(fault)) {
+        let failure = Failure::usage(format!(
+            "--fault `{fault}`: that is no single fault, such as `kill any`"
+        ));
+        return Err(failure.advise("--save FILE writes the scenario, which takes any steps."));
     }
     check_writable(html).and(check_writable(options.save.as_deref()))?;
     let client = connect(&options.connection, output).await?;
@@ -301,6 +310,9 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
     }
     let mut findings = likeness.told();
     findings.extend(summary(change, &answers));
+    findings.extend(
+        answers.iter().flat_map(|it| it.unmet.first()).map(|unmet| format!("But {unmet}.")),
+    );
     if likeness.keys > keys {
         let few =
             answer(&likeness.named(change, None, FEW_KEYS.min(keys))?, &seeds[..1], None, output)?;
@@ -314,7 +326,7 @@ fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
     let told = |answers: &[Answer]| {
         let figures = || answers.iter().map(|answer| &answer.figures);
         format!(
-            "takes {}, redundancy is at least {}, {} fail, and no write waits longer than {}",
+            "took {}, the fewest copies were {}, {} failed, and no write waited longer than {}",
             time(figures().filter_map(|it| it.changing_us).max().unwrap_or(0)),
             figures().map(|it| it.copies).min().unwrap_or(0),
             units::plural(
