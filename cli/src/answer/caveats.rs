@@ -25,7 +25,7 @@ pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<Stri
         Stage::Processes => (
             vec![
                 "All nodes, the relay between them and the clients shared this machine's processors and disk. On machines of their own expect fewer late answers.".to_owned(),
-                "Properties were judged by what clients and operators can see, and copies by a sample of the keys; those questions are among the bytes that nodes sent. The simulator sees every store.".to_owned(),
+                "Properties were judged by what clients and operators can see, and copies by a sample of the keys until that is complete; those questions are among the bytes that nodes sent. The simulator sees every store.".to_owned(),
             ],
             vec![
                 (has(|deed| matches!(deed, Deed::Kill | Deed::Wipe)), "A killed process closes its connections, and what it has not synced survives. A machine without power does neither."),

@@ -10,7 +10,7 @@ use kvorum_client::Client;
 use kvorum_protocol::message::{KeptCopy, LeafSum, StatusDone, Testimony};
 use kvorum_protocol::{BucketName, Clock};
 use kvorum_ring::NodeId;
-use kvorum_simulations::limits::{LOOK_EVERY_US, SETTLED_US};
+use kvorum_simulations::limits::{KEYS_WATCHED, LOOK_EVERY_US, SETTLED_US};
 use kvorum_simulations::scenario::{Look, Record, Work};
 use kvorum_simulations::violation::{Property, Violation};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -27,8 +27,8 @@ pub(super) const EVERY: Duration = Duration::from_micros(LOOK_EVERY_US);
 /// How long after the last fault the cluster has to be complete. It takes seconds; a delivery that failed rests for half a minute at most.
 pub(super) const COMPLETE_WITHIN: Duration = Duration::from_secs(90);
 
-/// Keys that a look examines. Each costs a message to every owner and fallback.
-const KEYS_WATCHED: usize = 32;
+/// Keys that are asked for at once, and all that a usual look examines. Each costs a message to every owner and fallback.
+const KEYS_SAMPLED: usize = 32;
 
 /// How long a node may take to answer a look.
 const PATIENCE: Duration = Duration::from_millis(150);
@@ -153,7 +153,7 @@ impl Watch {
     /// Waits until the new cluster has its keys, and forgets what it did until then.
     pub(super) async fn settle(&mut self) -> Outcome<()> {
         let end = Instant::now() + COMPLETE_WITHIN;
-        while self.look(LAST_PATIENCE).await.is_none_or(|look| !look.is_complete) {
+        while self.look(KEYS_SAMPLED, LAST_PATIENCE).await.is_none_or(|look| !look.is_complete) {
             if let Some(trouble) = self.trouble.as_ref().filter(|_| Instant::now() > end) {
                 return Err(Failure::unavailable(format!(
                     "the new cluster does not come to rest: {}",
@@ -200,7 +200,7 @@ impl Watch {
     pub(super) async fn compare_owners(&self) {
         let keys: Vec<u16> = (0..self.scene.scenario.workload.keys).collect();
         let end = Instant::now() + COMPLETE_WITHIN;
-        for keys in keys.chunks(KEYS_WATCHED).take_while(|_| !self.scene.is_broken()) {
+        for keys in keys.chunks(KEYS_SAMPLED).take_while(|_| !self.scene.is_broken()) {
             loop {
                 let hearings = self.hear(keys, LAST_PATIENCE).await;
                 let Some(at) = hearings.iter().position(|it| !it.is_unanimous()) else {
@@ -223,7 +223,12 @@ impl Watch {
 
     async fn take_look(&mut self, patience: Duration) {
         let next = self.scene.instant((self.scene.now_us() / LOOK_EVERY_US + 1) * LOOK_EVERY_US);
-        let look = self.look(patience).await;
+        let mut look = self.look(KEYS_SAMPLED, patience).await;
+        // The last few keys that wait for their repair are seldom in the sample.
+        let was_repairing = self.record.looks.last().is_some_and(|it| !it.is_complete);
+        if was_repairing && look.as_ref().is_some_and(|it| it.is_complete) {
+            look = self.look(KEYS_WATCHED, patience).await;
+        }
         self.record.looks.extend(look);
         if self.record.looks.len().is_multiple_of(2) {
             self.count_work(patience).await;
@@ -234,18 +239,19 @@ impl Watch {
     async fn hear(&self, keys: &[u16], patience: Duration) -> Vec<Hearing> {
         let running = self.those(|it| it == Standing::Running);
         let about = |key: &u16| (self.scene.bucket.clone(), *key);
-        together(
-            keys.iter()
-                .map(|key| Hearing::of(self.client.clone(), about(key), running.clone(), patience)),
-        )
-        .await
+        let hear = |key| Hearing::of(self.client.clone(), about(key), running.clone(), patience);
+        let mut hearings = Vec::new();
+        for keys in keys.chunks(KEYS_SAMPLED) {
+            hearings.extend(together(keys.iter().map(hear)).await);
+        }
+        hearings
     }
 
-    /// One look; none if it is spoilt, because a node went or came meanwhile, or no key could be heard of.
-    async fn look(&mut self, patience: Duration) -> Option<Look> {
+    /// One look at so many keys; none if it is spoilt, because a node went or came meanwhile, or no key could be heard of.
+    async fn look(&mut self, most: usize, patience: Duration) -> Option<Look> {
         let (at_us, running) = (self.scene.now_us(), self.those(|it| it == Standing::Running));
         let keys = self.scene.scenario.workload.keys;
-        let keys: Vec<u16> = (0..keys).step_by(usize::from(keys).div_ceil(KEYS_WATCHED)).collect();
+        let keys: Vec<u16> = (0..keys).step_by(usize::from(keys).div_ceil(most)).collect();
         let statuses = together(running.iter().map(|node| {
             let (client, node) = (self.client.clone(), *node);
             async move { timeout(patience, client.status_of(node)).await.ok()?.ok() }
