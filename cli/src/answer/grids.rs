@@ -113,7 +113,7 @@ pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Gri
         columns: vec!["", "simulated", "real", "factor", "agrees"],
         rows: COMPARED.iter().zip(agreements).map(row).chain(unjudged).collect(),
         is_of_words: false,
-        notes: what_agrees(),
+        notes: [what_agrees(), vec!["A factor with * is counted so.".to_owned()]].concat(),
     }
 }
 
@@ -123,7 +123,7 @@ fn what_agrees() -> Vec<String> {
             "Copies agree when they are equal, and times within a factor of {FACTOR}: both have the same timeouts, but reconnections, exchanges and retries come at random moments, and a real machine has pauses of its own."
         ),
         format!(
-            "* A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
+            "A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
             time(LEAST_GAP_US),
             time(LEAST_COMPLETE_US)
         ),
