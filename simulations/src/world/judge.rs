@@ -655,6 +655,7 @@ impl World {
         for (key, owners) in (0..).zip(&self.owners) {
             if owners.contains(&number) {
                 let others = owners.iter().filter(|other| **other != number);
+                let others = others.filter(|other| !self.removed.contains(&(**other, key)));
                 owed.extend(others.map(|other| Owed {
                     key,
                     other: *other,
