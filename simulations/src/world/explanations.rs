@@ -93,14 +93,19 @@ impl Explanations {
         self.reclaiming.insert((number, key));
     }
 
-    /// A node's store found a damaged record.
     /// Whether a `why` request has this number.
     pub(super) fn has_asked(&self, request_id: u64) -> bool {
         request_id < self.questions.len() as u64
     }
 
+    /// A node's store found a damaged record.
     pub(super) fn note_damage(&mut self, number: u16) {
         self.damaged.insert(number);
+    }
+
+    /// A node's store says that it lost records.
+    pub(super) fn note_refilling(&mut self, number: u16) {
+        self.refilling.insert(number);
     }
 }
 
@@ -122,7 +127,6 @@ impl World {
         let Some(number) = nodes.find(|number| self.nodes[usize::from(*number)].is_awake()) else {
             return;
         };
-        self.note_refilling();
         let asked_ns = self.schedule.now_ns();
         let request_id = self.explanations.questions.len() as u64;
         self.explanations.questions.push(Question { key, asked_ns });
@@ -132,14 +136,6 @@ impl World {
         self.log(Some(number), Some(key), || "is asked why".to_owned());
         let request = Request::Why(Why { bucket, key: name, options });
         self.feed(number, Input::Client { client: EXPLAINER, request_id, request });
-    }
-
-    fn note_refilling(&mut self) {
-        for (number, node) in (0..).zip(&self.nodes) {
-            if node.life.as_ref().is_some_and(|life| life.shard.is_refilling()) {
-                self.explanations.refilling.insert(number);
-            }
-        }
     }
 
     /// Notes a mint.
@@ -218,7 +214,6 @@ impl World {
         let Some(question) = self.explanations.questions.get(request_id as usize).copied() else {
             return;
         };
-        self.note_refilling();
         if let Response::Why(done) = response {
             let judgement = self.judge_explanation(question, done);
             self.report(judgement, Some(number), Some(question.key));

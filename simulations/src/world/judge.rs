@@ -591,6 +591,7 @@ impl World {
         match event {
             StoreEvent::Refilling { .. } => {
                 self.log(Some(number), None, || "its store is refilling".to_owned());
+                self.explanations.note_refilling(number);
                 let owed = self.owed_to(number);
                 self.losses.insert(number, owed);
             }
