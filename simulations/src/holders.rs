@@ -141,10 +141,15 @@ impl Holders {
         self.perhaps.entry((node, key)).or_default().union_with(versions);
     }
 
+    /// The versions of `key` that `node` may have found again after a death.
+    pub fn perhaps(&self, node: u16, key: u16) -> Bits {
+        self.perhaps.get(&(node, key)).cloned().unwrap_or_default()
+    }
+
     /// The versions of `key` that `node` ever held durably as an owner, or may have found again after a death.
     pub fn given(&self, node: u16, key: u16) -> Bits {
         let mut given = self.ever_on(node, key, Shelf::Owned);
-        self.perhaps.get(&(node, key)).inspect(|perhaps| given.union_with(perhaps));
+        given.union_with(&self.perhaps(node, key));
         given
     }
 

@@ -182,10 +182,13 @@ impl World {
             }
             Input::Peer {
                 from,
-                frame: PeerFrame { token, message: PeerMessage::Replicated { outcome, .. }, .. },
+                frame:
+                    PeerFrame { token, message: PeerMessage::Replicated { outcome, held_for }, .. },
             } => {
                 let of = (number, *token, self.number_of(*from));
                 match outcome {
+                    // A hint is no owner's record, though its holder may have become an owner.
+                    ReplicateOutcome::Durable if *held_for > 0 => {}
                     ReplicateOutcome::Durable => {
                         self.explanations.acks.entry(of).or_insert(now_ns);
                     }

@@ -146,7 +146,9 @@ impl World {
         let able = now
             .iter()
             .filter(|it| **it != victim && node(**it).store.is_some() && is_named(**it))
+            .filter(|it| !self.epochs.off.contains(it))
             .count();
+        let has_dead = now.iter().any(|it| self.epochs.off.contains(it));
         // The switch names the stores of its last survey, which a later wipe makes wrong.
         let is_whole =
             |number: &&u16| self.harm.wiped.is_none_or(|it| it != (**number, epoch.number));
@@ -155,7 +157,7 @@ impl World {
         let others =
             |next: &[u16]| next.iter().filter(|it| **it != victim).filter(is_whole).count();
         match blow {
-            Blow::Wipe => 2 * able >= now.len(),
+            Blow::Wipe => 2 * able >= now.len() + usize::from(has_dead),
             Blow::Loss => {
                 2 * able > now.len() && next.is_none_or(|next| 2 * others(&next) > next.len())
             }

@@ -387,6 +387,11 @@ impl World {
         let mut keys: Vec<u16> = (0..self.plan.topology.keys).collect();
         let is_large = self.plan.large.is_some();
         keys.retain(|key| is_large || !self.holders.now(number, *key).is_empty());
+        // Until its record was read, it may have kept whatever it had applied.
+        for key in keys.iter().filter(|_| !opened.report.created) {
+            let perhaps = self.holders.perhaps(number, *key);
+            self.recovered.entry((number, *key)).or_default().union_with(&perhaps);
+        }
         if opened.report.refilling || node.files.fault_is_pending() || keys.is_empty() {
             return;
         }
@@ -394,18 +399,25 @@ impl World {
         let mut copy = opened.clone();
         for key in keys {
             self.note_lapses(key);
-            let mut found: Option<Bits> = None;
+            let (mut found, mut is_read) = (Bits::new(), true);
             for space in [Space::Owned, Space::Hinted] {
                 let record = self.record_of(self.keys[usize::from(key)].clone()).in_space(space);
                 let place = (number, key, shelf_of(&record));
                 // Unreadable records are judged when they are read.
-                let Some(held) = read(&mut copy, now, record) else { continue };
+                let Some(held) = read(&mut copy, now, record) else {
+                    is_read = false;
+                    continue;
+                };
                 let held = held.map(|set| seen(&set)).unwrap_or_else(Seen::default);
                 self.report(self.judge_kept(place, &held), Some(number), Some(key));
                 let covered = self.oracle[usize::from(key)].covered(&held.clock);
-                found.get_or_insert_default().union_with(&covered);
+                found.union_with(&covered);
             }
-            self.recovered.extend(found.map(|found| ((number, key), found)));
+            let recovered = self.recovered.entry((number, key)).or_default();
+            match is_read {
+                true => *recovered = found,
+                false => recovered.union_with(&found),
+            }
         }
     }
 

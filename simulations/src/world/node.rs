@@ -570,7 +570,10 @@ impl World {
             Effect::Reply { client, request_id, response } => {
                 self.respond(number, client, request_id, response)
             }
-            Effect::Send { to, frame } => self.send(number, self.number_of(to), frame),
+            Effect::Send { to, frame } => {
+                self.note_forward(&frame);
+                self.send(number, self.number_of(to), frame);
+            }
             Effect::Judged { number: task, verdict } => self.hear_verdict(number, task, verdict),
             Effect::Store(request) => {
                 self.note_request(number, &request);

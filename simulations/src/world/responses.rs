@@ -61,6 +61,8 @@ pub(super) struct Arrival {
     held: Vec<Vec<(u16, Bits)>>,
     /// The coordinator's machines that began to read, by key and token.
     machines: Vec<(u16, u64)>,
+    /// The keys that it left to another node. What it read of them meanwhile was for something else.
+    forwarded: Vec<u16>,
 }
 
 /// What a response claims about one key.
@@ -146,8 +148,12 @@ impl World {
         if fallbacks > 0 {
             self.reached.mark(Rare::FallbackCounted);
         }
+        // A late retry may be answered when what replaced its write no longer names it.
+        let is_reclaimed = oracle.write_is_in(write, oracle.reclaimed());
         let judgement = if bad_context {
             p6_contexts::check_bad_context(false, false)
+        } else if is_reclaimed {
+            return;
         } else {
             let copies = self.holders.ever_copies(key, oracle, write, nodes);
             let claimed = usize::from(owners) + usize::from(fallbacks);
@@ -407,7 +413,8 @@ impl World {
         });
         let held = held.collect();
         let epoch = self.epoch_of(number).number;
-        let arrival = Arrival { attempt: attempt.number, epoch, held, machines: Vec::new() };
+        let (machines, forwarded) = Default::default();
+        let arrival = Arrival { attempt: attempt.number, epoch, held, machines, forwarded };
         self.running[attempt.slot as usize].arrivals.push(arrival);
         self.arriving = Some(attempt.slot);
     }
@@ -432,6 +439,18 @@ impl World {
             (self.running[slot as usize].arrivals.last_mut(), Self::number_of_key(&key.key))
         {
             arrival.machines.push((key, token.0));
+        }
+    }
+
+    /// Notes a key that a node forwards while it handles the request.
+    pub(super) fn note_forward(&mut self, frame: &PeerFrame) {
+        let (Some(slot), PeerMessage::Forward { request, .. }) = (self.arriving, &frame.message)
+        else {
+            return;
+        };
+        let key = request.key().and_then(|(_, key)| Self::number_of_key(key).ok());
+        if let Some(arrival) = self.running[slot as usize].arrivals.last_mut() {
+            arrival.forwarded.extend(key);
         }
     }
 
@@ -520,7 +539,8 @@ impl World {
         let key = running.operation.keys()[index];
         // A session may make a read strict.
         let strict = running.operation.strict || running.in_session;
-        let machines = self.arrival(attempt).map_or(&[][..], |arrival| &arrival.machines);
+        let arrival = self.arrival(attempt).filter(|arrival| !arrival.forwarded.contains(&key));
+        let machines = arrival.map_or(&[][..], |arrival| &arrival.machines);
         let Some((_, token)) = machines.iter().find(|(of, _)| *of == key) else { return Ok(()) };
         if self.is_begun_again(number, attempt) {
             let is_denied = !strict && !done.is_found() && done.complete;
