@@ -620,16 +620,21 @@ impl Put {
     }
 
     fn note_left_behind(&self, turn: &mut Turn<'_>) {
-        let hash = self.write.place.hash;
-        let dot = match &self.phase {
-            Phase::Replicating(Applied { dot, .. }) => *dot,
-            Phase::Applying { earlier: Some(found) } => dot_of(*found),
-            _ => {
-                let operation = self.write.operation;
-                return turn.note(hash, Happened::Unanswered { operation });
+        let (hash, operation) = (self.write.place.hash, self.write.operation);
+        let failures = self.copies.owners().failures();
+        let (dot, found) = match &self.phase {
+            Phase::Replicating(_) if failures.is_empty() => return,
+            Phase::Replicating(Applied { dot, set, .. }) => {
+                (*dot, shown::find_operation(set, self.write.rule, operation))
             }
+            Phase::Applying { earlier: Some(found) } => (dot_of(*found), Some(*found)),
+            _ => return turn.note(hash, Happened::Unanswered { operation }),
         };
-        for failure in self.copies.owners().failures() {
+        if found == Some(Found::Superseded { by: dot }) {
+            // The dot is that of a later write, which has its own story.
+            return;
+        }
+        for failure in failures {
             let (node, cause) = (failure.node, failure.cause);
             turn.note(hash, Happened::LeftBehind { node, cause, dot });
         }

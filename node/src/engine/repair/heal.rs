@@ -6,7 +6,8 @@
 //! same, as one more copy. An owner that cannot read its own record, or that lost its log, has answered. One that cannot be reached is
 //! asked again when it is back.
 //!
-//! A record that no owner holds stays damaged. Its writes were acknowledged here, perhaps by this owner alone, so it must not count as
+//! If no owner holds anything, the fallbacks are asked for hints, and then the owners again: what is handed over meanwhile is found there.
+//! A record that nobody holds stays damaged. Its writes were acknowledged here, perhaps by this owner alone, so it must not count as
 //! absent. That holds of a tombstone which the others have reclaimed, too. The next write of the key ends it; a delete finds nothing to delete.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,8 +56,8 @@ impl Engine {
 enum HealPhase {
     /// It waits for a step of background work.
     Waiting,
-    /// The other owners are being asked.
-    Asking { owners: Quorum, holdings: Holdings },
+    /// Other nodes are being asked.
+    Asking { asked: Asked, nodes: Quorum, holdings: Holdings },
     /// The merge of their records is being written.
     Writing {
         /// Every other owner has answered.
@@ -64,6 +65,14 @@ enum HealPhase {
         /// No owner has a record, this one included.
         is_absent: bool,
     },
+}
+
+/// Who is asked, in this order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    Owners,
+    Fallbacks,
+    OwnersAgain,
 }
 
 /// One attempt to heal a record.
@@ -83,36 +92,56 @@ impl HealRecord {
     }
 
     /// Asks the other owners, if the scheduler allows it.
-    fn ask(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let (me, key) = (turn.me, &self.key);
-        let mut owners = turn.view.owners(key.class, key.partition);
+    fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         // A former owner removes it. Healed, it might come back behind the handover.
-        if !owners.contains(&me) {
+        if !turn.view.owners(self.key.class, self.key.partition).contains(&turn.me) {
             return self.end(turn, HealOutcome::Hopeless);
         }
         if let Err(at_ns) = turn.begin_step(TaskKind::Healings, None) {
             turn.wake_at(at_ns);
             return Progress::Waiting;
         }
+        self.ask(turn, Asked::Owners, Holdings::default())
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, asked: Asked, holdings: Holdings) -> Progress {
+        let RecordKey { class, partition, .. } = self.key;
+        let (mut nodes, space) = match asked {
+            Asked::Fallbacks => (turn.view.fallbacks(class, partition), Space::Hinted),
+            _ => (turn.view.owners(class, partition), Space::Owned),
+        };
         let deadline_ms = limits::HEAL_DEADLINE_MS;
         turn.wake_at(turn.now.after_ms(deadline_ms.into()));
-        owners.retain(|node| *node != me);
-        let owners = Quorum::new(owners.len(), &owners, |node| turn.reaches(node));
-        for node in owners.awaited() {
-            let key = key.clone();
+        nodes.retain(|node| *node != turn.me);
+        let nodes = Quorum::new(nodes.len(), &nodes, |node| turn.reaches(node));
+        for node in nodes.awaited() {
+            let key = self.key.clone().in_space(space);
             turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
         }
-        self.phase = HealPhase::Asking { owners, holdings: Holdings::default() };
+        self.phase = HealPhase::Asking { asked, nodes, holdings };
         self.write(turn)
     }
 
-    /// Writes the merge once no owner is awaited any more.
+    /// Writes the merge once nobody is awaited any more.
     fn write(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let HealPhase::Asking { owners, holdings } = &self.phase else { return Progress::Waiting };
-        if !owners.is_settled() {
+        let HealPhase::Asking { asked, nodes, holdings } = &self.phase else {
+            return Progress::Waiting;
+        };
+        if !nodes.is_settled() {
             return Progress::Waiting;
         }
-        let is_complete = owners.is_complete();
+        let is_complete = nodes.is_complete();
+        let has_fallbacks = || !turn.view.fallbacks(self.key.class, self.key.partition).is_empty();
+        let next = match asked {
+            Asked::Owners if holdings.merged().is_none() && has_fallbacks() => {
+                Some(Asked::Fallbacks)
+            }
+            Asked::Fallbacks => Some(Asked::OwnersAgain),
+            _ => None,
+        };
+        if let Some(next) = next.filter(|_| is_complete) {
+            return self.ask(turn, next, holdings.clone());
+        }
         let write = match (holdings.merged().cloned(), is_complete) {
             (None, false) => return self.end(turn, HealOutcome::Unfinished),
             // The record is healed by what was written here since it was damaged, if anything was.
@@ -129,7 +158,7 @@ impl HealRecord {
 
 impl Machine for HealRecord {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.ask(turn)
+        self.begin(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -153,29 +182,29 @@ impl Machine for HealRecord {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        if let (HealPhase::Asking { owners, holdings }, PeerMessage::Fetched { outcome, .. }) =
+        if let (HealPhase::Asking { nodes, holdings, .. }, PeerMessage::Fetched { outcome, .. }) =
             (&mut self.phase, message)
-            && owners.awaits(from)
+            && nodes.awaits(from)
         {
             match holdings.take(from, outcome) {
-                Ok(()) => owners.count(from),
-                Err(cause) => owners.fail(from, cause),
+                Ok(()) => nodes.count(from),
+                Err(cause) => nodes.fail(from, cause),
             }
         }
         self.write(turn)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        if let HealPhase::Asking { owners, .. } = &mut self.phase {
-            owners.fail(node, OwnerCause::Unreachable);
+        if let HealPhase::Asking { nodes, .. } = &mut self.phase {
+            nodes.fail(node, OwnerCause::Unreachable);
         }
         self.write(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match &mut self.phase {
-            HealPhase::Waiting => return self.ask(turn),
-            HealPhase::Asking { owners, .. } => owners.expire(),
+            HealPhase::Waiting => return self.begin(turn),
+            HealPhase::Asking { nodes, .. } => nodes.expire(),
             HealPhase::Writing { .. } => {}
         }
         self.write(turn)
@@ -187,9 +216,9 @@ impl Machine for HealRecord {
 pub(crate) enum HealOutcome {
     /// The merge of all other owners is durable here.
     Healed,
-    /// Another attempt would change nothing: no owner has a record, or this node is no owner any more.
+    /// Another attempt would change nothing: nobody has a record, or this node is no owner any more.
     Hopeless,
-    /// An owner did not answer, or the store refused the write.
+    /// A node did not answer, or the store refused the write.
     Unfinished,
 }
 
