@@ -18,6 +18,7 @@ use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
 use crate::error::{ErrorKind, OperationError};
+use crate::limits;
 use crate::nodes::Insistence;
 use crate::transport::Purpose;
 
@@ -362,35 +363,41 @@ impl Client {
         self.shared.call(call, accept).await
     }
 
-    /// Asks this node, once.
+    /// Asks this node something that may be asked twice. It is asked again only when the connection ends first: any other request may give
+    /// that up while the node is busy.
     async fn ask_node<T>(
         &self,
         node: NodeId,
         request: Request,
         accept: fn(Response) -> Option<T>,
     ) -> Result<T, OperationError> {
-        let mut attempts = Attempts::new(false, 1);
+        let mut attempts = Attempts::new(false, limits::ATTEMPTS_AT_ONE_NODE);
         let Some(known) = self.topology().node(node).cloned() else {
             return Err(failed(attempts, ErrorKind::NoNode(Vec::new())));
         };
         let begun = Instant::now();
-        let connection =
-            match self.shared.reach(&known, Purpose::Requests, Insistence::ThisNode).await {
+        let left = || self.shared.deadline.saturating_sub(begun.elapsed());
+        loop {
+            let reaching = self.shared.reach(&known, Purpose::Requests, Insistence::ThisNode);
+            let connection = match reaching.await {
                 Ok(connection) => connection,
                 Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),
             };
-        attempts.begin(node);
-        let patience = self.shared.deadline.saturating_sub(begun.elapsed());
-        let outcome = match connection.ask(&request, patience).await {
-            Ok(Response::Error { error }) => Outcome::Answered(node, error),
-            Ok(response) => match accept(response) {
-                Some(answer) => return Ok(answer),
-                None => Outcome::Unexpected(node),
-            },
-            Err(no_answer) => Outcome::Silent(node, no_answer),
-        };
-        attempts.failed(outcome);
-        Err(failed(attempts, ErrorKind::NoAnswer))
+            attempts.begin(node);
+            let outcome = match connection.ask(&request, left()).await {
+                Ok(Response::Error { error }) => Outcome::Answered(node, error),
+                Ok(response) => match accept(response) {
+                    Some(answer) => return Ok(answer),
+                    None => Outcome::Unexpected(node),
+                },
+                Err(no_answer) => Outcome::Silent(node, no_answer),
+            };
+            let is_cut_off = matches!(outcome, Outcome::Silent(..)) && !connection.is_open();
+            attempts.failed(outcome);
+            if !is_cut_off || attempts.made() >= limits::ATTEMPTS_AT_ONE_NODE || left().is_zero() {
+                return Err(failed(attempts, ErrorKind::NoAnswer));
+            }
+        }
     }
 }
 

@@ -64,6 +64,9 @@ pub const BACKOFF_LONGEST: Duration = Duration::from_millis(1_000);
 /// Attempts of one request. The deadline alone is no bound: a node that refuses within microseconds would get ten thousand attempts.
 pub const ATTEMPTS: u32 = 16;
 
+/// Attempts of a question that only one node can answer, while its connections end before the answer. They follow each other without a pause.
+pub const ATTEMPTS_AT_ONE_NODE: u32 = 3;
+
 /// After so many refusals because of a full disk a write is given up: as many as a key usually has owners. A node refuses only when it found
 /// no other owner with room, but nodes of older versions look at their own disk alone.
 pub const FULL_NODES: u32 = 3;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum_client::bucket::Bucket;
-use kvorum_protocol::message::{Request, RequestError};
+use kvorum_protocol::message::{ErrorClass, Request, RequestError};
 use scripted::{Cluster, Node, Reaction};
 use tokio::task::JoinSet;
 
@@ -168,4 +168,22 @@ async fn a_refusal_is_no_silence() {
     let (put, ()) = tokio::join!(put, others);
     put.expect("the second attempt");
     assert_eq!(node.connections(), 1);
+}
+
+#[tokio::test]
+async fn a_question_to_one_node_outlives_the_connection_that_another_request_gives_up() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client().await;
+    let bucket = client.bucket("default").expect("a name");
+    let node = &cluster.preference(&client, "k")[0];
+    // The third reaction shows that the question has come again.
+    node.script([Reaction::Hang, Reaction::Hang, Reaction::Fail(RequestError::NoSuchBucket)]);
+    let (told, got) = tokio::join!(client.status_of(node.id), bucket.get("k").send());
+    assert_ne!(got.expect("another node answers").node, node.id);
+    let error = told.expect_err("as scripted");
+    assert_eq!((error.class(), error.attempts), (ErrorClass::NotFound, 2), "{error:?}");
+
+    node.script(std::iter::repeat_n(Reaction::Hangup, 10));
+    let error = client.status_of(node.id).await.expect_err("it never answers");
+    assert_eq!(error.attempts, 3, "{error:?}");
 }
