@@ -7,9 +7,10 @@
 //! when the write is acknowledged. With `KVORUM_WHOLE_SCOPE` set it does so after all of them, which takes minutes.
 //!
 //! Judged are: one epoch for each number; no strict read misses an acknowledged write; the change ends; then the owners hold the last write,
-//! and nobody else holds anything.
+//! and nobody else holds anything. One copy may stay: that of a wiped node which began a write by the founders' layout, and then learned
+//! that it is gone. The owners must have that write all the same, if it was acknowledged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kvorum_node::engine::EngineOptions;
@@ -79,6 +80,10 @@ struct Course {
     reads: Vec<u64>,
     /// What a strict read has to show.
     acknowledged: &'static str,
+    /// The node that began the write by the founders' layout, although it had been told of the switch before it was wiped.
+    forgetful: Option<usize>,
+    /// The nodes that have known of the switch.
+    switched: BTreeSet<usize>,
 }
 
 impl Course {
@@ -100,8 +105,9 @@ impl Course {
         let step = cluster.moving(0, &[0, 1, 3]);
         let order = cluster.order_request(step);
         cluster.ask(0, order);
-        let (chosen, reads) = Default::default();
-        Course { cluster, key, delay: None, chosen, write: None, reads, acknowledged: "old" }
+        let (delay, chosen, write, reads, forgetful, switched) = Default::default();
+        let acknowledged = "old";
+        Course { cluster, key, delay, chosen, write, reads, acknowledged, forgetful, switched }
     }
 
     fn strike(&mut self, fault: Fault) {
@@ -133,6 +139,8 @@ impl Course {
         put.options.strict = true;
         // Reads that began before may show either.
         self.reads.clear();
+        let has_forgotten = self.switched.contains(&node) && self.cluster.epoch(node).since <= 1;
+        self.forgetful = has_forgotten.then_some(node);
         self.write = Some(self.cluster.ask(node, Request::Put(put)));
     }
 
@@ -176,8 +184,9 @@ impl Course {
     }
 
     fn judge(&mut self) -> Result<(), String> {
-        for node in &self.cluster.nodes {
+        for (index, node) in self.cluster.nodes.iter().enumerate() {
             let epoch = node.engine.epoch();
+            self.switched.extend((epoch.since > 1).then_some(index));
             let first = self.chosen.entry(epoch.number).or_insert_with(|| epoch.clone());
             if !Arc::ptr_eq(first, epoch) && first != epoch {
                 return Err(format!("P10: two epochs under number {}", epoch.number));
@@ -248,7 +257,8 @@ impl Course {
         let mut owners = self.cluster.owners_at(0, &self.key);
         owners.retain(|node| !gone.contains(&self.cluster.nodes[*node].id));
         let holders = self.cluster.holders(&self.key);
-        if !holders.iter().all(|node| owners.contains(node)) {
+        let excused = self.forgetful.filter(|node| gone.contains(&self.cluster.nodes[*node].id));
+        if !holders.iter().all(|node| owners.contains(node) || excused == Some(*node)) {
             return Err(format!("P10: {holders:?} hold what {owners:?} own"));
         }
         let shown = values(&self.cluster.strict_get(0, &self.key));
