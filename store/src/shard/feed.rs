@@ -480,7 +480,14 @@ impl Shard {
     pub(super) fn segments_to_free(&self) -> BTreeSet<SegmentId> {
         let synced = self.commits.synced;
         let fed = if self.unindexed.is_empty() { synced } else { self.feed.markers_fed_through };
-        self.segments.freeable(synced, fed, self.compaction_trusts_index())
+        let mut gone = self.segments.freeable(synced, fed, self.compaction_trusts_index());
+        if !gone.is_empty() {
+            // A marker that is moved keeps its sequence, so it may wait again although it was fed.
+            for place in self.backlog_places() {
+                gone.remove(&place.segment);
+            }
+        }
+        gone
     }
 
     /// The places of all synced versions that the index does not name.
