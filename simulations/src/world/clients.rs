@@ -146,6 +146,8 @@ pub(super) struct Running {
     pub(super) arrivals: Vec<Arrival>,
     /// For a listing: the versions of each key that all its owners held when it was requested.
     pub(super) held: Vec<Bits>,
+    /// The number of the newest epoch that a node acted by then.
+    pub(super) asked_in: u64,
 }
 
 /// What a write replaces, for the request and for the oracle.
@@ -230,6 +232,7 @@ impl World {
         self.running.push(Running {
             node,
             held,
+            asked_in: self.view.epoch.number,
             operation,
             replaces: choice.replaces,
             attempt: 0,

@@ -75,7 +75,7 @@ impl World {
         }
         let version = set.versions().iter().find(|(live, _)| shadow(*live) == dot);
         let found = version.and_then(|(_, version)| version.expires_at_ms);
-        let latest_ms = self.latest_ms.max(self.wall_clocks().1);
+        let latest_ms = self.latest_time_ms();
         let Some(row) = self.history.row(write) else { return Ok(()) };
         let is_right = match (row.expires_at_ms, row.ttl_ms, found) {
             (asked, None, found) => asked == found,
@@ -130,7 +130,7 @@ impl World {
         key: u16,
         mut seen: Seen,
     ) -> Result<Seen, Violation> {
-        let latest_ms = self.latest_ms.max(self.wall_clocks().1) + self.clock_slack_ms();
+        let latest_ms = self.latest_time_ms() + self.clock_slack_ms();
         let oracle = &self.oracle[usize::from(key)];
         let known = oracle.known(&seen);
         let covered = oracle.covered(&seen.clock);
@@ -178,6 +178,13 @@ impl World {
     /// trip.
     const fn clock_slack_ms(&self) -> u64 {
         if self.plan.ask_clock_every_ms > 0 { limits::CLOCK_SKEW_MS } else { 0 }
+    }
+
+    /// The latest time that a node may have gone by. What it knows of a clock that has jumped back runs on until it asks again.
+    pub(super) fn latest_time_ms(&self) -> u64 {
+        let since_jump_ms = (self.schedule.now_ns() - self.jumped_ns) / 1_000_000;
+        let run_on_ms = if self.plan.ask_clock_every_ms > 0 { since_jump_ms } else { 0 };
+        (self.latest_ms + run_on_ms).max(self.wall_clocks().1)
     }
 
     /// Whether a clock has jumped since then, or a node may still use readings from before a jump.

@@ -115,7 +115,7 @@ impl World {
 
     fn jump_clock(&mut self, node: u16, by_ms: i64) {
         (0..self.plan.topology.keys).for_each(|key| self.note_lapses(key));
-        self.latest_ms = self.latest_ms.max(self.wall_clocks().1);
+        self.latest_ms = self.latest_time_ms();
         self.jumped_ns = self.schedule.now_ns();
         self.nodes[usize::from(node)].clock.offset_ms += by_ms;
         self.note_clock(node);
@@ -341,6 +341,7 @@ impl World {
         if flipped {
             self.holders.rot(number, key);
             self.excuse_lost(number);
+            self.excuse_rotted(number, key);
             self.has_rotted = true;
             self.reached.mark(Rare::Rotted);
             self.log(Some(number), Some(key), || format!("rots at {place:?}"));

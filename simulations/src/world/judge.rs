@@ -605,6 +605,10 @@ impl World {
                 self.log(Some(number), None, || "its store is refilling".to_owned());
                 self.explanations.note_refilling(number);
                 let owed = self.owed_to(number);
+                // Where the simulator has removed a tombstone here but not at every owner, the refill rightly brings it back.
+                for owed in owed.iter().filter(|owed| owed.held.iter().next().is_some()) {
+                    self.removed.remove(&(number, owed.key));
+                }
                 self.losses.insert(number, owed);
             }
             StoreEvent::Refilled { is_over: true, .. } => {
@@ -678,6 +682,13 @@ impl World {
             }
         }
         owed
+    }
+
+    /// A record rots that a refill under way may have brought already. Healing has to bring it again, not the refill.
+    pub(super) fn excuse_rotted(&mut self, number: u16, key: u16) {
+        if let Some(owed) = self.losses.get_mut(&number) {
+            owed.retain(|owed| owed.key != key);
+        }
     }
 
     /// A node lost durable versions: refills of other nodes need not contain them any more.

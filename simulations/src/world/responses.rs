@@ -822,6 +822,13 @@ impl World {
                 .zip(self.held_by_most())
                 .for_each(|(held, now)| held.intersect_with(&now));
         }
+        // A node that has become an owner since may answer alone, and need not have what was never acknowledged.
+        let has_new_owner = |key: usize| {
+            let mut rows =
+                self.epochs_since(running.asked_in).map(|it| self.row(&it.layout, key as u16).0);
+            let first = rows.next().unwrap_or_default();
+            rows.flatten().any(|owner| !first.contains(&owner))
+        };
         // The page accounts for the keys of its prefixes, and of the one that it begins behind.
         let is_rolled_up = |key: &[u8]| {
             let end = key.iter().position(|byte| rolls_up && *byte == b'1');
@@ -831,6 +838,7 @@ impl World {
         let held = held.iter().enumerate();
         let certain: Vec<&[u8]> = held
             .filter(|(key, held)| is_covered(*key) && self.is_certain(*key, held))
+            .filter(|(key, _)| quorum || !has_new_owner(*key))
             .map(|(key, _)| self.keys[key].as_bytes())
             .filter(|key| !is_rolled_up(key))
             .collect();

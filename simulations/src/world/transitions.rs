@@ -144,11 +144,12 @@ impl World {
         let blamed: Vec<u16> = causes.iter().map(|cause| self.number_of(cause.node)).collect();
         let key = row.key;
         let judgements = self.epochs_since(began_in).map(|epoch| match epoch.former() {
-            Some(_) => p11_transitions::check_refused(
-                write,
-                &self.rows_in(epoch, key, row.quorum)[0],
-                &blamed,
-            ),
+            Some(_) => {
+                let mut serving = self.rows_in(epoch, key, row.quorum).swap_remove(0);
+                // An owner that is gone can neither serve nor be blamed.
+                serving.owners = self.left_of(epoch, &epoch.layout, key);
+                p11_transitions::check_refused(write, &serving, &blamed)
+            }
             None => Ok(()),
         });
         let judgement = judgements.reduce(Result::or).unwrap_or(Ok(()));
