@@ -146,8 +146,8 @@ impl World {
         let judgements = self.epochs_since(began_in).map(|epoch| match epoch.former() {
             Some(_) => {
                 let mut serving = self.rows_in(epoch, key, row.quorum).swap_remove(0);
-                // An owner that is gone can neither serve nor be blamed.
-                serving.owners = self.left_of(epoch, &epoch.layout, key);
+                // An owner that is gone cannot serve, whether it is blamed or not.
+                serving.owners.retain(|node| blamed.contains(node) || !self.is_gone(epoch, *node));
                 p11_transitions::check_refused(write, &serving, &blamed)
             }
             None => Ok(()),
