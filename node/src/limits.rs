@@ -329,8 +329,27 @@ pub const RECORDS_TO_PRUNE: usize = 1_000;
 /// How long a fragment stays that nobody goes on writing, in milliseconds: longer than a slow client takes for a piece.
 pub const UNSEALED_MS: u64 = 10 * 60 * 1_000;
 
-/// The same on a node that leaves, which waits for it. A client that is slower sends its part again, to other nodes.
-pub const LEAVING_UNSEALED_MS: u64 = 15_000;
+/// The same on a node that leaves, which waits for it, and after a request for the part has failed. A client that is slower sends its part
+/// again.
+pub const UNSEALED_SHORT_MS: u64 = 15_000;
+
+/// Parts that were given up, and whose late pieces are refused. Beyond so many, such a piece begins a file that expires.
+pub const GIVEN_UP_PARTS: usize = 1_024;
+
+/// How soon a node that has started asks its peers again whether it lacks fragments, in milliseconds. The pause grows with time.
+pub const STARTUP_ASK_MS: u64 = 50;
+
+/// How long it waits for members to connect before it takes them for down, in milliseconds.
+pub const STARTUP_CONNECT_MS: u64 = 5_000;
+
+/// How long its readiness waits for checks that find nothing, if it has started with fragments, in milliseconds: thousands of values.
+pub const STARTUP_SAMPLE_MS: u64 = 30_000;
+
+/// Lost values that a node remembers although it holds no fragment of them. Each takes the memory of its key.
+pub const LOST_KEYS: u64 = 10_000;
+
+/// Values in a page of those that are below full redundancy or lost. Each takes a read from the disk.
+pub const AT_RISK_PAGE: usize = 128;
 
 /// How long a node may take to write a piece, or to seal or check a fragment, that is handed over to it, in milliseconds. It may be resting for
 /// small requests.

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kvorum_node::bulk::Policy;
+use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, Layout, NodeId, PartitionId};
 use serde::Serialize;
 
@@ -94,14 +96,22 @@ impl Shares {
         shares
     }
 
-    /// Owners and fallbacks share the fragments of a partition evenly. One or two nodes hold four of six each, enough to read them alone.
+    /// Owners and fallbacks share the fragments of a partition evenly, or zone by zone. One or two nodes hold four of six each, enough to read
+    /// them alone.
     fn of_fragments(before: &Layout, after: &Layout) -> Shares {
         let mut shares = Shares::default();
+        let [old, new] = [before, after].map(|it| Policy::new(it, |_| false, DEFAULT_REPLICAS));
         shares.add(before, after, |layout, partition| {
             let row = layout.preference(ClassId(0), partition);
-            let nodes: Vec<NodeId> = row.iter().flat_map(|row| row.nodes()).collect();
+            let mut nodes: Vec<NodeId> = row.iter().flat_map(|row| row.nodes()).collect();
+            let policy = if std::ptr::eq(layout, before) { &old } else { &new };
+            if policy.full.zone {
+                nodes = policy.holders(6, &nodes);
+            }
             let part = if nodes.len() <= 2 { 4.0 / 6.0 } else { 1.0 / nodes.len() as f64 };
-            nodes.iter().map(|node| (*node, part)).collect()
+            let mut row = Row::new();
+            nodes.iter().for_each(|node| *row.entry(*node).or_default() += part);
+            row
         });
         shares
     }

@@ -1,20 +1,18 @@
 //! What it means to give nodes up for lost: whether the others can agree on it, and which data may be gone with them.
 //!
 //! A write is acknowledged by w owners, so it can be gone where w owners or more are lost. In practice the other owners have it within
-//! milliseconds, unless they were down. A part of a large value is gone when more than two of its six fragments are.
+//! milliseconds, unless they were down. A large value may be gone when more is lost than it tolerates.
 
 use std::collections::BTreeSet;
 
+use kvorum_node::bulk::Policy;
 use kvorum_protocol::BucketName;
 use kvorum_protocol::message::BucketSettings;
-use kvorum_ring::{ClassId, Layout, NodeId, Preference};
+use kvorum_ring::limits::DEFAULT_REPLICAS;
+use kvorum_ring::{ClassId, Layout, Member, NodeId, Preference};
 
 use crate::change::refusal::Refusal;
 use crate::change::survey::Survey;
-
-/// The fragments of a part, and how many of them may be missing.
-const FRAGMENTS: usize = 6;
-const SPARE_FRAGMENTS: usize = 2;
 
 /// The loss of some nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +67,16 @@ impl Loss {
         let buckets = buckets
             .filter_map(|(name, settings)| missing(layout, name, settings, is_gone, is_lost))
             .collect();
-        let unreadable = rows(layout, ClassId(0)).filter(|row| lacks_too_much(row, is_lost));
+        let is_starting =
+            |node| survey.loads.get(&node).and_then(|it| it.large).is_some_and(|it| it.is_starting);
+        let is_empty = |node| is_lost(node) || is_starting(node) && !nodes.is_empty();
+        let tolerance = Policy::new(layout, |_| false, DEFAULT_REPLICAS).full;
+        let unreadable = rows(layout, ClassId(0)).filter(|row| {
+            let lost: Vec<&Member> =
+                row.nodes().filter(|it| is_empty(*it)).filter_map(|it| layout.member(it)).collect();
+            lost.len() > tolerance.nodes
+                && !(tolerance.zone && lost.iter().all(|it| it.zone == lost[0].zone))
+        });
         let large_value_partitions = if survey.has_large_values() { unreadable.count() } else { 0 };
         Ok(Loss { nodes, buckets, large_value_partitions })
     }
@@ -120,15 +127,6 @@ fn missing(
         }
     }
     (missing.in_doubt + missing.gone > 0).then_some(missing)
-}
-
-/// Whether the lost nodes may have held too many fragments of a part. Two nodes mirror it.
-fn lacks_too_much(row: &Preference<'_>, is_lost: impl Fn(NodeId) -> bool) -> bool {
-    let (width, lost) = (row.nodes().count(), row.nodes().filter(|node| is_lost(*node)).count());
-    match width {
-        ..=2 => lost == width,
-        _ => lost * (FRAGMENTS / width) + lost.min(FRAGMENTS % width) > SPARE_FRAGMENTS,
-    }
 }
 
 #[cfg(test)]

@@ -200,7 +200,7 @@ fn invited(member: &ClusterMember) -> Member {
     Member { id: member.id, zone, weight: Weight::new(member.weight).unwrap_or_default() }
 }
 
-/// Everybody whom the change would wait for is there, and nobody leaves while large values have less than all their fragments.
+/// Everybody whom the change would wait for is there, and nobody leaves while large values may be below full redundancy.
 fn check_nodes(
     survey: &Survey,
     target: &Layout,
@@ -223,11 +223,15 @@ fn check_nodes(
         return Ok(());
     }
     those(&is_leaving, |names| Refusal::StillLeaving { names })?;
-    let has_work =
-        |member: &ClusterMember| match member.duty.as_ref().and_then(|duty| duty.fragments) {
-            Some(fragments) => fragments.to_move > 0,
-            None => survey.loads.get(&member.id).is_some_and(|load| load.fragments > 0),
-        };
+    let has_work = |member: &ClusterMember| {
+        let load = survey.loads.get(&member.id).copied().unwrap_or_default();
+        match (load.large, member.duty.as_ref().and_then(|duty| duty.fragments)) {
+            (Some(large), _) => !large.is_safe() && survey.has_large_values(),
+            // An older release counts fragments that are merely out of place, too.
+            (None, Some(fragments)) => fragments.to_move > 0,
+            (None, None) => load.fragments > 0,
+        }
+    };
     those(&has_work, |names| Refusal::FragmentsLack { names })
 }
 
@@ -318,7 +322,9 @@ fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use kvorum_protocol::message::{BucketSettings, ChangePhase, FragmentsLeft, MemberState};
+    use kvorum_protocol::message::{
+        BucketSettings, ChangePhase, FragmentsLeft, LargeValueStatus, MemberState,
+    };
     use kvorum_ring::{ClassId, Layout, NodeId};
 
     use super::{Plan, Wishes, id_of, plan};
@@ -471,6 +477,12 @@ mod tests {
             refused(&survey, &leave(&["n1"])),
             Refusal::FragmentsLack { names: names(&["n2"]) }
         );
+        let load = survey.loads.get_mut(&NodeId(2)).expect("a load");
+        (load.fragments, load.large) = (9, Some(LargeValueStatus::default()));
+        planned(&survey, &leave(&["n1"]));
+        let load = survey.loads.get_mut(&NodeId(2)).expect("a load");
+        load.large = Some(LargeValueStatus { unchecked: 1, ..LargeValueStatus::default() });
+        assert!(matches!(refused(&survey, &leave(&["n1"])), Refusal::FragmentsLack { .. }));
         member(&mut survey, 6).state = MemberState::Leaving;
         assert_eq!(
             refused(&survey, &leave(&["n1"])),

@@ -182,7 +182,7 @@ impl Progress {
         let what = match self.cluster.phase {
             _ if self.phase() == "at_rest" => return None,
             ChangePhase::Resting => {
-                "fragments of large values are being moved or mended".to_owned()
+                "fragments of large values are being checked, moved or reconstructed".to_owned()
             }
             _ => format!("a change is under way, {}", self.headline()),
         };

@@ -34,7 +34,7 @@ pub(crate) enum Refusal {
     OldRelease { names: Vec<String> },
     #[error("{} is still leaving, and holds fragments of large values", names.join(", "))]
     StillLeaving { names: Vec<String> },
-    #[error("no node can leave while fragments of large values are moved or mended, as on {}", names.join(", "))]
+    #[error("no node can leave while large values are unchecked or below full redundancy, as reported by {}", names.join(", "))]
     FragmentsLack { names: Vec<String> },
     #[error("{name} has no room: it would get {}, and has {} free", units::bytes(*needed_bytes), units::bytes(*free_bytes))]
     NoRoom { name: String, needed_bytes: u64, free_bytes: u64 },

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError};
-use kvorum_protocol::message::{BucketSettings, ClusterMember, DiskRoom, MemberState, NodeStatus};
+use kvorum_protocol::message::{
+    BucketSettings, ClusterMember, DiskRoom, LargeValueStatus, MemberState, StatusDone,
+};
 use kvorum_protocol::{BucketName, RequestError};
 use kvorum_ring::NodeId;
 use tokio::time::{sleep, timeout};
@@ -43,10 +45,13 @@ pub(crate) struct Load {
     pub(crate) free_bytes: Option<u64>,
     /// It has lost records and does not have them back yet.
     pub(crate) is_refilling: bool,
+    /// `None` from a release that does not report them.
+    pub(crate) large: Option<LargeValueStatus>,
 }
 
 impl Load {
-    fn of(status: &NodeStatus, metrics: Option<&Metrics>) -> Load {
+    fn of(done: &StatusDone, metrics: Option<&Metrics>) -> Load {
+        let status = &done.node;
         let figure =
             |name| metrics.and_then(|metrics| metrics.sum(name, &[])).unwrap_or(0.0) as u64;
         Load {
@@ -60,6 +65,7 @@ impl Load {
                 DiskRoom::Unknown(_) => None,
             },
             is_refilling: status.refilling,
+            large: done.large,
         }
     }
 }
@@ -78,8 +84,8 @@ impl Survey {
         }));
         let (statuses, moment) =
             tokio::join!(statuses, Moment::ask_present(client, None, PATIENCE));
-        let nodes = statuses.iter().flatten().map(|status| &status.node);
-        let loads = nodes.map(|status| (status.node, Load::of(status, moment.of(status.node))));
+        let statuses = statuses.iter().flatten();
+        let loads = statuses.map(|it| (it.node.node, Load::of(it, moment.of(it.node.node))));
         Ok(Survey { loads: loads.collect(), buckets: client.topology().buckets.clone(), cluster })
     }
 

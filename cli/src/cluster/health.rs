@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
-use kvorum_protocol::message::{DiskRoom, NodeStatus, PeerStatus, StatusDone};
+use kvorum_protocol::message::{DiskRoom, LargeValueStatus, NodeStatus, PeerStatus, StatusDone};
 use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::change::progress::Progress;
 use crate::change::survey::{is_gone, members_if_told};
+use crate::cluster::large_values::Totals;
 use crate::exit_code::ExitCode;
 use crate::output::units;
 
@@ -215,6 +216,8 @@ impl Health {
             names
         };
         let behind = behind(&answers);
+        let has_fragments =
+            answers.values().flatten().filter_map(|it| it.large).any(|it| it.fragments > 0);
         let told = answers.keys().map(|node| {
             if is_gone(node) {
                 return (*node, (Vec::new(), vec![Trouble::Lost]));
@@ -223,7 +226,12 @@ impl Health {
             let (reached_by, doubted_by) = (names(reached_by), names(doubted_by));
             let behind = names(behind.get(node).cloned().unwrap_or_default());
             let held = held_for(*node, &answers);
-            let troubles = Trouble::of(&answers[node], (&reached_by, &doubted_by), (&behind, held));
+            let mut troubles =
+                Trouble::of(&answers[node], (&reached_by, &doubted_by), (&behind, held));
+            let large = answers[node].as_ref().ok().and_then(|status| status.large);
+            troubles.extend(
+                large.into_iter().flat_map(|it| Trouble::of_large_values(it, has_fragments)),
+            );
             (*node, (doubted_by, troubles))
         });
         let mut told: BTreeMap<NodeId, (Vec<String>, Vec<Trouble>)> = told.collect();
@@ -237,6 +245,12 @@ impl Health {
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let progress = cluster.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
         Health { nodes, partitions, progress }
+    }
+
+    /// The large values of the nodes that answer.
+    pub(crate) fn large_values(&self) -> Totals {
+        let nodes = self.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.large);
+        Totals::of(&nodes.collect::<Vec<_>>())
     }
 
     /// The exit code of `kv status`. A node in trouble degrades the cluster even if every partition has all its owners.
@@ -367,6 +381,23 @@ pub(crate) enum Trouble {
         /// How many.
         keys: u64,
     },
+    /// It has started, and may lack fragments of large values.
+    MayLackFragments,
+    /// It has yet to check the redundancy of large values.
+    CheckingValues {
+        /// How many.
+        values: u64,
+    },
+    /// It knows of large values that are below full redundancy.
+    ValuesAtRisk {
+        /// How many.
+        values: u64,
+    },
+    /// It knows of large values that are lost.
+    ValuesLost {
+        /// How many.
+        values: u64,
+    },
     /// Its disk has no room for writes.
     DiskFull {
         /// What is left.
@@ -433,6 +464,18 @@ impl Trouble {
             .collect()
     }
 
+    /// A node that has started lacks nothing if no node `has_fragments`.
+    fn of_large_values(large: LargeValueStatus, has_fragments: bool) -> Vec<Trouble> {
+        let some = |values: u64| Some(values).filter(|values| *values > 0);
+        let troubles = [
+            (large.is_starting && has_fragments).then_some(Trouble::MayLackFragments),
+            some(large.unchecked).map(|values| Trouble::CheckingValues { values }),
+            some(large.at_risk.known).map(|values| Trouble::ValuesAtRisk { values }),
+            some(large.lost.known).map(|values| Trouble::ValuesLost { values }),
+        ];
+        troubles.into_iter().flatten().collect()
+    }
+
     fn of_memory(figures: &NodeStatus) -> Option<Trouble> {
         let (bytes, limit) = (figures.index_bytes, figures.index_limit_bytes);
         let is_low = u128::from(bytes) * 100 >= u128::from(limit) * MEMORY_LOW_PERCENT;
@@ -457,6 +500,10 @@ impl Trouble {
             Trouble::Refilling => "refilling",
             Trouble::CatchingUp { .. } => "catching_up",
             Trouble::NotHandedOver { .. } => "not_handed_over",
+            Trouble::MayLackFragments => "may_lack_fragments",
+            Trouble::CheckingValues { .. } => "checking_values",
+            Trouble::ValuesAtRisk { .. } => "values_at_risk",
+            Trouble::ValuesLost { .. } => "values_lost",
             Trouble::DiskFull { .. } => "disk_full",
             Trouble::DiskLow { .. } => "disk_low",
             Trouble::MemoryFull => "memory_full",
@@ -476,6 +523,10 @@ impl Trouble {
             Trouble::Refilling => "refilling",
             Trouble::CatchingUp { .. } => "catching up",
             Trouble::NotHandedOver { .. } => "lacking what others hold for it",
+            Trouble::MayLackFragments => "may lack fragments",
+            Trouble::CheckingValues { .. } => "checking large values",
+            Trouble::ValuesAtRisk { .. } => "large values at risk, seen by",
+            Trouble::ValuesLost { .. } => "large values lost, seen by",
             Trouble::DiskFull { .. } => "disk full",
             Trouble::DiskLow { .. } => "disk nearly full",
             Trouble::MemoryFull => "memory full",
@@ -486,6 +537,7 @@ impl Trouble {
 
     /// Its text in the node's row.
     pub(crate) fn remark(&self) -> String {
+        let large = |values: &u64| units::plural(*values, "large value");
         let time = |ms: u64| units::duration(Duration::from_millis(ms));
         match self {
             Trouble::Down { seen_by } if seen_by.is_empty() => "does not answer us".to_owned(),
@@ -502,6 +554,10 @@ impl Trouble {
             Trouble::NotHandedOver { keys } => {
                 format!("lacks {} that others hold for it", units::plural(*keys, "key"))
             }
+            Trouble::MayLackFragments => "may lack fragments".to_owned(),
+            Trouble::CheckingValues { values } => format!("{} to check", large(values)),
+            Trouble::ValuesAtRisk { values } => format!("{} below full redundancy", large(values)),
+            Trouble::ValuesLost { values } => format!("{} LOST", large(values)),
             Trouble::DiskFull { free_bytes } => {
                 format!("DISK FULL: {} left, writes are refused", units::bytes(*free_bytes))
             }
@@ -612,7 +668,10 @@ pub(crate) mod tests {
             });
             let (peers, tasks) = (peers.collect(), Vec::new());
             let node = node_status(id, &format!("n{id}"));
-            (NodeId(id), Ok(StatusDone { node, peers, tasks, below_quorum: 0, degraded: 0 }))
+            (
+                NodeId(id),
+                Ok(StatusDone { node, peers, tasks, below_quorum: 0, degraded: 0, large: None }),
+            )
         };
         (1..=3).map(answer).collect()
     }

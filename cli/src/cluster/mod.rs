@@ -5,3 +5,4 @@ pub(crate) mod connect;
 pub(crate) mod create;
 pub(crate) mod explain;
 pub(crate) mod health;
+pub(crate) mod large_values;

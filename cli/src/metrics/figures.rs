@@ -53,6 +53,15 @@ pub(crate) struct Requests {
     pub(crate) read_repairs: Count,
 }
 
+/// Large values. Each one that is at risk or lost is counted by one node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub(crate) struct LargeValues {
+    pub(crate) fragments: u64,
+    pub(crate) bytes: u64,
+    pub(crate) at_risk: u64,
+    pub(crate) lost: u64,
+}
+
 /// The log, the index and their queues. The last three count nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Store {
@@ -108,6 +117,7 @@ pub(crate) struct Figures {
     pub(crate) operations: BTreeMap<String, Operation>,
     pub(crate) quorums: BTreeMap<String, Quorum>,
     pub(crate) store: Store,
+    pub(crate) large_values: LargeValues,
     pub(crate) syncs: BTreeMap<String, Syncs>,
     pub(crate) network: Network,
 }
@@ -156,6 +166,7 @@ impl Figures {
             operations,
             quorums: quorums(interval),
             store: store(interval),
+            large_values: large_values(interval),
             syncs: syncs(interval),
             network: network(interval),
         }
@@ -235,6 +246,16 @@ fn store(interval: &Interval<'_>) -> Store {
         disk_full: gauge("disk_full"),
         refilling: gauge("refilling"),
         rebuilding: gauge("rebuilding"),
+    }
+}
+
+fn large_values(interval: &Interval<'_>) -> LargeValues {
+    let gauge = |name: &str| whole(interval.sum(name, &[]));
+    LargeValues {
+        fragments: gauge("kvorum_fragments"),
+        bytes: gauge("kvorum_fragment_bytes"),
+        at_risk: gauge("kvorum_large_values_at_risk"),
+        lost: gauge("kvorum_large_values_lost"),
     }
 }
 

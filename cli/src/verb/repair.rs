@@ -1,6 +1,8 @@
-//! `kv repair key|partition|node`: repairs differences between the owners, and reports which owners are left out.
+//! `kv repair key|partition|node|ls`: repairs differences between the owners, and reports which owners are left out.
 //!
 //! A partition is repaired in steps, each coordinated by one of its owners: see [`Walk`]. [`Sums`] adds up the results.
+
+mod large;
 
 use std::collections::BTreeMap;
 
@@ -35,9 +37,15 @@ pub(crate) enum RepairVerb {
     /// Compare all keys of a partition at all of its owners, and repair what differs
     #[command(after_help = PARTITION_EXAMPLES)]
     Partition(PartitionArguments),
-    /// Do that with every partition that a node owns
+    /// Do that with every partition that a node owns, then check and repair all large values
     #[command(after_help = NODE_EXAMPLES)]
     Node(NodeArguments),
+    /// List the large values that are below full redundancy or lost
+    #[command(after_help = LIST_EXAMPLES)]
+    Ls {
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
 }
 
 /// Arguments of `kv repair partition`.
@@ -109,7 +117,16 @@ Examples:
   kv repair node n2 --from 512         go on with partition 512
 
 Ctrl-C breaks it off, leaves nothing half done, and says how to go on. Exit 0: all owners of these partitions hold the same,
-durably. Exit 14: some owner is not known to.
+durably, and all large values are whole. Exit 14: that is not known. Exit 7: a large value is lost.
+";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  kv repair ls                         what the nodes have found in their background checks
+  kv repair ls --json
+
+Exit 0: no large value is at risk or lost. Exit 14: some are below full redundancy. Exit 7: some are lost. Exit 12: none is
+known to be, but a node has not answered or is still checking.
 ";
 
 /// Parts of a partition's progress bar.
@@ -121,6 +138,7 @@ pub(super) async fn run(verb: RepairVerb, output: Output) -> Outcome<ExitCode> {
         RepairVerb::Key { key, connection } => repair_key(&key, &connection, output).await,
         RepairVerb::Partition(options) => repair_partition(&options, output).await,
         RepairVerb::Node(options) => repair_node(&options, output).await,
+        RepairVerb::Ls { connection } => large::list(&connection, output).await,
     }
 }
 
@@ -304,7 +322,7 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
     let command = |hash: KeyHash| {
         format!("kv repair partition {}{of_class} --from {:032x}", partition.0, hash.0)
     };
-    report(&sums, &topology, walk.rest().map(command), output)
+    report((&sums, None), &topology, walk.rest().map(command), output)
 }
 
 /// How far a partition is that is repaired from this hash on: its hashes are those that begin with its number.
@@ -360,7 +378,14 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         step.advance(1);
     }
     step.end(&sums.told());
-    report(&sums, &topology, go_on, output)
+    let mut check = go_on.is_none().then(large::Check::default);
+    if let Some(check) = &mut check {
+        tokio::select! {
+            () = signals.first() => {}
+            () = check.run(&client, output) => {}
+        }
+    }
+    report((&sums, check), &topology, go_on, output)
 }
 
 /// The node of this name or id.
@@ -387,15 +412,18 @@ fn places_of(topology: &Topology, node: NodeId, from: Option<PartitionId>) -> Ve
 
 /// Prints the result, and how to continue if it was interrupted.
 fn report(
-    sums: &Sums,
+    (sums, check): (&Sums, Option<large::Check>),
     topology: &Topology,
     go_on: Option<String>,
     output: Output,
 ) -> Outcome<ExitCode> {
     let agree = sums.all_agree() && go_on.is_none();
+    let code = check.as_ref().and_then(large::Check::code).unwrap_or(code(agree));
     if output.is_json() {
-        output.json(&sums.json(topology, agree, go_on.as_deref()))?;
-        return Ok(code(agree));
+        let mut document = sums.json(topology, agree, go_on.as_deref());
+        document["large_values"] = check.as_ref().map(large::Check::json).into();
+        output.json(&document)?;
+        return Ok(code);
     }
     output.table(&sums.table(topology, output.style()))?;
     for failure in sums.failures() {
@@ -405,7 +433,11 @@ fn report(
         output.remark(&format!("broken off; go on with: {command}"));
     }
     output.line(&verdict(sums, agree, output.style()))?;
-    Ok(code(agree))
+    check
+        .iter()
+        .flat_map(|check| check.lines(output.style()))
+        .try_for_each(|it| output.line(&it))?;
+    Ok(code)
 }
 
 fn verdict(sums: &Sums, agree: bool, style: Style) -> String {

@@ -16,7 +16,7 @@ use crate::cluster::connect::connect;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::local::process::Signals;
-use crate::metrics::figures::{Count, Figures};
+use crate::metrics::figures::{Count, Figures, LargeValues};
 use crate::metrics::{Interval, Moment, Silence};
 use crate::output::{Align, Output, Style, Table, units};
 
@@ -223,6 +223,9 @@ pub(super) fn tables(stats: &Stats, style: Style) -> Vec<Table> {
     }
     tables.extend([work(stats, style), store(stats, style), syncs(stats, style)]);
     tables.push(network(stats, style));
+    if stats.all.large_values != LargeValues::default() {
+        tables.push(large_values(stats, style));
+    }
     tables
 }
 
@@ -412,6 +415,19 @@ fn store(stats: &Stats, style: Style) -> Table {
             units::count(store.queued_operations),
             bytes_a_second(store.appended_bytes.per_second),
             rate(store.compacted_records.per_second),
+        ]
+    })
+}
+
+fn large_values(stats: &Stats, style: Style) -> Table {
+    let columns = ["fragments", "space", "below full redundancy", "lost"];
+    by_node(stats, style, "large values", &columns, |figures| {
+        let LargeValues { fragments, bytes, at_risk, lost } = figures.large_values;
+        vec![
+            units::count(fragments),
+            units::bytes(bytes),
+            units::count(at_risk),
+            units::count(lost),
         ]
     })
 }

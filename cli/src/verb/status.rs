@@ -11,6 +11,7 @@ use crate::args::ConnectionArguments;
 use crate::change::progress::{Progress, Role};
 use crate::cluster::connect::connect;
 use crate::cluster::health::{Health, NodeHealth, Trouble};
+use crate::cluster::large_values::{Survival, Totals};
 use crate::exit_code::ExitCode;
 use crate::failure::Outcome;
 use crate::output::{Align, Output, Style, Table, units};
@@ -48,6 +49,11 @@ pub(super) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(memory) = index_memory(&health) {
         output.line(&memory)?;
     }
+    let large = health.large_values();
+    if large != Totals::default() {
+        output.line(&large.line())?;
+        Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
+    }
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
     }
@@ -68,7 +74,19 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
         "cluster": topology.cluster, "layout": topology.layout.name().to_string(),
         "state": state(health.code()), "partitions": health.partitions, "nodes": nodes,
         "change": health.progress.as_ref().map(Progress::phase),
+        "large_values": health.large_values(), "large_value_tolerance": survival(topology, health),
     })
+}
+
+/// What large values survive. Nothing is said while a node runs a release that places them by other rules.
+fn survival(topology: &Topology, health: &Health) -> Vec<Survival> {
+    let mut answers = health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let is_lost =
+        |id| health.nodes.iter().any(|it| it.id == id && it.troubles.contains(&Trouble::Lost));
+    match answers.all(|status| status.large.is_some()) {
+        true => Survival::of(&topology.layout, is_lost),
+        false => Vec::new(),
+    }
 }
 
 fn role(health: &Health, node: &NodeHealth) -> Option<Role> {
@@ -256,6 +274,7 @@ fn node_json(node: &NodeHealth, role: Option<Role>) -> Value {
             "disk": disk_name(figures.disk), "disk_free_bytes": figures.disk_free_bytes,
             "index_bytes": figures.index_bytes, "index_limit_bytes": figures.index_limit_bytes,
             "clock_ahead_ms": figures.clock_ahead_ms, "clock_behind_ms": figures.clock_behind_ms,
+            "fragments": status.large.map(|it| it.fragments), "fragment_bytes": status.large.map(|it| it.bytes),
             "peers": status.peers.iter().map(peer_json).collect::<Vec<_>>(),
         })
     });
@@ -318,8 +337,14 @@ mod tests {
             disk: DiskRoom::Unknown(0),
             ..node_status(id, name)
         };
-        let status =
-            StatusDone { node, peers: Vec::new(), tasks: Vec::new(), below_quorum: 0, degraded: 0 };
+        let status = StatusDone {
+            node,
+            peers: Vec::new(),
+            tasks: Vec::new(),
+            below_quorum: 0,
+            degraded: 0,
+            large: None,
+        };
         NodeHealth {
             id: NodeId(id),
             name: name.to_owned(),

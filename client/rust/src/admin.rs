@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
-    Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeAsk,
-    ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, Diag, Diagnosis, HintsAsk,
-    HintsDone, Nothing, Repair, RepairDone, RepairTarget, Request, RequestOptions, Response,
-    StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
-    Why, WhyDone,
+    AtRiskPage, Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets,
+    ChangeAsk, ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, Diag, Diagnosis,
+    HintsAsk, HintsDone, ListAtRisk, Nothing, Repair, RepairDone, RepairTarget, Request,
+    RequestOptions, Response, StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke,
+    TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
 };
-use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
+use kvorum_protocol::{AccessToken, Actor, BucketName, Key, TokenId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 
 use crate::call::{Attempts, Call, Outcome, Reply, only};
@@ -195,6 +195,20 @@ impl Client {
     /// As for [`Client::hints_of`].
     pub async fn tombstones_of(&self, node: NodeId) -> Result<TombstonesDone, OperationError> {
         self.ask_node(node, Request::Tombstones(Nothing {}), only!(Response::Tombstones)).await
+    }
+
+    /// A page of the large values that one node counts as below full redundancy or lost. Begin with `None`, and continue with
+    /// [`AtRiskPage::next`]. The operator's.
+    ///
+    /// # Errors
+    /// As for [`Client::hints_of`].
+    pub async fn at_risk_of(
+        &self,
+        node: NodeId,
+        after: Option<(KeyHash, Actor)>,
+    ) -> Result<AtRiskPage, OperationError> {
+        let list = ListAtRisk { after, options: RequestOptions::new(Client::draw_operation()) };
+        self.ask_node(node, Request::AtRisk(list), only!(Response::AtRisk)).await
     }
 
     /// Creates a bucket. It keeps three copies of each key unless the settings say otherwise: [`BucketSettings::with_n`].

@@ -42,7 +42,7 @@ enum Step {
     Judging,
     Reading(Move, u32),
     Writing(Move, u32),
-    Sealing(Move),
+    Sealing,
     Vouching(u8),
 }
 
@@ -90,7 +90,7 @@ impl HandOver {
     fn copy(&mut self, turn: &mut Turn<'_>, copy: Move, piece: u32) -> Progress {
         let (name, length) = (self.name(copy.0), self.part.length);
         if piece == self.part.coding.pieces(length) {
-            return self.ask(turn, Step::Sealing(copy), copy.1, BulkMessage::Seal { name, length });
+            return self.ask(turn, Step::Sealing, copy.1, BulkMessage::Seal { name, length });
         }
         self.ask(turn, Step::Reading(copy, piece), turn.me, BulkMessage::Export { name, piece })
     }
@@ -122,11 +122,8 @@ impl HandOver {
     fn pass_over(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.step {
             Step::Judging => return Progress::Done,
-            Step::Reading((index, _), _)
-            | Step::Writing((index, _), _)
-            | Step::Sealing((index, _)) => {
-                self.spares.remove(&index);
-            }
+            // The part may need its spares until every copy is made.
+            Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.clear(),
             Step::Vouching(index) => turn.holder.take_back(self.name(index)),
         }
         self.go_on(turn)
@@ -138,7 +135,8 @@ impl Task for HandOver {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Part { length, coding, .. } = self.part;
         let files = self.copies.len().max(self.spares.len());
-        let work = (TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1)));
+        let work =
+            Some((TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1))));
         let (key, upload) = (self.key.clone(), self.upload.upload);
         turn.judge = Some(Question { key, upload, thoroughly: false, work });
         turn.wait_long();
@@ -158,7 +156,7 @@ impl Task for HandOver {
     fn on_answer(
         &mut self,
         turn: &mut Turn<'_>,
-        _from: NodeId,
+        from: NodeId,
         _number: u32,
         answer: BulkMessage,
     ) -> Progress {
@@ -167,9 +165,14 @@ impl Task for HandOver {
                 self.ask(turn, Step::Writing(copy, piece), copy.1, BulkMessage::Write(write))
             }
             (Step::Writing(copy, piece), BulkMessage::Written) => self.copy(turn, copy, piece + 1),
-            (Step::Sealing(_), BulkMessage::Sealed(_)) => {
+            (Step::Sealing, BulkMessage::Sealed(_)) => {
+                turn.peers.note_write(from);
                 self.has_changed = true;
                 self.go_on(turn)
+            }
+            (Step::Writing(..) | Step::Sealing, refused) => {
+                turn.hear(from, refused.refusal());
+                self.pass_over(turn)
             }
             (Step::Vouching(index), BulkMessage::Vouched) => {
                 let name = self.name(index);

@@ -4,9 +4,9 @@
 //! not have to be sent again. So once it holds nothing, it never holds anything again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 
-use kvorum_protocol::PartId;
+use kvorum_protocol::{PartId, RecordKey};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Now, SealedFragment};
@@ -14,7 +14,9 @@ use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Now, 
 use super::BulkOptions;
 use super::message::{BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName};
 use super::scrub::Scrub;
-use super::unsettled::Unsettled;
+use super::spread::Move;
+use super::unsettled::{Risk, Unsettled};
+use crate::engine::planted::Planted;
 use crate::limits;
 
 /// Whom an answer goes to.
@@ -30,6 +32,35 @@ pub(super) enum Reaction {
     Answer(BulkMessage),
     /// The disk's result answers it.
     Disk(FragmentJob),
+    Nothing,
+}
+
+/// A fragment that is being written.
+#[derive(Clone, Copy, Debug, Default)]
+struct Unsealed {
+    /// When it was written to last, in monotonic nanoseconds.
+    written_ns: u64,
+    /// A request for its part has failed since, or the part was sealed without it.
+    is_abandoned: bool,
+    /// Since it was begun a node has started, which may have lost another fragment of its part.
+    is_doubted: bool,
+}
+
+/// A part of an upload.
+type PartName = (UploadName, PartId);
+
+fn part_of(name: &FragmentName) -> PartName {
+    (UploadName::of(name), name.part)
+}
+
+/// The names that fragments of a part can have.
+fn names_of((UploadName { key, upload }, part): PartName) -> RangeInclusive<FragmentName> {
+    FragmentName { key, upload, part, index: 0 }..=FragmentName {
+        key,
+        upload,
+        part,
+        index: u8::MAX,
+    }
 }
 
 /// Why the disk has a job.
@@ -41,6 +72,8 @@ struct Reason {
     name: Option<FragmentName>,
     /// It gives fragments more names.
     is_sharing: bool,
+    /// It writes or seals a fragment.
+    is_writing: bool,
 }
 
 /// The fragments on this node's disk.
@@ -48,8 +81,12 @@ struct Reason {
 pub(super) struct Holder {
     /// Those that are sealed.
     held: BTreeSet<FragmentName>,
-    /// The others, and when each was written to last, in monotonic nanoseconds.
-    unsealed: BTreeMap<FragmentName, u64>,
+    /// The others.
+    unsealed: BTreeMap<FragmentName, Unsealed>,
+    /// Parts that cannot be completed here, each with the reason and the time until which further pieces are refused.
+    given_up: BTreeMap<PartName, (Refusal, u64)>,
+    /// For the parts of open uploads that this node holds something of: where their fragments are durable, and when that was learned.
+    confirmed: BTreeMap<PartName, (Vec<Move>, u64)>,
     /// Those that this node asks others to vouch for, so as to drop them.
     offered: BTreeSet<FragmentName>,
     unsettled: Unsettled,
@@ -62,18 +99,33 @@ pub(super) struct Holder {
     scrub: Scrub,
     /// Fragments that were found damaged or gone since the start.
     damaged: u64,
+    planted: Option<Planted>,
 }
 
 impl Holder {
     /// A holder of these.
-    pub(super) fn new(held: Vec<FragmentName>, first_scrubbed: KeyHash) -> Holder {
+    pub(super) fn new(
+        held: Vec<FragmentName>,
+        first_scrubbed: KeyHash,
+        planted: Option<Planted>,
+    ) -> Holder {
         let (held, scrub) = (held.into_iter().collect(), Scrub::from(first_scrubbed));
-        Holder { held, scrub, ..Holder::default() }
+        Holder { held, scrub, planted, ..Holder::default() }
     }
 
     /// How many fragments there are.
     pub(super) fn len(&self) -> usize {
         self.held.len()
+    }
+
+    /// Whether there is no upload to look after.
+    pub(super) fn is_idle(&self) -> bool {
+        self.held.is_empty() && self.unsettled.is_empty()
+    }
+
+    /// Whether this node holds a fragment of an upload.
+    pub(super) fn holds(&self, upload: UploadName) -> bool {
+        self.of(upload).next().is_some()
     }
 
     /// Everything that somebody may rely on, or will when the disk has done its jobs.
@@ -92,28 +144,107 @@ impl Holder {
         &self.unsettled
     }
 
-    /// Nothing is known to be as it should.
-    pub(super) fn doubt_all(&mut self) {
-        self.unsettled = Unsettled::default();
-        self.held.iter().for_each(|name| self.unsettled.add(UploadName::of(name)));
+    pub(super) fn unsettled_mut(&mut self) -> &mut Unsettled {
+        &mut self.unsettled
     }
 
-    /// A fragment that has come may have to go on.
-    pub(super) fn doubt(&mut self, name: &FragmentName) {
-        if self.held.contains(name) {
-            self.unsettled.add(UploadName::of(name));
+    /// Any value may have lost redundancy.
+    pub(super) fn doubt_all(&mut self) {
+        self.unsealed.values_mut().for_each(|unsealed| unsealed.is_doubted = true);
+        let mut next = self.next_upload(None);
+        while let Some(upload) = next {
+            self.unsettled.mark(upload);
+            next = self.next_upload(next);
         }
     }
 
-    /// So many fragments of an upload are to be handed over or mended.
-    pub(super) fn note_left(&mut self, upload: UploadName, fragments: u64) {
-        let holds_any = self.of(upload).next().is_some();
-        self.unsettled.set(upload, if holds_any { fragments } else { 0 });
+    /// A node has started, perhaps without its fragments.
+    pub(super) fn doubt_node(&mut self, node: NodeId) {
+        self.confirmed.values_mut().for_each(|(held, _)| held.retain(|(_, other)| *other != node));
+        self.doubt_all();
     }
 
-    /// So many of them are done. Only a look can tell that nothing is left.
+    /// One value may have lost redundancy. With its key it is checked although this node holds nothing of it.
+    fn doubt(&mut self, upload: UploadName, key: Option<RecordKey>) {
+        let has_room = self.unsettled.count(&[Risk::Lost]).known < limits::LOST_KEYS;
+        let key = key.filter(|key| has_room && key.key_hash() == upload.key);
+        if self.holds(upload) {
+            self.unsettled.mark(upload);
+        } else if let Some(key) = key {
+            self.unsettled.mark(upload);
+            self.unsettled.update(upload, |entry| entry.key = Some(Box::new(key.detached())));
+        }
+    }
+
+    /// Any fragment may belong elsewhere.
+    pub(super) fn expect_moves(&mut self) {
+        for name in &self.held {
+            self.unsettled.update(UploadName::of(name), |entry| entry.fragments = 0);
+        }
+        for name in &self.held {
+            self.unsettled.update(UploadName::of(name), |entry| entry.fragments += 1);
+        }
+    }
+
+    /// A fragment that has come may belong elsewhere.
+    pub(super) fn expect_move(&mut self, name: &FragmentName) {
+        if self.held.contains(name) {
+            self.unsettled.update(UploadName::of(name), |entry| entry.fragments += 1);
+        }
+    }
+
+    /// So many fragments of an upload were handed over. Only a look can tell that nothing is left.
     pub(super) fn note_done(&mut self, upload: UploadName, fragments: u64) {
-        self.note_left(upload, self.unsettled.of(upload).saturating_sub(fragments).max(1));
+        if self.holds(upload) && self.unsettled.get(upload).is_some() {
+            let less = |left: u64| left.saturating_sub(fragments).max(1);
+            self.unsettled.update(upload, |entry| entry.fragments = less(entry.fragments));
+        }
+    }
+
+    /// Notes where the fragments of a part of an open upload are durable. What was known of the nodes that `has_answered` is out of date.
+    pub(super) fn confirm(
+        &mut self,
+        now: Now,
+        part: PartName,
+        mut holders: Vec<Move>,
+        has_answered: impl Fn(NodeId) -> bool,
+    ) {
+        if self.held.range(names_of(part)).next().is_some() {
+            let earlier = self.confirmed.remove(&part).into_iter().flat_map(|(held, _)| held);
+            holders.extend(earlier.filter(|(_, node)| !has_answered(*node)));
+            self.confirmed.insert(part, (holders, now.mono_ns));
+        }
+    }
+
+    /// An upload has ended. Its confirmations are kept for so long that a retry of the end still finds them.
+    pub(super) fn end_upload(&mut self, now: Now, upload: UploadName, keep_ms: u64) {
+        let parts = (upload, PartId(0))..=(upload, PartId(u64::MAX));
+        let is_old = |at_ns: u64| now.mono_ns.saturating_sub(at_ns) / NS_PER_MS >= keep_ms;
+        let old = self.confirmed.range(parts).filter(|(_, (_, at_ns))| is_old(*at_ns));
+        let old: Vec<PartName> = old.map(|(part, _)| *part).collect();
+        old.iter().for_each(|part| drop(self.confirmed.remove(part)));
+    }
+
+    /// The unsealed fragments of a part are removed soon, unless they are written to again.
+    fn abandon(&mut self, part: PartName) {
+        self.unsealed.range_mut(names_of(part)).for_each(|(_, one)| one.is_abandoned = true);
+    }
+
+    /// Removes the unsealed fragments of a part, and refuses the pieces that are still on their way.
+    fn give_up(&mut self, now: Now, part: PartName, reason: Refusal, options: &BulkOptions) {
+        let names: Vec<FragmentName> =
+            self.unsealed.range(names_of(part)).map(|(name, _)| *name).collect();
+        names.into_iter().for_each(|name| self.lose(name));
+        self.given_up.retain(|_, (_, until_ns)| *until_ns > now.mono_ns);
+        if self.given_up.len() < limits::GIVEN_UP_PARTS {
+            self.given_up.entry(part).or_insert((reason, now.after_ms(options.avoid_ms)));
+        }
+    }
+
+    /// Why a fragment that is not sealed is refused, if its part was given up.
+    fn why_given_up(&self, now: Now, name: &FragmentName) -> Option<Refusal> {
+        let (reason, until_ns) = self.given_up.get(&part_of(name))?;
+        (*until_ns > now.mono_ns && !self.held.contains(name)).then_some(*reason)
     }
 
     /// Stops vouching for a fragment until [`Holder::take_back`]. False if it is not held, or was offered already.
@@ -128,16 +259,17 @@ impl Holder {
 
     /// Why this node does not vouch for a fragment.
     fn reservation(&self, name: &FragmentName) -> Option<Refusal> {
+        let is_offered =
+            self.offered.contains(name) && !Planted::VouchesForOffered.is_armed(self.planted);
         match self.held.contains(name) {
-            true => (self.is_leaving || self.offered.contains(name)).then_some(Refusal::Leaving),
+            true => (self.is_leaving || is_offered).then_some(Refusal::Leaving),
             false => Some(Refusal::Missing),
         }
     }
 
     /// How many are held of the part of a fragment.
     pub(super) fn load(&self, name: &FragmentName) -> usize {
-        let at = |index| FragmentName { index, ..*name };
-        self.held.range(at(0)..=at(u8::MAX)).count()
+        self.held.range(names_of(part_of(name))).count()
     }
 
     /// Whether a fragment is sealed or being written.
@@ -157,8 +289,38 @@ impl Holder {
         self.held.range(name(0, 0)..=name(u64::MAX, u8::MAX))
     }
 
-    pub(super) fn hear(&mut self, now: Now, question: BulkMessage) -> Reaction {
+    /// Takes a message that is no answer.
+    pub(super) fn hear(
+        &mut self,
+        now: Now,
+        message: BulkMessage,
+        options: &BulkOptions,
+    ) -> Reaction {
+        match message {
+            BulkMessage::Confirm { upload, part, holders } => {
+                self.confirm(now, (upload, part), holders, |_| true);
+                self.abandon((upload, part));
+            }
+            BulkMessage::Abandon { upload, part, reason: Some(reason) } => {
+                self.give_up(now, (upload, part), reason, options);
+            }
+            BulkMessage::Abandon { upload, part, reason: None } => self.abandon((upload, part)),
+            BulkMessage::Doubt { upload, key } => self.doubt(upload, key),
+            question => return self.answer(now, question),
+        }
+        Reaction::Nothing
+    }
+
+    fn answer(&mut self, now: Now, question: BulkMessage) -> Reaction {
         let refuse = |reason| Reaction::Answer(BulkMessage::Refused { reason });
+        let given_up = match &question {
+            BulkMessage::Write(write) => self.why_given_up(now, &write.head.name()),
+            BulkMessage::Seal { name, .. } => self.why_given_up(now, name),
+            _ => None,
+        };
+        if let Some(reason) = given_up {
+            return refuse(reason);
+        }
         match question {
             _ if self.reasons.len() >= limits::FRAGMENT_JOBS => refuse(Refusal::Overloaded),
             BulkMessage::Write(write) if self.is_leaving && !self.knows(&write.head.name()) => {
@@ -168,7 +330,8 @@ impl Holder {
                 let FragmentWrite { head, piece, piece_length, piece_hash, bytes } = write;
                 // A piece may come once more after its part was sealed.
                 if !self.held.contains(&head.name()) {
-                    self.unsealed.insert(head.name(), now.mono_ns);
+                    let unsealed = self.unsealed.entry(head.name()).or_default();
+                    (unsealed.written_ns, unsealed.is_abandoned) = (now.mono_ns, false);
                 }
                 let head = head.into();
                 Reaction::Disk(FragmentJob::Write { head, piece, piece_length, piece_hash, bytes })
@@ -228,25 +391,38 @@ impl Holder {
 
     /// Gives a fragment up, sealed or not.
     fn lose(&mut self, name: FragmentName) {
-        self.held.remove(&name);
+        let (was_held, upload) = (self.held.remove(&name), UploadName::of(&name));
         self.unsealed.remove(&name);
         self.dropped.push(name);
-        let upload = UploadName::of(&name);
-        self.note_left(upload, self.unsettled.of(upload));
+        if self.load(&name) == 0 {
+            self.confirmed.remove(&part_of(&name));
+        }
+        if was_held && !self.holds(upload) {
+            let is_at_risk = self.unsettled.get(upload).is_some_and(|it| it.risk != Risk::None);
+            match is_at_risk || self.unsettled.is_unchecked(upload) {
+                true => self.report_loss(upload),
+                false => self.unsettled.forget(upload),
+            }
+        }
     }
 
-    /// How long a fragment stays that nobody goes on writing, in nanoseconds.
-    fn unsealed_ns(&self, options: &BulkOptions) -> u64 {
-        let most_ms = if self.is_leaving { limits::LEAVING_UNSEALED_MS } else { u64::MAX };
-        options.unsealed_ms.min(most_ms) * NS_PER_MS
+    /// The other holders of an upload have to check it.
+    fn report_loss(&mut self, upload: UploadName) {
+        self.unsettled.mark(upload);
+        self.unsettled.update(upload, |entry| entry.is_news = true);
+    }
+
+    /// When a fragment is removed that nobody continues to write, in monotonic nanoseconds.
+    fn expiry_ns(&self, unsealed: &Unsealed, options: &BulkOptions) -> u64 {
+        let is_short = self.is_leaving || unsealed.is_abandoned;
+        let most_ms = if is_short { limits::UNSEALED_SHORT_MS } else { u64::MAX };
+        unsealed.written_ns.saturating_add(options.unsealed_ms.min(most_ms) * NS_PER_MS)
     }
 
     /// When something is due that nobody has asked for, in monotonic nanoseconds.
     pub(super) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
-        let oldest_ns = self.unsealed.values().min();
-        let idle_ns = oldest_ns.map(|at_ns| at_ns.saturating_add(self.unsealed_ns(options)));
-        let scrub_ns = self.scrub.next_ns().filter(|_| !self.held.is_empty());
-        idle_ns.into_iter().chain(scrub_ns).min()
+        let expiries = self.unsealed.values().map(|unsealed| self.expiry_ns(unsealed, options));
+        expiries.chain(self.scrub.next_ns().filter(|_| !self.held.is_empty())).min()
     }
 
     /// Gives up what nobody goes on writing, and checks the next fragment if it is time to.
@@ -255,8 +431,8 @@ impl Holder {
         now: Now,
         options: &BulkOptions,
     ) -> Option<(u64, FragmentJob)> {
-        let is_idle = |at_ns: u64| at_ns + self.unsealed_ns(options) <= now.mono_ns;
-        let idle = self.unsealed.iter().filter(|(_, at_ns)| is_idle(**at_ns));
+        let is_idle = |unsealed| self.expiry_ns(unsealed, options) <= now.mono_ns;
+        let idle = self.unsealed.iter().filter(|(_, unsealed)| is_idle(unsealed));
         let idle: Vec<FragmentName> = idle.map(|(name, _)| *name).collect();
         idle.into_iter().for_each(|name| self.lose(name));
         let name = self.scrub.next(now, options, &self.held)?;
@@ -264,7 +440,7 @@ impl Holder {
         Some((job, FragmentJob::Scrub { name }))
     }
 
-    /// The first upload behind another one, of all that this node holds something of.
+    /// The first upload behind another one, of all that this node holds something of or knows to be unsettled.
     pub(super) fn next_upload(&self, after: Option<UploadName>) -> Option<UploadName> {
         let last = after.map(|UploadName { key, upload }| FragmentName {
             key,
@@ -274,7 +450,7 @@ impl Holder {
         });
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.held.range((from, Bound::Unbounded)).next();
-        next.map(UploadName::of)
+        next.map(UploadName::of).into_iter().chain(self.unsettled.next(after)).min()
     }
 
     /// The number of a job for the disk.
@@ -288,7 +464,13 @@ impl Holder {
             _ => None,
         };
         let is_sharing = matches!(job, FragmentJob::Share { .. });
-        self.next_job(Reason { asker: Some(asker), name, is_sharing })
+        let is_writing = matches!(job, FragmentJob::Write { .. } | FragmentJob::Seal { .. });
+        self.next_job(Reason { asker: Some(asker), name, is_sharing, is_writing })
+    }
+
+    /// Whether a job writes or seals a fragment.
+    pub(super) fn is_writing(&self, job: u64) -> bool {
+        self.reasons.get(&job).is_some_and(|reason| reason.is_writing)
     }
 
     fn next_job(&mut self, reason: Reason) -> u64 {
@@ -312,7 +494,7 @@ impl Holder {
         done: FragmentDone,
         options: &BulkOptions,
     ) -> Option<(Asker, BulkMessage)> {
-        let Reason { asker, name, .. } = self.reasons.remove(&job)?;
+        let Reason { asker, name, is_writing, .. } = self.reasons.remove(&job)?;
         let answer = match done {
             FragmentDone::Written => BulkMessage::Written,
             // It was given up meanwhile, and its file is about to go.
@@ -321,8 +503,10 @@ impl Holder {
             }
             FragmentDone::Sealed(fragment) => {
                 let name = fragment.head.name();
-                self.unsealed.remove(&name);
                 self.held.insert(name);
+                if self.unsealed.remove(&name).is_some_and(|unsealed| unsealed.is_doubted) {
+                    self.unsettled.mark(UploadName::of(&name));
+                }
                 BulkMessage::Sealed(fragment)
             }
             FragmentDone::Read(bytes) => BulkMessage::Range { bytes },
@@ -337,12 +521,17 @@ impl Holder {
             }
             FragmentDone::Described(described) => self.described(&described),
             FragmentDone::Shared(names) => {
+                // Not every holder may have made its links.
+                names.iter().for_each(|name| self.unsettled.mark(UploadName::of(name)));
                 self.held.extend(names);
                 self.unsealed.retain(|name, _| !self.held.contains(name));
                 BulkMessage::Shared
             }
             FragmentDone::Failed(error) => {
                 self.note_failure(name, error);
+                if let Some(name) = name.filter(|_| is_writing && is_of_disk(error)) {
+                    self.give_up(now, part_of(&name), error.into(), options);
+                }
                 if asker.is_none() {
                     self.scrub.go_on(now, 0, options);
                 }
@@ -367,6 +556,7 @@ impl Holder {
         if let Some(name) = name.filter(|name| is_lost && self.held.contains(name)) {
             self.damaged += 1;
             self.lose(name);
+            self.report_loss(UploadName::of(&name));
         }
     }
 
@@ -387,8 +577,8 @@ impl Holder {
 
     fn part(&self, found: &SealedFragment) -> HeldPart {
         let SealedFragment { head, length, hash } = found;
-        let upload = UploadName { key: head.key.key_hash(), upload: head.upload };
-        let fragments = self.of(upload).filter(|name| name.part == head.part);
+        let part = part_of(&head.name());
+        let confirmed = self.confirmed.get(&part).map(|(held, _)| held.clone());
         HeldPart {
             id: head.part,
             number: head.number,
@@ -396,7 +586,13 @@ impl Holder {
             coding: head.coding,
             length: *length,
             hash: *hash,
-            fragments: fragments.map(|name| name.index).collect(),
+            fragments: self.held.range(names_of(part)).map(|name| name.index).collect(),
+            confirmed: confirmed.unwrap_or_default(),
         }
     }
+}
+
+/// Whether a write has failed because the disk takes none.
+pub(super) fn is_of_disk(error: FragmentError) -> bool {
+    matches!(error, FragmentError::Full | FragmentError::Disk(_))
 }

@@ -31,9 +31,17 @@ impl Mend {
     pub(super) fn new(
         (key, upload): (RecordKey, Actor),
         (number, part): (u32, Part),
-        moves: Vec<Move>,
+        mut moves: Vec<Move>,
     ) -> Mend {
+        // A fragment that is to be stored twice is copied afterwards.
+        moves.sort_unstable();
+        moves.dedup_by_key(|(index, _)| *index);
         Mend { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
+    }
+
+    /// The number of the present question about a fragment. An answer that comes twice must not be taken for that to the next question.
+    fn number_of(&self, (index, _): Move) -> u32 {
+        (self.pieces.len() as u32 + u32::from(self.is_sealing)) << u8::BITS | u32::from(index)
     }
 
     /// Reads the next piece, or seals after the last one.
@@ -62,24 +70,26 @@ impl Mend {
         let (piece, piece_length) = (self.pieces.len() as u32, bytes.len() as u32);
         let piece_hash = ContentHash::of_piece(bytes);
         self.pieces.push(piece_hash);
+        *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
         self.moves.retain(|(_, node)| turn.reaches(*node));
         for (index, node) in self.moves.clone() {
             let (key, upload, number) = (self.key.clone(), self.upload, self.number);
             let head = FragmentHead { key, upload, part, number, partition, coding, index };
             let bytes = fragments[usize::from(index)].clone();
             let write = FragmentWrite { head, piece, piece_length, piece_hash, bytes };
-            turn.ask(node, index.into(), BulkMessage::Write(write));
+            turn.ask(node, self.number_of((index, node)), BulkMessage::Write(write));
         }
         if self.moves.is_empty() { Progress::Done } else { Progress::Waiting }
     }
 
     fn seal(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.is_sealing = true;
+        *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
         let (key, upload, part) = (self.key.key_hash(), self.upload, self.part.id);
         for (index, node) in self.moves.clone() {
             let name = FragmentName { key, upload, part, index };
             let length = self.part.length;
-            turn.ask(node, index.into(), BulkMessage::Seal { name, length });
+            turn.ask(node, self.number_of((index, node)), BulkMessage::Seal { name, length });
         }
         if self.moves.is_empty() { Progress::Done } else { Progress::Waiting }
     }
@@ -92,7 +102,7 @@ impl Task for Mend {
             return self.go_on(turn);
         }
         let (key, upload) = (self.key.clone(), self.upload);
-        let work = (TaskKind::Mendings, self.part.length as usize);
+        let work = Some((TaskKind::Mendings, self.part.length as usize));
         turn.judge = Some(Question { key, upload, thoroughly: false, work });
         turn.wait_long();
         Progress::Waiting
@@ -119,14 +129,17 @@ impl Task for Mend {
     fn on_answer(
         &mut self,
         turn: &mut Turn<'_>,
-        _from: NodeId,
+        from: NodeId,
         number: u32,
         answer: BulkMessage,
     ) -> Progress {
         let is_done = matches!(answer, BulkMessage::Written | BulkMessage::Sealed(_));
-        if !is_done {
+        if is_done {
+            turn.peers.note_write(from);
+        } else {
             // One bad target does not end the others.
-            self.moves.retain(|(index, _)| u32::from(*index) != number);
+            turn.hear(from, answer.refusal());
+            self.moves.retain(|(index, _)| *index != number as u8);
         }
         match turn.open.is_empty() {
             false => Progress::Waiting,

@@ -1,7 +1,8 @@
 //! What nodes say to each other on the bulk connection.
 //!
-//! Every question names the task that asks and which of its questions it is; the answer comes back with both. Whoever is asked answers each
-//! question once, also this node itself, which asks its own disk in the same way. Tags are pinned and fields are only appended.
+//! Every question names the task that asks and which of its questions it is; the answer comes back with both. Each question is answered once,
+//! also by this node itself, which asks its own disk in the same way. Tags are pinned and fields are only appended. Tags 10 to 14 are sent only
+//! to nodes with the feature `REDUNDANCY`.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
@@ -11,7 +12,7 @@ use kvorum_protocol::message::{OwnerCause, PutFragment};
 use kvorum_protocol::{
     Actor, Coding, ContentHash, Part, PartId, PartPlace, RecordKey, wire_enum, wire_struct,
 };
-use kvorum_ring::{KeyHash, PartitionId};
+use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{FragmentError, FragmentHead, FragmentName, SealedFragment};
 
 /// A message on its way: `[task, number, message]`.
@@ -125,6 +126,35 @@ wire_enum! {
             /// Say no if you hold more than so many of its part.
             most: u8,
         },
+        /// A part was sealed by these holders. Not answered.
+        10 = Confirm {
+            /// Its upload.
+            upload: UploadName,
+            /// The part.
+            part: PartId,
+            /// Each durable fragment with its holder.
+            holders: Vec<(u8, NodeId)>,
+        },
+        /// A request for a part has failed, so its unsealed fragments may never be sealed. Not answered.
+        11 = Abandon {
+            /// Its upload.
+            upload: UploadName,
+            /// The part.
+            part: PartId,
+            /// The refusal of a holder that has lost its fragment, if one has. Then no retry can succeed.
+            reason: Option<Refusal>,
+        },
+        /// The upload may have lost redundancy: check it. Not answered.
+        12 = Doubt {
+            /// Which.
+            upload: UploadName,
+            /// Its key, if a value seems lost. No fragment may be left that tells it.
+            key: Option<RecordKey>,
+        },
+        /// I have started: check all values of which you hold fragments. The task's number names the run.
+        13 = Check,
+        /// I could not write a fragment: place new ones elsewhere for a while. Not answered.
+        14 = CannotWrite,
         /// The fragment of the piece is written, and not durable yet.
         20 = Written,
         /// The fragment is durable.
@@ -152,11 +182,24 @@ wire_enum! {
         26 = Exported(write: FragmentWrite),
         /// The fragment is sound and durable, and is given up only when another node has vouched for it later.
         27 = Vouched,
+        /// How far the check is.
+        28 = Checked(backlog: Backlog),
         /// It was not done, and nothing was changed.
         30 = Refused {
             /// Why.
             reason: Refusal,
         },
+    }
+}
+
+wire_struct! {
+    /// The values that a node has to check or to see repaired.
+    #[derive(Copy, Default)]
+    pub struct Backlog {
+        /// Those that it has not checked yet.
+        pub unchecked: u64,
+        /// Those that are below full redundancy, and being repaired.
+        pub repairing: u64,
     }
 }
 
@@ -232,6 +275,8 @@ wire_struct! {
         pub hash: ContentHash,
         /// The fragments that the node holds.
         pub fragments: Vec<u8>,
+        /// The fragments that it knows to be durable for this upload on any node, each with its holder. Kept while the upload is open.
+        pub confirmed: Vec<(u8, NodeId)> = Vec::new(),
     }
 }
 
@@ -268,6 +313,11 @@ wire_enum! {
 }
 
 impl Refusal {
+    /// Whether a holder that refuses a write for this reason has a disk that takes none.
+    pub(super) fn is_of_disk(self) -> bool {
+        matches!(self, Refusal::Full | Refusal::Damaged)
+    }
+
     /// The same as clients are told it of an owner.
     pub(super) fn cause(self) -> OwnerCause {
         match self {
@@ -311,11 +361,11 @@ mod tests {
     use kvorum_protocol::codec;
     use kvorum_protocol::frame::FrameDecoder;
     use kvorum_protocol::{Actor, Coding, ContentHash, Key, PartId, RecordKey};
-    use kvorum_ring::{ClassId, PartitionId};
+    use kvorum_ring::{ClassId, NodeId, PartitionId};
     use kvorum_store::{FragmentHead, SealedFragment};
 
     use super::{
-        BulkFrame, BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName,
+        Backlog, BulkFrame, BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName,
     };
     use crate::fuzz::{Target, reads_back};
 
@@ -353,8 +403,11 @@ mod tests {
             piece_hash: hash,
             bytes,
         };
+        let (fragments, holders) = (vec![1], vec![(1, NodeId(2))]);
+        let confirmed = holders.clone();
         let held =
-            HeldPart { id: part, number, partition, coding, length, hash, fragments: vec![1] };
+            HeldPart { id: part, number, partition, coding, length, hash, fragments, confirmed };
+        let of = UploadName::of(&name);
         vec![
             BulkMessage::Write(write.clone()),
             BulkMessage::Exported(write),
@@ -363,6 +416,10 @@ mod tests {
             BulkMessage::Find(UploadName::of(&name)),
             BulkMessage::Share { from: UploadName::of(&name), upload },
             BulkMessage::Vouch { name, most: 1 },
+            BulkMessage::Confirm { upload: of, part, holders },
+            BulkMessage::Abandon { upload: of, part, reason: Some(Refusal::Full) },
+            BulkMessage::Doubt { upload: of, key: Some(key.clone()) },
+            BulkMessage::Checked(Backlog { unchecked: 1, repairing: 2 }),
             BulkMessage::Written,
             BulkMessage::Sealed(SealedFragment { head, length, hash }),
             BulkMessage::Range { bytes: "four".into() },

@@ -9,6 +9,7 @@
 //! Readers ask all members where fragments lie, so it does not matter to them which layout put them there. When the layout changes, fragments
 //! follow in the background (`tend.rs`), and the engine is told how many are left.
 
+mod at_risk;
 mod chores;
 mod direct;
 mod hand;
@@ -23,37 +24,43 @@ mod repair;
 mod round;
 mod scrub;
 mod spread;
+mod startup;
 mod store;
 mod task;
 mod tend;
+mod tolerance;
 mod unsettled;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_protocol::message::{
-    ArgumentKind, GetRange, LimitKind, Placed, Repair, RepairTarget, Request, RequestError,
-    Response,
+    ArgumentKind, GetRange, LargeValueStatus, LimitKind, PlacePart, Placed, Repair, RepairTarget,
+    Request, RequestError, Response,
 };
-use kvorum_protocol::{PartPlace, limits as bounds};
+use kvorum_protocol::{PartPlace, RecordKey, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
 use kvorum_store::{FragmentDone, FragmentHead, FragmentJob, FragmentName, Now};
 
 pub use message::{BulkFrame, BulkMessage, Refusal};
 pub use place::row;
+pub use tolerance::{Policy, Tolerance};
 
+use crate::bulk::at_risk::ListValues;
 use crate::bulk::direct::{Locate, StoreFragment};
 use crate::bulk::holder::{Asker, Holder, Reaction};
 use crate::bulk::located::Located;
-use crate::bulk::message::UploadName;
+use crate::bulk::message::{Backlog, UploadName};
 use crate::bulk::parts::{FindParts, Wanted};
 use crate::bulk::range::ReadRange;
 use crate::bulk::repair::RepairValues;
 use crate::bulk::round::Round;
+use crate::bulk::startup::Startup;
 use crate::bulk::store::{SealAll, StorePiece};
-use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn};
+use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn, UNAWAITED, is_current};
 use crate::bulk::tend::Tend;
+use crate::bulk::unsettled::Risk;
 use crate::engine::planted::Planted;
 use crate::engine::{ClientId, ClusterView, Input, Judged, Verdict};
 use crate::limits;
@@ -183,7 +190,7 @@ pub enum BulkEffect {
     },
     /// Have the engine find out what became of an upload.
     Judge(Judged),
-    /// Tell the engine what this node holds: at the start, and whenever any of it changes.
+    /// Tell the engine what this node holds: once it is ready, and whenever any of it changes.
     Fragments(FragmentCount),
     /// Send to a peer on the bulk connection.
     Send {
@@ -286,6 +293,9 @@ pub struct Bulk {
     /// Bytes of what runs.
     bytes: usize,
     round: Round,
+    startup: Startup,
+    /// Until then the peers need not be told again that this node cannot write, in monotonic nanoseconds.
+    warned_ns: u64,
     /// What the engine was told last.
     told: Option<FragmentCount>,
     effects: VecDeque<BulkEffect>,
@@ -303,7 +313,10 @@ impl Bulk {
         let mut draws = Draws { seed, drawn: 0 };
         // So an answer to an earlier run finds nobody.
         let next_task = draws.next() >> 1;
-        let mut holder = Holder::new(held, KeyHash(u128::from(draws.next()) << 64));
+        let startup = Startup::new(me, next_task, !held.is_empty());
+        let mut holder =
+            Holder::new(held, KeyHash(u128::from(draws.next()) << 64), options.planted);
+        holder.expect_moves();
         holder.doubt_all();
         holder.set_leaving(is_leaving(&view, me));
         let mut bulk = Bulk {
@@ -319,6 +332,8 @@ impl Bulk {
             alarms: BTreeSet::new(),
             bytes: 0,
             round: Round::default(),
+            startup,
+            warned_ns: 0,
             told: None,
             effects: VecDeque::new(),
         };
@@ -340,16 +355,35 @@ impl Bulk {
                 | Request::GetRange(_)
                 | Request::PutFragment(_)
                 | Request::LocatePart(_)
+                | Request::AtRisk(_)
                 | Request::Repair(Repair { target: RepairTarget::Key { .. }, .. })
         )
     }
 
-    /// Fragments on this node's disk.
-    pub fn fragments(&self) -> usize {
-        self.holder.len()
+    /// The state of the values of which this node holds fragments. Their bytes are not known here.
+    pub fn status(&self) -> LargeValueStatus {
+        let (unsettled, is_heeded) = (self.holder.unsettled(), self.heeds_fragments());
+        let status = LargeValueStatus {
+            fragments: self.holder.len() as u64,
+            bytes: 0,
+            is_starting: self.startup.is_open(),
+            unchecked: unsettled.unchecked(),
+            at_risk: unsettled.count(&[Risk::Waiting, Risk::Repairing]),
+            lost: unsettled.count(&[Risk::Lost]),
+        };
+        if is_heeded { status } else { LargeValueStatus::default() }
     }
 
-    /// Those that were found damaged or gone since the start.
+    /// Whether the peers have confirmed since the start that this node lacks no fragments.
+    pub fn is_ready(&self) -> bool {
+        self.startup.is_ready() || !self.heeds_fragments()
+    }
+
+    fn heeds_fragments(&self) -> bool {
+        !Planted::ReadyWithoutFragments.is_armed(self.options.planted)
+    }
+
+    /// Fragments that were found damaged or gone since the start.
     pub fn damaged_fragments(&self) -> u64 {
         self.holder.damaged()
     }
@@ -362,9 +396,9 @@ impl Bulk {
     /// When to call [`Bulk::handle`] with [`BulkInput::Tick`] at the latest, in monotonic nanoseconds.
     pub fn next_deadline(&self) -> Option<u64> {
         let alarm_ns = self.alarms.first().map(|(at_ns, _)| *at_ns);
-        let round_ns = (self.holder.len() > 0).then(|| self.round.next_ns()).flatten();
-        let holder_ns = self.holder.next_ns(&self.options);
-        alarm_ns.into_iter().chain(round_ns).chain(holder_ns).min()
+        let (round_ns, holder_ns) =
+            (self.round.next_ns(&self.holder), self.holder.next_ns(&self.options));
+        [alarm_ns, round_ns, holder_ns, self.startup.next_ns()].into_iter().flatten().min()
     }
 
     /// Takes one input.
@@ -377,10 +411,14 @@ impl Bulk {
             BulkInput::Peer { from, frame } => self.hear(now, from, frame),
             BulkInput::PeerUp(node) => {
                 self.peers.rise(node);
+                self.holder.unsettled_mut().mark_waiting();
                 self.round.hurry(now);
                 self.follow(now);
             }
-            BulkInput::PeerDown(node) => self.lose(now, node),
+            BulkInput::PeerDown(node) => {
+                self.round.hurry(now);
+                self.lose(now, node);
+            }
             BulkInput::Disk { job, done } => self.finish_job(now, job, done),
             BulkInput::Answered { task, response } => {
                 self.turn(now, task, Event::Response(response));
@@ -405,7 +443,19 @@ impl Bulk {
         for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
             self.effects.push_back(BulkEffect::Disk { job, what });
         }
+        self.startup.hear(self.me, self.backlog());
+        for to in self.startup.advance(now, &self.view, &self.peers) {
+            let frame =
+                BulkFrame { task: self.startup.run, number: 0, message: BulkMessage::Check };
+            self.effects.push_back(BulkEffect::Send { to, frame });
+        }
         self.tell_count();
+    }
+
+    fn backlog(&self) -> Backlog {
+        let unsettled = self.holder.unsettled();
+        let repairing = unsettled.count(&[Risk::Repairing]).known;
+        Backlog { unchecked: unsettled.unchecked(), repairing }
     }
 
     fn tell_count(&mut self) {
@@ -413,7 +463,8 @@ impl Bulk {
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
         let count = FragmentCount { since: self.view.epoch.since, to_move, held };
-        if self.told.replace(count) != Some(count) {
+        // Until then the other holders may not have counted what this node lacks.
+        if self.is_ready() && self.told.replace(count) != Some(count) {
             self.effects.push_back(BulkEffect::Fragments(count));
         }
     }
@@ -421,12 +472,18 @@ impl Bulk {
     /// Goes by another view from now on.
     fn see(&mut self, now: Now, view: Arc<ClusterView>) {
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
+        let policy = |view, class| Policy::of(view, class, self.options.planted);
+        let mut classes = view.layout().classes().map(|class| class.id());
+        let asks_more = classes.any(|it| !policy(&view, it).follows_from(&policy(&before, it)));
         let (before, epoch) = (&before.epoch, &view.epoch);
         self.holder.set_leaving(is_leaving(&view, self.me));
-        if before.layout.name() != epoch.layout.name() || before.gone != epoch.gone {
-            self.holder.doubt_all();
+        if asks_more || before.layout.name() != epoch.layout.name() || before.gone != epoch.gone {
+            self.holder.expect_moves();
             self.round.begin_anew();
             self.located = Located::default();
+        }
+        if asks_more || before.gone != epoch.gone {
+            self.holder.doubt_all();
         }
         if before.number != epoch.number {
             self.told = None;
@@ -445,6 +502,15 @@ impl Bulk {
     }
 
     fn finish_job(&mut self, now: Now, job: u64, done: FragmentDone) {
+        match done {
+            FragmentDone::Written => self.peers.note_write(self.me),
+            FragmentDone::Failed(error)
+                if self.holder.is_writing(job) && holder::is_of_disk(error) =>
+            {
+                self.warn_peers(now);
+            }
+            _ => {}
+        }
         // These may have been placed by an earlier layout.
         let doubted = match &done {
             _ if self.view.epoch.number == 0 => Vec::new(),
@@ -456,7 +522,7 @@ impl Bulk {
         };
         let answer = self.holder.done(now, job, done, &self.options);
         for name in &doubted {
-            self.holder.doubt(name);
+            self.holder.expect_move(name);
             self.follow(now);
         }
         if let Some((asker, answer)) = answer {
@@ -464,11 +530,29 @@ impl Bulk {
         }
     }
 
+    /// This node's disk has refused a fragment. The client may place its part again through any node.
+    fn warn_peers(&mut self, now: Now) {
+        self.peers.note_refusal(self.me, now);
+        if now.mono_ns < self.warned_ns {
+            return;
+        }
+        self.warned_ns = now.after_ms(self.options.avoid_ms / 2);
+        for to in self.peers.up.iter().copied().filter(|node| is_current(&self.view, *node)) {
+            let frame = BulkFrame { task: 0, number: UNAWAITED, message: BulkMessage::CannotWrite };
+            self.effects.push_back(BulkEffect::Send { to, frame });
+        }
+    }
+
     /// Whether this node has more than its share of a part with one more fragment.
     fn is_misplaced(&self, head: &FragmentHead) -> bool {
         let row = row(&self.view, head.partition);
-        let files = spread::files(head.coding, row.len(), row.len());
-        !row.contains(&self.me) || self.holder.load(&head.name()) >= files.div_ceil(row.len())
+        let quotas = self.policy(&head.key).quotas(head.coding.fragments(), &row);
+        let own = row.iter().zip(quotas).find(|(node, _)| **node == self.me);
+        own.is_none_or(|(_, quota)| self.holder.load(&head.name()) >= quota)
+    }
+
+    fn policy(&self, key: &RecordKey) -> Policy {
+        Policy::of(&self.view, key.class, self.options.planted)
     }
 
     /// Begins a request, or says why not.
@@ -496,15 +580,29 @@ impl Bulk {
 
     fn hear(&mut self, now: Now, from: NodeId, frame: BulkFrame) {
         let BulkFrame { task, number, message } = frame;
-        if message.is_answer() {
-            return self.settle(now, from, task, number, message);
-        }
-        if let BulkMessage::Tend(upload) = message {
-            self.round.order(upload);
-            self.follow(now);
-        }
         let asker = Asker { node: from, task, number };
-        match self.holder.hear(now, message) {
+        match message {
+            BulkMessage::Checked(backlog) if task == self.startup.run => {
+                return self.startup.hear(from, backlog);
+            }
+            _ if message.is_answer() => return self.settle(now, from, task, number, message),
+            // The checks would take a node for down that is not known to be up.
+            BulkMessage::Check if !self.peers.up.contains(&from) => return,
+            BulkMessage::Check => {
+                if self.startup.is_new_run(from, task) {
+                    self.holder.doubt_node(from);
+                }
+                return self.answer(now, asker, BulkMessage::Checked(self.backlog()));
+            }
+            BulkMessage::CannotWrite => return self.peers.note_refusal(from, now),
+            BulkMessage::Tend(upload) => {
+                self.round.order(upload);
+                self.follow(now);
+            }
+            _ => {}
+        }
+        match self.holder.hear(now, message, &self.options) {
+            Reaction::Nothing => {}
             Reaction::Answer(answer) => self.answer(now, asker, answer),
             Reaction::Disk(what) => {
                 let job = self.holder.wait_for(asker, &what);
@@ -555,16 +653,13 @@ impl Bulk {
     fn begin(&mut self, now: Now, from: Origin, request: Request) -> Result<(), RequestError> {
         let deadline_ms = request.options().map_or(0, |options| options.deadline_ms);
         let (task, bytes): (Box<dyn Task>, usize) = match request {
-            Request::PlacePart(place) => {
-                self.view.record_key(&place.bucket, &place.key)?;
-                check_parts(place.number as usize + 1)?;
-                return self.place_part(now, from, place.number);
-            }
+            Request::PlacePart(place) => return self.place_part(now, from, &place),
             Request::PutPiece(piece) => {
                 let key = self.view.record_key(&piece.bucket, &piece.key)?;
                 self.check_piece(&piece.place, piece.piece, piece.bytes.len())?;
                 let bytes = 2 * piece.bytes.len();
-                (Box::new(StorePiece::new(key, piece)), bytes)
+                let policy = self.policy(&key);
+                (Box::new(StorePiece::new(key, piece, policy)), bytes)
             }
             Request::PutFragment(fragment) => {
                 let key = self.view.record_key(&fragment.bucket, &fragment.key)?;
@@ -580,24 +675,23 @@ impl Bulk {
             Request::SealPart(seal) => {
                 let key = self.view.record_key(&seal.bucket, &seal.key)?;
                 self.check_seal(&seal.place, seal.length)?;
-                (Box::new(SealAll::new(key, seal)), 0)
+                (Box::new(SealAll::new(&key, seal, self.policy(&key))), 0)
             }
             Request::UploadedParts(upload) => {
-                let key = self.view.record_key(&upload.bucket, &upload.key)?.key_hash();
-                let name = UploadName { key, upload: upload.upload };
-                (Box::new(FindParts::new(name, Wanted::List)), 0)
+                let key = self.view.record_key(&upload.bucket, &upload.key)?;
+                (Box::new(FindParts::new(key, upload.upload, Wanted::Readable)), 0)
             }
             Request::TakeParts(take) => {
-                let key = self.view.record_key(&take.bucket, &take.key)?.key_hash();
-                let (name, from) = (|upload| UploadName { key, upload }, take.from);
-                (Box::new(FindParts::new(name(take.upload), Wanted::Take(name(from)))), 0)
+                let key = self.view.record_key(&take.bucket, &take.key)?;
+                let from = UploadName { key: key.key_hash(), upload: take.from };
+                (Box::new(FindParts::new(key, take.upload, Wanted::Take(from))), 0)
             }
             Request::FinishUpload(finish) => {
-                let key = self.view.record_key(&finish.bucket, &finish.key)?.key_hash();
+                let key = self.view.record_key(&finish.bucket, &finish.key)?;
                 check_parts(finish.parts.len())?;
-                let name = UploadName { key, upload: finish.upload };
-                (Box::new(FindParts::new(name, Wanted::Finish(finish))), 0)
+                (Box::new(FindParts::new(key, finish.upload, Wanted::Finish(finish))), 0)
             }
+            Request::AtRisk(list) => (Box::new(ListValues::new(&list)), 0),
             Request::GetRange(range) => {
                 let key = self.view.record_key(&range.bucket, &range.key)?.key_hash();
                 check_range(&range)?;
@@ -619,10 +713,17 @@ impl Bulk {
         Ok(())
     }
 
-    fn place_part(&mut self, now: Now, origin: Origin, number: u32) -> Result<(), RequestError> {
+    fn place_part(
+        &mut self,
+        now: Now,
+        origin: Origin,
+        asked: &PlacePart,
+    ) -> Result<(), RequestError> {
+        let key = self.view.record_key(&asked.bucket, &asked.key)?;
+        check_parts(asked.number as usize + 1)?;
         let (mut alarm_ns, mut open) = (0, BTreeMap::new());
         let mut turn = turn_of(self, now, &mut alarm_ns, &mut open);
-        let place = place::place(&mut turn, number)?;
+        let place = place::place(&mut turn, &key, asked.number)?;
         self.answer_to(now, origin, Outcome::Answer(Response::Placed(Placed { place })));
         Ok(())
     }

@@ -3,77 +3,112 @@
 //! To go on with a broken upload is to begin another one and to give it the parts of the first. So an upload has one client, whose end of it is the
 //! same whenever it is repeated; two ends with different values would have one dot.
 //!
-//! A key may show a value only when the loss of any one node leaves enough of each of its parts. Holders that cannot be reached were counted when
-//! the part was sealed, and are believed to have kept what they had. A fragment that is being handed over may be found at neither of its holders, so an
-//! end is refused only when they have said the same twice.
+//! A key may show a value only when each of its parts has the minimum tolerance (`tolerance.rs`). Only fragments count that are known to be
+//! durable for this very upload: their holder reports them now, or it does not answer and another holder has its confirmation. A fragment that is
+//! being handed over may be found at neither of its holders, so an end is refused only when they have said the same twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::{
     FinishUpload, Request, RequestError, Response, UploadedPart, UploadedParts,
 };
-use kvorum_protocol::{Part, PartId};
+use kvorum_protocol::{Actor, Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
 
 use super::message::{BulkMessage, HeldPart, UploadName};
-use super::place::{is_safe, row};
+use super::place::row;
+use super::spread::Move;
 use super::task::{Outcome, Progress, Task, Turn};
+use super::tolerance::{Policy, holdings, left};
+use crate::engine::planted::Planted;
 
 /// What is done with the parts.
 pub(super) enum Wanted {
-    /// Those of another upload are given to this one, too, and then all are listed.
+    /// Those of another upload are given to this one, too. Then the same as [`Wanted::Durable`].
     Take(UploadName),
-    /// They are listed.
-    List,
+    /// Those with which the upload could end are listed.
+    Durable,
+    /// Those that can be read are listed: they take space, and may be worth taking.
+    Readable,
     /// The upload ends, if it has what its end names.
     Finish(FinishUpload),
 }
 
-/// Parts by their numbers and names, each with the fragments that were found.
-type Found = BTreeMap<(u32, PartId), (Part, BTreeSet<(u8, NodeId)>)>;
+/// What the holders have said of one part.
+#[derive(PartialEq, Eq)]
+struct Reported {
+    part: Part,
+    /// Fragments that their holders have reported.
+    found: BTreeSet<Move>,
+    /// Fragments that some holder knows to have been sealed.
+    confirmed: BTreeSet<Move>,
+}
+
+/// Parts by their numbers and names.
+type Found = BTreeMap<(u32, PartId), Reported>;
 
 /// See the module's page.
 pub(super) struct FindParts {
+    key: RecordKey,
     upload: UploadName,
     wanted: Wanted,
     deadline_ns: u64,
     parts: Found,
+    /// The nodes that have reported these.
+    heard: BTreeSet<NodeId>,
     /// What was found the time before.
     earlier: Option<Found>,
-    /// The parts that were durable at any of these times.
-    durable: BTreeMap<(u32, PartId), Part>,
+    /// The parts that were good enough at any of these times.
+    good: BTreeMap<(u32, PartId), Part>,
+    /// Those that were found with their full redundancy.
+    full: BTreeSet<PartId>,
 }
 
 impl FindParts {
-    pub(super) fn new(upload: UploadName, wanted: Wanted) -> FindParts {
-        let (parts, durable) = (BTreeMap::new(), BTreeMap::new());
-        FindParts { upload, wanted, deadline_ns: 0, parts, earlier: None, durable }
-    }
-
-    fn hear(&mut self, from: NodeId, held: HeldPart) {
-        let part = held.part();
-        let place = (held.number, held.id);
-        let (known, holders) = self.parts.entry(place).or_insert((part, BTreeSet::new()));
-        if *known == part {
-            holders.extend(held.fragments.into_iter().map(|index| (index, from)));
+    pub(super) fn new(key: RecordKey, upload: Actor, wanted: Wanted) -> FindParts {
+        FindParts {
+            upload: UploadName { key: key.key_hash(), upload },
+            key,
+            wanted,
+            deadline_ns: 0,
+            parts: Found::new(),
+            heard: BTreeSet::new(),
+            earlier: None,
+            good: BTreeMap::new(),
+            full: BTreeSet::new(),
         }
     }
 
-    /// Whether the loss of any one node leaves enough of a part. Where one node is all that is left, that it holds the part has to do.
-    fn is_durable(turn: &Turn<'_>, part: &Part, found: &BTreeSet<(u8, NodeId)>) -> bool {
-        let (row, epoch) = (row(turn.view, part.partition), &turn.view.epoch);
-        // Another layout may have put them anywhere.
-        let members = turn.view.layout().members().iter().map(|member| &member.id);
-        let others = members.chain(&epoch.leaving).filter(|_| epoch.number > 0);
-        let others = others.filter(|node| !row.contains(node) && !epoch.gone.contains(node));
-        let away: Vec<NodeId> =
-            row.iter().chain(others).copied().filter(|node| !turn.reaches(*node)).collect();
-        let indices: BTreeSet<u8> = found.iter().map(|(index, _)| *index).collect();
-        let missing = (0..part.coding.fragments() as u8).filter(|index| !indices.contains(index));
-        let mut held = found.clone();
-        held.extend(missing.zip(away.iter().copied().cycle()));
-        indices.len() >= usize::from(part.coding.data)
-            && (row.len() == 1 || is_safe(part.coding, &held))
+    fn hear(&mut self, from: NodeId, held: HeldPart) {
+        let (part, found, confirmed) = (held.part(), BTreeSet::new(), BTreeSet::new());
+        let known = self.parts.entry((held.number, held.id));
+        let known = known.or_insert(Reported { part, found, confirmed });
+        if known.part == part {
+            known.found.extend(held.fragments.into_iter().map(|index| (index, from)));
+            known.confirmed.extend(held.confirmed);
+        }
+    }
+
+    /// Whether a part is good enough for what is wanted.
+    fn is_good(&self, turn: &Turn<'_>, policy: &Policy, reported: &Reported) -> bool {
+        let Reported { part, found, confirmed } = reported;
+        let indexes = left(&holdings(found.iter().copied()), &[]);
+        let is_silent =
+            |node: &NodeId| !self.heard.contains(node) && !turn.view.epoch.gone.contains(node);
+        // A fragment that was found may have been moved since it was confirmed.
+        let counts = |(index, node): &&Move| is_silent(node) && !indexes.contains(index);
+        let mut held: Vec<Move> =
+            found.iter().chain(confirmed.iter().filter(counts)).copied().collect();
+        if Planted::AbsentHolderCounts.is_armed(turn.options.planted) {
+            let missing = (0..part.coding.fragments() as u8).filter(|it| !indexes.contains(it));
+            held.extend(
+                missing.zip(row(turn.view, part.partition).into_iter().filter(is_silent).cycle()),
+            );
+        }
+        let needs_less = matches!(self.wanted, Wanted::Readable)
+            || Planted::FinishWithBareK.is_armed(turn.options.planted);
+        indexes.len() >= part.coding.data.into()
+            && (needs_less || policy.survives(policy.minimum, part.coding, &holdings(held)))
     }
 
     fn ask(&self, turn: &mut Turn<'_>, question: &BulkMessage) -> Progress {
@@ -86,16 +121,23 @@ impl FindParts {
     /// Everybody has answered, or was waited for long enough.
     fn conclude(&mut self, turn: &mut Turn<'_>, has_time: bool) -> Progress {
         if let Wanted::Take(_) = self.wanted {
-            self.wanted = Wanted::List;
+            self.wanted = Wanted::Durable;
             return self.ask(turn, &BulkMessage::Describe(self.upload));
         }
-        let found = std::mem::take(&mut self.parts);
-        let durable =
-            found.iter().filter(|(_, (part, held))| FindParts::is_durable(turn, part, held));
-        self.durable.extend(durable.map(|(place, (part, _))| (*place, *part)));
-        match std::mem::replace(&mut self.wanted, Wanted::List) {
-            Wanted::Take(_) | Wanted::List => {
-                let parts = self.durable.iter();
+        let (found, policy) = (std::mem::take(&mut self.parts), turn.policy(&self.key));
+        for (place, reported) in &found {
+            let Reported { part, found, .. } = reported;
+            if self.is_good(turn, &policy, reported) {
+                self.good.insert(*place, *part);
+            }
+            if policy.survives(policy.full, part.coding, &holdings(found.iter().copied())) {
+                self.full.insert(part.id);
+            }
+        }
+        self.heard.clear();
+        match std::mem::replace(&mut self.wanted, Wanted::Durable) {
+            Wanted::Take(_) | Wanted::Durable | Wanted::Readable => {
+                let parts = self.good.iter();
                 let parts = parts
                     .map(|((number, _), part)| UploadedPart { number: *number, part: *part })
                     .collect();
@@ -103,7 +145,7 @@ impl FindParts {
             }
             Wanted::Finish(finish) => {
                 let has = |(number, part): &(u32, &Part)| {
-                    self.durable.get(&(*number, part.id)) == Some(*part)
+                    self.good.get(&(*number, part.id)) == Some(*part)
                 };
                 let numbered = (0..).zip(&finish.parts);
                 let numbers: Vec<u32> =
@@ -114,6 +156,9 @@ impl FindParts {
                 }
                 if !numbers.is_empty() {
                     return turn.fail(RequestError::PartsMissing { numbers });
+                }
+                if finish.parts.iter().any(|part| !self.full.contains(&part.id)) {
+                    turn.doubt(self.upload, None);
                 }
                 turn.outcome = Some(Outcome::Pass(Request::FinishUpload(finish)));
                 Progress::Done
@@ -140,6 +185,7 @@ impl Task for FindParts {
         answer: BulkMessage,
     ) -> Progress {
         if let BulkMessage::Described { parts, .. } = answer {
+            self.heard.insert(from);
             parts.into_iter().for_each(|part| self.hear(from, part));
         }
         if turn.open.is_empty() { self.conclude(turn, true) } else { Progress::Waiting }

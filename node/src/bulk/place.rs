@@ -1,20 +1,19 @@
-//! Which nodes hold the fragments of a part, and when enough of them do.
+//! Which nodes hold the fragments of a new part.
 //!
-//! A part names a partition, and its fragments lie on that partition's owners and fallbacks: six nodes, or all where there are fewer. Each of
-//! them holds as many as the others or one more, no matter which. A node that is away is left out, and the others take its share. So 4 + 2
-//! bears the loss of any one node wherever three can be reached, and of two where six can. With two nodes a part is mirrored.
+//! A part names a partition, and its fragments are stored on that partition's owners and fallbacks: six nodes in as many zones as there are, or
+//! all nodes where there are fewer. A node that is down or cannot write is left out. The others get the cheapest coding with which they give
+//! the part its tolerance (`tolerance.rs`).
 //!
 //! The layout is the one that is in force: while records are copied for another one, that may still be cancelled. So nothing is placed on a node
 //! that joins, leaves or holds no data.
 
-use std::collections::BTreeSet;
-
-use kvorum_protocol::message::{OwnerFailure, RequestError};
-use kvorum_protocol::{Coding, PartId, PartPlace, limits as bounds};
+use kvorum_protocol::message::{OwnerCause, OwnerFailure, RequestError};
+use kvorum_protocol::{Coding, PartId, PartPlace, RecordKey, limits as bounds};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
 use super::message::Refusal;
 use super::task::Turn;
+use super::tolerance::Policy;
 use crate::engine::ClusterView;
 
 /// The class in whose table parts are placed. It always exists.
@@ -22,9 +21,6 @@ const CLASS: ClassId = ClassId(0);
 
 /// Partitions that are drawn for a part at most, to find one all of whose nodes can be reached.
 const DRAWS: u32 = 16;
-
-/// Fragments that hold bytes, and computed ones, where three nodes or more can be reached.
-const SPREAD: (u8, u8) = (4, 2);
 
 /// The nodes that hold the fragments of a partition's parts. Other members of the layout take the places of those that are gone.
 pub fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
@@ -37,44 +33,63 @@ pub fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
     nodes.take(preference.nodes().count()).collect()
 }
 
-/// Chooses where to store a part.
+/// Chooses where to store a part of a key's value.
 ///
 /// # Errors
-/// `Unavailable` when so few nodes can be reached that the loss of one would be the loss of the part.
-pub(super) fn place(turn: &mut Turn<'_>, number: u32) -> Result<PartPlace, RequestError> {
-    let partitions = u64::from(turn.view.layout().partitions().get());
-    let mut best: Option<(PartitionId, Vec<NodeId>, usize)> = None;
+/// `Unavailable` when the nodes that can be reached cannot give the part the minimum tolerance.
+pub(super) fn place(
+    turn: &mut Turn<'_>,
+    key: &RecordKey,
+    number: u32,
+) -> Result<PartPlace, RequestError> {
+    let (policy, partitions) = (turn.policy(key), turn.view.layout().partitions().get());
+    let mut best: Option<(Rank, PartitionId, Coding, Vec<NodeId>)> = None;
+    let mut last = Vec::new();
     for _ in 0..DRAWS {
-        let partition = PartitionId((turn.draws.next() % partitions) as u32);
-        let row = row(turn.view, partition);
-        let (now, width) = (turn.now, row.len());
-        let reachable = || row.iter().copied().filter(|node| turn.reaches(*node));
-        let mut nodes: Vec<NodeId> =
-            reachable().filter(|node| !turn.peers.is_avoided(*node, now)).collect();
-        if nodes.len() < width.min(3) {
-            nodes = reachable().collect();
+        let partition = PartitionId((turn.draws.next() % u64::from(partitions)) as u32);
+        last = row(turn.view, partition);
+        let Some((rank, coding, nodes)) = choose(turn, &policy, &last) else { continue };
+        let is_whole = rank == (false, 0);
+        if best.as_ref().is_none_or(|(best, ..)| rank < *best) {
+            best = Some((rank, partition, coding, nodes));
         }
-        let found = nodes.len();
-        if best.as_ref().is_none_or(|(_, best, _)| best.len() < found) {
-            best = Some((partition, nodes, width));
-        }
-        if found == width {
+        if is_whole {
             break;
         }
     }
-    let (partition, nodes, width) = best.ok_or(RequestError::WrongLayout)?;
-    let (data, parity) = match (nodes.len(), width) {
-        (3.., _) => SPREAD,
-        (2, _) => (1, 1),
-        (1, 1) => (1, 0),
-        (got, _) => {
-            let got = u8::try_from(got).unwrap_or(u8::MAX);
-            return Err(RequestError::Unavailable { needed: 2, got, causes: Vec::new() });
-        }
+    let Some((_, partition, coding, nodes)) = best else {
+        let down = last.iter().filter(|node| !turn.reaches(**node));
+        let causes: Vec<OwnerFailure> =
+            down.map(|node| OwnerFailure { node: *node, cause: OwnerCause::Unreachable }).collect();
+        let got = (last.len() - causes.len()) as u8;
+        let needed = (policy.minimum.nodes as u8).max(got) + 1;
+        return Err(RequestError::Unavailable { needed, got, causes });
     };
-    let coding = Coding { data, parity, piece_bytes: turn.options.piece_bytes };
-    let holders = nodes.iter().copied().cycle().take(coding.fragments()).collect();
+    let holders = policy.holders(coding.fragments(), &nodes);
     Ok(PartPlace { id: PartId(turn.draws.next()), number, partition, coding, holders })
+}
+
+/// Whether a choice has nodes that could not write, and how many nodes it leaves out. The lower, the better.
+type Rank = (bool, usize);
+
+/// The nodes of a preference list that get a part, and its coding.
+///
+/// A node that was slow is left out only if that costs no space. One that could not write is taken only if nothing else is possible: it may have
+/// room again, and if not, the client is told the true reason.
+fn choose(turn: &Turn<'_>, policy: &Policy, row: &[NodeId]) -> Option<(Rank, Coding, Vec<NodeId>)> {
+    let (now, avoid_ms) = (turn.now, turn.options.avoid_ms);
+    let without = |nodes: &[NodeId], is_out: &dyn Fn(NodeId) -> bool| -> Vec<NodeId> {
+        nodes.iter().copied().filter(|node| !is_out(*node)).collect()
+    };
+    let reachable = without(row, &|node| !turn.reaches(node));
+    let writing = without(&reachable, &|node| turn.peers.has_refused(node, now, avoid_ms));
+    let quick = without(&writing, &|node| turn.peers.is_avoided(node, now));
+    let with = |nodes: Vec<NodeId>, is_doubtful: bool| {
+        let coding = policy.coding(&nodes, turn.options.piece_bytes)?;
+        Some(((is_doubtful, row.len() - nodes.len()), coding, nodes))
+    };
+    let Some(usual) = with(writing, false) else { return with(reachable, true) };
+    with(quick, false).filter(|quick| quick.1 == usual.1).or(Some(usual))
 }
 
 /// Whether a client's place can be one that a node gave it, of this release or a later one.
@@ -91,21 +106,6 @@ pub(super) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
         && place.holders.iter().all(is_member)
 }
 
-/// Whether the loss of any one node leaves enough of a part with these fragments. Where a single node makes up the cluster, that it holds the
-/// part has to do.
-pub(super) fn is_safe(coding: Coding, held: &BTreeSet<(u8, NodeId)>) -> bool {
-    let needed = usize::from(coding.data);
-    let without = |lost: Option<NodeId>| {
-        let left = held.iter().filter(|(_, node)| Some(*node) != lost).map(|(index, _)| *index);
-        left.collect::<BTreeSet<u8>>().len()
-    };
-    let bears = |node: &NodeId| without(Some(*node)) >= needed;
-    match coding.parity {
-        0 => without(None) >= needed,
-        _ => !held.is_empty() && held.iter().all(|(_, node)| bears(node)),
-    }
-}
-
 /// What a client is told when too few holders took something.
 pub(super) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)]) -> RequestError {
     if refusals.iter().any(|(_, refusal)| *refusal == Refusal::Full) {
@@ -117,32 +117,5 @@ pub(super) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)
         needed: u8::try_from(coding.fragments()).unwrap_or(u8::MAX),
         got: u8::try_from(held).unwrap_or(u8::MAX),
         causes: refusals.iter().map(failure).collect(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kvorum_protocol::Coding;
-    use kvorum_ring::NodeId;
-
-    use super::is_safe;
-
-    fn held(coding: (u8, u8), nodes: &[u128]) -> bool {
-        let coding = Coding { data: coding.0, parity: coding.1, piece_bytes: 1 };
-        let held = nodes.iter().enumerate();
-        is_safe(coding, &held.map(|(index, node)| (index as u8, NodeId(*node))).collect())
-    }
-
-    #[test]
-    fn a_part_is_safe_when_any_one_node_may_be_lost() {
-        assert!(held((4, 2), &[1, 2, 3, 4, 5, 6]));
-        assert!(held((4, 2), &[1, 2, 3, 4, 5]), "one is away");
-        assert!(held((4, 2), &[1, 2, 3, 1, 2, 3]), "three nodes");
-        assert!(held((4, 2), &[1, 2, 3, 4, 1, 2]), "two of six are away");
-        assert!(!held((4, 2), &[1, 2, 3, 4]));
-        assert!(!held((4, 2), &[1, 2, 1, 2, 1, 2]));
-        assert!(!held((4, 2), &[1, 1, 1, 2, 3, 4]));
-        assert!(held((1, 1), &[1, 2]) && !held((1, 1), &[1]) && !held((1, 1), &[]));
-        assert!(held((1, 0), &[1]) && !held((1, 0), &[]));
     }
 }

@@ -93,6 +93,12 @@ impl RepairValues {
             Phase::Asking(done) if turn.open.is_empty() => {
                 done.large = Some(self.values.iter().map(Found::told).collect());
                 let done = done.clone();
+                for (value, told) in self.values.iter().zip(done.large.iter().flatten()) {
+                    let upload = UploadName { key: self.key.key_hash(), upload: value.dot.actor };
+                    if told.lacking > 0 {
+                        turn.doubt(upload, Some(&self.key).filter(|_| told.unreadable > 0));
+                    }
+                }
                 // Nobody waits for the answers: whoever does not hear it looks after them a little later.
                 self.ask(turn, BulkMessage::Tend);
                 turn.answer(Response::Repair(done))

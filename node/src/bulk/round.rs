@@ -2,7 +2,7 @@
 //!
 //! A round mends nothing: it notes what is to be mended, by its [`Margin`]. That is done between rounds, the smallest margin first. So the most
 //! endangered parts of all values come first, and while much is being mended, rounds go on giving space back and finding what is more urgent.
-//! What somebody orders comes before both.
+//! What somebody orders comes before both, and so do the uploads that are unchecked: status and readiness wait for these.
 //!
 //! Of each margin only the first and the last upload are noted, and all between them are looked at again. That takes the same memory for any
 //! number of values, and a look costs little beside mending a part. What could not be mended waits until a round notes it again.
@@ -34,6 +34,8 @@ pub(super) struct Visit {
     pub(super) upload: UploadName,
     /// Parts up to this margin are mended, and the others put off.
     pub(super) mends: Option<Margin>,
+    /// Whether nodes that could not write are tried again. That is done once in a round.
+    pub(super) retries: bool,
 }
 
 /// The looks at what is unsettled.
@@ -65,29 +67,48 @@ pub(super) struct Round {
     put_off: BTreeMap<Margin, (UploadName, UploadName)>,
     /// None while it is left to the rounds.
     again: Option<Again>,
+    /// The unchecked upload that was looked at last, while they are gone through.
+    checked: Option<UploadName>,
+    /// When they are gone through again: some checks fail.
+    check_ns: u64,
 }
 
 impl Round {
     /// When the next visit is due, in monotonic nanoseconds, if none is under way.
-    pub(super) fn next_ns(&self) -> Option<u64> {
+    pub(super) fn next_ns(&self, holder: &Holder) -> Option<u64> {
         let is_idle = self.ordered.is_empty() && self.put_off.is_empty();
-        let next_ns = self.again.map_or(self.next_ns, |again| again.at_ns.min(self.next_ns));
-        (!self.is_busy).then_some(if is_idle { next_ns } else { 0 })
+        let check_ns = (holder.unsettled().unchecked() > 0).then_some(self.check_ns);
+        let others = self.again.map(|again| again.at_ns).into_iter().chain(check_ns);
+        let next_ns = others.fold(self.next_ns, u64::min);
+        (!self.is_busy && !holder.is_idle()).then_some(if is_idle { next_ns } else { 0 })
     }
 
     /// The visit to make now.
     pub(super) fn next(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
-        if self.is_busy || holder.len() == 0 {
+        if self.is_busy || holder.is_idle() {
             return None;
         }
         let mends = Some(Margin::Fragments(usize::MAX));
-        let ordered = self.ordered.pop_front().map(|upload| Visit { upload, mends });
+        let ordered = self.ordered.pop_front().map(|upload| Visit { upload, mends, retries: true });
         let visit = ordered
+            .or_else(|| self.next_unchecked(now, holder))
             .or_else(|| self.next_of_round(now, every_ms, holder))
             .or_else(|| self.next_put_off(holder))
             .or_else(|| self.next_again(now, every_ms, holder));
         self.is_busy = visit.is_some();
         visit
+    }
+
+    fn next_unchecked(&mut self, now: Now, holder: &Holder) -> Option<Visit> {
+        if now.mono_ns < self.check_ns {
+            return None;
+        }
+        let last = self.checked;
+        self.checked = holder.unsettled().next_unchecked(last);
+        if self.checked.is_none() && last.is_some() && holder.unsettled().unchecked() > 0 {
+            self.check_ns = now.after_ms(limits::AGAIN_MS);
+        }
+        self.checked.map(|upload| Visit { upload, mends: None, retries: false })
     }
 
     fn next_of_round(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
@@ -106,7 +127,7 @@ impl Round {
                 self.hurry(now);
             }
         }
-        self.last.map(|upload| Visit { upload, mends: None })
+        self.last.map(|upload| Visit { upload, mends: None, retries: true })
     }
 
     fn next_put_off(&mut self, holder: &Holder) -> Option<Visit> {
@@ -114,7 +135,7 @@ impl Round {
         if let Some(next) = holder.next_upload(Some(upload)).filter(|next| *next <= last) {
             self.put_off.insert(margin, (next, last));
         }
-        Some(Visit { upload, mends: Some(margin) })
+        Some(Visit { upload, mends: Some(margin), retries: true })
     }
 
     fn next_again(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
@@ -124,7 +145,7 @@ impl Round {
         }
         again.last = holder.unsettled().next(again.last);
         if let Some(upload) = again.last {
-            return Some(Visit { upload, mends: Some(Margin::Whole) });
+            return Some(Visit { upload, mends: Some(Margin::Whole), retries: false });
         }
         let fragments = holder.unsettled().fragments();
         let has_gained = fragments < std::mem::replace(&mut again.fragments, fragments);
@@ -143,6 +164,13 @@ impl Round {
         let fresh = Again { last: None, at_ns, rest_ms, fragments: u64::MAX };
         let again = self.again.get_or_insert(fresh);
         *again = Again { last: again.last, at_ns: again.at_ns.min(at_ns), ..fresh };
+    }
+
+    /// What is unsettled is looked at again, unless that is planned already.
+    pub(super) fn keep_looking(&mut self, now: Now) {
+        if self.again.is_none() {
+            self.look_again(now);
+        }
     }
 
     /// Everything may belong elsewhere: a round begins now, in the place of one that is under way.
@@ -191,7 +219,7 @@ mod tests {
     fn visit(round: &mut Round, at_ms: u64, margins: &[usize], most: usize) -> Vec<u64> {
         let (key, part) = (KeyHash(0), PartId(0));
         let name = |upload| FragmentName { key, upload: Actor(upload), part, index: 0 };
-        let holder = Holder::new((0..margins.len() as u64).map(name).collect(), key);
+        let holder = Holder::new((0..margins.len() as u64).map(name).collect(), key, None);
         let (now, mut mended) = (Now { mono_ns: at_ms * NS_PER_MS, wall_ms: 0 }, Vec::new());
         for _ in 0..most {
             let Some(visit) = round.next(now, ROUND_MS, &holder) else { break };
@@ -219,8 +247,8 @@ mod tests {
         visit(&mut round, 0, &[1, 1], 1);
         round.hurry(Now::default());
         visit(&mut round, 0, &[1, 1], 99);
-        assert_eq!(round.next_ns(), Some(HURRY_MS * NS_PER_MS));
+        assert_eq!(round.next_ns, HURRY_MS * NS_PER_MS);
         visit(&mut round, HURRY_MS, &[1, 1], 99);
-        assert_eq!(round.next_ns(), Some((HURRY_MS + ROUND_MS) * NS_PER_MS));
+        assert_eq!(round.next_ns, (HURRY_MS + ROUND_MS) * NS_PER_MS);
     }
 }

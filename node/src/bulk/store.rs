@@ -1,41 +1,59 @@
 //! Storing a part: its pieces are cut and sent to their holders, and sealed at the end.
 //!
 //! A holder that misses a piece cannot seal its fragment. So nothing has to be remembered between the requests for one part, and each may come
-//! to another node. Both kinds of request succeed when so many holders took their share that the loss of any one node leaves enough.
+//! to another node. Both kinds of request succeed when the fragments that were taken give the part its minimum tolerance.
+//!
+//! The holders are told the result. After a failure they remove what is unsealed. After a success they remember who has sealed what, so that the
+//! upload can end while one of them is down (`parts.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_protocol::message::{PieceDone, PutPiece, RequestError, Response, SealPart, Sealed};
+use kvorum_protocol::message::{PieceDone, PutPiece, Response, SealPart, Sealed};
 use kvorum_protocol::{ContentHash, Part, PartPlace, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::FragmentName;
 
-use super::message::{BulkMessage, FragmentWrite, Refusal};
-use super::place::{is_safe, too_few};
+use super::message::{BulkMessage, FragmentWrite, Refusal, UploadName};
+use super::place::too_few;
 use super::task::{Progress, Task, Turn};
+use super::tolerance::{Policy, holdings};
 
 /// The holders of one part, and what each said.
 struct Share {
+    upload: UploadName,
     place: PartPlace,
+    policy: Policy,
     took: BTreeSet<(u8, NodeId)>,
     refused: Vec<(NodeId, Refusal)>,
 }
 
 impl Share {
-    fn new(place: PartPlace) -> Share {
-        Share { place, took: BTreeSet::new(), refused: Vec::new() }
+    fn new(upload: UploadName, place: PartPlace, policy: Policy) -> Share {
+        Share { upload, place, policy, took: BTreeSet::new(), refused: Vec::new() }
+    }
+
+    fn is_safe(&self, fragments: &BTreeSet<(u8, NodeId)>) -> bool {
+        let held = holdings(fragments.iter().copied());
+        self.policy.survives(self.policy.minimum, self.place.coding, &held)
+    }
+
+    fn tell_holders(&self, turn: &mut Turn<'_>, message: &BulkMessage) {
+        let holders: BTreeSet<NodeId> = self.place.holders.iter().copied().collect();
+        holders.into_iter().for_each(|node| turn.notify(node, message.clone()));
     }
 
     /// Asks the holders of all fragments, but leaves out who was full or silent lately if the others are enough.
     fn ask(&mut self, turn: &mut Turn<'_>, question: impl Fn(u8) -> BulkMessage) {
         let holders = self.place.holders.iter().copied();
         let all: BTreeSet<(u8, NodeId)> = (0..).zip(holders).collect();
-        let is_avoided =
-            |node: NodeId| !turn.reaches(node) || turn.peers.is_avoided(node, turn.now);
+        let is_avoided = |node: NodeId| {
+            let has_refused = turn.peers.has_refused(node, turn.now, turn.options.avoid_ms);
+            !turn.reaches(node) || has_refused || turn.peers.is_avoided(node, turn.now)
+        };
         let mut asked = all.clone();
         asked.retain(|(_, node)| !is_avoided(*node));
-        if !is_safe(self.place.coding, &asked) {
+        if !self.is_safe(&asked) {
             asked = all.clone();
             asked.retain(|(_, node)| turn.reaches(*node));
         }
@@ -64,13 +82,12 @@ impl Share {
         self.refused.extend(silent.map(|node| (node, Refusal::Unreachable)));
     }
 
-    /// What came of it, once everybody has answered.
-    fn outcome(&self, turn: &Turn<'_>) -> Option<Result<(), RequestError>> {
-        let coding = self.place.coding;
-        turn.open.is_empty().then(|| match is_safe(coding, &self.took) {
-            true => Ok(()),
-            false => Err(too_few(coding, self.took.len(), &self.refused)),
-        })
+    /// Fails the request, of which so many fragments were taken.
+    fn fail(&self, turn: &mut Turn<'_>, taken: usize) -> Progress {
+        let reason = self.refused.iter().map(|(_, refusal)| *refusal).find(|it| it.is_of_disk());
+        let (upload, part) = (self.upload, self.place.id);
+        self.tell_holders(turn, &BulkMessage::Abandon { upload, part, reason });
+        turn.fail(too_few(self.place.coding, taken, &self.refused))
     }
 }
 
@@ -83,16 +100,18 @@ pub(super) struct StorePiece {
 }
 
 impl StorePiece {
-    pub(super) fn new(key: RecordKey, piece: PutPiece) -> StorePiece {
-        let (share, hash) = (Share::new(piece.place.clone()), ContentHash::of_piece(&piece.bytes));
+    pub(super) fn new(key: RecordKey, piece: PutPiece, policy: Policy) -> StorePiece {
+        let upload = UploadName { key: key.key_hash(), upload: piece.upload };
+        let share = Share::new(upload, piece.place.clone(), policy);
+        let hash = ContentHash::of_piece(&piece.bytes);
         StorePiece { key, piece, share, hash }
     }
 
     fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match self.share.outcome(turn) {
-            None => Progress::Waiting,
-            Some(Ok(())) => turn.answer(Response::Piece(PieceDone { hash: self.hash })),
-            Some(Err(error)) => turn.fail(error),
+        match self.share.is_safe(&self.share.took) {
+            _ if !turn.open.is_empty() => Progress::Waiting,
+            true => turn.answer(Response::Piece(PieceDone { hash: self.hash })),
+            false => self.share.fail(turn, self.share.took.len()),
         }
     }
 }
@@ -131,7 +150,6 @@ impl Task for StorePiece {
 
 /// Makes a part durable.
 pub(super) struct SealAll {
-    key: RecordKey,
     seal: SealPart,
     share: Share,
     /// What the holders say that they have sealed, and whose fragments.
@@ -139,36 +157,33 @@ pub(super) struct SealAll {
 }
 
 impl SealAll {
-    pub(super) fn new(key: RecordKey, seal: SealPart) -> SealAll {
-        let share = Share::new(seal.place.clone());
-        SealAll { key, seal, share, contents: BTreeMap::new() }
+    pub(super) fn new(key: &RecordKey, seal: SealPart, policy: Policy) -> SealAll {
+        let upload = UploadName { key: key.key_hash(), upload: seal.upload };
+        let share = Share::new(upload, seal.place.clone(), policy);
+        SealAll { seal, share, contents: BTreeMap::new() }
     }
 
     fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match self.share.outcome(turn) {
-            None => Progress::Waiting,
-            Some(Err(error)) => turn.fail(error),
-            Some(Ok(())) => {
-                let PartPlace { id, partition, coding, .. } = self.share.place;
-                // All pieces have the hash that they came with, so holders can differ only where a piece was sent twice with other bytes.
-                let agreed = self.contents.iter().find(|(_, held)| is_safe(coding, held));
-                match agreed {
-                    Some((hash, _)) => {
-                        let (length, hash) = (self.seal.length, *hash);
-                        let part = Part { id, partition, coding, length, hash };
-                        turn.answer(Response::Sealed(Sealed { part }))
-                    }
-                    None => turn.fail(too_few(coding, 0, &self.share.refused)),
-                }
-            }
+        if !turn.open.is_empty() {
+            return Progress::Waiting;
         }
+        let (share, upload) = (&self.share, self.share.upload);
+        // All pieces have the hash that they came with, so holders can differ only where a piece was sent twice with other bytes.
+        let Some((hash, held)) = self.contents.iter().find(|(_, held)| share.is_safe(held)) else {
+            return share.fail(turn, self.contents.values().map(BTreeSet::len).max().unwrap_or(0));
+        };
+        let PartPlace { id, partition, coding, .. } = share.place;
+        let holders = held.iter().copied().collect();
+        share.tell_holders(turn, &BulkMessage::Confirm { upload, part: id, holders });
+        let part = Part { id, partition, coding, length: self.seal.length, hash: *hash };
+        turn.answer(Response::Sealed(Sealed { part }))
     }
 }
 
 impl Task for SealAll {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let SealPart { upload, length, .. } = self.seal;
-        let (key, part) = (self.key.key_hash(), self.share.place.id);
+        let (key, part) = (self.share.upload.key, self.share.place.id);
         self.share.ask(turn, |index| BulkMessage::Seal {
             name: FragmentName { key, upload, part, index },
             length,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use kvorum_protocol::message::{Request, RequestError, Response, TaskKind};
+use kvorum_protocol::message::{Features, Request, RequestError, Response, TaskKind};
 use kvorum_protocol::{Actor, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -16,6 +16,7 @@ use super::holder::Holder;
 use super::located::Located;
 use super::message::{BulkMessage, Refusal, UploadName};
 use super::round::Round;
+use super::tolerance::Policy;
 use super::{BulkOptions, Draws};
 use crate::engine::{ClusterView, Verdict};
 use crate::limits;
@@ -76,7 +77,7 @@ pub(super) struct Question {
     pub(super) key: RecordKey,
     pub(super) upload: Actor,
     pub(super) thoroughly: bool,
-    pub(super) work: (TaskKind, usize),
+    pub(super) work: Option<(TaskKind, usize)>,
 }
 
 /// What a task sees and can do during one call.
@@ -119,6 +120,25 @@ impl Turn<'_> {
         }
     }
 
+    /// Sends a message that is not waited for, if the node can be reached and understands it.
+    pub(super) fn notify(&mut self, node: NodeId, message: BulkMessage) {
+        if self.reaches(node) && is_current(self.view, node) {
+            self.questions.push_back((node, UNAWAITED, message));
+        }
+    }
+
+    /// Tells all members that an upload may have lost redundancy. With a key, those that hold nothing of it check it, too.
+    pub(super) fn doubt(&mut self, upload: UploadName, key: Option<&RecordKey>) {
+        for node in self.reachable() {
+            self.notify(node, BulkMessage::Doubt { upload, key: key.cloned() });
+        }
+    }
+
+    /// The rules for the large values of a key.
+    pub(super) fn policy(&self, key: &RecordKey) -> Policy {
+        Policy::of(self.view, key.class, self.options.planted)
+    }
+
     /// Whether a node can be asked.
     pub(super) fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.peers.up.contains(&node) && !self.view.epoch.gone.contains(&node)
@@ -140,9 +160,11 @@ impl Turn<'_> {
             && self.view.layout().members().iter().all(|member| is_here(member.id))
     }
 
-    /// Takes note of what a refusal says about later questions.
+    /// Takes note of what the refusal of a write says about later ones.
     pub(super) fn hear(&mut self, node: NodeId, refusal: Refusal) {
-        if matches!(refusal, Refusal::Full | Refusal::Leaving) {
+        if refusal.is_of_disk() {
+            self.peers.note_refusal(node, self.now);
+        } else if refusal == Refusal::Leaving {
             self.peers.avoid(node, self.now.after_ms(self.options.avoid_ms));
         }
     }
@@ -181,13 +203,23 @@ impl Turn<'_> {
     }
 }
 
+/// The number of a message whose answer nobody waits for.
+pub(super) const UNAWAITED: u32 = u32::MAX;
+
+/// Whether a member understands the messages about redundancy.
+pub(super) fn is_current(view: &ClusterView, node: NodeId) -> bool {
+    view.member(node).is_some_and(|member| member.features.contains(Features::REDUNDANCY))
+}
+
 /// What is known of the peers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Holders {
     /// Those that can be reached.
     pub(super) up: BTreeSet<NodeId>,
-    /// Those that are asked last, because they were full, silent or leaving, and until when, in monotonic nanoseconds.
+    /// Those that are asked last, because they were silent or leaving, and until when, in monotonic nanoseconds.
     avoided: BTreeMap<NodeId, u64>,
+    /// When the disk of each node last refused a fragment, this node included.
+    refused: BTreeMap<NodeId, u64>,
     /// Since when the others are away.
     away: BTreeMap<NodeId, u64>,
 }
@@ -196,6 +228,7 @@ impl Holders {
     pub(super) fn rise(&mut self, node: NodeId) {
         self.up.insert(node);
         self.away.remove(&node);
+        self.refused.remove(&node);
     }
 
     pub(super) fn fall(&mut self, node: NodeId, now: Now) {
@@ -211,6 +244,22 @@ impl Holders {
     /// Whether a node is to be asked last now.
     pub(super) fn is_avoided(&self, node: NodeId, now: Now) -> bool {
         self.avoided.get(&node).is_some_and(|until_ns| *until_ns > now.mono_ns)
+    }
+
+    /// A node's disk has refused a fragment.
+    pub(super) fn note_refusal(&mut self, node: NodeId, now: Now) {
+        self.refused.insert(node, now.mono_ns);
+    }
+
+    /// A node's disk has taken a fragment.
+    pub(super) fn note_write(&mut self, node: NodeId) {
+        self.refused.remove(&node);
+    }
+
+    /// Whether a node's disk has refused a fragment within so many milliseconds.
+    pub(super) fn has_refused(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
+        let passed_ms = |at_ns: &u64| now.mono_ns.saturating_sub(*at_ns) / NS_PER_MS;
+        self.refused.get(&node).is_some_and(|at_ns| passed_ms(at_ns) < within_ms)
     }
 
     /// Whether a node that cannot be reached is expected back. One that was not seen since the start is away since then.

@@ -57,8 +57,8 @@ pub struct Judged {
     pub upload: Actor,
     /// Of a value it is to be found out whether everybody holds the same of it.
     pub thoroughly: bool,
-    /// The work that it is for, which the scheduler paces, and how many bytes that moves.
-    pub work: (TaskKind, usize),
+    /// The work that it is for, which the scheduler paces, and how many bytes that moves. Without any it is answered at once.
+    pub work: Option<(TaskKind, usize)>,
 }
 
 /// What became of an upload.
@@ -77,9 +77,9 @@ pub enum Verdict {
     Replaced,
     /// Nobody has heard of it, or everybody has forgotten it: nobody needs its parts.
     Unknown,
-    /// It was aborted and may still end somewhere, or too few owners hold that it was replaced. Keep its parts, and mend none.
+    /// No owner holds it live. It was aborted and may still end somewhere, or its replacement is not durable. Keep its parts, and mend none.
     Ending,
-    /// Too few nodes could be asked, or the layout is changing. Ask again later.
+    /// Too few nodes could be asked, the owners disagree, or the layout is changing. Ask again later.
     Unsure,
     /// Nothing was found out, and the work must not begin: it is paused, or the epoch has changed. Ask again.
     Postponed,
@@ -213,18 +213,18 @@ impl Judge {
     }
 
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let (kind, bytes) = self.judged.work;
-        if let Err(at_ns) = turn.begin_step(kind, None) {
-            // Whoever asks does one thing at a time, and may have something more urgent than a move.
-            let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
-            let is_held_up = kind == TaskKind::Moves && turn.scheduler.is_paused(kind);
-            if is_held_up && waited_ms >= limits::JUDGE_DEADLINE_MS.into() {
-                return self.postpone(turn);
+        if let Some((kind, bytes)) = self.judged.work {
+            if let Err(at_ns) = turn.begin_step(kind, None) {
+                // The asker does one thing at a time, and may have something more urgent than the work that is paused.
+                let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
+                if turn.scheduler.is_paused(kind) && waited_ms >= limits::JUDGE_DEADLINE_MS.into() {
+                    return self.postpone(turn);
+                }
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
             }
-            turn.wake_at(at_ns);
-            return Progress::Waiting;
+            turn.charge(kind, bytes);
         }
-        turn.charge(kind, bytes);
         turn.wake_at(turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into()));
         self.ask(turn, Phase::Owners)
     }
@@ -267,7 +267,12 @@ impl Judge {
         let synced = synced || turn.has_planted(Planted::MemoryCounts);
         let word = match outcome {
             _ if refilling => None,
-            FetchOutcome::Held { set } => Some(Word::of(set, self.judged.upload, synced)),
+            FetchOutcome::Held { set } => match Word::of(set, self.judged.upload, synced) {
+                Word::Ended if synced && turn.has_planted(Planted::AbortedCountsAsReplaced) => {
+                    Some(Word::Replaced)
+                }
+                word => Some(word),
+            },
             FetchOutcome::Absent => Some(Word::Nothing),
             _ => None,
         };
@@ -319,9 +324,10 @@ impl Judge {
         if self.is_replaced(turn) {
             return Some(Verdict::Replaced);
         }
-        // A merge of all that is known: replaced somewhere is replaced everywhere, though not durably yet.
         if self.words.values().any(|word| matches!(word, Word::Replaced | Word::Ended)) {
-            return Some(Verdict::Ending);
+            // An owner that holds the upload live may have acknowledged a value, which outlives an abort.
+            let is_over = self.all_say(|word| !matches!(word, Word::Open | Word::Value(_)));
+            return Some(if is_over { Verdict::Ending } else { Verdict::Unsure });
         }
         let is_resting = turn.view.epoch.is_resting() || turn.has_planted(Planted::UnknownInChange);
         let value = self.words.values().find_map(|word| match word {

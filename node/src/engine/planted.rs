@@ -37,6 +37,12 @@
 //! | 91 | `91-old-row-drops` | while two layouts serve, the owners by the old one are enough to say that a large value was replaced | here |
 //! | 92 | `92-unknown-in-change` | an upload is taken for unknown while records are on their way to other owners | here |
 //! | 93 | `93-off-early` | a node that leaves says that it holds no fragments before they have moved | here |
+//! | 94 | `94-absent-holder-counts` | a holder that does not answer is credited with the fragments that were not found | here |
+//! | 95 | `95-ready-without-fragments` | status and readiness ignore fragments | here |
+//! | 96 | `96-finish-with-bare-k` | an upload ends although a part has no fragment to spare | here |
+//! | 97 | `97-vouches-for-what-it-offers` | a holder vouches for a fragment that it is about to remove | here |
+//! | 98 | `98-aborted-counts-as-replaced` | an owner that has seen an upload aborted says that its value was replaced | here |
+//! | 99 | `99-zones-ignored` | fragments are placed without regard to zones | here |
 //! | 100 | `100-read-old-epoch` | replicas serve requests of an earlier epoch | here |
 //! | 101 | `101-cancel-late` | a change can be cancelled after the new layout has served alone | here |
 //! | 102 | `102-late-mint` | a write that was admitted in an earlier epoch is minted, and counted by the owners of that one | here |
@@ -132,6 +138,18 @@ pub enum Planted {
     UnknownInChange,
     /// Bug 93: a node has left before its fragments have.
     OffEarly,
+    /// Bug 94: a holder that does not answer is credited with the fragments that were not found.
+    AbsentHolderCounts,
+    /// Bug 95: status and readiness ignore fragments.
+    ReadyWithoutFragments,
+    /// Bug 96: an upload ends although a part has no fragment to spare.
+    FinishWithBareK,
+    /// Bug 97: a holder vouches for a fragment that it is about to remove.
+    VouchesForOffered,
+    /// Bug 98: an owner that has seen an upload aborted says that its value was replaced.
+    AbortedCountsAsReplaced,
+    /// Bug 99: fragments are placed without regard to zones.
+    ZonesIgnored,
     /// Bug 100: replicas serve requests of an earlier epoch.
     ReadsOldEpoch,
     /// Bug 101: a change can be cancelled after the new layout has served alone.
@@ -166,7 +184,7 @@ pub enum Planted {
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 47] = [
+    pub const ALL: [Planted; 53] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -199,6 +217,12 @@ impl Planted {
         Planted::OldRowDrops,
         Planted::UnknownInChange,
         Planted::OffEarly,
+        Planted::AbsentHolderCounts,
+        Planted::ReadyWithoutFragments,
+        Planted::FinishWithBareK,
+        Planted::VouchesForOffered,
+        Planted::AbortedCountsAsReplaced,
+        Planted::ZonesIgnored,
         Planted::ReadsOldEpoch,
         Planted::CancelsLate,
         Planted::MintsLate,
@@ -251,6 +275,12 @@ impl Planted {
             Planted::OldRowDrops => "91-old-row-drops",
             Planted::UnknownInChange => "92-unknown-in-change",
             Planted::OffEarly => "93-off-early",
+            Planted::AbsentHolderCounts => "94-absent-holder-counts",
+            Planted::ReadyWithoutFragments => "95-ready-without-fragments",
+            Planted::FinishWithBareK => "96-finish-with-bare-k",
+            Planted::VouchesForOffered => "97-vouches-for-what-it-offers",
+            Planted::AbortedCountsAsReplaced => "98-aborted-counts-as-replaced",
+            Planted::ZonesIgnored => "99-zones-ignored",
             Planted::ReadsOldEpoch => "100-read-old-epoch",
             Planted::CancelsLate => "101-cancel-late",
             Planted::MintsLate => "102-late-mint",

@@ -249,7 +249,7 @@ fn need(request: &Request) -> Need<'_> {
         Request::Repair(Repair { target: RepairTarget::Key { bucket, .. }, .. }) => {
             Need::Rights(bucket, Rights::WRITE)
         }
-        Request::Repair(_) => Need::Operator,
+        Request::Repair(_) | Request::AtRisk(_) => Need::Operator,
         Request::Diag(_) | Request::Hints(_) | Request::Tasks(_) => Need::Operator,
         Request::Tombstones(_) | Request::Cluster(_) | Request::Change(_) => Need::Operator,
         Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => Need::Operator,

@@ -236,6 +236,12 @@ fn readiness(figures: &Figures) -> Result<String, String> {
     if served < unserved {
         return Err(format!("below quorum: it reaches one for {served} of {all} partitions\n"));
     }
+    if !figures.large().is_ready {
+        return Err(
+            "checking fragments: its large values are not known to have their full redundancy\n"
+                .to_owned(),
+        );
+    }
     Ok(format!("ready: it reaches a quorum for {served} of {all} partitions\n"))
 }
 

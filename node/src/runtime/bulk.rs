@@ -314,7 +314,7 @@ impl Hall {
                 () = due => self.handle(BulkInput::Tick),
             }
             self.settle().await;
-            self.counts.set(&self.machine);
+            self.counts.set(&self.machine, self.clock.now());
         }
         self.lanes.stop();
     }

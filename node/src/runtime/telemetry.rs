@@ -150,6 +150,7 @@ fn kind(request: &Request) -> &'static str {
         Request::TakeParts(_) => "take parts",
         Request::PutFragment(_) => "put fragment",
         Request::LocatePart(_) => "locate part",
+        Request::AtRisk(_) => "at risk",
         Request::BucketCreate(_) => "bucket create",
         Request::BucketSet(_) => "bucket set",
         Request::BucketShow(_) => "bucket show",

@@ -2,13 +2,14 @@
 
 mod mending;
 mod moving;
+mod redundancy;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkOptions, FragmentCount};
-use kvorum_node::engine::{ClientId, ClusterView, Now, Verdict};
+use kvorum_node::engine::{ClientId, ClusterView, Judged, Now, Verdict};
 use kvorum_protocol::message::{
     FinishUpload, GetDone, GetRange, GetValue, LocatePart, PlacePart, PutFragment, PutPiece,
     Repair, RepairDone, RepairTarget, RepairedValue, Request, RequestError, RequestOptions,
@@ -131,14 +132,14 @@ impl Nodes {
                     self.tell(node, BulkInput::Answered { task, response });
                 }
                 BulkEffect::Fragments(count) => self.nodes[node].count = Some(count),
-                BulkEffect::Judge(judged) if self.is_paused && judged.work.0 == TaskKind::Moves => {
+                BulkEffect::Judge(judged) if self.is_paused && is_for(&judged, TaskKind::Moves) => {
                     self.postponed.push((node, judged.number));
                 }
                 BulkEffect::Judge(judged) => {
-                    if judged.work.0 == TaskKind::Mendings {
+                    if is_for(&judged, TaskKind::Mendings) {
                         self.mended.push((node, judged.upload));
                     }
-                    self.moved += usize::from(judged.work.0 == TaskKind::Moves);
+                    self.moved += usize::from(is_for(&judged, TaskKind::Moves));
                     let held = self.held.iter().find(|value| value.dot.actor == judged.upload);
                     let verdict = match held {
                         Some(GetValue { large: Some(manifest), .. }) => Verdict::Value {
@@ -289,11 +290,14 @@ impl Nodes {
         Ok(())
     }
 
-    fn seal(&mut self, node: usize, place: &PartPlace, length: u32) -> Result<Part, RequestError> {
+    fn seal_of(&self, place: &PartPlace, length: u32) -> Request {
         let (bucket, key, options) = (bucket(), key("k"), request_options());
         let place = place.clone();
-        let seal = SealPart { bucket, key, upload: self.upload, place, length, options };
-        match self.ask(node, Request::SealPart(seal))? {
+        Request::SealPart(SealPart { bucket, key, upload: self.upload, place, length, options })
+    }
+
+    fn seal(&mut self, node: usize, place: &PartPlace, length: u32) -> Result<Part, RequestError> {
+        match self.ask(node, self.seal_of(place, length))? {
             Response::Sealed(sealed) => Ok(sealed.part),
             other => panic!("{other:?}"),
         }
@@ -349,6 +353,10 @@ impl Nodes {
         assert_eq!(self.passed.len(), before + 1, "the engine goes on with it");
         Ok(())
     }
+}
+
+fn is_for(judged: &Judged, kind: TaskKind) -> bool {
+    judged.work.is_some_and(|(work, _)| work == kind)
 }
 
 fn pairs(count: usize) -> impl Iterator<Item = (usize, usize)> {

@@ -21,7 +21,7 @@ fn judge_with(
     thoroughly: bool,
 ) -> Verdict {
     let number = cluster.verdicts.len() as u64;
-    let (key, work) = (cluster.record(key), (TaskKind::Collections, 0));
+    let (key, work) = (cluster.record(key), Some((TaskKind::Collections, 0)));
     cluster.tell(at, Input::Judge(Judged { number, key, upload, thoroughly, work }));
     cluster.settle();
     cluster.pass_ms(10_000);
@@ -47,7 +47,7 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     put.options.w = Some(1);
     cluster.call(owners[0], Request::Put(put));
     cluster.cuts.clear();
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Ending, "one word is not enough");
+    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure, "one word is not enough");
     cluster.get(owners[1], &key);
     cluster.settle();
     for down in [owners[0], owners[1], at] {
@@ -58,7 +58,7 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     }
     cluster.kill(owners[0]);
     cluster.kill(owners[1]);
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Ending);
+    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn nothing_rests_on_what_everybody_says_while_the_layout_changes() {
 #[test]
 fn a_later_epoch_voids_the_words_that_have_come() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
-    let (key, work) = (cluster.record(&key), (TaskKind::Collections, 0));
+    let (key, work) = (cluster.record(&key), Some((TaskKind::Collections, 0)));
     let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };
     cluster.tell(0, Input::Judge(judged));
     (0..4).for_each(|_| cluster.deliver(0));
@@ -229,7 +229,7 @@ fn owners_that_are_gone_are_not_waited_for() {
 fn a_move_that_is_paused_is_told_so_after_a_while() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     cluster.tell(0, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
-    let (key, work) = (cluster.record(&key), (TaskKind::Moves, 0));
+    let (key, work) = (cluster.record(&key), Some((TaskKind::Moves, 0)));
     let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };
     cluster.tell(0, Input::Judge(judged));
     cluster.pass_ms(1_000);

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
 use super::error::OwnerCause;
+use super::redundancy::LargeValueStatus;
 use super::request::RequestOptions;
 use crate::key::{BucketName, Key};
 use crate::version::{Dot, SetDigest};
@@ -192,6 +193,8 @@ crate::wire_struct! {
         pub below_quorum: u32 = 0,
         /// Partitions with an owner down.
         pub degraded: u32 = 0,
+        /// Its large values; nil from a release that does not report them.
+        pub large: Option<LargeValueStatus> = None,
     }
 }
 

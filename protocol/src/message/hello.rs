@@ -42,8 +42,11 @@ impl Features {
     /// The node takes part in changes of the layout. Any other would go on by the first one.
     pub const EPOCHS: Features = Features(8);
 
+    /// The node places large values by zone and by their bucket's N, and reports their redundancy. Any other would move fragments back.
+    pub const REDUNDANCY: Features = Features(16);
+
     /// All that this version knows.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16);
 
     /// Whether all of `other`'s features are in.
     pub fn contains(self, other: Features) -> bool {

@@ -7,6 +7,7 @@ pub mod change;
 pub mod cluster;
 pub mod error;
 pub mod hello;
+pub mod redundancy;
 pub mod request;
 pub mod response;
 pub mod upload;
@@ -32,6 +33,7 @@ pub use error::{
     ArgumentKind, ErrorClass, LimitKind, OwnerCause, OwnerFailure, RequestError, Retry,
 };
 pub use hello::{Features, Greeting, Hello, NoCommonVersion, PROTOCOL_VERSION, Welcome, negotiate};
+pub use redundancy::{AtRiskPage, LargeValueStatus, ListAtRisk, ValueAtRisk, ValueCount};
 pub use request::{
     BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, BucketSettings, Delete, Diag, Get, List,
     MergeRule, Nothing, Put, PutItem, Request, RequestOptions, Update,

@@ -8,6 +8,7 @@ use super::change::{ChangeAsk, ClusterAsk};
 use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
 use super::error::RequestError;
 use super::hello::Features;
+use super::redundancy::ListAtRisk;
 use super::upload::{
     BeginUpload, FinishUpload, GetRange, LocatePart, PlacePart, PutFragment, PutPiece, SealPart,
     TakeParts, UploadRequest,
@@ -361,6 +362,8 @@ crate::wire_enum! {
         80 = PutFragment(fragment: PutFragment),
         /// Ask who holds the fragments of a part. Answered by `PartHolders`.
         81 = LocatePart(locate: LocatePart),
+        /// List the large values that the node counts as below full redundancy or lost. Answered by `AtRisk`. The operator's.
+        82 = AtRisk(list: ListAtRisk),
     }
 }
 
@@ -399,6 +402,7 @@ impl Request {
             Request::TakeParts(take) => Some(&take.options),
             Request::PutFragment(fragment) => Some(&fragment.options),
             Request::LocatePart(locate) => Some(&locate.options),
+            Request::AtRisk(list) => Some(&list.options),
             Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
             Request::Hints(_) | Request::Tasks(_) => None,
             Request::Tombstones(_) => None,
@@ -436,6 +440,7 @@ impl Request {
             Request::TakeParts(take) => Some(&mut take.options),
             Request::PutFragment(fragment) => Some(&mut fragment.options),
             Request::LocatePart(locate) => Some(&mut locate.options),
+            Request::AtRisk(list) => Some(&mut list.options),
             _ => None,
         }
     }
@@ -459,6 +464,7 @@ impl Request {
         let says_something = match self.bare() {
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
+            Request::AtRisk(_) => return Features::REDUNDANCY,
             Request::List(list) if !list.is_plain() => return Features::LISTINGS,
             Request::Put(put) => !put.about.is_empty(),
             Request::BatchPut(batch) => batch.about.iter().any(|about| !about.is_empty()),

@@ -6,6 +6,7 @@ use kvorum_ring::PartitionId;
 use super::change::ClusterDone;
 use super::cluster::{HintsDone, RepairDone, StatusDone, TasksDone, TombstonesDone, TopologyDone};
 use super::error::RequestError;
+use super::redundancy::AtRiskPage;
 use super::request::{Bucket, Nothing};
 use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedParts};
 use super::why::WhyDone;
@@ -336,6 +337,8 @@ crate::wire_enum! {
         58 = Uploads(done: Uploads),
         /// Who holds the fragments of a part.
         81 = PartHolders(done: PartHolders),
+        /// Large values that are below full redundancy or lost.
+        82 = AtRisk(page: AtRiskPage),
     }
 }
 

@@ -252,7 +252,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A part is durable: the loss of any one node leaves enough of it.
+    /// A part is durable, and survives the failures that its bucket survives.
     pub struct Sealed {
         /// To be named by the upload's end.
         pub part: Part,

@@ -24,6 +24,7 @@ use kvorum_protocol::message::{
     TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts,
     Uploads, WaitingTombstones, Welcome, Why,
 };
+use kvorum_protocol::message::{LargeValueStatus, ValueCount};
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
     ContextError, ContextKeys, Description, Dot, EncodedSet, Finish, Grant, Key, Manifest, Mark,
@@ -602,7 +603,16 @@ pub(crate) fn status() -> StatusDone {
         paused: true,
         waits_for: Some("n2".to_owned()),
     };
-    StatusDone { node, peers: vec![peer], tasks: vec![task], below_quorum: 1, degraded: 70_000 }
+    let large = LargeValueStatus {
+        fragments: 120,
+        bytes: 150 << 20,
+        is_starting: true,
+        unchecked: 7,
+        at_risk: ValueCount { known: 3, counted: 2 },
+        lost: ValueCount { known: 1, counted: 0 },
+    };
+    let (peers, tasks) = (vec![peer], vec![task]);
+    StatusDone { node, peers, tasks, below_quorum: 1, degraded: 70_000, large: Some(large) }
 }
 
 fn repair_done() -> RepairDone {

@@ -13,6 +13,7 @@ use crate::change::loss::Loss;
 use crate::change::plan::{Plan, Wishes, doors_that_leave, id_of, plan};
 use crate::change::refusal::Refusal;
 use crate::change::survey::Survey;
+use crate::cluster::large_values::Survival;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Align, Style, Table, units};
@@ -146,6 +147,13 @@ fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
         )),
     );
     lines.extend(cost.copies.iter().map(|copies| redundancy(copies, cost.copies.len() > 1)));
+    if survey.has_large_values() {
+        lines.extend(
+            Survival::lines(&Survival::of(target, |_| false))
+                .iter()
+                .map(|it| format!("afterwards {it}")),
+        );
+    }
     lines.extend(warnings.iter().map(|warning| format!("{} {warning}", style.warn("warning:"))));
     lines
 }
@@ -215,6 +223,6 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
         "layout": survey.cluster.layout.name().to_string(), "target": target.name().to_string(),
         "nodes": nodes.iter().map(node).collect::<Vec<_>>(), "moved_records": moved_records, "moved_bytes": moved_bytes,
         "seconds": time.as_secs(), "assumes": { "records_per_s": RECORDS_PER_S, "bytes_per_s": BYTES_PER_S },
-        "copies": copies, "warnings": warnings,
+        "copies": copies, "large_value_tolerance": Survival::of(target, |_| false), "warnings": warnings,
     })
 }

@@ -64,7 +64,7 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     }
     if loss.large_value_partitions > 0 {
         lines.push(format!(
-            "{} large values with a part in {}; kv repair key KEY tells of one",
+            "{} large values with a part in {}; kv repair ls lists those that are",
             style.warn("may be gone:"),
             of_all(loss.large_value_partitions)
         ));

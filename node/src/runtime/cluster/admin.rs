@@ -119,7 +119,14 @@ impl Cluster {
         let node = NodeStatus { name: self.name_of(self.me), ..figures.node.clone() };
         let PartitionFigures { degraded, below_quorum, .. } = figures.partitions;
         let peers = peers.collect();
-        let done = StatusDone { node, peers, tasks, below_quorum, degraded };
+        let done = StatusDone {
+            node,
+            peers,
+            tasks,
+            below_quorum,
+            degraded,
+            large: Some(figures.large().status),
+        };
         Response::Status(done)
     }
 

@@ -29,13 +29,10 @@ impl Cluster {
     }
 
     /// A peer has greeted with these features. Its fact goes on naming all that it has ever known, also after it went back to an earlier
-    /// release, with which no change must begin.
+    /// release, with which no change must begin, and whose rules for large values apply.
     pub(crate) fn greeted(&mut self, peer: NodeId, features: Features) {
-        let is_news = match features.contains(Features::EPOCHS) {
-            true => self.without_epochs.remove(&peer),
-            false => self.without_epochs.insert(peer),
-        };
-        if is_news {
+        let lacking = (Features::EPOCHS | Features::REDUNDANCY).0 & !features.0;
+        if self.lacking_features.insert(peer, lacking).unwrap_or(0) != lacking {
             self.show_view(&self.view.epoch.clone());
         }
     }
@@ -44,8 +41,8 @@ impl Cluster {
     pub(super) fn show_view(&mut self, epoch: &Arc<Epoch>) {
         let name = &self.config.cluster.name;
         let mut view = view::build(name, self.facts.set(), &self.context_keys, epoch);
-        for member in view.members.iter_mut().filter(|it| self.without_epochs.contains(&it.id)) {
-            member.features.0 &= !Features::EPOCHS.0;
+        for member in &mut view.members {
+            member.features.0 &= !self.lacking_features.get(&member.id).unwrap_or(&0);
         }
         self.view = Arc::new(view);
         self.outputs.push_back(ClusterOutput::View(self.view.clone()));

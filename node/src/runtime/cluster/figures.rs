@@ -9,7 +9,7 @@ use kvorum_store::{ShardStats, TargetHints};
 use crate::engine::{EngineStats, PeerStats, TaskFigures};
 use crate::runtime::disks::Measured;
 use crate::runtime::gate::GateStats;
-use crate::runtime::metrics::{Meters, ProcessUse};
+use crate::runtime::metrics::{LargeValues, Meters, ProcessUse};
 
 /// What the open connections to a peer have carried.
 #[derive(Clone, Copy, Debug, Default)]
@@ -101,6 +101,11 @@ impl Figures {
         node == self.node.node || self.peers.iter().any(|peer| peer.node == node && peer.up)
     }
 
+    /// The state of its large values.
+    pub(crate) fn large(&self) -> LargeValues {
+        self.meters.fragments.get(self.disks.mean_fragment_bytes)
+    }
+
     /// How many records are held here for an owner that was away, and for how long the oldest, in milliseconds.
     pub(crate) fn hinted_for(&self, node: NodeId) -> (u64, u64) {
         let hinted = self.hinted.iter().find(|hinted| hinted.target == node);
@@ -152,7 +157,10 @@ impl Figures {
             tasks: Vec::new(),
             steps: vec![(TaskKind::Hints, 0)],
             process: ProcessUse::default(),
-            meters: Rc::new(Meters::default()),
+            meters: Rc::new(Meters {
+                fragments: crate::runtime::metrics::FragmentCounts::ready().into(),
+                ..Meters::default()
+            }),
             gate: GateStats::default(),
             clients: 1,
             detection: Detection::default(),

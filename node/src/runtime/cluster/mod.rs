@@ -21,7 +21,7 @@ mod stores;
 mod view;
 mod welcome;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvorum_gossip::facts::FactSummary;
@@ -41,6 +41,7 @@ pub(crate) use founding::{DeriveError, Marks, saved_layout};
 pub(crate) use view::own_member;
 
 /// What is asked of the surroundings.
+#[expect(clippy::large_enum_variant, reason = "outputs are few, and leave their queue at once")]
 pub(crate) enum ClusterOutput {
     /// Send to a peer on its facts stream.
     Send { to: NodeId, message: FactsMessage },
@@ -84,8 +85,8 @@ pub(crate) struct Cluster {
     /// The generation with which the marks have changed, until it is on disk.
     marked_at: Option<u64>,
     accord: Accord,
-    /// Peers that have last greeted as a release without epochs.
-    without_epochs: BTreeSet<NodeId>,
+    /// The features that each peer lacked in its last greeting, of those that change what other nodes do.
+    lacking_features: BTreeMap<NodeId, u64>,
     /// This node has written its own member fact since the last periodic exchange.
     has_corrected: bool,
     view: Arc<ClusterView>,
@@ -132,7 +133,7 @@ impl Cluster {
             marks,
             marked_at: None,
             accord,
-            without_epochs: BTreeSet::new(),
+            lacking_features: BTreeMap::new(),
             has_corrected: false,
             view,
             access,

@@ -9,6 +9,7 @@
 
 mod exposition;
 mod histogram;
+mod large_values;
 mod render;
 mod requests;
 mod timed_files;
@@ -17,14 +18,13 @@ use std::cell::Cell;
 use std::fs;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) use exposition::{CONTENT_TYPE, Exposition, Kind};
+pub(crate) use large_values::{FragmentCounts, LargeValues};
 pub(crate) use render::expose;
 pub(crate) use requests::{Operation, RequestCounts};
 pub(crate) use timed_files::{SyncTimes, TimedFiles};
 
-use crate::bulk::Bulk;
 use crate::runtime::faults::Faults;
 
 /// What the runtime itself counts.
@@ -46,32 +46,6 @@ impl Meters {
     /// Nothing counted yet but what `syncs` already holds: the store opens before anything else begins.
     pub(crate) fn new(syncs: Arc<SyncTimes>) -> Meters {
         Meters { syncs, ..Meters::default() }
-    }
-}
-
-/// The fragments of large values on this node's disk.
-#[derive(Default)]
-pub(crate) struct FragmentCounts {
-    held: AtomicU64,
-    damaged: AtomicU64,
-}
-
-impl FragmentCounts {
-    /// Takes what their thread knows.
-    pub(crate) fn set(&self, bulk: &Bulk) {
-        self.held.store(bulk.fragments() as u64, Ordering::Relaxed);
-        self.damaged.store(bulk.damaged_fragments(), Ordering::Relaxed);
-    }
-
-    fn expose(&self, out: &mut Exposition, mean_bytes: u64) {
-        let help = "Fragments of large values on this node's disk.";
-        let held = self.held.load(Ordering::Relaxed) as f64;
-        out.single("kvorum_fragments", Kind::Gauge, help, held);
-        let help = "Bytes of these fragments, by the sizes of a sample.";
-        out.single("kvorum_fragment_bytes", Kind::Gauge, help, held * mean_bytes as f64);
-        let help = "Fragments that were found damaged or gone, to be computed anew.";
-        let damaged = self.damaged.load(Ordering::Relaxed) as f64;
-        out.single("kvorum_fragments_damaged_total", Kind::Counter, help, damaged);
     }
 }
 

@@ -297,7 +297,7 @@ fn disk(out: &mut Exposition, figures: &Figures) {
     out.family("kvorum_sync_seconds", Histogram, help);
     out.histogram(&[("purpose", "commit")], &figures.meters.syncs.commits);
     out.histogram(&[("purpose", "other")], &figures.meters.syncs.others);
-    figures.meters.fragments.expose(out, figures.disks.mean_fragment_bytes);
+    figures.large().expose(out);
 }
 
 fn partitions(out: &mut Exposition, told: PartitionFigures) {

@@ -41,7 +41,7 @@ impl Nodes {
         Arc::new(Layout::plan(input, Some(layout)).unwrap())
     }
 
-    fn adopt(&mut self, epoch: Epoch) {
+    pub(super) fn adopt(&mut self, epoch: Epoch) {
         self.adopt_at(epoch, 0..self.nodes.len());
     }
 
@@ -84,7 +84,7 @@ impl Nodes {
     }
 
     /// Stores a value of some parts, and lets the first round pass.
-    fn store_value(&mut self, parts: u32) -> Vec<Part> {
+    pub(super) fn store_value(&mut self, parts: u32) -> Vec<Part> {
         let store = |number| self.store(number, &value(LENGTH)).unwrap();
         let parts: Vec<Part> = (0..parts).map(store).collect();
         self.hold(&parts);
@@ -94,7 +94,7 @@ impl Nodes {
     }
 
     /// The sealed fragments of a part on the disks of the nodes that are up.
-    fn lying(&self, part: &Part) -> Vec<BTreeSet<u8>> {
+    pub(super) fn lying(&self, part: &Part) -> Vec<BTreeSet<u8>> {
         let infix = format!("-{:016x}-", part.id.0);
         let index = |file: &String| u8::from_str_radix(file.split_once(&infix)?.1, 16).ok();
         let files = self.nodes.iter().map(|node| (node.is_up, node.files.list().unwrap()));
@@ -103,12 +103,12 @@ impl Nodes {
             .collect()
     }
 
-    fn loads(&self, part: &Part) -> Vec<usize> {
+    pub(super) fn loads(&self, part: &Part) -> Vec<usize> {
         self.lying(part).iter().map(BTreeSet::len).collect()
     }
 
     /// How many nodes may be lost, whichever they are, up to two.
-    fn bears(&self, part: &Part) -> usize {
+    pub(super) fn bears(&self, part: &Part) -> usize {
         let lying = self.lying(part);
         let is_left = |lost: [usize; 2]| {
             let left = lying.iter().enumerate().filter(|(node, _)| !lost.contains(node));
@@ -123,7 +123,7 @@ impl Nodes {
         self.nodes[node].count.expect("it has said what it holds")
     }
 
-    fn to_move(&self) -> u64 {
+    pub(super) fn to_move(&self) -> u64 {
         let up = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_up);
         up.map(|node| self.count(node).to_move).sum()
     }
@@ -146,7 +146,7 @@ impl Nodes {
         }
     }
 
-    fn tick(&mut self, ms: u64) {
+    pub(super) fn tick(&mut self, ms: u64) {
         self.now.mono_ns = self.now.after_ms(ms);
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_up {
@@ -156,7 +156,7 @@ impl Nodes {
     }
 
     /// Lets so many things arrive, but none that has to wait. False when nothing else is under way.
-    fn step(&mut self, most: usize, waits: impl Fn(&Flight) -> bool) -> bool {
+    pub(super) fn step(&mut self, most: usize, waits: impl Fn(&Flight) -> bool) -> bool {
         (0..most).all(|_| {
             let next = self.in_flight.iter().position(|flight| !waits(flight));
             let flight = next.and_then(|next| self.in_flight.remove(next));

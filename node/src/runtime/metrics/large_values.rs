@@ -1,0 +1,108 @@
+//! The state of this node's large values: written by their thread, read by the driver, and logged when it changes.
+
+use std::sync::{Mutex, PoisonError};
+
+use kvorum_protocol::message::LargeValueStatus;
+use kvorum_store::Now;
+
+use super::{Exposition, Kind};
+use crate::bulk::Bulk;
+
+/// How long values are below full redundancy before the log says so, in milliseconds. After a start or a restart that passes by itself.
+const LOGGED_AFTER_MS: u64 = 5_000;
+
+/// See the module's page.
+#[derive(Default)]
+pub(crate) struct FragmentCounts(Mutex<Logged>);
+
+#[derive(Default)]
+struct Logged {
+    latest: Option<LargeValues>,
+    /// While values are at risk: when that is to be logged, in monotonic nanoseconds.
+    due_ns: Option<u64>,
+    has_warned: bool,
+}
+
+/// The state at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LargeValues {
+    pub(crate) status: LargeValueStatus,
+    /// As [`Bulk::is_ready`].
+    pub(crate) is_ready: bool,
+    /// Fragments that were found damaged or gone since the start.
+    damaged: u64,
+}
+
+impl FragmentCounts {
+    /// Takes what the thread of large values knows.
+    pub(crate) fn set(&self, bulk: &Bulk, now: Now) {
+        let (status, is_ready, damaged) =
+            (bulk.status(), bulk.is_ready(), bulk.damaged_fragments());
+        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = logged.latest.replace(LargeValues { status, is_ready, damaged });
+        let (values, lost) = (status.at_risk.known, status.lost.known);
+        logged.due_ns =
+            (values > 0).then(|| logged.due_ns.unwrap_or(now.after_ms(LOGGED_AFTER_MS)));
+        let warns = logged.due_ns.is_some_and(|due_ns| due_ns <= now.mono_ns);
+        let has_warned = std::mem::replace(&mut logged.has_warned, warns);
+        drop(logged);
+        if damaged > before.map_or(0, |before| before.damaged) {
+            tracing::warn!(damaged, "a fragment of a large value is damaged or missing");
+        }
+        if lost > before.map_or(0, |before| before.status.lost.known) {
+            tracing::error!(
+                lost,
+                "large values are lost: too few of their fragments are left; kv repair ls lists them"
+            );
+        }
+        match (has_warned, warns) {
+            (false, true) => tracing::warn!(
+                values,
+                "large values are below full redundancy; kv repair ls lists them"
+            ),
+            (true, false) => {
+                tracing::info!("no large value of this node is below full redundancy any more")
+            }
+            _ => {}
+        }
+    }
+
+    /// The latest state, where fragments have so many bytes on average.
+    pub(crate) fn get(&self, mean_bytes: u64) -> LargeValues {
+        let status = LargeValueStatus { is_starting: true, ..LargeValueStatus::default() };
+        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).latest;
+        let mut latest = latest.unwrap_or(LargeValues { status, is_ready: false, damaged: 0 });
+        latest.status.bytes = latest.status.fragments.saturating_mul(mean_bytes);
+        latest
+    }
+
+    /// Those of a node that is ready and holds nothing.
+    #[cfg(test)]
+    pub(crate) fn ready() -> FragmentCounts {
+        let latest =
+            LargeValues { status: LargeValueStatus::default(), is_ready: true, damaged: 0 };
+        FragmentCounts(Mutex::new(Logged { latest: Some(latest), ..Logged::default() }))
+    }
+}
+
+impl LargeValues {
+    pub(super) fn expose(&self, out: &mut Exposition) {
+        let LargeValueStatus { fragments, bytes, unchecked, at_risk, lost, .. } = self.status;
+        let mut gauge = |name, help, value: u64| out.single(name, Kind::Gauge, help, value as f64);
+        gauge("kvorum_fragments", "Fragments of large values on this node's disk.", fragments);
+        gauge(
+            "kvorum_fragment_bytes",
+            "Bytes of these fragments, by the sizes of a sample.",
+            bytes,
+        );
+        let help = "Large values that this node has yet to check after a start or a change.";
+        gauge("kvorum_large_values_unchecked", help, unchecked);
+        let help = "Large values below full redundancy. Each is counted by one node.";
+        gauge("kvorum_large_values_at_risk", help, at_risk.counted);
+        let help =
+            "Large values with too few fragments left to read them. Each is counted by one node.";
+        gauge("kvorum_large_values_lost", help, lost.counted);
+        let help = "Fragments that were found damaged or gone, to be computed anew.";
+        out.single("kvorum_fragments_damaged_total", Kind::Counter, help, self.damaged as f64);
+    }
+}
