@@ -1,10 +1,10 @@
 //! Which node durably holds which fragments of large values.
 //!
-//! As of versions, only what a disk worker reported as sealed counts. A disk may be lost only while enough other fragments of every part are left:
-//! any k of them give a part back.
+//! As of versions, only what a disk worker reported as sealed counts. Any k fragments give a part back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::checkers::p15_large_values::{Holdings, Promise};
 use crate::checkers::p17_dropping;
 use crate::violation::Violation;
 
@@ -19,9 +19,28 @@ pub struct Fragment {
     pub index: u8,
 }
 
+/// An upload, and one of its parts.
+pub type PartName = (u64, u64);
+
+/// Which fragments are counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Count {
+    /// Those that can be read.
+    Sound,
+    /// Those, and the ones that have rotted: their holder may not know, or not have told anybody yet.
+    Believed,
+    /// Those, and the ones that went with a disk, but not with that of this node.
+    Ever(Option<u16>),
+}
+
 impl Fragment {
+    /// The part that it belongs to.
+    pub const fn of(&self) -> PartName {
+        (self.upload, self.part)
+    }
+
     /// Whether another one of the same node may be the same file, which belongs to two uploads.
-    fn is_file(&self, other: &Self) -> bool {
+    pub fn is_file(&self, other: &Self) -> bool {
         (self.part, self.index) == (other.part, other.index)
     }
 }
@@ -32,8 +51,13 @@ pub struct Fragments {
     held: BTreeMap<u16, BTreeSet<Fragment>>,
     /// What has rotted, by node. A power cut may bring it back after it was removed.
     rotten: BTreeSet<(u16, Fragment)>,
-    /// What went with a disk, and was not sealed again. Whoever had handed it to that node may not have heard of the loss.
-    wiped: BTreeSet<Fragment>,
+    /// What went with a disk, by node.
+    wiped: BTreeSet<(u16, Fragment)>,
+    /// Those of them that were not sealed again. The node that had handed one over may not have heard of the loss.
+    missed: BTreeSet<Fragment>,
+    /// The parts that were wiped since the status was last healthy, each with the node.
+    struck: BTreeSet<(PartName, u16)>,
+    promises: BTreeMap<PartName, Promise>,
     /// For each part how many fragments give it back.
     needed: BTreeMap<u64, usize>,
 }
@@ -44,7 +68,7 @@ impl Fragments {
         // To seal once more what is there writes nothing, so it mends no rot.
         if self.held.entry(node).or_default().insert(fragment) {
             self.rotten.remove(&(node, fragment));
-            self.wiped.remove(&fragment);
+            self.missed.remove(&fragment);
         }
         self.needed.insert(fragment.part, needed.into());
     }
@@ -70,8 +94,57 @@ impl Fragments {
 
     /// Notes that nothing of a node is left.
     pub fn wipe(&mut self, node: u16) {
-        self.wiped.extend(self.held.remove(&node).into_iter().flatten());
-        self.rotten.retain(|(holder, ..)| *holder != node);
+        let rotten = self.rotten.extract_if(.., |(holder, _)| *holder == node);
+        let rotten: Vec<Fragment> = rotten.map(|(_, fragment)| fragment).collect();
+        let held = self.held.remove(&node).unwrap_or_default();
+        self.missed.extend(&held);
+        for fragment in held.into_iter().chain(rotten) {
+            self.wiped.insert((node, fragment));
+            self.struck.insert((fragment.of(), node));
+        }
+    }
+
+    /// The status has said that what was wiped is restored.
+    pub fn forget_wipes(&mut self) {
+        self.struck.clear();
+    }
+
+    /// The nodes whose fragments of a part were destroyed, as long as nobody can rely on their being restored.
+    pub fn struck(&self, part: PartName) -> BTreeSet<u16> {
+        let rotten = self.rotten.iter().filter(|(_, fragment)| fragment.of() == part);
+        let wiped = self.struck.range((part, 0)..=(part, u16::MAX)).map(|(_, node)| *node);
+        rotten.map(|(node, _)| *node).chain(wiped).collect()
+    }
+
+    /// Notes what a part has to survive from now on.
+    pub fn give_promise(&mut self, part: PartName, promise: Promise) {
+        self.promises.entry(part).or_insert(promise);
+    }
+
+    /// What a part has to survive, if its upload was allowed to end.
+    pub fn promise(&self, part: PartName) -> Option<Promise> {
+        self.promises.get(&part).copied()
+    }
+
+    /// The parts that have a promise.
+    pub fn promised(&self) -> Vec<PartName> {
+        self.promises.keys().copied().collect()
+    }
+
+    /// The fragments of a part, by node.
+    pub fn holdings(&self, part: PartName, count: Count) -> Holdings {
+        let held = self.held.iter().flat_map(|(node, held)| held.iter().map(|one| (*node, *one)));
+        let rotten = self.rotten.iter().filter(|_| count != Count::Sound);
+        let wiped = self.wiped.iter();
+        let wiped =
+            wiped.filter(|(node, _)| matches!(count, Count::Ever(but) if but != Some(*node)));
+        let sound = held.filter(|(node, one)| self.is_sound(*node, one));
+        let mut holdings = Holdings::new();
+        for (node, one) in sound.chain(rotten.chain(wiped).copied()).filter(|it| it.1.of() == part)
+        {
+            holdings.entry(node).or_default().insert(one.index);
+        }
+        holdings
     }
 
     /// Notes that a file has rotted, under all its names.
@@ -87,17 +160,7 @@ impl Fragments {
 
     /// Whether some node has a fragment, as far as it knows: it may have rotted, or gone with its disk, a moment ago.
     pub fn is_held(&self, fragment: Fragment) -> bool {
-        self.held.values().any(|held| held.contains(&fragment)) || self.wiped.contains(&fragment)
-    }
-
-    /// The different sound fragments of a part, without those on one node.
-    pub fn left(&self, upload: u64, part: u64, without: Option<u16>) -> BTreeSet<u8> {
-        let nodes = self.held.iter().filter(|(node, _)| Some(**node) != without);
-        let held = nodes.flat_map(|(node, held)| held.iter().map(|fragment| (*node, fragment)));
-        let is_of = |fragment: &Fragment| (fragment.upload, fragment.part) == (upload, part);
-        held.filter(|(node, fragment)| is_of(fragment) && self.is_sound(*node, fragment))
-            .map(|(_, fragment)| fragment.index)
-            .collect()
+        self.held.values().any(|held| held.contains(&fragment)) || self.missed.contains(&fragment)
     }
 
     /// How many fragments give a part back.
@@ -105,25 +168,15 @@ impl Fragments {
         self.needed.get(&part).copied().unwrap_or(0)
     }
 
-    /// Whether a disk may be lost: every part that could be given back still can be.
-    pub fn may_lose(&self, node: u16) -> bool {
-        self.of(node).all(|Fragment { upload, part, .. }| {
-            // Other copies of its fragments may be about to go, because it has them.
-            let mut left = self.left(upload, part, Some(node));
-            left.retain(|index| {
-                !self.held[&node].contains(&Fragment { upload, part, index: *index })
-            });
-            self.left(upload, part, None).len() < self.needed(part)
-                || left.len() >= self.needed(part)
-        })
-    }
-
-    /// Whether a node's fragments of a part may rot.
-    pub fn may_rot(&self, node: u16, fragment: Fragment) -> bool {
-        let Fragment { upload, part, .. } = fragment;
-        let needed = self.needed(part);
-        self.left(upload, part, None).len() < needed
-            || self.left(upload, part, Some(node)).len() >= needed
+    /// Whether a part can still be given back without a node's fragments, or cannot even with them.
+    pub fn can_spare(&self, node: u16, part: PartName) -> bool {
+        let mut held = self.holdings(part, Count::Sound);
+        let sound = held.remove(&node).unwrap_or_default();
+        let others: BTreeSet<u8> = held.into_values().flatten().collect();
+        // Other copies of its fragments may be about to go, because it has them.
+        let own = self.of(node).filter(|one| one.of() == part).map(|one| one.index).collect();
+        others.union(&sound).count() < self.needed(part.1)
+            || others.difference(&own).count() >= self.needed(part.1)
     }
 
     /// Judges what a node found at its start: it must have all that it had sealed.

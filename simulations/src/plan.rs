@@ -203,6 +203,9 @@ pub struct LargePlan {
     pub round_ms: u64,
     /// Milliseconds that a node may be away before its fragments are computed anew.
     pub away_ms: u64,
+    /// The nodes stand in so many zones in turn; 0 for none.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub zones: u8,
 }
 
 impl LargePlan {
@@ -380,6 +383,13 @@ pub enum UploadEnd {
     Broken(u16),
     /// With its value, while somebody else ends it without one.
     Contested,
+    /// Its client is interrupted just before the end, and resumes it as another upload.
+    Resumed {
+        /// After so long.
+        after_us: u64,
+        /// It names all parts in its end, whichever it is told that the new upload has.
+        careless: bool,
+    },
 }
 
 /// What a write says that it replaces.
@@ -712,7 +722,23 @@ pub enum Fault {
         /// The bit, from the beginning of the record's frame, modulo its length.
         bit: u32,
     },
-    /// A bit of one of a node's fragments of large values flips. Skipped if too few others would be left.
+    /// An operator replaces the disks of these nodes in turn, each as soon as the status says "healthy".
+    ReplaceDisks {
+        /// The nodes.
+        nodes: Vec<u16>,
+        /// How long each is down.
+        down_us: u64,
+        /// When the operator gives up.
+        for_us: u64,
+    },
+    /// A node's machine of large values hears of no new epoch, while its engine does.
+    StaleView {
+        /// The node.
+        node: u16,
+        /// For how long.
+        for_us: u64,
+    },
+    /// A bit of one of a node's fragments of large values flips. Skipped if it is beyond the fault budget.
     RotFragment {
         /// The node.
         node: u16,
@@ -848,6 +874,7 @@ impl Fault {
             | Self::DiskError { node, .. }
             | Self::Rot { node, .. }
             | Self::RotFragment { node, .. }
+            | Self::StaleView { node, .. }
             | Self::FullDisk { node, .. }
             | Self::SlowDisk { node, .. }
             | Self::Unreadable { node, .. }
@@ -855,7 +882,9 @@ impl Fault {
             | Self::SlowSync { node, .. }
             | Self::NoRoom { node, .. }
             | Self::ClockJump { node, .. } => vec![*node],
-            Self::Bipartition { side, .. } => side.clone(),
+            Self::Bipartition { side: nodes, .. } | Self::ReplaceDisks { nodes, .. } => {
+                nodes.clone()
+            }
             Self::PowerCut { .. }
             | Self::OwnersAway { .. }
             | Self::FallbacksRestart { .. }

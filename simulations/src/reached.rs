@@ -200,6 +200,8 @@ pub enum Rare {
     DroppedByMajority,
     /// A fragment rotted on its disk.
     FragmentRotted,
+    /// An operator replaced a disk because the status was healthy.
+    DiskReplacedByStatus,
     /// A disk had no room for fragments.
     FragmentRefused,
     /// Holders took all fragments of a piece from the client that had cut it.
@@ -274,7 +276,7 @@ pub enum Rare {
 
 impl Rare {
     /// All states in the order of their numbers.
-    pub const ALL: [Self; 128] = [
+    pub const ALL: [Self; 129] = [
         Self::CrashBetweenMintAndSync,
         Self::DotOutlivedItsMinter,
         Self::CrashWithinDiskOperation,
@@ -368,6 +370,7 @@ impl Rare {
         Self::FragmentsDropped,
         Self::DroppedByMajority,
         Self::FragmentRotted,
+        Self::DiskReplacedByStatus,
         Self::FragmentRefused,
         Self::PieceSentDirectly,
         Self::FragmentPassedOn,
@@ -413,7 +416,10 @@ impl Rare {
             Self::WipedAfterReclaim => 150,
             Self::ListingPartial | Self::TornTail | Self::ClockRefused => 100,
             Self::ReplacedWhileRead | Self::PartsTaken | Self::FragmentRefused => 1_000,
-            Self::UploadEndedTwice | Self::DroppedByMajority | Self::FragmentRotted => 150,
+            Self::UploadEndedTwice
+            | Self::DroppedByMajority
+            | Self::FragmentRotted
+            | Self::DiskReplacedByStatus => 150,
             Self::RangeRead | Self::RangeDecoded | Self::UploadBroken => 40,
             Self::PieceSentDirectly | Self::PieceFellBack | Self::RangeReadDirectly => 64,
             Self::FragmentPassedOn | Self::FellBackInMidPart => 400,

@@ -11,7 +11,7 @@ use kvorum_simulations::run::RunReport;
 use plans::{operation, play, quiet};
 
 const LARGE: LargePlan =
-    LargePlan { piece_bytes: 40, part_pieces: 2, round_ms: 200, away_ms: 1_000 };
+    LargePlan { piece_bytes: 40, part_pieces: 2, round_ms: 200, away_ms: 1_000, zones: 0 };
 
 fn script(nodes: u16, kinds: impl IntoIterator<Item = OperationKind>) -> Plan {
     let events = kinds.into_iter().zip(1_u32..).map(|(kind, id)| PlanEvent {

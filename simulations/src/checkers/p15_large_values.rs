@@ -1,10 +1,74 @@
 //! P15: what a read shows of a large value is exactly the bytes of one write, or an error.
 //!
 //! Never a prefix, and never a mixture of two values or of two attempts to send one. "Replaced" is said only of a value that was, and "damaged"
-//! only if more was destroyed than the code bears, which no plan does.
+//! only if more was destroyed than was promised, which no plan does.
+//!
+//! An acknowledged value survives the loss of N / 2 nodes, and with three zones or more of any one zone. At full redundancy on six nodes or more
+//! it survives the loss of any two. These rules are written here a second time, from the manual.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_ring::Zone;
 
 use crate::oracle::WriteId;
 use crate::violation::{Property, Violation};
+
+/// The fragments of one part, by node.
+pub type Holdings = BTreeMap<u16, BTreeSet<u8>>;
+
+/// The zone of each member.
+pub type Zones = BTreeMap<u16, Zone>;
+
+/// What a part has to survive: the loss of any so many nodes, or else of any one zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Promise {
+    /// How many nodes, up to 2.
+    pub nodes: usize,
+    /// Whether a zone.
+    pub zone: bool,
+}
+
+impl Promise {
+    /// The full redundancy on these members, in a bucket with so many copies.
+    pub fn of(members: &Zones, copies: usize) -> Self {
+        let nodes = if members.len() >= 6 { 2 } else { copies / 2 };
+        let zone = members.values().collect::<BTreeSet<_>>().len() >= 3;
+        Self { nodes: nodes.min(members.len().saturating_sub(1)), zone }
+    }
+
+    /// Whether it covers the loss of these nodes.
+    pub fn covers(self, lost: &BTreeSet<u16>, zones: &Zones) -> bool {
+        let struck: BTreeSet<Option<&Zone>> = lost.iter().map(|node| zones.get(node)).collect();
+        lost.len() <= self.nodes || self.zone && struck.len() == 1 && !struck.contains(&None)
+    }
+
+    /// A loss that it covers, and after which fewer than `needed` fragments are left.
+    pub fn breach(self, held: &Holdings, needed: usize, zones: &Zones) -> Option<BTreeSet<u16>> {
+        let nodes = || held.keys().copied();
+        let pairs = nodes().flat_map(|one| nodes().map(move |other| BTreeSet::from([one, other])));
+        let zone = |one| nodes().filter(|it| zones.get(it) == zones.get(&one)).collect();
+        let mut losses = std::iter::once(BTreeSet::new()).chain(pairs).chain(nodes().map(zone));
+        losses.find(|lost| {
+            let left = held.iter().filter(|(node, _)| !lost.contains(node)).flat_map(|it| it.1);
+            self.covers(lost, zones) && left.collect::<BTreeSet<_>>().len() < needed
+        })
+    }
+}
+
+/// Judges the fragments of a part of which `needed` give it back.
+pub fn check_redundancy(
+    part: u64,
+    held: &Holdings,
+    needed: usize,
+    (promise, zones): (Promise, &Zones),
+    when: &str,
+) -> Result<(), Violation> {
+    let Some(lost) = promise.breach(held, needed, zones) else { return Ok(()) };
+    let what = format!(
+        "{when}, part {part:x} has fewer than {needed} fragments without nodes {lost:?}: {held:?}"
+    );
+    Err(Violation::new(Property::P15, what))
+}
 
 /// Judges a value's length, as a read tells it before any of its bytes. `stored` is that of the write, if it stored a large value.
 pub fn check_size(stored: Option<u64>, size: u64) -> Result<(), Violation> {
@@ -50,7 +114,25 @@ pub fn check_lost(write: WriteId) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{check_hash, check_lost, check_range, check_replaced, check_size};
+    use super::{
+        Holdings, Promise, Zones, check_hash, check_lost, check_range, check_replaced, check_size,
+    };
+
+    #[test]
+    fn a_part_that_a_covered_loss_would_destroy_is_caught() {
+        let breach = |zones: &str, copies, held: &[&[u8]]| {
+            let zones: Zones =
+                (0..).zip(zones.chars().map(|it| it.to_string().parse().unwrap())).collect();
+            let held: Holdings =
+                (0..).zip(held.iter().map(|it| it.iter().copied().collect())).collect();
+            Promise::of(&zones, copies).breach(&held, 4, &zones).map(Vec::from_iter)
+        };
+        assert_eq!(breach("aaa", 3, &[&[0, 1], &[2, 3], &[4, 5]]), None);
+        assert_eq!(breach("aaa", 3, &[&[0, 1], &[2, 3]]), Some(vec![0]));
+        assert_eq!(breach("aabc", 3, &[&[0, 1], &[2], &[3, 4], &[5]]), Some(vec![0, 1]));
+        assert_eq!(breach("aaaaa", 5, &[&[0, 1], &[2], &[3], &[4], &[5]]), Some(vec![0, 1]));
+        assert_eq!(breach("a", 3, &[]), Some(vec![]));
+    }
 
     #[test]
     fn a_prefix_a_mixture_and_a_false_alarm_are_caught() {

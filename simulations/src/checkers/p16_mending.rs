@@ -1,10 +1,14 @@
-//! P16: what was lost of a large value is computed anew, so that any one node may be lost next.
+//! P16: what was lost of a large value is reconstructed, and the value has its full redundancy again.
 //!
-//! Some time after all faults have ended, every fragment of every part is there, and the nodes that should hold the part have as many of them as
-//! the others, or one more. These are the nodes of its row in the last layout, and no others. Six of them bear the loss of any two.
+//! Some time after all faults have ended, every fragment of every part is there, on the nodes of its preference list in the last layout and on no
+//! others. It survives what the manual says. No fragment is stored twice without need, and unless zones or a large N ask for something else, each
+//! node has as many as the others or one more.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use kvorum_protocol::message::LargeValueStatus;
+
+use super::p15_large_values::{Holdings, Promise, Zones};
 use crate::violation::{Property, Violation};
 
 /// The fragments of one part after healing.
@@ -15,41 +19,64 @@ pub struct Spread {
     /// How many give the part back.
     pub needed: usize,
     /// What each node that should hold some has.
-    pub held: BTreeMap<u16, Vec<u8>>,
+    pub held: Holdings,
     /// The other nodes that hold some.
     pub outside: Vec<u16>,
 }
 
-/// Judges one part.
-pub fn check(part: u64, spread: &Spread) -> Result<(), Violation> {
-    let of_all_but = |lost: &[u16]| {
-        let held = spread.held.iter().filter(|(node, _)| !lost.contains(node));
-        let mut left: Vec<u8> = held.flat_map(|(_, held)| held).copied().collect();
-        left.sort_unstable();
-        left.dedup();
-        left.len()
+/// Judges one part of a value in a bucket with so many copies.
+pub fn check(part: u64, spread: &Spread, members: &Zones, copies: usize) -> Result<(), Violation> {
+    let (promise, held) = (Promise::of(members, copies), &spread.held);
+    let survives = |held: &Holdings| promise.breach(held, spread.needed, members).is_none();
+    let holders = |index: u8| held.keys().filter(move |node| held[node].contains(&index));
+    let is_needed = |index: u8| {
+        holders(index).count() == 1
+            || holders(index).any(|node| {
+                let mut without = held.clone();
+                without.entry(*node).or_default().remove(&index);
+                !survives(&without)
+            })
     };
-    let loads = || spread.held.values().map(Vec::len);
+    let loads = || held.values().map(BTreeSet::len);
     let widest = loads().max().unwrap_or(0) - loads().min().unwrap_or(0);
-    let is_whole = of_all_but(&[]) == usize::from(spread.fragments);
-    let bears = |node: &u16| match spread.held.len() {
-        ..2 => true,
-        2..6 => of_all_but(&[*node]) >= spread.needed,
-        _ => spread.held.keys().all(|other| of_all_but(&[*node, *other]) >= spread.needed),
-    };
-    if is_whole && widest <= 1 && spread.outside.is_empty() && spread.held.keys().all(bears) {
+    let has_duplicates = loads().sum::<usize>() > spread.fragments.into();
+    let is_even = widest <= 1 || promise.zone || copies > 3 && has_duplicates;
+    if (0..spread.fragments).all(is_needed)
+        && is_even
+        && spread.outside.is_empty()
+        && survives(held)
+    {
         return Ok(());
     }
     let what = format!("part {part:x} is not spread as it should be: {spread:?}");
     Err(Violation::new(Property::P16, what))
 }
 
+/// Judges what a node reports in the end.
+pub fn check_status(node: u16, status: LargeValueStatus) -> Result<(), Violation> {
+    if status.is_safe() && status.lost.known == 0 {
+        return Ok(());
+    }
+    let what =
+        format!("node {node} still reports values as unchecked, at risk or lost: {status:?}");
+    Err(Violation::new(Property::P16, what))
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{Spread, check};
+    use kvorum_ring::Zone;
+
+    use super::Spread;
+    use crate::violation::Violation;
+
+    fn check(part: u64, spread: &Spread) -> Result<(), Violation> {
+        let members = spread.held.keys().map(|node| (*node, Zone::default())).collect();
+        super::check(part, spread, &members, 3)
+    }
 
     fn spread(held: &[&[u8]]) -> Spread {
-        let held = (0..).zip(held).map(|(node, held)| (node, held.to_vec())).collect();
+        let held =
+            (0..).zip(held).map(|(node, held)| (node, held.iter().copied().collect())).collect();
         Spread { fragments: 6, needed: 4, held, outside: Vec::new() }
     }
 
@@ -60,6 +87,7 @@ mod tests {
         assert!(check(1, &spread(&[&[0, 1], &[2, 3], &[4]])).is_err());
         assert!(check(1, &spread(&[&[0, 1, 2], &[3, 4], &[5]])).is_err());
         assert!(check(1, &spread(&[&[0, 1], &[0, 1], &[4, 5]])).is_err());
+        assert!(check(1, &spread(&[&[0, 1], &[2, 3], &[4, 0], &[5]])).is_err(), "a spare stays");
         let whole = spread(&[&[0, 1], &[2, 3], &[4, 5]]);
         assert!(check(1, &Spread { outside: vec![3], ..whole }).is_err());
         let mirrored = spread(&[&[0], &[1], &[], &[], &[], &[]]);

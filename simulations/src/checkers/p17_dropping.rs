@@ -56,6 +56,13 @@ pub fn check_replaced(
     Err(Violation::new(Property::P17, what))
 }
 
+/// A node has found out that an upload was replaced which never was a value. It may still become one.
+pub fn check_was_value(upload: u64) -> Result<(), Violation> {
+    let what =
+        format!("upload {upload:x} is taken for a replaced value, and has never been a value");
+    Err(Violation::new(Property::P17, what))
+}
+
 /// Judges a node that has found out that nobody knows an upload: `refilling` is an owner that could not tell, all the while.
 pub fn check_unknown(upload: u64, refilling: Option<u16>) -> Result<(), Violation> {
     let Some(owner) = refilling else { return Ok(()) };

@@ -25,6 +25,7 @@ pub(super) fn store(plan: &mut Plan) -> bool {
         part_pieces: own.pick(&[1, 2, 3]),
         round_ms: own.pick(&[50, 200, 1_000]),
         away_ms: own.pick(&[100, 1_000, 5_000]),
+        zones: Stream::new(plan.seed, Purpose::Topology, 62).pick(&[0, 0, 3, 3, 4]),
     };
     plan.large = Some(large);
     plan.rule = Rule::Siblings;
@@ -59,7 +60,69 @@ pub(super) fn store(plan: &mut Plan) -> bool {
     if !is_episode && has_faults(plan) {
         disturb_holders(&mut own, plan);
     }
+    if !is_episode {
+        let mut own = Stream::new(plan.seed, Purpose::Topology, 61);
+        widen(&mut own, plan);
+        interrupt(&mut own, plan);
+        replace_disks(&mut own, plan);
+    }
     is_episode
+}
+
+/// Some clusters get four or six nodes, and some of five or more keep five copies.
+fn widen(own: &mut Stream, plan: &mut Plan) {
+    plan.topology.nodes = plan.topology.nodes.max(own.pick(&[0, 0, 0, 4, 5, 6]));
+    if plan.topology.nodes < 5 || own.below(4) > 0 {
+        return;
+    }
+    plan.topology.replicas = 5;
+    for event in &mut plan.events {
+        if let Action::Operation(operation) = &mut event.action {
+            operation.quorum += operation.quorum - 1;
+        }
+    }
+}
+
+/// Some uploads are interrupted and resumed. In between, a node may fail.
+fn interrupt(own: &mut Stream, plan: &mut Plan) {
+    let (mut faults, may_fail) = (Vec::new(), has_faults(plan));
+    for event in &mut plan.events {
+        if let Action::Operation(Operation { kind: OperationKind::Upload { end, .. }, .. }) =
+            &mut event.action
+            && *end == UploadEnd::Finished
+            && own.below(8) == 0
+        {
+            let after_us = own.pick(&[1_000, 100_000, 300_000]);
+            *end = UploadEnd::Resumed { after_us, careless: own.below(3) == 0 };
+            let (node, down_us) = (own.below(plan.topology.nodes.into()) as u16, 2 * after_us);
+            let fault = match own.below(2) {
+                0 => Fault::restart(node, down_us),
+                _ => Fault::Wipe { node, down_us: 1_000 },
+            };
+            let at_us = event.at_us + after_us * 3 / 4;
+            faults.extend((may_fail && own.below(2) == 0).then_some((at_us, fault)));
+        }
+    }
+    add_faults(plan, faults);
+}
+
+/// In one plan of three an operator replaces disks one after the other, as fast as the status allows.
+fn replace_disks(own: &mut Stream, plan: &mut Plan) {
+    if own.below(3) > 0 {
+        return;
+    }
+    let (first, count) = (own.below(8) as u16, plan.topology.nodes);
+    let nodes = (0..own.pick(&[2, 3])).map(|turn| (first + turn) % count).collect();
+    let at_us = own.between(plan.heal_at_us / 4, plan.heal_at_us);
+    plan.heal_at_us += 1_000_000;
+    let (down_us, for_us) = (own.pick(&[1_000, 100_000]), plan.heal_at_us);
+    add_faults(plan, vec![(at_us, Fault::ReplaceDisks { nodes, down_us, for_us })]);
+}
+
+fn add_faults(plan: &mut Plan, faults: Vec<(u64, Fault)>) {
+    let event = |(at_us, fault)| PlanEvent { at_us, action: Action::Fault(fault) };
+    plan.events.extend(faults.into_iter().map(event));
+    plan.events.sort_by_key(|event| event.at_us);
 }
 
 /// Lets none, half or all of the uploads and readings take the direct path.

@@ -70,6 +70,7 @@ impl Scenario {
             part_pieces: PART_BYTES / PIECE_BYTES,
             round_ms: ROUND_MS,
             away_ms: HOLDER_AWAY_MS,
+            zones: 0,
         });
         Plan {
             rule: match workload.kind {

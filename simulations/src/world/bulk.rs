@@ -47,9 +47,16 @@ pub(super) struct BulkLife {
     tick_ns: Option<u64>,
     /// The uploads that tasks have asked the engine about, each with the owners that were being refilled then.
     asked: BTreeMap<u64, (Actor, Refilling)>,
+    /// Until then the machine hears of no new epoch.
+    stale_until_ns: Option<u64>,
 }
 
 impl BulkLife {
+    /// Whether the node reports that another one may be taken away.
+    pub(super) fn is_safe(&self) -> bool {
+        self.machine.status().is_safe() && self.stale_until_ns.is_none()
+    }
+
     /// Runs the next job up to one of its disk operations, which does not complete. The job, if there was one.
     pub(super) fn interrupt(&mut self, files: &SimFiles, seed: u64) -> Option<FragmentJob> {
         let (_, job) = self.jobs.pop_first()?;
@@ -132,6 +139,7 @@ impl World {
             free_ns: [0; 2],
             tick_ns: None,
             asked: BTreeMap::new(),
+            stale_until_ns: None,
         })))
     }
 
@@ -168,8 +176,28 @@ impl World {
     /// Gives a machine one input. What follows is carried out by the turn under way.
     pub(super) fn hand_bulk(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        if let Some(bulk) = self.bulk(number) {
+        let is_view = matches!(input, BulkInput::View(_));
+        if let Some(bulk) = self.bulk(number).filter(|it| !is_view || it.stale_until_ns.is_none()) {
             bulk.machine.handle(now, input);
+        }
+    }
+
+    /// A machine hears of no new epoch for a while, as when its thread lags behind the engine's.
+    pub(super) fn withhold_views(&mut self, number: u16, until_ns: u64) {
+        let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
+        if let Some(bulk) = self.bulk(number).filter(|bulk| bulk.stale_until_ns.is_none()) {
+            bulk.stale_until_ns = Some(until_ns);
+            self.after(left_ns, Happening::ShowView { node: number });
+        }
+    }
+
+    /// That while is over.
+    pub(super) fn show_view(&mut self, number: u16) {
+        let run = self.nodes[usize::from(number)].run;
+        if !self.is_deferred(number, run, Happening::ShowView { node: number })
+            && self.bulk(number).and_then(|bulk| bulk.stale_until_ns.take()).is_some()
+        {
+            self.feed_bulk(number, BulkInput::View(self.view_of(number)));
         }
     }
 
@@ -209,6 +237,9 @@ impl World {
                 self.respond(number, client, request_id, response);
             }
             BulkEffect::Pass { client, request_id, request } => {
+                if let Request::FinishUpload(finish) = &request {
+                    self.promise(number, finish.upload, &finish.parts);
+                }
                 self.hand(number, Input::Client { client, request_id, request });
             }
             BulkEffect::Ask { task, request } => {

@@ -9,6 +9,7 @@ use kvorum_protocol::Space;
 use kvorum_store::sim_files;
 
 use super::node::{Death, PlannedDeath};
+use super::redundancy::Replacement;
 use super::{Happening, World};
 use crate::network::Rates;
 use crate::plan::{DiskErrorKind, Fault, IndexDamage};
@@ -62,6 +63,11 @@ impl World {
             | Fault::Unreadable { .. } => {
                 self.begin_disk_fault(fault);
             }
+            Fault::ReplaceDisks { nodes, down_us, for_us } => {
+                let (nodes, down_ns) = (nodes.iter().rev().copied().collect(), down_us * 1_000);
+                self.ask_status(Replacement { nodes, down_ns, until_ns: self.until_ns(*for_us) });
+            }
+            Fault::StaleView { node, for_us } => self.withhold_views(*node, self.until_ns(*for_us)),
             Fault::ClockJump { node, by_ms } => self.jump_clock(*node, *by_ms),
             Fault::Suspect { observer, target, for_us } => {
                 let until_ns = self.until_ns(*for_us);
@@ -241,7 +247,7 @@ impl World {
     }
 
     /// False if it is left out.
-    fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
+    pub(super) fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
         let nodes = self.plan.topology.nodes;
         if !self.may_lose_fragments(node) {
             self.reached.mark(Rare::WipeOverBudget);
@@ -265,6 +271,7 @@ impl World {
         self.epochs.name_store(self.nodes[usize::from(node)].id, None);
         self.holders.wipe(node);
         self.fragments.wipe(node);
+        self.judge_survival();
         self.lose_uploads(node, None);
         self.recovered.retain(|(holder, _), _| *holder != node);
         self.excuse_lost(node);

@@ -1,7 +1,8 @@
 //! What disks do with fragments of large values, judged against the oracle.
 //!
 //! What is sealed is noted with its holder, which must keep it over every start. A file that goes must be one that nobody needs. A plan may
-//! destroy a disk, or let a file rot, only while enough other fragments are left, and other copies of every open upload's record.
+//! destroy a disk, or let a file rot, if each part has to survive that (`redundancy.rs`) or has enough other fragments, and every open upload's
+//! record has other copies.
 //!
 //! What a node takes with it when it leaves is judged like a file that goes. What one holds that is dead for good or gone counts for nothing.
 
@@ -13,7 +14,7 @@ use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName};
 use super::World;
 use super::bulk::fragments_of;
 use crate::checkers::p17_dropping::{self, Need};
-use crate::fragments::Fragment;
+use crate::fragments::{Fragment, PartName};
 use crate::oracle::ShadowDot;
 use crate::reached::Rare;
 
@@ -112,14 +113,22 @@ impl World {
         }
         self.log(Some(number), None, || format!("drops {fragment:x?}: {need:?}"));
         self.report(p17_dropping::check(fragment, need), Some(number), None);
+        if need == Need::Spare {
+            self.judge_spare(fragment.of());
+        }
     }
 
     /// Who needs a fragment that one node does not hold any more.
     fn need_of(&self, fragment: Fragment) -> Need {
-        let Fragment { upload, part, .. } = fragment;
         if self.fragments.is_held(fragment) {
-            return Need::Spare;
+            Need::Spare
+        } else {
+            self.need_of_part(fragment.of())
         }
+    }
+
+    /// Who needs a part.
+    pub(super) fn need_of_part(&self, (upload, part): PartName) -> Need {
         let Some(known) = self.transfers.known.get(&Actor(upload)) else { return Need::Nobody };
         let Some((key, version)) = self.value_of_upload(upload) else {
             let is_open = known.is_acknowledged && !known.is_aborted;
@@ -147,7 +156,9 @@ impl World {
 
     /// Judges a node that has found out that a value was replaced.
     pub(super) fn judge_replaced(&mut self, number: u16, upload: u64) {
-        let Some((key, version)) = self.value_of_upload(upload) else { return };
+        let Some((key, version)) = self.value_of_upload(upload) else {
+            return self.report(p17_dropping::check_was_value(upload), Some(number), None);
+        };
         if self.oracle[usize::from(key)].reclaimed().contains(version) {
             return;
         }
@@ -223,15 +234,21 @@ impl World {
                 && !known.is_aborted
                 && self.value_of_upload(upload.0).is_none()
         };
-        self.fragments.may_lose(number) && !self.transfers.known.iter().any(is_last)
+        self.fragments.of(number).all(|fragment| self.may_destroy(number, fragment))
+            && !self.transfers.known.iter().any(is_last)
     }
 
-    /// Flips a bit of one of a node's fragments, if enough others are left.
+    fn may_destroy(&self, number: u16, fragment: Fragment) -> bool {
+        self.is_covered(fragment.of(), number) || self.fragments.can_spare(number, fragment.of())
+    }
+
+    /// Flips a bit of one of a node's fragments, within the fault budget.
     pub(super) fn rot_fragment(&mut self, number: u16, place: u32) {
         let held: Vec<Fragment> = self.fragments.of(number).collect();
         let Some(fragment) = held.get(place as usize % held.len().max(1)).copied() else { return };
         let Some(known) = self.transfers.known.get(&Actor(fragment.upload)) else { return };
-        if !self.fragments.may_rot(number, fragment) {
+        let mut names = held.iter().filter(|other| other.is_file(&fragment));
+        if !names.all(|name| self.may_destroy(number, *name)) {
             return;
         }
         let key = self.record_of(self.keys[usize::from(known.key)].clone()).key_hash();
@@ -241,6 +258,7 @@ impl World {
         // Within the head or the first piece.
         if files.flip(&name.to_string(), u64::from(place >> 8) % 13_000, 1 << (place % 8)) {
             self.fragments.rot(number, fragment);
+            self.judge_survival();
             self.reached.mark(Rare::FragmentRotted);
             self.log(Some(number), None, || format!("{name} rots"));
         }

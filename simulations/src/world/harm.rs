@@ -76,6 +76,7 @@ impl World {
         self.write_off(number);
         self.harm.doomed.insert(number);
         self.harm.is_anew = anew;
+        self.judge_survival();
         if let Some(back_us) = back_us {
             self.after(back_us.saturating_mul(1_000), Happening::Return { node: number });
         }

@@ -9,6 +9,7 @@
 //! - `judge`: store events, judged against the oracle;
 //! - `expiries`: values that expire, and the clocks by which they do;
 //! - `transfers`: clients that store and read large values; `bulk`: the machine of a node that serves them; `fragments`: what disks do with them;
+//!   `redundancy`: what they have to survive;
 //! - `faults`: the faults of the plan; `detectors`: which peers a node considers up;
 //! - `epochs`: what each node keeps and acts by; `operators`: who changes the cluster; `ambushes`: what waits for a moment of a change;
 //!   `harm`: what a changing cluster has to bear; `transitions`: what is judged of it;
@@ -36,6 +37,7 @@ mod judge;
 mod lifelike;
 mod node;
 mod operators;
+mod redundancy;
 mod responses;
 mod tending;
 mod transfers;
@@ -65,7 +67,7 @@ use crate::holders::Holders;
 use crate::limits;
 use crate::network::Network;
 use crate::oracle::KeyOracle;
-use crate::plan::{Action, Ambush, Lifelike, Plan, PlanError, Rule, Topology};
+use crate::plan::{Action, Ambush, Plan, PlanError, Rule, Topology};
 use crate::reached::Reached;
 use crate::scenario::Record;
 use crate::schedule::Schedule;
@@ -109,6 +111,10 @@ enum Happening {
     FragmentJob { node: u16, run: u32, job: u64 },
     /// A deadline of a node's machine of large values has come.
     BulkTick { node: u16, run: u32 },
+    /// That machine hears of the epochs that it has missed.
+    ShowView { node: u16 },
+    /// An operator who replaces disks asks for the status.
+    AskStatus(redundancy::Replacement),
     /// A request of a transfer reaches a node.
     Ask { node: u16, request_id: u64, request: Request },
     /// An answer reaches the client of a transfer.
@@ -307,7 +313,7 @@ impl World {
     /// The cluster of `plan`, started. `text` asks for the trace's text.
     pub(crate) fn new(plan: Plan, text: bool) -> Result<Self, PlanError> {
         plan.validate()?;
-        let view = view(&plan.topology, plan.spares, plan.rule, plan.lifelike.as_ref());
+        let view = view(&plan.topology, plan.spares, plan.rule, Some(&plan));
         let view = view.ok_or(PlanError::Topology)?;
         let mut world = Self::before_start(plan, Arc::new(view), text);
         for node in 0..world.plan.topology.nodes {
@@ -469,6 +475,8 @@ impl World {
             }
             Happening::FragmentJob { node, run, job } => self.finish_fragment_job(node, run, job),
             Happening::BulkTick { node, run } => self.tick_bulk(node, run),
+            Happening::ShowView { node } => self.show_view(node),
+            Happening::AskStatus(replacement) => self.ask_status(replacement),
             Happening::Ask { node, request_id, request } => {
                 self.arrive_transfer(node, request_id, request);
             }
@@ -699,12 +707,9 @@ pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
 }
 
 /// The view that all nodes have of the cluster at first. Node ids ascend with the nodes' numbers.
-fn view(
-    topology: &Topology,
-    spares: u16,
-    rule: Rule,
-    lifelike: Option<&Lifelike>,
-) -> Option<ClusterView> {
+fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Option<ClusterView> {
+    let lifelike = plan.and_then(|plan| plan.lifelike.as_ref());
+    let zones = plan.and_then(|plan| plan.large).map_or(0, |large| large.zones);
     let ids: Vec<NodeId> =
         (1..=u128::from(topology.nodes)).map(|number| NodeId(number << 64 | 0x5eed)).collect();
     let replicas = topology.replicas.min(u8::try_from(topology.nodes).ok()?);
@@ -712,7 +717,11 @@ fn view(
     let member = |(number, id): (usize, &NodeId)| {
         let placing = lifelike.and_then(|it| it.placings.get(number)).copied().unwrap_or_default();
         let weight = placing.weight.and_then(|weight| Weight::new(weight).ok());
-        let zone = placing.zone.map(operators::zone).unwrap_or_default();
+        let zone = placing
+            .zone
+            .or((number as u8).checked_rem(zones))
+            .map(operators::zone)
+            .unwrap_or_default();
         Member { id: *id, zone, weight: weight.unwrap_or_default() }
     };
     let input = LayoutInput {

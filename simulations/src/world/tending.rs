@@ -84,6 +84,9 @@ impl World {
                 |one: &Fragment| self.live.contains_key(&(Actor(one.upload), PartId(one.part)));
             let left = self.fragments.of(node).find(|fragment| !is_live(fragment));
             p18_reclaim::check_left(node, left)?;
+            let life = self.nodes[usize::from(node)].life.as_ref();
+            let status = life.and_then(|life| Some(life.bulk.as_ref()?.machine.status()));
+            p16_mending::check_status(node, status.unwrap_or_default())?;
         }
         for ((upload, id), part) in &self.live {
             let row = self.view.layout().preference(kvorum_ring::ClassId(0), part.partition);
@@ -92,14 +95,14 @@ impl World {
             let held = |node: u16| {
                 let held = self.fragments.of(node);
                 let held = held.filter(|one| (one.upload, one.part) == (upload.0, id.0));
-                held.map(|one| one.index).collect::<Vec<u8>>()
+                held.map(|one| one.index).collect::<BTreeSet<u8>>()
             };
             let outside = nodes.clone().filter(|it| !row.contains(it) && !held(*it).is_empty());
             let outside = outside.collect();
             let held = row.iter().map(|node| (*node, held(*node))).collect();
             let needed = part.coding.data.into();
             let spread = Spread { fragments: part.coding.fragments() as u8, needed, held, outside };
-            p16_mending::check(id.0, &spread)?;
+            p16_mending::check(id.0, &spread, &self.zones_in(self.view.layout()), self.copies())?;
         }
         Ok(())
     }

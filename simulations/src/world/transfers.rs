@@ -89,6 +89,8 @@ pub(super) struct Transfer {
     /// Whether some attempt to end the upload may have taken effect.
     uncertain: bool,
     upload: Option<Actor>,
+    /// The upload that this client was interrupted in, and its parts.
+    interrupted: Option<(Actor, Vec<Part>)>,
     /// What is stored.
     value: Bytes,
     parts: Vec<Part>,
@@ -109,6 +111,7 @@ impl Transfer {
             answered: 0,
             uncertain: false,
             upload: None,
+            interrupted: None,
             value,
             parts: Vec::new(),
             ranges: Vec::new(),
@@ -211,7 +214,7 @@ impl World {
     }
 
     /// Sends the request of a step, unless the client is gone by now.
-    fn take_step(&mut self, slot: u32, mut step: Step, wait_ns: u64) {
+    fn take_step(&mut self, slot: u32, mut step: Step, mut wait_ns: u64) {
         let transfer = &self.transfers.all[slot as usize];
         let (end, doubled) = match transfer.operation.kind {
             OperationKind::Upload { end, doubled, .. } => (end, doubled),
@@ -227,6 +230,13 @@ impl World {
             }
             (UploadEnd::Aborted(after), Some(_)) if transfer.answered >= after => {
                 step = Step::Abort;
+            }
+            (UploadEnd::Resumed { after_us, .. }, Some(upload))
+                if matches!(step, Step::Finish) && transfer.interrupted.is_none() =>
+            {
+                let transfer = self.transfer(slot);
+                transfer.interrupted = Some((upload, std::mem::take(&mut transfer.parts)));
+                (step, wait_ns) = (Step::Begin, after_us * 1_000);
             }
             _ => {}
         }
@@ -371,6 +381,7 @@ impl World {
             Response::Put(done) if is_write => {
                 let id = self.transfer(slot).operation.id;
                 self.note_acknowledged(number, id, done.acked_owners, done.acked_fallbacks);
+                self.judge_acknowledged_value(done.dot.actor);
             }
             Response::Put(done) => {
                 let known = self.transfers.known.get_mut(&done.dot.actor);
@@ -462,16 +473,24 @@ impl World {
             self.transfer(slot).operation.kind,
             OperationKind::Upload { resumes: true, .. }
         );
-        match self.transfers.broken.get(&key).copied().filter(|_| resumes) {
-            Some((from, _)) => self.take_step(slot, Step::Take(from), 0),
+        let own = self.transfer(slot).interrupted.as_ref().map(|(upload, _)| *upload);
+        match own.or(self.transfers.broken.get(&key).map(|(from, _)| *from).filter(|_| resumes)) {
+            Some(from) => self.take_step(slot, Step::Take(from), 0),
             None => self.next_part(slot),
         }
     }
 
     /// A client that goes on with a broken upload sends only what that has not, or has other bytes of.
     fn taken(&mut self, slot: u32, taken: &UploadedParts) {
-        let plan = self.large();
-        let own = cut(&self.transfer(slot).value, plan);
+        let (plan, transfer) = (self.large(), self.transfer(slot));
+        if let OperationKind::Upload { end: UploadEnd::Resumed { careless: true, .. }, .. } =
+            transfer.operation.kind
+            && let Some((_, parts)) = &transfer.interrupted
+        {
+            transfer.parts = parts.clone();
+            return self.next_part(slot);
+        }
+        let own = cut(&transfer.value, plan);
         for (number, bytes) in (0..).zip(&own) {
             let hash = hash_of(bytes, plan);
             let same = taken.parts.iter().find(|one| one.number == number && one.part.hash == hash);

@@ -2,10 +2,10 @@
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, ContextChoice, Fault, LargePlan, Operation, OperationKind, Plan, PlanEvent,
-    ReclaimPlan, UploadEnd,
+    Action, ContextChoice, Fault, LargePlan, Move, Operation, OperationKind, Operator, Plan,
+    PlanEvent, ReclaimPlan, Step, UploadEnd,
 };
-use crate::streams::Stream;
+use crate::streams::{Purpose, Stream};
 use crate::world::nodes_by_preference;
 
 const KEY: u16 = 0;
@@ -16,7 +16,7 @@ const DELETE: OperationKind = OperationKind::Delete { key: KEY, replaces: LATEST
 const READ: OperationKind = OperationKind::Read { key: KEY, range: None, direct: false };
 
 const LARGE: LargePlan =
-    LargePlan { piece_bytes: 40, part_pieces: 1, round_ms: 50, away_ms: 5_000 };
+    LargePlan { piece_bytes: 40, part_pieces: 1, round_ms: 50, away_ms: 5_000, zones: 0 };
 
 /// Requests after which an upload has stored its one part.
 const SEALED: u16 = 4;
@@ -31,10 +31,11 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
     Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
 }
 
-/// Replaces one plan with large values in four by an episode, and says whether it did.
+/// Replaces about one plan with large values in four by an episode, and says whether it did.
 pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
-    if episode > 1 {
+    let moves = episode > 1 && Stream::at(plan.seed, Purpose::Topology, 60, 0).is_multiple_of(16);
+    if episode > 1 && !moves {
         return false;
     }
     calm(plan);
@@ -43,6 +44,7 @@ pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     plan.events.clear();
     let mut story = Story { own, plan, at_us: 0, timeout_us: 500_000 };
     match (episode > 0).then(|| story.own.below(5)) {
+        _ if moves => story.moves_by_two_layouts(),
         None => story.loses_a_witness(),
         Some(0 | 1) => story.ends_too_late(),
         Some(2) => story.hands_over_between_two_questions(),
@@ -103,6 +105,20 @@ impl Story<'_> {
             self.fault(ms, Fault::Wipe { node: lost, down_us: 600_000 });
             self.ask(1_500, misses, READ);
         }
+    }
+
+    /// Nodes join. Their holders hear of it late, so they hand back the fragments that the others hand over.
+    fn moves_by_two_layouts(&mut self) {
+        let (founders, nodes) = (3, self.own.pick(&[5, 6]));
+        (self.plan.topology.nodes, self.plan.spares) = (nodes, nodes - founders);
+        self.plan.network.mean_us = self.own.pick(&[100, 2_000]);
+        self.ask(200, 0, upload(UploadEnd::Finished, false));
+        for node in founders..nodes {
+            self.fault(50, Fault::StaleView { node, for_us: 2_000_000 });
+        }
+        let step = Step::Move(Move { join: (founders..nodes).collect(), ..Move::default() });
+        self.after(50, Action::Operator(Operator { node: 0, step, retries: 3 }));
+        self.ask(1_500, 1, READ);
     }
 
     /// The end of an upload has found its parts, and waits for a node that has nothing to do with them. Meanwhile the upload is aborted, or

@@ -1,0 +1,181 @@
+//! What was promised of each large value, the faults that it therefore has to survive, and the operator who relies on the status.
+//!
+//! A part has its promise from the moment that a node lets its upload end. The promise is checked then, at the acknowledgement, whenever a spare
+//! fragment is removed, and whenever the status says "healthy". It also sets the fault budget: a disk is wiped if the promise covers that,
+//! whatever is stored.
+
+use std::collections::BTreeSet;
+
+use kvorum_protocol::{Actor, Part};
+use kvorum_ring::Layout;
+
+use super::{Happening, World};
+use crate::checkers::p15_large_values::{self, Promise, Zones};
+use crate::checkers::p17_dropping::Need;
+use crate::fragments::{Count, PartName};
+use crate::reached::Rare;
+
+/// Nanoseconds between two times that the operator asks for the status.
+const ASK_EVERY_NS: u64 = 15_000_000;
+
+/// An operator who replaces disks, each as soon as the status says "healthy".
+#[derive(Clone, Debug)]
+pub(super) struct Replacement {
+    /// The nodes that are left, the next one last.
+    pub(super) nodes: Vec<u16>,
+    pub(super) down_ns: u64,
+    pub(super) until_ns: u64,
+}
+
+impl World {
+    /// The zone of each member of a layout.
+    pub(super) fn zones_in(&self, layout: &Layout) -> Zones {
+        let members = layout.members().iter();
+        members.map(|member| (self.number_of(member.id), member.zone.clone())).collect()
+    }
+
+    /// What the manual promises at the acknowledgement, in every layout so far. Zones count only where nobody changes them.
+    fn minimum(&self) -> Promise {
+        let epochs = self.epochs.chosen.values();
+        let members = epochs.flat_map(|epoch| {
+            let layouts = std::iter::once(&epoch.layout).chain(epoch.target());
+            layouts.map(|it| it.members().iter().filter(|it| !epoch.gone.contains(&it.id)).count())
+        });
+        let members = members.min().unwrap_or(0).saturating_sub(self.harm.doomed.len());
+        let full = Promise::of(&self.zones_in(self.view.layout()), self.copies());
+        let nodes = (self.copies() / 2).min(members.saturating_sub(1));
+        Promise { nodes, zone: full.zone && !self.epochs.may_change }
+    }
+
+    /// The promise of a part that somebody still needs.
+    fn promise_of(&self, part: PartName) -> Option<Promise> {
+        let promise = self.fragments.promise(part)?;
+        let is_needed = matches!(self.need_of_part(part), Need::Value | Need::Upload);
+        is_needed.then(|| if self.epochs.may_change { self.minimum() } else { promise })
+    }
+
+    fn check_promise(&mut self, part: PartName, promise: Promise, count: Count, when: &str) {
+        let (held, zones) =
+            (self.fragments.holdings(part, count), self.zones_in(self.view.layout()));
+        let needed = self.fragments.needed(part.1);
+        let judgement =
+            p15_large_values::check_redundancy(part.1, &held, needed, (promise, &zones), when);
+        self.report(judgement, None, None);
+    }
+
+    /// A node lets an upload end with these parts.
+    pub(super) fn promise(&mut self, number: u16, upload: Actor, parts: &[Part]) {
+        let zones = self.zones_in(self.view.layout());
+        for part in parts.iter().map(|part| (upload.0, part.id.0)) {
+            let (held, full) =
+                (self.fragments.holdings(part, Count::Sound), Promise::of(&zones, self.copies()));
+            let is_full = full.breach(&held, self.fragments.needed(part.1), &zones).is_none();
+            self.fragments.give_promise(part, if is_full { full } else { self.minimum() });
+            // A disk that was lost a moment ago is the failure that the value has to survive. But a node knows of its own.
+            if self.promise_of(part).is_some() {
+                self.check_promise(
+                    part,
+                    self.minimum(),
+                    Count::Ever(Some(number)),
+                    "when its upload ends",
+                );
+            }
+        }
+    }
+
+    /// A client is told that its upload is a value.
+    pub(super) fn judge_acknowledged_value(&mut self, upload: Actor) {
+        let parts = self.transfers.known.get(&upload).and_then(|known| known.parts.clone());
+        for part in parts.into_iter().flatten().map(|part| (upload.0, part.0)) {
+            if self.need_of_part(part) == Need::Value {
+                self.check_promise(
+                    part,
+                    self.minimum(),
+                    Count::Ever(None),
+                    "when it is acknowledged",
+                );
+            }
+        }
+    }
+
+    /// A node has removed a spare fragment of a part.
+    pub(super) fn judge_spare(&mut self, part: PartName) {
+        if let Some(promise) =
+            self.promise_of(part).filter(|_| self.fragments.struck(part).is_empty())
+        {
+            self.check_promise(
+                part,
+                promise,
+                Count::Ever(None),
+                "after a spare fragment was removed",
+            );
+        }
+    }
+
+    /// Whether a part has to survive the loss of what a node holds of it.
+    pub(super) fn is_covered(&self, part: PartName, number: u16) -> bool {
+        let mut struck: BTreeSet<u16> = self.fragments.struck(part);
+        struck.insert(number);
+        let zones = self.zones_in(self.view.layout());
+        self.promise_of(part).is_some_and(|promise| promise.covers(&struck, &zones))
+    }
+
+    /// A fault within the budget has destroyed fragments: every value can still be read.
+    pub(super) fn judge_survival(&mut self) {
+        for part in self.fragments.promised() {
+            if self.need_of_part(part) == Need::Value {
+                let nothing = Promise { nodes: 0, zone: false };
+                self.check_promise(
+                    part,
+                    nothing,
+                    Count::Sound,
+                    "after a loss that it should survive",
+                );
+            }
+        }
+    }
+
+    /// Whether `kv status` would say "healthy", as far as nodes and large values go.
+    pub(super) fn is_healthy(&mut self) -> bool {
+        let present = self.present();
+        let has_lost =
+            self.view.layout().members().iter().any(|it| !present.contains(&self.number_of(it.id)));
+        !has_lost
+            && present.iter().all(|number| {
+                let life = self.nodes[usize::from(*number)].life.as_ref();
+                life.and_then(|life| life.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
+                    && self.nodes[usize::from(*number)].is_awake()
+                    && !self.is_refilling(*number)
+                    && self.epoch_of(*number).number == self.view.epoch.number
+                    && self.peers_of(*number).len() + 1 >= present.len()
+            })
+    }
+
+    /// The operator asks for the status, and replaces the next disk if it is healthy.
+    pub(super) fn ask_status(&mut self, mut replacement: Replacement) {
+        if self.healed || self.schedule.now_ns() >= replacement.until_ns {
+            return;
+        }
+        if self.is_healthy() {
+            for part in self.fragments.promised() {
+                if let Some(promise) =
+                    self.promise_of(part).filter(|_| self.need_of_part(part) == Need::Value)
+                {
+                    self.check_promise(
+                        part,
+                        promise,
+                        Count::Believed,
+                        "while the status is healthy",
+                    );
+                }
+            }
+            self.fragments.forget_wipes();
+            let Some(number) = replacement.nodes.last().copied() else { return };
+            if self.wipe(number, replacement.down_ns) {
+                self.reached.mark(Rare::DiskReplacedByStatus);
+                replacement.nodes.pop();
+            }
+        }
+        self.after(ASK_EVERY_NS, Happening::AskStatus(replacement));
+    }
+}
