@@ -76,6 +76,8 @@ wire_enum! {
             through: Option<(BucketName, Key)>,
             /// The asker's records between them: hash (16 bytes) and the first 8 bytes of the record's digest, ascending.
             held: Bytes,
+            /// Sync all applied writes before the page is read. A release that does not know this does not sync.
+            sync_first: bool = false,
         },
     }
 }
@@ -124,6 +126,9 @@ wire_enum! {
             records: Vec<(RecordKey, EncodedSet)>,
             /// The key up to which this answer is complete; none if it covers the whole question.
             through: Option<(BucketName, Key)>,
+            /// Set while the sender is being rebuilt, so that the page may lack records. Each rebuild has its own number. A release that
+            /// does not know this never sets it.
+            rebuild: Option<u64> = None,
         },
     }
 }

@@ -103,11 +103,13 @@ impl Walk {
         }
     }
 
-    /// The own store's records behind the key that was asked for, up to `through` or to the partition's end.
+    /// The own store's records behind the key that was asked for, up to `through` or to the partition's end. `sync_first` is passed on
+    /// in the question.
     pub fn on_own(
         &mut self,
         records: &[(RecordKey, EncodedSet)],
         through: Option<Named>,
+        sync_first: bool,
     ) -> WalkStep {
         let Some((class, partition)) = self.places.get(self.done).copied() else {
             return WalkStep::End;
@@ -117,7 +119,15 @@ impl Walk {
         held.sort_unstable();
         self.through = through.clone();
         let (scope, after, held) = (self.scope, self.after.clone(), pack_keys(held.into_iter()));
-        WalkStep::Ask(Question::Records { class, partition, scope, after, through, held })
+        WalkStep::Ask(Question::Records {
+            class,
+            partition,
+            scope,
+            after,
+            through,
+            held,
+            sync_first,
+        })
     }
 
     /// The records that only the other owner holds, up to `through` or to the end of what was asked for.

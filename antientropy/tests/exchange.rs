@@ -479,7 +479,15 @@ fn fuzz_questions_of_exchanges() {
     let (owner, mut samples) = questioned();
     let RecordKey { class, partition, bucket, key, .. } = owner.key(0);
     let (after, held) = (Some((bucket, key)), pack_keys([(KeyHash(1), 2)].into_iter()));
-    samples.push(Question::Records { class, partition, scope: SCOPE, after, through: None, held });
+    samples.push(Question::Records {
+        class,
+        partition,
+        scope: SCOPE,
+        after,
+        through: None,
+        held,
+        sync_first: true,
+    });
     Target::new(samples.iter().map(encode)).run(|input| {
         let question = reads_back(input)?;
         if let Question::Leaves { leaves: packed, .. }
@@ -508,7 +516,7 @@ fn fuzz_answers_of_exchanges() {
     let key = owner.key(0);
     let records = vec![(key.clone(), EncodedSet::new(owner.held(&key).unwrap()))];
     samples.extend([
-        Answer::Records { records, through: None },
+        Answer::Records { records, through: None, rebuild: Some(1) },
         Answer::Refused { reason: Refusal::Busy },
     ]);
     // One exchange that waits for each kind of answer.

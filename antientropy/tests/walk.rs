@@ -67,7 +67,7 @@ fn walk(here: &mut Owner, there: &Owner, mut unreadable: usize) -> usize {
         step = match step {
             WalkStep::Own(_, partition, after) => {
                 let (records, through) = page(here, partition, after, None);
-                walk.on_own(&records, through)
+                walk.on_own(&records, through, false)
             }
             WalkStep::Ask(_) if unreadable > 0 => {
                 unreadable -= 1;

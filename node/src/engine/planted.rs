@@ -52,6 +52,7 @@
 //! | 112 | `112-refill-own-row` | a wiped owner refills from the owners alone while others have copies to hand over | here |
 //! | 113 | `113-change-early` | the next change begins before everybody has ended the last one | here |
 //! | 114 | `114-advance-onto-lost` | a layout of which too few owners are left is switched to all the same | here |
+//! | 115 | `115-counts-incomplete-source` | a copy or rebuild does not read its sources again after one of them has lost data | here |
 //! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
@@ -162,11 +163,13 @@ pub enum Planted {
     ChangesEarly,
     /// Bug 114: a layout of which too few owners are left is switched to all the same.
     AdvancesOntoLost,
+    /// Bug 115: a copy or rebuild does not read its sources again after one of them has lost data.
+    CountsIncompleteSource,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 47] = [
+    pub const ALL: [Planted; 48] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -214,6 +217,7 @@ impl Planted {
         Planted::RefillsOwnRow,
         Planted::ChangesEarly,
         Planted::AdvancesOntoLost,
+        Planted::CountsIncompleteSource,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -266,6 +270,7 @@ impl Planted {
             Planted::RefillsOwnRow => "112-refill-own-row",
             Planted::ChangesEarly => "113-change-early",
             Planted::AdvancesOntoLost => "114-advance-onto-lost",
+            Planted::CountsIncompleteSource => "115-counts-incomplete-source",
         }
     }
 

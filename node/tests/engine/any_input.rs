@@ -565,7 +565,8 @@ impl World {
             4 => {
                 let (after, through) = (None, Some((key.bucket, key.key)));
                 let held = Bytes::from(vec![0; self.dice.pick(&[0, 24, 23])]);
-                Question::Records { class, partition, scope, after, through, held }
+                let sync_first = self.dice.pick(&[false, true]);
+                Question::Records { class, partition, scope, after, through, held, sync_first }
             }
             0 => {
                 let (first, count) = (self.dice.below(9) as u32, self.dice.below(9) as u32);
@@ -590,7 +591,8 @@ impl World {
             7 => {
                 let key = self.record();
                 let through = self.dice.pick(&[None, Some((key.bucket.clone(), key.key.clone()))]);
-                Answer::Records { records: vec![(key, self.set())], through }
+                let rebuild = self.dice.pick(&[None, Some(1), Some(2)]);
+                Answer::Records { records: vec![(key, self.set())], through, rebuild }
             }
             0 => Answer::Equal,
             1..=2 => Answer::Parts { sums: (0..8).map(|_| self.sum()).collect() },

@@ -18,6 +18,7 @@ mod gets;
 mod handovers;
 mod healing;
 mod hints;
+mod incomplete_sources;
 mod judging;
 mod listings;
 mod many;

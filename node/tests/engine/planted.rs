@@ -8,6 +8,7 @@ use kvorum_store::ShardOptions;
 
 use crate::actor_rule::{self, Fault, Nodes};
 use crate::cluster::{Cluster, Settings, context, key};
+use crate::incomplete_sources;
 use crate::judging;
 use crate::move_rule;
 use crate::reclaim_rule::{self, Disturbance};
@@ -48,6 +49,13 @@ fn bug_02_an_actor_continued_from_what_others_hand_back_is_found() {
     for nodes in [Nodes::Owners, Nodes::WithFallback] {
         let found = actor_rule::explore(nodes, Fault::Crash, &settings).unwrap_err();
         assert!(found.starts_with("P5") || found.starts_with("P4"), "{found}");
+    }
+}
+
+#[test]
+fn bug_115_a_source_that_counts_although_it_was_incomplete_is_found() {
+    for (name, schedule) in incomplete_sources::SCHEDULES {
+        assert!(!schedule(Some(Planted::CountsIncompleteSource)), "{name}");
     }
 }
 

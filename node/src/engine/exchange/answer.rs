@@ -37,9 +37,9 @@ impl Engine {
         let credit = self.credit(now, matches!(question, Question::Offer { .. }));
         let asker = Asker { node: from, token, number, credit };
         let machine: Box<dyn Machine> = match question {
-            Question::Records { class, partition, scope, after, through, held } => {
+            Question::Records { class, partition, scope, after, through, held, sync_first } => {
                 let range = RecordsRange { class, partition, after, through };
-                Box::new(RefillPage::new(asker, range, scope, held))
+                Box::new(RefillPage::new(asker, range, scope, held, sync_first))
             }
             question => Box::new(ExchangeAnswer { asker, question }),
         };

@@ -15,8 +15,19 @@
 //! it is back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins a
 //! refill anew, too, but transfers only what is still lacking. Copying goes on where it was a few seconds before.
 //!
-//! During a refill no exchange runs with an owner whose walk has not ended: it would transfer the same records again. Two owners may
-//! refill from each other at the same time. What both have lost comes from the other owners.
+//! During a refill no exchange runs with an owner whose walk has not ended: it would transfer the same records again.
+//!
+//! # When a source loses data, all sources are read again
+//! Sources are read at different times. A record can reach a source that was read already, and then disappear from one that was not. So
+//! all walks start over when this node learns that a source may have lost records which it has not read yet:
+//!
+//! - **The source is declared lost** before its walk has ended.
+//! - **The source is being rebuilt**, and its page is the first one to report that rebuild.
+//! - **The source answers a refill for the first time.** It may have coordinated a write that this node acknowledged before its own loss,
+//!   and dropped its unsynced copy in a crash. It syncs before this answer, so later crashes drop no such write. Copying does not need
+//!   this, because the new epoch has ended all earlier writes.
+//!
+//! No node waits for another's rebuild, so two owners can refill from each other. A repeated walk transfers only missing records.
 
 pub(crate) mod page;
 mod sources;
@@ -63,6 +74,11 @@ impl Engine {
         });
         self.refill.is_outdated = false;
         if purpose == self.refill.purpose {
+            let is_planted = Planted::CountsIncompleteSource.is_armed(self.options.planted);
+            let mut lost = self.refill.others.iter().filter(|(node, _)| epoch.gone.contains(node));
+            if lost.any(|(_, owner)| owner.state != WalkState::Done) && !is_planted {
+                self.refill.start_over();
+            }
             return self.refill.others.retain(|node, _| !epoch.gone.contains(node));
         }
         let skips_former = Planted::RefillsOwnRow.is_armed(self.options.planted);
@@ -78,15 +94,29 @@ impl Engine {
     fn begin_walks(&mut self, now: Now, reason: Option<Reason>) {
         let of = |reason| sources(&self.view, self.me, reason, self.options.planted);
         let (kept, sources) = (self.epochs.kept(), reason.map(of).unwrap_or_default());
-        let goes_on = reason == Some(Reason::Copying) && kept.epoch.since == self.view.epoch.since;
-        let walked = if goes_on { &kept.walked[..] } else { &[] };
+        let is_same_copy =
+            reason == Some(Reason::Copying) && kept.epoch.since == self.view.epoch.since;
+        // A bookmark is void if one of its sources was declared lost since.
+        let has_sources = kept.walked.iter().all(|walked| sources.contains_key(&walked.node))
+            || Planted::CountsIncompleteSource.is_armed(self.options.planted);
+        let walked = if is_same_copy && has_sources { &kept.walked[..] } else { &[] };
+        self.refill.answers.clear();
         self.refill.begin(now, reason, (sources, walked), &self.peers.all_up());
+    }
+
+    /// Reads all sources again from their first partitions. What their answers have reported stays known.
+    fn repeat_walks(&mut self, now: Now, reason: Reason) {
+        let sources = sources(&self.view, self.me, reason, self.options.planted);
+        self.refill.begin(now, Some(reason), (sources, &[]), &self.peers.all_up());
     }
 
     /// Starts the walks that are due, and what follows the last.
     pub(super) fn start_refill(&mut self, now: Now) {
         if self.refill.is_outdated {
             self.plan_walks(now);
+        }
+        if let Some(reason) = self.refill.reason.filter(|_| self.refill.must_start_over) {
+            self.repeat_walks(now, reason);
         }
         let is_early = Planted::RefilledByOne.is_armed(self.options.planted);
         if self.refill.reason == Some(Reason::LostFromFormer) && self.refill.take_end(is_early) {
@@ -171,6 +201,10 @@ pub(crate) struct Refill {
     purpose: Option<Purpose>,
     reason: Option<Reason>,
     others: BTreeMap<NodeId, OwnerRefill>,
+    /// The sources that have answered, each with the last rebuild that it has reported.
+    answers: BTreeMap<NodeId, Option<u64>>,
+    /// A source may have lost records. The walks start over at the end of the engine's turn.
+    must_start_over: bool,
     /// All are complete, and the store is waited for.
     is_ending: bool,
     /// They have ended, and there may be another purpose.
@@ -202,6 +236,28 @@ impl Refill {
         self.others = others.collect();
         self.bookmark_ns = now.after_ms(limits::BOOKMARK_MS);
         (self.attempt, self.reason, self.is_ending) = (self.attempt + 1, reason, false);
+        self.must_start_over = false;
+    }
+
+    /// Voids the running walks and all that they have read.
+    fn start_over(&mut self) {
+        (self.attempt, self.must_start_over) = (self.attempt + 1, true);
+    }
+
+    /// Whether a source needs no first answer, or has given it.
+    fn has_answered(&self, source: NodeId) -> bool {
+        !self.is_refilling() || self.answers.contains_key(&source)
+    }
+
+    /// A source has sent a page, during a `rebuild` of its own or not. See the module's page.
+    fn note_answer(&mut self, source: NodeId, rebuild: Option<u64>) {
+        let is_first = !self.has_answered(source);
+        let known = self.answers.entry(source).or_default();
+        let is_new_rebuild = rebuild.is_some() && std::mem::replace(known, rebuild) != rebuild;
+        // While a source has not answered, the walks have to start over later anyway.
+        if (is_first || is_new_rebuild) && self.others.keys().all(|node| self.has_answered(*node)) {
+            self.start_over();
+        }
     }
 
     /// Whether a walk of this attempt is to continue.

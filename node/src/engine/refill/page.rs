@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvorum_antientropy::{Answer, Refusal, walk};
 use kvorum_protocol::message::TaskKind;
-use kvorum_protocol::{EncodedSet, RecordKey};
+use kvorum_protocol::{EncodedSet, RecordKey, Run};
 use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::exchange::answer::Asker;
@@ -23,6 +23,10 @@ pub(crate) struct RefillPage {
     scope: u64,
     /// Its list of the records that it holds.
     held: Bytes,
+    /// Whether the store syncs before it reads the page.
+    sync_first: bool,
+    /// This node's rebuild when the question arrived. It may end before the page is sent.
+    rebuild: Option<Run>,
     /// What was read, and how many bytes of work that was.
     page: Option<(Answer, usize)>,
 }
@@ -38,8 +42,19 @@ fn kind(turn: &Turn<'_>) -> TaskKind {
 }
 
 impl RefillPage {
-    pub(crate) fn new(asker: Asker, range: RecordsRange, scope: u64, held: Bytes) -> RefillPage {
-        RefillPage { asker, range, scope, held, page: None }
+    pub(crate) fn new(
+        asker: Asker,
+        range: RecordsRange,
+        scope: u64,
+        held: Bytes,
+        sync_first: bool,
+    ) -> RefillPage {
+        RefillPage { asker, range, scope, held, sync_first, rebuild: None, page: None }
+    }
+
+    fn read(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone() });
+        Progress::Waiting
     }
 
     /// Sends the page. A large one needs a step of background work.
@@ -70,16 +85,23 @@ impl Machine for RefillPage {
         if turn.scheduler.is_paused(kind(turn)) {
             return self.asker.refuse(turn, Refusal::Busy);
         }
-        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone() });
+        self.rebuild = turn.refill.run;
+        if !self.sync_first {
+            return self.read(turn);
+        }
+        turn.store(StoreRequest::Sync { token: turn.token });
         Progress::Waiting
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         let reason = match event {
+            StoreEvent::Durable { .. } => return self.read(turn),
             StoreEvent::Records { result: Ok(page), .. } => {
                 let bytes = effort(&page.records);
                 if let Some(records) = walk::lacking(page.records, &self.held) {
-                    self.page = Some((Answer::Records { records, through: page.through }, bytes));
+                    let rebuild = turn.refill.run.or(self.rebuild).map(|run| run.0);
+                    let through = page.through;
+                    self.page = Some((Answer::Records { records, through, rebuild }, bytes));
                     return self.send_page(turn);
                 }
                 Refusal::Damaged

@@ -8,6 +8,7 @@ use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
+use crate::engine::planted::Planted;
 use crate::engine::refill::DueWalk;
 use crate::engine::refill::page::effort;
 use crate::engine::replica::wrong_place;
@@ -164,7 +165,8 @@ impl Machine for RefillWalk {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.read += effort(&page.records);
-                let step = self.walk.on_own(&page.records, page.through);
+                let sync_first = !turn.refill.has_answered(self.peer);
+                let step = self.walk.on_own(&page.records, page.through, sync_first);
                 self.follow(turn, step)
             }
             StoreEvent::Records { result: Err(_), .. } => self.postpone(turn),
@@ -184,7 +186,12 @@ impl Machine for RefillWalk {
         // The same answer may arrive twice.
         self.question += 1;
         match *answer {
-            Answer::Records { records, through } => {
+            Answer::Records { records, through, rebuild } => {
+                if turn.refill.is_current(self.attempt)
+                    && !turn.has_planted(Planted::CountsIncompleteSource)
+                {
+                    turn.refill.note_answer(self.peer, rebuild);
+                }
                 let step = self.walk.on_records(records, through);
                 self.follow(turn, step)
             }
