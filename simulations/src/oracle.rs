@@ -184,11 +184,15 @@ impl KeyOracle {
     /// All versions that a reply accounts for: those of a record, and their covered twins with their pasts.
     pub fn known(&self, seen: &Seen) -> Bits {
         let is_covered = |version: &usize| covers(&seen.clock, self.versions[*version].dot);
-        let mut all = self.recorded(seen);
+        self.with_twins(self.recorded(seen), is_covered)
+    }
+
+    /// These versions, and those of their twins that count, with their pasts.
+    fn with_twins(&self, mut all: Bits, counts: impl Fn(&usize) -> bool) -> Bits {
         // A twin's past can contain another twin, so this repeats until nothing is added. Twins are rare.
         while let Some(twin) = self.twins.iter().copied().find(|twin| {
             !all.contains(*twin)
-                && is_covered(twin)
+                && counts(twin)
                 && self.write_is_in(self.versions[*twin].write, &all)
         }) {
             self.add_with_past(twin, &mut all);
@@ -226,14 +230,11 @@ impl KeyOracle {
     }
 
     /// Whether this version, or what superseded it, is still a value: it is no delete, has not expired, and neither it
-    /// nor a twin is in the past of a delete. A client that deletes one twin has read the value of both.
+    /// nor a twin is in the past of a delete. A client that deletes one twin has read the value of both, so what either
+    /// twin superseded is deleted too.
     pub fn is_undeleted(&self, version: usize) -> bool {
-        let twins = self.versions_of(self.versions[version].write);
-        let superseded =
-            |delete: &usize| twins.iter().any(|twin| self.versions[*delete].past.contains(*twin));
-        !self.versions[version].delete
-            && !twins.iter().any(|twin| self.lapsed.contains(twin))
-            && !self.deletes.iter().chain(&self.lapsed).any(superseded)
+        let deleted = self.closure(self.deletes.iter().chain(&self.lapsed).copied());
+        !self.with_twins(deleted, |_| true).contains(version)
     }
 
     /// Whether some later write replaced this version or a twin of it.
@@ -341,6 +342,18 @@ mod tests {
         let without = Seen { clock: vec![(10, 1)], live: vec![] };
         assert!(key.known(&without).is_empty(), "nothing accounts for the first write there");
         assert!(key.is_deleted(1) && key.is_deleted(2));
+    }
+
+    #[test]
+    fn deleting_one_twin_deletes_what_the_other_superseded() {
+        let mut key = KeyOracle::default();
+        let twin = key.register(1, dot(10, 1), false, Bits::new());
+        let superseded = key.register(2, dot(20, 1), false, Bits::new());
+        let sibling = key.register(3, dot(30, 1), false, Bits::new());
+        key.register(4, dot(10, 2), true, key.closure([twin]));
+        assert!(key.is_undeleted(superseded));
+        key.register(1, dot(20, 2), false, key.closure([superseded]));
+        assert!(!key.is_undeleted(superseded) && key.is_undeleted(sibling));
     }
 
     #[test]
