@@ -146,6 +146,8 @@ pub(super) struct Running {
     pub(super) arrivals: Vec<Arrival>,
     /// For a listing: the versions of each key that all its owners held when it was requested.
     pub(super) held: Vec<Bits>,
+    /// Those of them that the new owners of a running copy held too.
+    pub(super) held_by_new_owners: Vec<Bits>,
     /// The number of the newest epoch that a node acted by then.
     pub(super) asked_in: u64,
 }
@@ -231,6 +233,7 @@ impl World {
         self.serving += 1;
         self.running.push(Running {
             node,
+            held_by_new_owners: self.held_by_new_owners(&held),
             held,
             asked_in: self.view.epoch.number,
             operation,

@@ -781,6 +781,17 @@ impl World {
         (0..self.plan.topology.keys).map(held).collect()
     }
 
+    /// For each key those of its `versions` that all new owners of a running copy hold durably.
+    pub(super) fn held_by_new_owners(&self, versions: &[Bits]) -> Vec<Bits> {
+        let epoch = &self.view.epoch;
+        let held = |(versions, key): (&Bits, u16)| {
+            let mut held = self.holders.held_by_all(&self.owners_in(epoch, key), key);
+            held.intersect_with(versions);
+            held
+        };
+        versions.iter().zip(0..).map(held).collect()
+    }
+
     /// For each key the versions that most of its owners hold durably.
     pub(super) fn held_by_most(&self) -> Vec<Bits> {
         let held = |key| self.holders.held_by_most(&self.row(self.view.layout(), key).0, key);
@@ -822,7 +833,7 @@ impl World {
                 .zip(self.held_by_most())
                 .for_each(|(held, now)| held.intersect_with(&now));
         }
-        // A node that has become an owner since may answer alone, and need not have what was never acknowledged.
+        // A node that has become an owner since may answer alone, and may have missed writes that were made during its copy.
         let has_new_owner = |key: usize| {
             let mut rows =
                 self.epochs_since(running.asked_in).map(|it| self.row(&it.layout, key as u16).0);
@@ -835,10 +846,12 @@ impl World {
             let mut prefixes = done.prefixes.iter().chain(after);
             end.is_some_and(|end| prefixes.any(|prefix| prefix.as_bytes() == &key[..=end]))
         };
-        let held = held.iter().enumerate();
+        let held = held.iter().enumerate().map(|(key, held)| match !quorum && has_new_owner(key) {
+            true => (key, &running.held_by_new_owners[key]),
+            false => (key, held),
+        });
         let certain: Vec<&[u8]> = held
             .filter(|(key, held)| is_covered(*key) && self.is_certain(*key, held))
-            .filter(|(key, _)| quorum || !has_new_owner(*key))
             .map(|(key, _)| self.keys[key].as_bytes())
             .filter(|key| !is_rolled_up(key))
             .collect();

@@ -137,13 +137,19 @@ impl World {
             return;
         };
         let Some(row) = self.history.row(write).filter(|row| row.write) else { return };
-        if self.plan.rule == Rule::LossyLww {
-            // It may be refused before it is stamped, for want of clocks, which fallbacks have, too.
-            return;
-        }
+        // A `lossy-lww` write may be refused before it is stamped, because too few owners and fallbacks tell their clocks.
+        let is_unstamped = self.plan.rule == Rule::LossyLww
+            && matches!(error.of_attempt(), RequestError::Unavailable { .. });
+        let lacks_clocks = |epoch: &Epoch, blamed: &[u16]| {
+            let (mut asked, fallbacks) = self.row(&epoch.layout, row.key);
+            asked.extend(fallbacks);
+            asked.retain(|node| !self.is_gone(epoch, *node));
+            blamed.iter().all(|node| asked.contains(node)) && 2 * blamed.len() >= asked.len()
+        };
         let blamed: Vec<u16> = causes.iter().map(|cause| self.number_of(cause.node)).collect();
         let key = row.key;
         let judgements = self.epochs_since(began_in).map(|epoch| match epoch.former() {
+            Some(_) if is_unstamped && lacks_clocks(epoch, &blamed) => Ok(()),
             Some(_) => {
                 let mut serving = self.rows_in(epoch, key, row.quorum).swap_remove(0);
                 // An owner that is gone cannot serve, whether it is blamed or not.
