@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use kvorum_node::engine::Input;
-use kvorum_node::peer_message::PeerMessage;
+use kvorum_node::epoch::{Ballot, Epoch};
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::message::{
     ChangePhase, ChangeRefusal, ChangeStep, Features, List, MemberState, Request, RequestError,
     RequestOptions, Response, TaskKind,
@@ -417,4 +418,27 @@ fn copying_goes_on_after_a_crash_where_it_was() {
     cluster.wipe(3);
     cluster.restart(2);
     assert_ends_with(&mut cluster, 0, &keys, "old");
+}
+
+#[test]
+fn a_late_message_of_a_lower_ballot_is_not_answered_as_if_it_were_of_the_promised_one() {
+    let (mut cluster, _) = filled(3, 0);
+    let epoch = Arc::new(Epoch { number: 1, ..Epoch::clone(&cluster.epoch(1)) });
+    let mut vote = |round, epoch: Option<&Arc<Epoch>>| {
+        let ballot = Box::new(Ballot { round, node: node_id(0), token: 7 });
+        let message = PeerMessage::Propose { ballot, epoch: epoch.cloned() };
+        let frame = PeerFrame { token: 7, epoch: 0, message };
+        cluster.tell(1, Input::Peer { from: node_id(0), frame });
+        cluster.sync(1);
+        match cluster.in_flight.pop().map(|flight| flight.message) {
+            Some(PeerMessage::Voted { vote, has_taken, .. }) => {
+                (vote.promised.unwrap().round, vote.accepted.map(|it| it.ballot.round), has_taken)
+            }
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(vote(2, Some(&epoch)), (2, None, true));
+    assert_eq!(vote(3, None), (3, Some(2), false));
+    assert_eq!(vote(2, Some(&epoch)), (3, Some(2), false), "ballot 3 is not accepted");
+    assert_eq!(vote(1, Some(&epoch)), (3, Some(2), false), "the accepted proposal is reported");
 }

@@ -41,7 +41,6 @@ impl Engine {
             return;
         }
         let (store, mut vote) = (kept.store, kept.vote.clone());
-        let has_proposal = proposed.is_some();
         if vote.promised <= Some(ballot) {
             vote.promised = Some(ballot);
             vote.accepted = proposed.map(|epoch| Accepted { ballot, epoch }).or(vote.accepted);
@@ -50,11 +49,10 @@ impl Engine {
             self.epochs.change().vote = vote.clone();
             self.epochs.steward.voted(now);
         }
-        // A proposer knows what it has proposed.
-        let has_taken = vote.accepted.take_if(|taken| taken.ballot == ballot).is_some();
-        if has_proposal {
-            vote.accepted = None;
-        }
+        // A proposer knows what it has proposed. The answer to a late message of a lower ballot is the whole vote: its proposer may take it
+        // for an answer to the promised ballot.
+        let is_promised = vote.promised == Some(ballot);
+        let has_taken = vote.accepted.take_if(|it| is_promised && it.ballot == ballot).is_some();
         let vote = Box::new(vote);
         self.answer_durably(now, proposer, PeerMessage::Voted { store, vote, has_taken });
     }
