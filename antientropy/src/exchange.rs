@@ -101,6 +101,8 @@ pub struct Exchange {
     /// Ranges still to be compared, the next one last.
     ranges: Vec<(u32, u32)>,
     suspects: VecDeque<PartitionId>,
+    /// How many of them are collected before their leaves are compared.
+    most_suspects: usize,
     stage: Stage,
     /// Partitions that could not be looked at.
     passed_over: Vec<PartitionId>,
@@ -120,10 +122,16 @@ impl Exchange {
             roots: Vec::new(),
             unknown: 0,
             suspects: VecDeque::new(),
+            most_suspects: limits::SUSPECTS,
             stage: Stage::Settling,
             passed_over: Vec::new(),
             differing: 0,
         }
+    }
+
+    /// Collects at most so many differing partitions at a time, instead of [`limits::SUSPECTS`].
+    pub fn limit_suspects(&mut self, most: usize) {
+        self.most_suspects = most;
     }
 
     /// The first step.
@@ -170,7 +178,7 @@ impl Exchange {
 
     /// The next range, or the suspects, or the end.
     fn descend(&mut self) -> Step {
-        let enough = self.suspects.len() >= limits::SUSPECTS;
+        let enough = self.suspects.len() >= self.most_suspects;
         if let Some((first, count)) = if enough { None } else { self.ranges.pop() } {
             self.stage = Stage::Roots { first, count };
             return Step::OwnRoots(self.shared[first as usize..][..count as usize].to_vec());
@@ -362,15 +370,22 @@ pub fn answer_leaves(leaves: Option<[Sum; LEAVES]>, theirs: &[u8]) -> Answer {
     }
 }
 
-/// The answer to a list of keys. `held` are the records here between the same hashes; `more` says that there are further ones.
-pub fn answer_contents(held: &[Held], more: bool, theirs: &[u8], through: KeyHash) -> Answer {
+/// The answer to a list of keys. `held` are the records here between the same hashes; `more` says that there are further ones. The
+/// answer names at most `most_extra` unlisted keys, usually [`limits::EXTRA_KEYS`].
+pub fn answer_contents(
+    held: &[Held],
+    more: bool,
+    theirs: &[u8],
+    through: KeyHash,
+    most_extra: usize,
+) -> Answer {
     let Some(listed) = unpack_keys(theirs) else { return refused(Refusal::Damaged) };
     // An incomplete list is complete up to its last key.
     let last = held.last().map_or(through, |held| held.0);
     let mut through = if more { last } else { through };
     let tags: Vec<(KeyHash, Option<u64>)> = held.iter().map(|held| (held.0, held.1)).collect();
     let Differences { mut lacking, mut differing, extra } = compare(&tags, &listed);
-    if let Some(cut) = extra.get(limits::EXTRA_KEYS) {
+    if let Some(cut) = extra.get(most_extra) {
         through = through.min(KeyHash(held[*cut].0.0.saturating_sub(1)));
     }
     let is_within = |place: &u32| listed[*place as usize].0 <= through;

@@ -116,7 +116,7 @@ impl Owner {
                 held.retain(|held| held.0 <= through);
                 let more = held.len() > page;
                 held.truncate(page);
-                answer_contents(&held, more, &keys, through)
+                answer_contents(&held, more, &keys, through, kvorum_antientropy::limits::EXTRA_KEYS)
             }
             Question::Offer { key, clock, digest } => {
                 let held = self.held(&key);

@@ -5,8 +5,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use bytes::Bytes;
 use kvorum_antientropy::walk::{Named, lacking};
-use kvorum_antientropy::{Question, Walk, WalkStep};
+use kvorum_antientropy::{Answer, Question, Walk, WalkStep};
+use kvorum_protocol::codec::decode;
 use kvorum_protocol::{
     Actor, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, VersionSet,
 };
@@ -122,4 +124,15 @@ proptest! {
         walk(&mut one, &other, 0);
         prop_assert_eq!(one, before);
     }
+}
+
+#[test]
+fn questions_and_answers_of_a_release_without_rebuild_reports_are_read() {
+    let question = decode(Bytes::from_static(&[0x97, 5, 0, 1, 7, 0xc0, 0xc0, 0xc4, 0]));
+    assert!(
+        matches!(question, Ok(Question::Records { scope: 7, sync_first: false, .. })),
+        "{question:?}"
+    );
+    let answer = decode(Bytes::from_static(&[0x93, 7, 0x90, 0xc0]));
+    assert_eq!(answer, Ok(Answer::Records { records: Vec::new(), through: None, rebuild: None }));
 }

@@ -112,6 +112,7 @@ pub fn expand(seed: u64) -> Plan {
         clocks,
         through_codec,
         buggify,
+        shrink: shrink(seed),
         heal_at_us,
         final_cut,
         index_loss: Stream::new(seed, Purpose::Topology, 1).below(12) == 0,
@@ -438,6 +439,12 @@ fn explain_at_us(seed: u64, heal_at_us: u64) -> Vec<u64> {
         0 => Vec::new(),
         _ => vec![own.below(heal_at_us), own.below(heal_at_us), heal_at_us.saturating_sub(1)],
     }
+}
+
+/// Half of the seeds reduce page sizes, batch sizes and intervals.
+fn shrink(seed: u64) -> u64 {
+    let mut own = Stream::new(seed, Purpose::Topology, 9);
+    own.below(2) * own.below(u64::MAX)
 }
 
 /// In half of the seeds clients have sessions, some with little room in their tokens.

@@ -60,6 +60,9 @@ pub struct Plan {
     /// Shrinks the buffers and segments of stores, so that rare paths are taken often: from 0, the usual size, to 3,
     /// the smallest.
     pub buggify: u8,
+    /// A seed that reduces the page sizes, batch sizes and intervals of engines and stores; 0 for the usual ones.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub shrink: u64,
     /// When all faults end and the healed phase begins.
     pub heal_at_us: u64,
     /// What all indexes lose in a last power cut, after which every record is read again. No such cut if absent.

@@ -108,7 +108,8 @@ impl OwnerDelivery {
     fn list_next(&mut self, turn: &mut Turn<'_>) {
         self.list = HintList::Reading;
         let (token, target, after) = (turn.token, self.target, self.after.clone());
-        turn.store(StoreRequest::Hints { token, target, after, limit: limits::HINT_PAGE });
+        let limit = turn.shrink.size(limits::HINT_PAGE);
+        turn.store(StoreRequest::Hints { token, target, after, limit });
     }
 
     fn begin_pass(&mut self, turn: &mut Turn<'_>) {
@@ -118,7 +119,8 @@ impl OwnerDelivery {
 
     fn pause(&mut self, turn: &mut Turn<'_>, at_least_ms: u64) {
         self.is_pausing = true;
-        turn.wake_at(turn.now.after_ms(self.pause_ms.max(at_least_ms)));
+        let pause_ms = turn.shrink.interval_ms(self.pause_ms).max(at_least_ms);
+        turn.wake_at(turn.now.after_ms(pause_ms));
         self.pause_ms = (self.pause_ms * 2).min(limits::DELIVERY_REST_LONGEST_MS);
     }
 
@@ -231,7 +233,7 @@ impl Machine for OwnerDelivery {
 
     fn on_hinted(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.is_pausing && !self.is_refused {
-            let soon_ns = turn.now.after_ms(limits::DELIVERY_REST_MS);
+            let soon_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::DELIVERY_REST_MS));
             turn.wake_at(turn.alarm_ns.map_or(soon_ns, |alarm_ns| alarm_ns.min(soon_ns)));
         }
         Progress::Waiting

@@ -200,7 +200,7 @@ impl List {
             bucket: self.listing.bucket.clone(),
             prefix: self.listing.prefix.clone(),
             after: self.pages.position(scan).cloned(),
-            limit: self.listing.limit as u32,
+            limit: turn.shrink.size(self.listing.limit) as u32,
             siblings_only: self.listing.wanted == Wanted::Siblings,
             // Elsewhere versions that live side by side are one value.
             unexpired_only: self.listing.rule == MergeRule::Siblings,
@@ -287,7 +287,7 @@ impl List {
             return self.confirm(turn, page);
         }
         let scans = self.pages.held_up_by();
-        if !scans.is_empty() && self.asked >= self.most_scans() {
+        if !scans.is_empty() && self.asked >= turn.shrink.size(self.most_scans()) {
             let page = self.pages.cut_short();
             return self.confirm(turn, page);
         }

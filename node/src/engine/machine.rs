@@ -20,6 +20,7 @@ use crate::engine::events::{Events, Remembered};
 use crate::engine::exchange::Exchanges;
 use crate::engine::judge::Undecided;
 use crate::engine::machines::Kind;
+use crate::engine::options::Shrink;
 use crate::engine::pace::Scheduler;
 use crate::engine::peers::Peers;
 use crate::engine::planted::Planted;
@@ -30,6 +31,7 @@ use crate::engine::resumed::Again;
 use crate::engine::stats::EngineStats;
 use crate::engine::strays::Strays;
 use crate::engine::view::ClusterView;
+use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
 /// Whether a machine has more to do.
@@ -138,6 +140,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) clocks: &'a Clocks,
     pub(crate) peers: &'a mut Peers,
     pub(super) planted: Option<Planted>,
+    pub(crate) shrink: Shrink,
     pub(crate) stats: &'a mut EngineStats,
     pub(crate) exchanges: &'a mut Exchanges,
     pub(crate) damaged: &'a mut DamagedRecords,
@@ -273,6 +276,11 @@ impl Turn<'_> {
     /// Sets the machine's alarm to a monotonic time, instead of the one that was set before.
     pub(crate) fn wake_at(&mut self, at_ns: u64) {
         self.alarm_ns = Some(at_ns);
+    }
+
+    /// Whether so many bytes of reading count as a step of background work.
+    pub(crate) fn is_step(&self, bytes: usize) -> bool {
+        bytes >= self.shrink.size(limits::STEP_BYTES as usize)
     }
 
     /// Begins a step of background work, or says when to ask again, in monotonic nanoseconds.

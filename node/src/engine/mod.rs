@@ -62,7 +62,7 @@ use kvorum_store::{StoreEvent, Upkeep};
 pub use effect::Effect;
 pub use input::{ClientId, Input};
 pub use judge::{Judged, Verdict};
-pub use options::EngineOptions;
+pub use options::{EngineOptions, Shrink};
 pub use pace::{PaceOptions, Reading, TaskFigures};
 pub use stats::{EngineStats, PeerStats};
 pub use view::{ClusterView, MemberView};
@@ -149,8 +149,8 @@ impl Engine {
             hint_deliveries: BTreeMap::new(),
             scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
             exchanges: Exchanges::new(options.exchange_every_ms),
-            damaged: DamagedRecords::default(),
-            refill: Refill::default(),
+            damaged: DamagedRecords::new(options.shrink),
+            refill: Refill::new(options.shrink),
             reclaims: Reclaims::new(&options),
             undecided: Undecided::default(),
             abandoned: Abandoned::new(options.abandoned_every_ms),
@@ -420,6 +420,7 @@ impl Engine {
             clocks: &self.clocks,
             peers: &mut self.peers,
             planted: self.options.planted,
+            shrink: self.options.shrink,
             effects: &mut self.effects,
             stats: &mut self.stats,
             exchanges: &mut self.exchanges,
@@ -618,7 +619,12 @@ impl Engine {
     /// How many steps of its background work a peer may have under way here. It may `bring` one now.
     fn credit(&mut self, now: Now, brings: bool) -> u32 {
         let (requests, tasks) = (self.machines.requests(), self.machines.replica_tasks());
-        self.scheduler.credit(now, delivery_credit(requests, tasks, &self.options), brings)
+        let most = self.options.shrink.size(limits::DELIVERY_CREDIT as usize) as u32;
+        self.scheduler.credit(
+            now,
+            delivery_credit(requests, tasks, &self.options).min(most),
+            brings,
+        )
     }
 }
 

@@ -36,6 +36,8 @@ pub struct EngineOptions {
     pub events: usize,
     /// How much background work there may be.
     pub pace: PaceOptions,
+    /// Reduces page sizes, batch sizes and intervals. Only a simulation sets it.
+    pub shrink: Shrink,
     /// A planted bug. Ignored without the `planted` feature.
     pub planted: Option<Planted>,
 }
@@ -54,7 +56,32 @@ impl Default for EngineOptions {
             abandoned_every_ms: 0,
             events: limits::EVENTS,
             pace: PaceOptions::default(),
+            shrink: Shrink::default(),
             planted: None,
         }
+    }
+}
+
+/// A seed that reduces limits, so that a simulation with a few keys reaches every page and batch boundary. The default, 0, reduces none.
+///
+/// The result depends on the seed and on the limit's usual value, so one seed reduces different limits by different amounts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Shrink(pub u64);
+
+impl Shrink {
+    /// The size of a page, batch or queue: 1 to 3, or the usual one.
+    pub fn size(self, usual: usize) -> usize {
+        self.pick(usual as u64, [usual, 1, 2, 3]).min(usual)
+    }
+
+    /// A pause or an interval: down to a twentieth of the usual one.
+    pub fn interval_ms(self, usual_ms: u64) -> u64 {
+        usual_ms.div_ceil(self.pick(usual_ms, [1, 4, 20, 20]))
+    }
+
+    fn pick<T: Copy>(self, usual: u64, choices: [T; 4]) -> T {
+        const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+        let mixed = usual.wrapping_mul(ODD).rotate_left(32).wrapping_mul(self.0);
+        choices[(mixed >> 62) as usize]
     }
 }

@@ -53,6 +53,9 @@
 //! | 113 | `113-change-early` | the next change begins before everybody has ended the last one | here |
 //! | 114 | `114-advance-onto-lost` | a layout of which too few owners are left is switched to all the same | here |
 //! | 115 | `115-counts-incomplete-source` | a copy or rebuild does not read its sources again after one of them has lost data | here |
+//! | 116 | `116-walk-skips-behind-short-page` | a source reports a page that was cut short as covering the whole range | here |
+//! | 117 | `117-bookmark-outlives-its-change` | the bookmark of a cancelled copy is used for the next one | here |
+//! | 118 | `118-vote-told-before-kept` | a voter answers before its vote is on disk | here |
 //! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
@@ -165,11 +168,17 @@ pub enum Planted {
     AdvancesOntoLost,
     /// Bug 115: a copy or rebuild does not read its sources again after one of them has lost data.
     CountsIncompleteSource,
+    /// Bug 116: a source reports a page that was cut short as covering the whole range.
+    SkipsBehindShortPage,
+    /// Bug 117: the bookmark of a cancelled copy is used for the next one.
+    BookmarkOutlivesChange,
+    /// Bug 118: a voter answers before its vote is on disk.
+    VoteToldBeforeKept,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 48] = [
+    pub const ALL: [Planted; 51] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -218,6 +227,9 @@ impl Planted {
         Planted::ChangesEarly,
         Planted::AdvancesOntoLost,
         Planted::CountsIncompleteSource,
+        Planted::SkipsBehindShortPage,
+        Planted::BookmarkOutlivesChange,
+        Planted::VoteToldBeforeKept,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -271,6 +283,9 @@ impl Planted {
             Planted::ChangesEarly => "113-change-early",
             Planted::AdvancesOntoLost => "114-advance-onto-lost",
             Planted::CountsIncompleteSource => "115-counts-incomplete-source",
+            Planted::SkipsBehindShortPage => "116-walk-skips-behind-short-page",
+            Planted::BookmarkOutlivesChange => "117-bookmark-outlives-its-change",
+            Planted::VoteToldBeforeKept => "118-vote-told-before-kept",
         }
     }
 

@@ -3,8 +3,13 @@
 //! One epoch is chosen for each number. A node acts by an epoch only when that is on its disk, and the disk never goes back to an
 //! earlier one. Layouts never go back either, and none begins to serve that has lost most owners of a key. A former owner removes a record only when every owner has durably had all of it.
 //!
+//! A vote leaves a node only when it is on that node's disk, and an epoch counts as chosen only when a majority of the voters has durably
+//! accepted it under one ballot.
+//!
 //! After healing every change ends: all nodes rest in the same epoch, nobody is still leaving, and records lie on their owners and
 //! nowhere else.
+
+use kvorum_node::epoch::Vote;
 
 use crate::bits::Bits;
 use crate::oracle::KeyOracle;
@@ -21,6 +26,28 @@ pub fn check_chosen<Epoch: PartialEq>(
     taken: &Epoch,
 ) -> Result<(), Violation> {
     check(first == taken, || format!("two epochs were chosen under the number {number}"))
+}
+
+/// Judges a vote that is sent, by the vote on its sender's disk. `has_taken` claims that the promised ballot's proposal was accepted.
+pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Violation> {
+    check(sent.promised <= on_disk.promised, || {
+        "a promise is sent that is not on disk".to_owned()
+    })?;
+    let accepted = |vote: &Vote| vote.accepted.as_ref().map(|accepted| accepted.ballot);
+    let claimed = if has_taken { sent.promised } else { accepted(sent) };
+    check(claimed <= accepted(on_disk), || "an acceptance is sent that is not on disk".to_owned())?;
+    // The disk may be ahead of the message, but only by proposals from the promised ballot on.
+    let is_hidden = claimed < accepted(on_disk) && accepted(on_disk) < sent.promised;
+    check(!is_hidden, || "a promise is sent without the proposal that was accepted".to_owned())
+}
+
+/// Judges an epoch that a node takes for chosen, by the most voters that have durably accepted it under one ballot.
+pub fn check_majority(number: u64, accepted: usize, voters: usize) -> Result<(), Violation> {
+    check(2 * accepted > voters, || {
+        format!(
+            "epoch {number} counts as chosen, and {accepted} of {voters} voters have it on disk"
+        )
+    })
 }
 
 /// Judges the number of the epoch that a node writes, by the one that is on its disk.
@@ -97,9 +124,12 @@ pub fn check_row(owners: &[u16], copies: usize, members: usize) -> Result<(), Vi
 
 #[cfg(test)]
 mod tests {
+    use kvorum_node::epoch::{Ballot, Vote};
+    use kvorum_ring::NodeId;
+
     use super::{
-        Standing, check_chosen, check_kept, check_released, check_resumed, check_row,
-        check_settled, check_stray, check_switch, check_version,
+        Standing, check_chosen, check_kept, check_majority, check_released, check_resumed,
+        check_row, check_settled, check_stray, check_switch, check_version, check_vote,
     };
     use crate::bits::Bits;
     use crate::oracle::{KeyOracle, ShadowDot};
@@ -114,6 +144,19 @@ mod tests {
         assert!(check_resumed(2, 1).is_err());
         assert_eq!(check_version(2, 2), Ok(()));
         assert!(check_version(2, 1).is_err());
+    }
+
+    #[test]
+    fn a_vote_that_is_not_on_disk_and_an_epoch_without_a_majority_are_caught() {
+        let promised = |round| Vote {
+            promised: Some(Ballot { round, node: NodeId(1), token: 1 }),
+            accepted: None,
+        };
+        assert_eq!(check_vote(&promised(2), &promised(1), false), Ok(()));
+        assert!(check_vote(&promised(1), &promised(2), false).is_err());
+        assert!(check_vote(&promised(1), &promised(1), true).is_err());
+        assert_eq!(check_majority(1, 2, 3), Ok(()));
+        assert!(check_majority(1, 2, 4).is_err());
     }
 
     #[test]

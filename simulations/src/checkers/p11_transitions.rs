@@ -3,10 +3,13 @@
 //! An acknowledged write has its w copies in each row of its coordinator's epoch. A fallback counts for one absent owner, in the rows
 //! that this owner belongs to. Owners of a layout that serves no more are not waited for. No node answers a question that was asked in an earlier epoch than its own.
 //!
+//! A node that saves a bookmark of its copy, or that it is done, durably holds what its sources held of those partitions.
+//!
 //! After the switch, a cancel or a wipe, no majority of the owners takes itself for whole without such a write. That holds whether or not
 //! a client happens to read; what one does read, and what is left at the end, is P1.
 
-use crate::oracle::WriteId;
+use crate::bits::Bits;
+use crate::oracle::{KeyOracle, WriteId};
 use crate::violation::{Property, Violation};
 
 /// The owners of a key in one layout.
@@ -67,6 +70,21 @@ pub fn check_findable(write: WriteId, owners: usize, denying: &[u16]) -> Result<
     let what = format!(
         "write {write} was acknowledged, and a strict read of the nodes {denying:?} would miss it"
     );
+    Err(Violation::new(Property::P11, what))
+}
+
+/// Judges one key at a node that saves its progress: `owed` are the versions that it had to copy from `source`, `here` its durable ones.
+pub fn check_copied(
+    oracle: &KeyOracle,
+    source: u16,
+    owed: &Bits,
+    here: &Bits,
+    is_done: bool,
+) -> Result<(), Violation> {
+    let Some(version) = owed.first_missing_from(here) else { return Ok(()) };
+    let write = oracle.versions()[version].write;
+    let claim = if is_done { "is done" } else { "has bookmarked the partition" };
+    let what = format!("a copy {claim} without write {write}, which node {source} holds");
     Err(Violation::new(Property::P11, what))
 }
 

@@ -19,7 +19,8 @@ const MOST_NODES: u16 = 7;
 /// How often a patient operator tries again: enough to wait for the change before.
 const RETRIES: u8 = 12;
 
-/// Lets operators change the cluster in two plans of five. One in eight of those is an episode.
+/// Lets operators change the cluster in two plans of five. One in eight of those is an episode about epochs, and one in
+/// twelve of the others is an episode about a copy.
 pub(super) fn operate(plan: &mut Plan) {
     let mut own = Stream::new(plan.seed, Purpose::Operators, 0);
     if own.below(5) >= 2 {
@@ -27,6 +28,9 @@ pub(super) fn operate(plan: &mut Plan) {
     }
     if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 1, 0).is_multiple_of(8) {
         return episodes::relive(own, plan);
+    }
+    if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 2, 0).is_multiple_of(12) {
+        return episodes::disturb_copy(own, plan);
     }
     // Every acknowledged write must survive.
     plan.over_budget = false;

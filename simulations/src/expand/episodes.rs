@@ -104,6 +104,7 @@ pub(super) fn calm(plan: &mut Plan) {
         gossip: None,
         clocks: Vec::new(),
         buggify: 0,
+        shrink: 0,
         index_loss: false,
         exchange_every_ms: 0,
         ask_clock_every_ms: 0,

@@ -82,6 +82,7 @@ impl Plan {
             clocks: Vec::new(),
             through_codec: false,
             buggify: 0,
+            shrink: 0,
             heal_at_us: lifelike.begins_at_us,
             final_cut: None,
             index_loss: false,

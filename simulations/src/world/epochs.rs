@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
 use kvorum_node::engine::{ClusterView, Input};
-use kvorum_node::epoch::{Epoch, Kept};
+use kvorum_node::epoch::{Accepted, Epoch, Kept, Vote};
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_ring::{ClassId, Layout};
 
 use super::node::Death;
@@ -31,11 +32,27 @@ pub(super) struct Epochs {
     pub(super) may_change: bool,
     /// Nodes that are switched off for good.
     pub(super) off: BTreeSet<u16>,
+    /// Every proposal that has been on a voter's disk, with those voters.
+    accepted: Vec<(Accepted, BTreeSet<u16>)>,
 }
 
 impl Epochs {
     pub(super) fn new(first: Arc<Epoch>, may_change: bool) -> Self {
-        Self { chosen: BTreeMap::from([(0, first)]), may_change, off: BTreeSet::new() }
+        Self {
+            chosen: BTreeMap::from([(0, first)]),
+            may_change,
+            off: BTreeSet::new(),
+            accepted: Vec::new(),
+        }
+    }
+
+    /// Notes a vote that is on a node's disk.
+    fn note_vote(&mut self, node: u16, vote: &Vote) {
+        let Some(accepted) = &vote.accepted else { return };
+        match self.accepted.iter_mut().find(|(known, _)| known == accepted) {
+            Some((_, voters)) => _ = voters.insert(node),
+            None => self.accepted.push((accepted.clone(), BTreeSet::from([node]))),
+        }
     }
 
     /// The highest epoch that was chosen, though nobody may act by it yet.
@@ -141,6 +158,7 @@ impl World {
         self.digest_place(number, 38);
         self.digest_wire(&*kept);
         self.note_chosen(number, &kept.epoch);
+        self.judge_copy(number, &kept);
         let (now_ns, mean_ns) = (self.schedule.now_ns(), self.plan.disk.commit_us * 1_000);
         let node = &mut self.nodes[usize::from(number)];
         let on_disk = node.kept.as_ref().map_or(0, |kept| kept.epoch.number);
@@ -161,6 +179,7 @@ impl World {
         let node = &mut self.nodes[usize::from(number)];
         let Some(kept) = node.life.as_mut().and_then(|life| life.keeping.take()) else { return };
         let before = node.kept.replace(kept.clone());
+        self.epochs.note_vote(number, &kept.vote);
         self.log(Some(number), None, || {
             let Kept { epoch, vote, done, lacks, .. } = &*kept;
             let promised = vote.promised.map(|ballot| (ballot.round, ballot.node.0 >> 64));
@@ -170,6 +189,16 @@ impl World {
         self.feed(number, Input::Kept);
         self.note_kept(number, before.as_deref(), &kept);
         (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
+    }
+
+    /// Judges a message that is sent, if it is a vote. A later epoch on the disk replaces all votes.
+    pub(super) fn judge_vote(&mut self, number: u16, frame: &PeerFrame) {
+        let PeerMessage::Voted { vote, has_taken, .. } = &frame.message else { return };
+        let kept = self.nodes[usize::from(number)].kept.as_ref();
+        if kept.is_none_or(|kept| kept.epoch.number <= frame.epoch) {
+            let on_disk = kept.map(|kept| kept.vote.clone()).unwrap_or_default();
+            self.report(p10_epochs::check_vote(&on_disk, vote, *has_taken), Some(number), None);
+        }
     }
 
     /// Says which moments have come with what a node has kept.
@@ -198,7 +227,7 @@ impl World {
     pub(super) fn interrupt_keeping(&mut self, number: u16, kept: Arc<Kept>) {
         let node = &mut self.nodes[usize::from(number)];
         match node.draw(Purpose::KeepRemains) % 4 {
-            0 => node.kept = Some(kept),
+            0 => self.epochs.note_vote(number, &node.kept.insert(kept).vote),
             _ => self.reached.mark(Rare::KeepLost),
         }
     }
@@ -259,6 +288,7 @@ impl World {
             self.log(Some(number), None, || text);
         }
         self.mark_epoch(&before, epoch);
+        self.begin_copies(epoch);
         // A new lineage passes over what the lost may have chosen.
         if before.number + 1 == epoch.number {
             self.report(self.judge_successor(&before, epoch), Some(number), None);
@@ -266,6 +296,9 @@ impl World {
     }
 
     fn judge_successor(&self, before: &Epoch, epoch: &Epoch) -> Result<(), Violation> {
+        let ballots = self.epochs.accepted.iter().filter(|(accepted, _)| *accepted.epoch == *epoch);
+        let accepted = ballots.map(|(_, voters)| voters.len()).max().unwrap_or(0);
+        p10_epochs::check_majority(epoch.number, accepted, before.voters().len())?;
         let layout = &epoch.layout;
         p10_epochs::check_version(before.layout.name().version, layout.name().version)?;
         for key in (0..self.plan.topology.keys).filter(|_| *layout != before.layout) {

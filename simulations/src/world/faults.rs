@@ -339,9 +339,8 @@ impl World {
             .iter()
             .any(|kind| node.files.flip(&format!("{}.{kind}", place.segment), offset, mask));
         if flipped {
-            self.holders.rot(number, key);
-            self.excuse_lost(number);
             self.excuse_rotted(number, key);
+            self.holders.rot(number, key);
             self.has_rotted = true;
             self.reached.mark(Rare::Rotted);
             self.log(Some(number), Some(key), || format!("rots at {place:?}"));

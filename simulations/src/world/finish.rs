@@ -20,8 +20,9 @@ use kvorum_protocol::{Actor, Change, Key, RecordKey, Replaces};
 use kvorum_ring::PartitionId;
 use kvorum_store::{ScrubPhase, StoreEvent, StoreRequest, StoreWrite, Token};
 
-use super::judge::{OWED_TOKENS, operation_of, seen};
+use super::judge::{operation_of, seen};
 use super::node::{Death, Life, OWN_TOKENS};
+use super::sources::OWED_TOKENS;
 use super::tending::{Tending, parts_of};
 use super::{Happening, World};
 use crate::checkers::{

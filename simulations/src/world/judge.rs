@@ -5,8 +5,6 @@
 //! on the holder must keep them, except where a hint is delivered, a tombstone reclaimed, or the plan destroys the
 //! disk.
 
-use std::collections::BTreeSet;
-
 use kvorum_protocol::{
     Change, Dot, EncodedSet, OperationId, RecordKey, Space, Version, VersionSet, limits,
 };
@@ -23,8 +21,7 @@ use super::finish::CHURNED;
 use super::node::{OWN_TOKENS, Pending};
 use crate::bits::Bits;
 use crate::checkers::{
-    p1_acknowledged_writes, p3_siblings, p4_domination, p5_dots, p6_contexts, p8_resurrection,
-    p9_hints, p14_honest_results,
+    p3_siblings, p4_domination, p5_dots, p6_contexts, p8_resurrection, p9_hints, p14_honest_results,
 };
 use crate::holders::Shelf;
 use crate::oracle::{Seen, ShadowDot, WriteId};
@@ -39,20 +36,7 @@ const LONG_REST_MS: u64 = 1_500;
 /// long as that limit, and clocks drift.
 const SLACK_MS: u64 = limits::CLOCK_SKEW_MS + 100;
 
-/// Tokens of reads for what a refilled store seems to lack, plus the key.
-pub(super) const OWED_TOKENS: u64 = OWN_TOKENS + (1 << 28);
-
 type Store = Opened<SimFiles, MemoryIndex>;
-
-/// What another owner durably held of a key when a store reported lost records.
-#[derive(Debug)]
-pub(super) struct Owed {
-    key: u16,
-    other: u16,
-    held: Bits,
-    /// The newest epoch then.
-    epoch: u64,
-}
 
 impl World {
     /// Notes a request to a store, so that its events can be assigned to a key and a write.
@@ -595,107 +579,6 @@ impl World {
         let last_ns =
             minted.filter_map(|version| self.explanations.minted_ns(key, version.dot)).max();
         last_ns.map(|last_ns| (self.schedule.now_ns() - last_ns) / 1_000_000)
-    }
-
-    /// Judges a refill: when a store reports lost records, what the other owners hold is noted; when it reports that
-    /// it is refilled, it must hold all that.
-    fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
-        match event {
-            StoreEvent::Refilling { .. } => {
-                self.log(Some(number), None, || "its store is refilling".to_owned());
-                self.explanations.note_refilling(number);
-                let owed = self.owed_to(number);
-                // Where the simulator has removed a tombstone here but not at every owner, the refill rightly brings it back.
-                for owed in owed.iter().filter(|owed| owed.held.iter().next().is_some()) {
-                    self.removed.remove(&(number, owed.key));
-                }
-                self.losses.insert(number, owed);
-            }
-            StoreEvent::Refilled { is_over: true, .. } => {
-                self.log(Some(number), None, || "its store has everything again".to_owned());
-                self.reached.mark(Rare::Refilled);
-                let mut owed = self.losses.remove(&number).unwrap_or_default();
-                owed.retain(|owed| {
-                    let here = self.holders.now(number, owed.key);
-                    // A node that has not heard of a change refills again when it does.
-                    let epoch = self.epoch_of(number);
-                    let serves = self.left_of(epoch, &epoch.layout, owed.key).contains(&number);
-                    serves
-                        && epoch.number >= owed.epoch
-                        && owed.held.first_missing_from(&here).is_some()
-                });
-                let keys: BTreeSet<u16> = owed.iter().map(|owed| owed.key).collect();
-                self.losses.insert(number, owed);
-                keys.into_iter().for_each(|key| self.ask_for_owed(number, key));
-                (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
-            }
-            StoreEvent::Read { token, result: Ok(held), synced, .. }
-                if *synced || held.is_none() =>
-            {
-                let key = token.0.checked_sub(OWED_TOKENS).and_then(|key| u16::try_from(key).ok());
-                if let Some(key) = key {
-                    let held = held.as_ref().map(|set| seen(set)).unwrap_or_default();
-                    // Reclaimed versions need not come back.
-                    let oracle = &self.oracle[usize::from(key)];
-                    let here = oracle.with_reclaimed(oracle.recorded(&held));
-                    self.judge_owed(number, key, &here);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Reads what a refilled store seems to lack: it may hold versions that were never reported durable, left by a
-    /// power cut.
-    fn ask_for_owed(&mut self, number: u16, key: u16) {
-        let (token, record) = (
-            Token(OWED_TOKENS + u64::from(key)),
-            self.record_of(self.keys[usize::from(key)].clone()),
-        );
-        let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            life.shard.submit(life.time(now), StoreRequest::Read { token, key: record });
-        }
-    }
-
-    fn judge_owed(&mut self, number: u16, key: u16, here: &Bits) {
-        let owed = self.losses.get(&number).into_iter().flatten().filter(|owed| owed.key == key);
-        let judgements: Vec<_> =
-            owed.map(|owed| p1_acknowledged_writes::check_refilled(&owed.held, here)).collect();
-        for judgement in judgements {
-            self.report(judgement, Some(number), Some(key));
-        }
-    }
-
-    fn owed_to(&self, number: u16) -> Vec<Owed> {
-        let mut owed = Vec::new();
-        for (key, owners) in (0..).zip(&self.owners) {
-            if owners.contains(&number) {
-                let others = owners.iter().filter(|other| **other != number);
-                let others = others.filter(|other| !self.removed.contains(&(**other, key)));
-                owed.extend(others.map(|other| Owed {
-                    key,
-                    other: *other,
-                    held: self.holders.now_on(*other, key, Shelf::Owned),
-                    epoch: self.view.epoch.number,
-                }));
-            }
-        }
-        owed
-    }
-
-    /// A record rots that a refill under way may have brought already. Healing has to bring it again, not the refill.
-    pub(super) fn excuse_rotted(&mut self, number: u16, key: u16) {
-        if let Some(owed) = self.losses.get_mut(&number) {
-            owed.retain(|owed| owed.key != key);
-        }
-    }
-
-    /// A node lost durable versions: refills of other nodes need not contain them any more.
-    pub(super) fn excuse_lost(&mut self, number: u16) {
-        for owed in self.losses.values_mut().flatten().filter(|owed| owed.other == number) {
-            owed.held.intersect_with(&self.holders.now(number, owed.key));
-        }
     }
 }
 

@@ -6,7 +6,7 @@
 //! - `clients`: operations, their attempts, and sessions;
 //! - `node`: a node's start, inputs, effects, disk jobs and death;
 //! - `responses`: responses, judged when a node sends them and when a client receives them;
-//! - `judge`: store events, judged against the oracle;
+//! - `judge`: store events, judged against the oracle; `sources`: copies and rebuilds, judged by what their sources held;
 //! - `expiries`: values that expire, and the clocks by which they do;
 //! - `transfers`: clients that store and read large values; `bulk`: the machine of a node that serves them; `fragments`: what disks do with them;
 //! - `faults`: the faults of the plan; `detectors`: which peers a node considers up;
@@ -37,6 +37,7 @@ mod lifelike;
 mod node;
 mod operators;
 mod responses;
+mod sources;
 mod tending;
 mod transfers;
 mod transitions;
@@ -79,11 +80,11 @@ use expiries::Clocks;
 use explanations::Explanations;
 use finish::Phase;
 use harm::Harm;
-use judge::Owed;
 use lifelike::Hardware;
 use node::{Node, PlannedDeath};
 use operators::{Errand, Question};
 use responses::Told;
+use sources::Owed;
 use tending::Live;
 use transfers::Transfers;
 use transitions::Transitions;
@@ -293,6 +294,8 @@ pub(crate) struct World {
     explanations: Explanations,
     /// For each refilling node, the versions that it must get back.
     losses: BTreeMap<u16, Vec<Owed>>,
+    /// For each node, the versions that it must copy in the latest change.
+    copies: BTreeMap<u16, Vec<Owed>>,
     /// Whether a record has rotted on its disk.
     has_rotted: bool,
     hardware: Hardware,
@@ -375,6 +378,7 @@ impl World {
             removed: BTreeSet::new(),
             explanations: Explanations::default(),
             losses: BTreeMap::new(),
+            copies: BTreeMap::new(),
             has_rotted: false,
             hardware: Hardware::new(&plan),
             watch: Watch::default(),

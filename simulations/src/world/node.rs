@@ -13,7 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
-use kvorum_node::engine::{ClientId, Effect, Engine, EngineOptions, Input, Now, PaceOptions};
+use kvorum_node::engine::{
+    ClientId, Effect, Engine, EngineOptions, Input, Now, PaceOptions, Shrink,
+};
 use kvorum_node::epoch::Kept;
 use kvorum_node::peer_message::PeerFrame;
 use kvorum_protocol::codec::{Wire, Writer, decode};
@@ -23,8 +25,8 @@ use kvorum_ring::NodeId;
 use kvorum_store::memory_index::{MemoryDisk, MemoryIndex};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
-    Committer, Compactor, Done, IndexFate, Indexer, Job, Opened, Reader, RecoveryReport, Shard,
-    ShardOptions, StoreEvent, StoreRequest, Token, memory_index, sim_files,
+    Committer, Compactor, Done, IndexFate, Indexer, Job, Opened, Reader, RecordsPage,
+    RecoveryReport, Shard, ShardOptions, StoreEvent, StoreRequest, Token, memory_index, sim_files,
 };
 
 use super::bulk::BulkLife;
@@ -601,7 +603,10 @@ impl World {
     }
 
     /// Judges a store event and passes it to the engine. False if the node died of it.
-    fn receive_store(&mut self, number: u16, event: StoreEvent) -> bool {
+    fn receive_store(&mut self, number: u16, mut event: StoreEvent) -> bool {
+        if let StoreEvent::Records { result: Ok(page), .. } = &mut event {
+            cut_page(page, Shrink(self.plan.shrink).size(kvorum_store::limits::RECORDS_KEYS));
+        }
         self.judge_event(number, &event);
         if let Some(asked) = event.token().and_then(|token| token.0.checked_sub(OWN_TOKENS)) {
             self.receive_own(number, asked, &event);
@@ -712,6 +717,7 @@ impl World {
     /// Sends a message.
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
         self.judge_served(from, to, &frame);
+        self.judge_vote(from, &frame);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));
@@ -780,6 +786,17 @@ impl World {
     }
 }
 
+/// Ends a page after `most` records, as a store does that reaches its limit of keys or bytes.
+fn cut_page(page: &mut RecordsPage, most: usize) {
+    if page.records.len() <= most {
+        return;
+    }
+    page.records.truncate(most);
+    let last = &page.records[most - 1].0;
+    page.damaged.retain(|key| key.to_index_bytes() < last.to_index_bytes());
+    page.through = Some((last.bucket.clone(), last.key.clone()));
+}
+
 fn shard_options(plan: &Plan) -> ShardOptions {
     #[cfg_attr(not(feature = "planted"), expect(unused_mut, reason = "nothing can be armed"))]
     let mut options = match plan.lifelike {
@@ -803,6 +820,12 @@ fn small_shard(plan: &Plan) -> ShardOptions {
     options.table_bytes = divide(options.table_bytes);
     options.index_batch = divide(options.index_batch);
     options.checkpoint_bytes = (options.checkpoint_bytes >> plan.buggify.min(3)).max(1);
+    let shrink = Shrink(plan.shrink);
+    options.index_batch = shrink.size(options.index_batch);
+    options.digests_at_once = shrink.size(options.digests_at_once);
+    options.fed_early = shrink.size(options.fed_early);
+    options.checkpoint_ms = shrink.interval_ms(options.checkpoint_ms);
+    options.spread_ms = shrink.interval_ms(options.spread_ms);
     if plan.buggify == 1 {
         options.spare_ms = 300;
     }
@@ -835,7 +858,7 @@ fn small_shard(plan: &Plan) -> ShardOptions {
 }
 
 fn engine_options(plan: &Plan) -> EngineOptions {
-    let mut options = EngineOptions::default();
+    let mut options = EngineOptions { shrink: Shrink(plan.shrink), ..EngineOptions::default() };
     if plan.buggify == 3 {
         options.max_requests = 8;
         options.max_replica_tasks = 8;

@@ -30,6 +30,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         clocks: Vec::new(),
         through_codec: true,
         buggify: 0,
+        shrink: 0,
         heal_at_us: 0,
         final_cut: None,
         index_loss: false,

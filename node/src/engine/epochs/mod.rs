@@ -105,7 +105,7 @@ impl Epochs {
             self.kept.is_ready_for(&epoch) || Planted::DoneSurvivesWipe.is_armed(planted);
         let kept = self.change();
         kept.lacks |= !is_ready && epoch.layout.member(me).is_some();
-        if epoch.since != kept.epoch.since {
+        if epoch.since != kept.epoch.since && !Planted::BookmarkOutlivesChange.is_armed(planted) {
             kept.walked.clear();
         }
         (kept.epoch, kept.vote) = (epoch, Vote::default());
@@ -273,8 +273,9 @@ impl Engine {
     /// Answers a proposer, which may be this node, as soon as everything is durable that is kept now.
     fn answer_durably(&mut self, now: Now, (to, token): (NodeId, u64), message: PeerMessage) {
         let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
+        let early = u64::from(Planted::VoteToldBeforeKept.is_armed(self.options.planted));
         match self.epochs.changes {
-            change if change > self.epochs.durable => {
+            change if change > self.epochs.durable + early => {
                 self.epochs.owed.push(Owed { change, to, frame });
             }
             _ => self.give(now, to, frame),
@@ -352,7 +353,7 @@ impl Engine {
             self.send(from, 0, message);
         }
         if is_ahead && frame.message.awaits_epoch() {
-            if self.epochs.parked.len() < limits::PARKED_FRAMES {
+            if self.epochs.parked.len() < self.options.shrink.size(limits::PARKED_FRAMES) {
                 self.epochs.parked.push_back((from, frame));
             }
             return None;

@@ -37,7 +37,10 @@ impl Engine {
     ) {
         let kept = &self.epochs.kept;
         let is_chosen = kept.epoch.number > self.view.epoch.number;
-        if is_chosen || self.stopped || self.epochs.owed.len() >= limits::OWED_VOTES {
+        if is_chosen
+            || self.stopped
+            || self.epochs.owed.len() >= self.options.shrink.size(limits::OWED_VOTES)
+        {
             return;
         }
         let (store, mut vote) = (kept.store, kept.vote.clone());
@@ -157,7 +160,9 @@ impl Proposal {
                 turn.send_to_any(*node, turn.token.0, PeerMessage::Propose { ballot, epoch });
             }
         }
-        turn.wake_at(turn.now.after_ms(limits::ASK_AGAIN_MS).min(self.deadline_ns));
+        turn.wake_at(
+            turn.now.after_ms(turn.shrink.interval_ms(limits::ASK_AGAIN_MS)).min(self.deadline_ns),
+        );
         Progress::Waiting
     }
 

@@ -60,8 +60,9 @@ impl Engine {
             true => Some(limits::STEWARD_MS),
             false => self.steward(now),
         };
-        let steward = &mut self.epochs.steward;
-        (steward.has_looked, steward.next_ns) = (true, pause_ms.map(|ms| now.after_ms(ms)));
+        let (steward, shrink) = (&mut self.epochs.steward, self.options.shrink);
+        (steward.has_looked, steward.next_ns) =
+            (true, pause_ms.map(|ms| now.after_ms(shrink.interval_ms(ms))));
     }
 
     /// Returns the milliseconds until the next look, if there is to be one.

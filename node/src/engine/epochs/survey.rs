@@ -43,7 +43,9 @@ impl Survey {
         for node in &self.awaited {
             turn.send_to_any(*node, turn.token.0, PeerMessage::AskDuty);
         }
-        turn.wake_at(turn.now.after_ms(limits::ASK_AGAIN_MS).min(self.until_ns));
+        turn.wake_at(
+            turn.now.after_ms(turn.shrink.interval_ms(limits::ASK_AGAIN_MS)).min(self.until_ns),
+        );
     }
 
     pub(crate) fn hear(&mut self, from: NodeId, message: PeerMessage) {

@@ -1,6 +1,7 @@
 //! The asked side of an exchange: one question, one read of the store, one answer.
 
 use kvorum_antientropy::exchange::{Held, answer_contents, answer_leaves, answer_range};
+use kvorum_antientropy::limits::EXTRA_KEYS;
 use kvorum_antientropy::{Answer, Leaves, Question, Refusal, Sum, Transfer};
 use kvorum_protocol::{Clock, EncodedSet, Space};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
@@ -111,7 +112,8 @@ impl ExchangeAnswer {
             Question::Contents { class, partition, scope, leaves, from, through, .. } => {
                 self.claim(turn, *class, *partition, *scope)?;
                 let (class, partition, leaves) = (*class, *partition, Leaves(*leaves));
-                let (from, through, limit) = (*from, *through, limits::CONTENTS_KEYS);
+                let (from, through) = (*from, *through);
+                let limit = turn.shrink.size(limits::CONTENTS_KEYS as usize) as u32;
                 let range = ContentsRange { class, partition, leaves, from, through, limit };
                 Ok(StoreRequest::Contents { token, range })
             }
@@ -140,7 +142,7 @@ impl ExchangeAnswer {
         if is_free { Ok(()) } else { Err(Refusal::Busy) }
     }
 
-    fn answer(&self, event: StoreEvent) -> Option<Answer> {
+    fn answer(&self, turn: &Turn<'_>, event: StoreEvent) -> Option<Answer> {
         let refused = |reason| Answer::Refused { reason };
         Some(match (&self.question, event) {
             (Question::Range { sum, .. }, StoreEvent::Roots { roots, .. }) => {
@@ -155,7 +157,8 @@ impl ExchangeAnswer {
             ) => {
                 let held =
                     page.keys.into_iter().map(|ContentsKey { hash, key, tag }| (hash, tag, key));
-                answer_contents(&held.collect::<Vec<Held>>(), page.more, keys, *through)
+                let most_extra = turn.shrink.size(EXTRA_KEYS);
+                answer_contents(&held.collect::<Vec<Held>>(), page.more, keys, *through, most_extra)
             }
             (Question::Offer { clock, digest, .. }, StoreEvent::Read { result, .. }) => {
                 offered(result, clock, *digest)
@@ -195,7 +198,7 @@ impl Machine for ExchangeAnswer {
         if let StoreEvent::Poisoned { .. } = event {
             return Progress::Done;
         }
-        match self.answer(event) {
+        match self.answer(turn, event) {
             Some(answer) => self.asker.answer(turn, answer),
             None => Progress::Waiting,
         }

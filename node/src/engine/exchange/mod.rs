@@ -383,7 +383,9 @@ impl PeerExchange {
                 Step::Ask(question) => return self.ask(turn, question),
                 Step::Settle => {
                     self.phase = ExchangePhase::Settling;
-                    turn.wake_at(turn.now.after_ms(limits::EXCHANGE_SETTLE_MS));
+                    turn.wake_at(
+                        turn.now.after_ms(turn.shrink.interval_ms(limits::EXCHANGE_SETTLE_MS)),
+                    );
                     return Progress::Waiting;
                 }
                 Step::OwnLeaves(partition) => {
@@ -395,7 +397,7 @@ impl PeerExchange {
                     step = self.exchange.pass_over();
                 }
                 Step::OwnContents(partition, leaves, from) => {
-                    let range = self.range(partition, leaves, from);
+                    let range = self.range(turn, partition, leaves, from);
                     turn.store(StoreRequest::Contents { token, range });
                     return Progress::Waiting;
                 }
@@ -416,9 +418,15 @@ impl PeerExchange {
         turn.scheduler.reach(turn.now, name, done, shared.len() as u64);
     }
 
-    fn range(&self, partition: PartitionId, leaves: Leaves, from: KeyHash) -> ContentsRange {
+    fn range(
+        &self,
+        turn: &Turn<'_>,
+        partition: PartitionId,
+        leaves: Leaves,
+        from: KeyHash,
+    ) -> ContentsRange {
         let (class, through) = (self.class, KeyHash(u128::MAX));
-        let limit = exchange::PAGE_KEYS as u32;
+        let limit = turn.shrink.size(exchange::PAGE_KEYS) as u32;
         ContentsRange { class, partition, leaves, from, through, limit }
     }
 
@@ -443,7 +451,7 @@ impl PeerExchange {
         }
         // The peer's credit applies, and so does the limit of this node. One repair may always start, or an exchange would never
         // continue that finds the whole limit used by others.
-        let most = limits::EXCHANGE_REPAIRS.min(turn.peers.credit(self.peer));
+        let most = turn.shrink.size(limits::EXCHANGE_REPAIRS).min(turn.peers.credit(self.peer));
         while *in_flight == 0 || turn.exchanges.may_repair() && *in_flight < most {
             if keys.is_empty() {
                 break;
@@ -488,6 +496,7 @@ impl PeerExchange {
 
 impl Machine for PeerExchange {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.exchange.limit_suspects(turn.shrink.size(exchange::SUSPECTS));
         let step = self.exchange.start();
         self.follow(turn, step)
     }

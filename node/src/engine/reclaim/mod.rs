@@ -47,6 +47,7 @@ use crate::engine::Engine;
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
 use crate::engine::options::EngineOptions;
+use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
 use crate::engine::quorum::Owners;
 use crate::engine::reclaim::participant::{Promises, ReclaimedClocks};
@@ -129,6 +130,7 @@ pub(crate) struct Reclaims {
     every_ms: u64,
     rest_ms: u64,
     page: u32,
+    shrink: Shrink,
     /// How far the slowest wall clock of a round was behind this node's. It decays with each sweep, because clocks are corrected.
     lag_ms: u64,
     is_paused: bool,
@@ -153,7 +155,8 @@ impl Reclaims {
             reclaimed: ReclaimedClocks::default(),
             every_ms,
             rest_ms: options.reclaim_rest_ms,
-            page: options.reclaim_page,
+            page: options.shrink.size(options.reclaim_page as usize) as u32,
+            shrink: options.shrink,
             lag_ms: 0,
             is_paused: false,
             owned: None,
@@ -240,7 +243,7 @@ impl Reclaims {
             owned_by(me, view)
         });
         // A sweep has so many steps, so that each is short and an idle node wakes up seldom.
-        let steps = owned.len().clamp(1, limits::RECLAIM_STEPS);
+        let steps = owned.len().clamp(1, self.shrink.size(limits::RECLAIM_STEPS));
         let share = owned.len().div_ceil(steps);
         if self.queue.is_empty() {
             self.lag_ms -= self.lag_ms.div_ceil(16);
@@ -262,8 +265,8 @@ impl Reclaims {
     fn is_full(&self) -> bool {
         let bytes: usize = self.rounds.values().map(|taken| taken.bytes).sum();
         let confirming = self.rounds.values().filter(|taken| taken.unconfirmed > 0).count();
-        bytes >= limits::RECLAIM_BYTES
-            || confirming >= limits::RECLAIM_CONFIRMING
+        bytes >= self.shrink.size(limits::RECLAIM_BYTES)
+            || confirming >= self.shrink.size(limits::RECLAIM_CONFIRMING)
             || self.rounds.len() >= limits::RECLAIM_ROUNDS
     }
 
@@ -620,7 +623,9 @@ impl ReclaimRound {
         if turn.reclaims.is_paused() {
             return self.pause(turn);
         }
-        while self.in_flight.len() < limits::RECLAIM_CONFIRMS && !self.to_confirm.is_empty() {
+        while self.in_flight.len() < turn.shrink.size(limits::RECLAIM_CONFIRMS)
+            && !self.to_confirm.is_empty()
+        {
             if let Err(at_ns) = turn.begin_step(TaskKind::Reclaims, None) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;

@@ -172,7 +172,7 @@ struct DropStep {
 impl DropStep {
     /// Removes as many at a time as may be in flight. They need no steps of background work: each was confirmed by one.
     fn drop_more(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let room = limits::RECLAIM_DROPS - self.in_flight;
+        let room = turn.shrink.size(limits::RECLAIM_DROPS) - self.in_flight;
         for tombstone in self.tombstones.drain(..room.min(self.tombstones.len())) {
             turn.start(0, Kind::Exchange, Box::new(DropTombstone(tombstone)));
             self.in_flight += 1;

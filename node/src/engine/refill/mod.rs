@@ -44,6 +44,7 @@ use kvorum_store::Now;
 use crate::engine::Engine;
 use crate::engine::exchange::scope;
 use crate::engine::machines::Kind;
+use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
 use crate::engine::refill::sources::{Reason, sources};
 use crate::engine::refill::walk::{Bookmark, RefillEnd, RefillWalk};
@@ -194,6 +195,7 @@ struct DueWalk {
 /// The walks of this node, if there are any.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refill {
+    shrink: Shrink,
     /// Counts the times that they began. Earlier ones end.
     attempt: u64,
     /// The run of the store that began with a loss. `None` if it has all its records.
@@ -214,6 +216,10 @@ pub(crate) struct Refill {
 }
 
 impl Refill {
+    pub(crate) fn new(shrink: Shrink) -> Refill {
+        Refill { shrink, ..Refill::default() }
+    }
+
     fn begin(
         &mut self,
         now: Now,
@@ -234,7 +240,7 @@ impl Refill {
             (node, OwnerRefill { state, walk, first, in_order: None })
         });
         self.others = others.collect();
-        self.bookmark_ns = now.after_ms(limits::BOOKMARK_MS);
+        self.bookmark_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
         (self.attempt, self.reason, self.is_ending) = (self.attempt + 1, reason, false);
         self.must_start_over = false;
     }
@@ -340,7 +346,7 @@ impl Refill {
         if self.reason != Some(Reason::Copying) || now.mono_ns < self.bookmark_ns {
             return None;
         }
-        self.bookmark_ns = now.after_ms(limits::BOOKMARK_MS);
+        self.bookmark_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
         let walked = |(node, owner): (&NodeId, &OwnerRefill)| {
             let count = owner.in_order.unwrap_or(owner.done()) as u32;
             Walked { node: *node, first: owner.first, count }
@@ -359,7 +365,9 @@ impl Refill {
     fn break_off(&mut self, now: Now, peer: NodeId, is_up: bool) {
         if let Some(owner) = self.others.get_mut(&peer) {
             owner.state = match is_up {
-                true => WalkState::Due(now.after_ms(limits::REFILL_REST_MS)),
+                true => {
+                    WalkState::Due(now.after_ms(self.shrink.interval_ms(limits::REFILL_REST_MS)))
+                }
                 false => WalkState::Away,
             };
         }

@@ -9,6 +9,7 @@ use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 use crate::engine::exchange::answer::Asker;
 use crate::engine::exchange::check_shared;
 use crate::engine::machine::{Machine, Progress, Turn};
+use crate::engine::planted::Planted;
 use crate::limits;
 
 /// A page of records for a node that refills, or copies.
@@ -60,7 +61,7 @@ impl RefillPage {
     /// Sends the page. A large one needs a step of background work.
     fn send_page(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Some((answer, bytes)) = self.page.take() else { return Progress::Waiting };
-        if bytes as u64 >= limits::STEP_BYTES {
+        if turn.is_step(bytes) {
             if let Err(at_ns) = turn.begin_step(kind(turn), Some(self.asker.node)) {
                 self.page = Some((answer, bytes));
                 turn.wake_at(at_ns);
@@ -100,7 +101,10 @@ impl Machine for RefillPage {
                 let bytes = effort(&page.records);
                 if let Some(records) = walk::lacking(page.records, &self.held) {
                     let rebuild = turn.refill.run.or(self.rebuild).map(|run| run.0);
-                    let through = page.through;
+                    let through = match turn.has_planted(Planted::SkipsBehindShortPage) {
+                        true => self.range.through.clone(),
+                        false => page.through,
+                    };
                     self.page = Some((Answer::Records { records, through, rebuild }, bytes));
                     return self.send_page(turn);
                 }

@@ -68,7 +68,7 @@ impl RefillWalk {
                 self.question += 1;
                 let (number, question) = (self.question, Box::new(question));
                 turn.send(self.peer, PeerMessage::Ask { number, question });
-                turn.wake_at(turn.now.after_ms(limits::REFILL_SILENCE_MS));
+                turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
                 Progress::Waiting
             }
             WalkStep::Take(records) => {
@@ -92,8 +92,7 @@ impl RefillWalk {
     /// Takes steps of background work for what was read here, or says when to ask again. Even if two owners hold the same, both read
     /// all of it.
     fn pay(&mut self, turn: &mut Turn<'_>) -> Result<(), u64> {
-        let is_little = (self.read as u64) < limits::STEP_BYTES;
-        if is_little && !turn.scheduler.is_paused(self.kind) {
+        if !turn.is_step(self.read) && !turn.scheduler.is_paused(self.kind) {
             return Ok(());
         }
         turn.begin_step(self.kind, Some(self.peer))?;
@@ -106,7 +105,7 @@ impl RefillWalk {
         let WalkPhase::Merging { records, in_flight } = &mut self.phase else {
             return Progress::Waiting;
         };
-        while *in_flight < limits::REFILL_RECORDS && !records.is_empty() {
+        while *in_flight < turn.shrink.size(limits::REFILL_RECORDS) && !records.is_empty() {
             if let Err(at_ns) = turn.begin_step(self.kind, Some(self.peer)) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;
@@ -133,7 +132,7 @@ impl RefillWalk {
 
     /// This node or the owner is overloaded. The page is read again after a pause.
     fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let at_ns = turn.now.after_ms(limits::REFILL_REST_MS);
+        let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_REST_MS));
         self.pause_until(turn, at_ns)
     }
 

@@ -21,6 +21,7 @@ use crate::engine::Engine;
 use crate::engine::holdings::Holdings;
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
+use crate::engine::options::Shrink;
 use crate::engine::quorum::Quorum;
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -252,9 +253,14 @@ pub(crate) struct DamagedRecords {
     in_flight: usize,
     /// Records that were removed from the list since it was last empty.
     done: usize,
+    shrink: Shrink,
 }
 
 impl DamagedRecords {
+    pub(crate) fn new(shrink: Shrink) -> DamagedRecords {
+        DamagedRecords { shrink, ..DamagedRecords::default() }
+    }
+
     /// Adds a record, and returns whether it is new. If the list is full, the next scrub finds the record again.
     pub(crate) fn add(&mut self, now: Now, key: &RecordKey) -> bool {
         if let Some(record) = self.records.get_mut(key) {
@@ -282,7 +288,7 @@ impl DamagedRecords {
 
     /// When the next attempt may start, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self) -> Option<u64> {
-        let has_room = self.in_flight < limits::HEALS_AT_ONCE;
+        let has_room = self.in_flight < self.shrink.size(limits::HEALS_AT_ONCE);
         self.due.first().map(|(due_ns, _)| *due_ns).filter(|_| has_room)
     }
 
@@ -302,7 +308,7 @@ impl DamagedRecords {
         self.in_flight -= 1;
         match (outcome, self.records.get_mut(key)) {
             (HealOutcome::Unfinished, Some(record)) => {
-                let due_ns = now.after_ms(record.pause_ms);
+                let due_ns = now.after_ms(self.shrink.interval_ms(record.pause_ms));
                 record.due_ns = Some(due_ns);
                 record.pause_ms = (record.pause_ms * 2).min(limits::HEAL_REST_LONGEST_MS);
                 self.due.insert((due_ns, key.clone()));

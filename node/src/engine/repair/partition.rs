@@ -147,7 +147,7 @@ impl RepairPartition {
             Comparison::Compared => self.compared.count(node),
             Comparison::Failed(cause) => self.compared.fail(node, cause),
             Comparison::Later => {
-                let at_ns = turn.now.after_ms(limits::REPAIR_PAUSE_MS);
+                let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REPAIR_PAUSE_MS));
                 turn.wake_at(at_ns.min(self.compare_until_ns));
             }
         }
@@ -183,7 +183,7 @@ impl RepairPartition {
         }
         let next = *next;
         while !self.is_pausing
-            && self.in_flight.len() < limits::REPAIR_KEYS
+            && self.in_flight.len() < turn.shrink.size(limits::REPAIR_KEYS)
             && !self.differing.is_empty()
         {
             if let Err(at_ns) = turn.begin_step(TaskKind::Repairs, None) {
@@ -243,7 +243,7 @@ impl Machine for RepairPartition {
         turn.wake_at(self.compare_until_ns);
         let RepairRange { class, partition, from, .. } = self.range;
         let (leaves, through) = (Leaves(ALL_LEAVES), KeyHash(u128::MAX));
-        let limit = exchange::PAGE_KEYS as u32;
+        let limit = turn.shrink.size(exchange::PAGE_KEYS) as u32;
         let range = ContentsRange { class, partition, leaves, from, through, limit };
         turn.store(StoreRequest::Contents { token: turn.token, range });
         Progress::Waiting

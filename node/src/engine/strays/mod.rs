@@ -58,12 +58,10 @@ impl Strays {
         self.progress
     }
 
-    /// A pass has ended. One that has left something is repeated after a rest.
-    fn end(&mut self, now: Now, is_repeated: bool) {
+    /// A pass has ended. One that has left something is repeated at `again_ns`.
+    fn end(&mut self, again_ns: Option<u64>) {
         self.is_running = false;
-        if is_repeated {
-            self.due_ns = Some(now.after_ms(limits::STRAYS_REST_MS));
-        }
+        self.due_ns = again_ns.or(self.due_ns);
     }
 }
 

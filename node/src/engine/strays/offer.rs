@@ -14,7 +14,6 @@ use crate::engine::Engine;
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
 use crate::engine::refill::page::effort;
-use crate::limits;
 use crate::peer_message::{OfferedPage, PeerMessage};
 
 /// Who offers: the node, its machine, and the number of the offer there.
@@ -62,7 +61,7 @@ struct OfferAnswer {
 impl OfferAnswer {
     /// Reads on, or waits until what was read is durable.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if self.read as u64 >= limits::STEP_BYTES {
+        if turn.is_step(self.read) {
             if let Err(at_ns) = turn.begin_step(TaskKind::Moves, Some(self.from.0)) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;

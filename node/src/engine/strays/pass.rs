@@ -80,7 +80,8 @@ impl Pass {
 
     /// Hands over as many as may be in flight, and reads the next page after the last.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
-        while self.in_flight < limits::HANDED_RECORDS && !self.to_hand.is_empty() {
+        while self.in_flight < turn.shrink.size(limits::HANDED_RECORDS) && !self.to_hand.is_empty()
+        {
             if let Err(at_ns) = turn.begin_step(TaskKind::Moves, None) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;
@@ -97,7 +98,8 @@ impl Pass {
         let token = turn.token;
         match (self.cursor.clone(), self.partitions.front().copied()) {
             (Cursor::Hints(after), _) => {
-                turn.store(StoreRequest::AllHints { token, after, limit: limits::HINT_PAGE });
+                let limit = turn.shrink.size(limits::HINT_PAGE);
+                turn.store(StoreRequest::AllHints { token, after, limit });
             }
             (Cursor::Records(after), Some((class, partition))) => {
                 let range = RecordsRange { class, partition, after, through: None };
@@ -123,7 +125,8 @@ impl Pass {
         if self.is_duty && !self.has_left_some {
             turn.epochs.finish(turn.view.epoch.since);
         }
-        turn.strays.end(turn.now, self.has_left_some || self.is_unsure);
+        let again_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::STRAYS_REST_MS));
+        turn.strays.end((self.has_left_some || self.is_unsure).then_some(again_ns));
         Progress::Done
     }
 
@@ -176,7 +179,7 @@ impl Pass {
         for node in &awaited {
             turn.send(*node, PeerMessage::Offer { number: self.offers, page: offered.clone() });
         }
-        turn.wake_at(turn.now.after_ms(limits::REFILL_SILENCE_MS));
+        turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
         let records = page.records.into_iter().map(|(key, set)| (key, set, Owners::new()));
         self.offer = Some(Offer { records: records.collect(), through: page.through, awaited });
         self.judge_offer(turn)
@@ -266,7 +269,7 @@ impl Machine for Pass {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.strays.end(turn.now, false);
+        turn.strays.end(None);
         Progress::Done
     }
 

@@ -1,6 +1,6 @@
 //! Episodes of a change: what takes three or four faults, each at its moment, with random nodes and times.
 //!
-//! There is one partition, so in a layout of three members or fewer all are its owners.
+//! In a layout of three members or fewer, all members own every partition.
 
 use crate::expand::episodes::calm;
 use crate::plan::{
@@ -11,12 +11,7 @@ use crate::streams::Stream;
 
 /// Replaces a plan by an episode.
 pub(super) fn relive(own: Stream, plan: &mut Plan) {
-    calm(plan);
-    (plan.topology.nodes, plan.spares, plan.disk.commit_us) = (6, 3, 2_000);
-    let mut story = Story { own, old: [0, 1, 2], new: [3, 4, 5], at_us: 0, events: Vec::new() };
-    let (old, new) = (story.own.below(3) as usize, story.own.below(3) as usize);
-    story.old.rotate_left(old);
-    story.new.rotate_left(new);
+    let mut story = Story::begin(own, plan);
     match story.own.below(7) {
         0 => {
             plan.disk.load_us = 50_000;
@@ -32,8 +27,30 @@ pub(super) fn relive(own: Stream, plan: &mut Plan) {
             story.is_away_with_what_is_deleted();
         }
     }
-    (plan.events, plan.heal_at_us) = (story.events, story.at_us + 2_000_000);
+    story.end(plan);
 }
+
+/// Replaces a plan by an episode in which a slow copy of several keys is cancelled or interrupted, or in which a copy or rebuild loses a source.
+pub(super) fn disturb_copy(own: Stream, plan: &mut Plan) {
+    let shrink = plan.shrink;
+    let mut story = Story::begin(own, plan);
+    (plan.shrink, plan.topology.keys) = (shrink, COPIED_KEYS);
+    plan.topology.partitions = story.own.pick(&[1, 4]);
+    match story.own.below(6) {
+        0 | 1 => story.cancels_and_repeats_a_slow_copy(),
+        2 => story.loses_a_source_of_a_rebuild(),
+        3 => {
+            // With buffers this small, the source has to read its records from disk.
+            (plan.buggify, plan.topology.partitions) = (3, 4);
+            story.interrupts_a_copy_from_an_unreadable_disk();
+        }
+        _ => story.loses_a_source_of_a_copy(),
+    }
+    story.end(plan);
+}
+
+/// Keys of such an episode: more than a reduced page holds.
+const COPIED_KEYS: u16 = 6;
 
 /// The events of an episode so far.
 struct Story {
@@ -53,6 +70,14 @@ fn ask(node: u16, kind: OperationKind) -> Action {
 fn put(node: u16) -> Action {
     let replaces = ContextChoice::Nothing;
     ask(node, OperationKind::Put { key: 0, replaces, size: 64, ttl_ms: None })
+}
+
+fn put_all(node: u16) -> Action {
+    ask(node, OperationKind::BatchPut { keys: (0..COPIED_KEYS).collect(), size: 64 })
+}
+
+fn cut(from: u16, to: u16, for_ms: u64) -> Action {
+    Action::Fault(Fault::Cut { from, to, both: true, for_us: for_ms * 1_000 })
 }
 
 fn get(node: u16) -> Action {
@@ -76,6 +101,20 @@ fn wipe(node: u16) -> Action {
 }
 
 impl Story {
+    /// Resets a plan to three members and three spares without faults.
+    fn begin(mut own: Stream, plan: &mut Plan) -> Self {
+        calm(plan);
+        (plan.topology.nodes, plan.spares, plan.disk.commit_us) = (6, 3, 2_000);
+        let (mut old, mut new) = ([0, 1, 2], [3, 4, 5]);
+        old.rotate_left(own.below(3) as usize);
+        new.rotate_left(own.below(3) as usize);
+        Self { own, old, new, at_us: 0, events: Vec::new() }
+    }
+
+    fn end(self, plan: &mut Plan) {
+        (plan.events, plan.heal_at_us) = (self.events, self.at_us + 2_000_000);
+    }
+
     /// About so many milliseconds, a quarter more or less, in microseconds.
     fn about(&mut self, ms: u64) -> u64 {
         self.own.between(750 * ms, 1_250 * ms)
@@ -84,7 +123,12 @@ impl Story {
     /// Adds an event about `ms` after the last one.
     fn after(&mut self, ms: u64, mut action: Action) {
         if let Action::Operation(operation) = action.bare_mut() {
-            operation.id = self.events.len() as u32 + 1;
+            // Each key of a batch takes a number.
+            let extra = |event: &PlanEvent| match event.action.bare() {
+                Action::Operation(earlier) => earlier.keys().len().max(1) as u32,
+                _ => 1,
+            };
+            operation.id = self.events.iter().map(extra).sum::<u32>() + 1;
         }
         self.at_us += self.about(ms);
         self.events.push(PlanEvent { at_us: self.at_us, action });
@@ -144,6 +188,81 @@ impl Story {
         self.when((Moment::Copied, behind), 0, Action::Fault(cut));
         self.when((Moment::Copied, behind), 20, put(writer));
         self.after(20, change(writer, &self.new.clone(), &self.old.clone()));
+    }
+
+    /// A new owner cannot reach one source, and bookmarks the others. The change is cancelled, and later ordered again.
+    fn cancels_and_repeats_a_slow_copy(&mut self) {
+        let ([writer, slow, leaver], [joiner, ..]) = (self.old, self.new);
+        self.after(10, put_all(writer));
+        self.after(50, cut(joiner, slow, 4_000));
+        self.after(10, change(writer, &[joiner], &[leaver]));
+        if self.own.below(2) == 0 {
+            self.when(
+                (Moment::Copying, joiner),
+                2_200,
+                Action::Fault(Fault::restart(joiner, 1_000)),
+            );
+        }
+        self.after(3_000, order(writer, Step::Cancel));
+        self.after(1_500, isolate(slow, 200));
+        self.after(40, put_all(writer));
+        self.after(500, change(writer, &[joiner], &[leaver]));
+        self.after(1_500, get(joiner));
+    }
+
+    /// A source cannot read its disk for a while, so a new owner postpones partitions. The new owner restarts meanwhile.
+    fn interrupts_a_copy_from_an_unreadable_disk(&mut self) {
+        let ([writer, source, leaver], [joiner, ..]) = (self.old, self.new);
+        self.after(10, put_all(writer));
+        self.after(700, Action::Fault(Fault::restart(source, 1_000)));
+        self.after(50, isolate(writer, 3_000));
+        self.after(0, cut(joiner, leaver, 3_000));
+        self.after(0, Action::Fault(Fault::Unreadable { node: source, for_us: 3_000_000 }));
+        self.after(10, change(source, &[joiner], &[leaver]));
+        self.after(3_000, Action::Fault(Fault::restart(joiner, 1_000)));
+        self.after(1_500, get(joiner));
+    }
+
+    /// A wiped owner reads the owner that has missed a write. Read repair then brings the write there, and its other holder is wiped before
+    /// the first owner could read it.
+    fn loses_a_source_of_a_rebuild(&mut self) {
+        let [wiped, holder, behind] = self.old;
+        self.after(10, isolate(behind, 200));
+        self.after(40, put_all(wiped));
+        self.after(300, cut(wiped, holder, 1_500));
+        self.after(10, wipe(wiped));
+        self.after(300, ask(behind, OperationKind::BatchGet { keys: (0..COPIED_KEYS).collect() }));
+        self.after(300, wipe(holder));
+        self.after(0, cut(behind, holder, 2_000));
+        self.after(1_500, get(wiped));
+    }
+
+    /// One of the two owners that have a write is wiped, and a new owner reads it before it is rebuilt. Then the other one is wiped or lost
+    /// before the new owner could read it.
+    fn loses_a_source_of_a_copy(&mut self) {
+        let ([wiped, holder, behind], [joiner, ..]) = (self.old, self.new);
+        self.after(10, isolate(behind, 200));
+        self.after(40, put_all(wiped));
+        self.after(300, cut(wiped, holder, 1_000));
+        self.after(0, cut(joiner, holder, 4_500));
+        match self.own.below(2) {
+            0 => self.after(10, wipe(wiped)),
+            _ => self.when((Moment::Accepted, behind), 0, wipe(wiped)),
+        }
+        self.after(100, change(behind, &[joiner], &[holder]));
+        if self.own.below(2) == 0 {
+            self.after(3_000, wipe(holder));
+            self.after(0, cut(wiped, holder, 3_000));
+        } else {
+            self.after(
+                3_000,
+                order(behind, Step::Lose { lost: holder, anew: false, back_us: None }),
+            );
+        }
+        if self.own.below(2) == 0 {
+            self.after(20, Action::Fault(Fault::restart(joiner, 300_000)));
+        }
+        self.after(2_500, get(joiner));
     }
 
     /// Two of three new owners die before they have copied.

@@ -1,0 +1,254 @@
+//! Copies and rebuilds, judged by what their sources held.
+//!
+//! When a copy or a rebuild begins, the durable versions of each source are noted. The reader must hold them durably when it is done, and
+//! those of the partitions that a bookmark counts when it saves that bookmark.
+//!
+//! A version stays owed when its source is wiped or lost, as long as another source holds it then. It is excused only when it corrupts
+//! at its source, or when no source has it any more.
+
+use std::collections::BTreeSet;
+
+use kvorum_node::epoch::{Epoch, Kept, Walked};
+use kvorum_ring::{ClassId, NodeId, PartitionId, Preference};
+use kvorum_store::{StoreEvent, StoreRequest, Token};
+
+use super::World;
+use super::judge::seen;
+use super::node::OWN_TOKENS;
+use crate::bits::Bits;
+use crate::checkers::{p1_acknowledged_writes, p11_transitions};
+use crate::holders::Shelf;
+use crate::reached::Rare;
+
+/// Tokens of reads for what a refilled store seems to lack, plus the key.
+pub(super) const OWED_TOKENS: u64 = OWN_TOKENS + (1 << 28);
+
+/// What a reader must get from one source of one key.
+#[derive(Debug)]
+pub(super) struct Owed {
+    key: u16,
+    other: u16,
+    /// What the source durably held when the copy or rebuild began.
+    held: Bits,
+    /// What it held when another source lost it.
+    inherited: Bits,
+    /// The newest epoch at the beginning.
+    epoch: u64,
+}
+
+impl Owed {
+    fn versions(&self) -> Bits {
+        self.held.iter().chain(self.inherited.iter()).collect()
+    }
+
+    fn retain(&mut self, keep: impl Fn(usize) -> bool) {
+        for versions in [&mut self.held, &mut self.inherited] {
+            *versions = versions.iter().filter(|version| keep(*version)).collect();
+        }
+    }
+}
+
+/// The old owners from which a node has to copy a partition: all of them if it is a new owner, or if the replica set shrinks.
+fn copy_sources(
+    epoch: &Epoch,
+    node: NodeId,
+    (class, partition): (ClassId, PartitionId),
+) -> Vec<NodeId> {
+    let owners = |row: Option<Preference<'_>>| row.map_or(Vec::new(), |row| row.owners().collect());
+    let mut old = owners(epoch.layout.preference(class, partition));
+    let new = owners(epoch.target().and_then(|target| target.preference(class, partition)));
+    let copies = new.contains(&node) && (new.len() < old.len() || !old.contains(&node));
+    old.retain(|source| copies && *source != node);
+    old
+}
+
+impl World {
+    /// Notes what each node has to copy, if a change begins with this epoch.
+    pub(super) fn begin_copies(&mut self, epoch: &Epoch) {
+        if epoch.since != epoch.number {
+            return;
+        }
+        for number in 0..self.plan.topology.nodes {
+            let mut owed = Vec::new();
+            for key in 0..self.plan.topology.keys {
+                let sources =
+                    copy_sources(epoch, self.nodes[usize::from(number)].id, self.partition_of(key));
+                owed.extend(
+                    sources
+                        .into_iter()
+                        .map(|id| self.owed_from(self.number_of(id), key, epoch.number)),
+                );
+            }
+            self.copies.insert(number, owed);
+        }
+    }
+
+    fn partition_of(&self, key: u16) -> (ClassId, PartitionId) {
+        let record = self.record_of(self.keys[usize::from(key)].clone());
+        (record.class, record.partition)
+    }
+
+    /// Judges the progress of a copy that a node begins to save: a bookmark, or that it is done.
+    pub(super) fn judge_copy(&mut self, number: u16, kept: &Kept) {
+        if self.harm.doomed.contains(&number) {
+            // Nobody listens to a lost node that runs again, and its copies are not tracked.
+            return;
+        }
+        let is_claimed = |owed: &&Owed| owed.epoch == kept.epoch.since;
+        let mut claims = Vec::new();
+        for owed in self.copies.get(&number).into_iter().flatten().filter(is_claimed) {
+            if kept.is_done() {
+                claims.push((owed.key, owed.other, owed.versions()));
+            } else if kept.walked.iter().any(|it| self.is_bookmarked(number, &kept.epoch, it, owed))
+            {
+                claims.push((owed.key, owed.other, owed.held.clone()));
+            }
+        }
+        for (key, source, mut owed) in claims {
+            // A corrupt record is brought back by corruption repair.
+            let Some(here) = self.holders.at_most(number, key) else { continue };
+            owed.intersect_with(&self.holders.now_on(source, key, Shelf::Owned));
+            let oracle = &self.oracle[usize::from(key)];
+            let here = oracle.with_reclaimed(here);
+            let judgement =
+                p11_transitions::check_copied(oracle, source, &owed, &here, kept.is_done());
+            self.report(judgement, Some(number), Some(key));
+        }
+    }
+
+    /// Whether a bookmark counts the partition of a key as read from its source.
+    fn is_bookmarked(&self, number: u16, epoch: &Epoch, walked: &Walked, owed: &Owed) -> bool {
+        if self.number_of(walked.node) != owed.other {
+            return false;
+        }
+        let (layout, id) = (&epoch.layout, self.nodes[usize::from(number)].id);
+        let all = layout.classes().flat_map(|class| {
+            layout.partitions().partitions().map(move |partition| (class.id(), partition))
+        });
+        let read: Vec<_> =
+            all.filter(|it| copy_sources(epoch, id, *it).contains(&walked.node)).collect();
+        let mut counted =
+            read.iter().cycle().skip(walked.first as usize).take(walked.count as usize);
+        counted.any(|partition| *partition == self.partition_of(owed.key))
+    }
+
+    /// Judges a refill: when a store reports lost records, what the other owners hold is noted; when it reports that
+    /// it is refilled, it must hold all that.
+    pub(super) fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
+        match event {
+            StoreEvent::Refilling { .. } => {
+                self.log(Some(number), None, || "its store is refilling".to_owned());
+                self.explanations.note_refilling(number);
+                let owed = self.owed_to(number);
+                // Where the simulator has removed a tombstone here but not at every owner, the refill rightly brings it back.
+                for owed in owed.iter().filter(|owed| owed.held.iter().next().is_some()) {
+                    self.removed.remove(&(number, owed.key));
+                }
+                self.losses.insert(number, owed);
+            }
+            StoreEvent::Refilled { is_over: true, .. } => {
+                self.log(Some(number), None, || "its store has everything again".to_owned());
+                self.reached.mark(Rare::Refilled);
+                let mut owed = self.losses.remove(&number).unwrap_or_default();
+                owed.retain(|owed| {
+                    let here = self.holders.now(number, owed.key);
+                    // A node that has not heard of a change refills again when it does.
+                    let epoch = self.epoch_of(number);
+                    let serves = self.left_of(epoch, &epoch.layout, owed.key).contains(&number);
+                    serves
+                        && epoch.number >= owed.epoch
+                        && owed.versions().first_missing_from(&here).is_some()
+                });
+                let keys: BTreeSet<u16> = owed.iter().map(|owed| owed.key).collect();
+                self.losses.insert(number, owed);
+                keys.into_iter().for_each(|key| self.ask_for_owed(number, key));
+                (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
+            }
+            StoreEvent::Read { token, result: Ok(held), synced, .. }
+                if *synced || held.is_none() =>
+            {
+                let key = token.0.checked_sub(OWED_TOKENS).and_then(|key| u16::try_from(key).ok());
+                if let Some(key) = key {
+                    let held = held.as_ref().map(|set| seen(set)).unwrap_or_default();
+                    // Reclaimed versions need not come back.
+                    let oracle = &self.oracle[usize::from(key)];
+                    let here = oracle.with_reclaimed(oracle.recorded(&held));
+                    self.judge_owed(number, key, &here);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Reads what a refilled store seems to lack: it may hold versions that were never reported durable, left by a
+    /// power cut.
+    fn ask_for_owed(&mut self, number: u16, key: u16) {
+        let (token, record) = (
+            Token(OWED_TOKENS + u64::from(key)),
+            self.record_of(self.keys[usize::from(key)].clone()),
+        );
+        let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
+        if let Some(life) = &mut self.nodes[usize::from(number)].life {
+            life.shard.submit(life.time(now), StoreRequest::Read { token, key: record });
+        }
+    }
+
+    fn judge_owed(&mut self, number: u16, key: u16, here: &Bits) {
+        let owed = self.losses.get(&number).into_iter().flatten().filter(|owed| owed.key == key);
+        let judgements: Vec<_> = owed
+            .map(|owed| p1_acknowledged_writes::check_refilled(&owed.versions(), here))
+            .collect();
+        for judgement in judgements {
+            self.report(judgement, Some(number), Some(key));
+        }
+    }
+
+    fn owed_to(&self, number: u16) -> Vec<Owed> {
+        let mut owed = Vec::new();
+        for (key, owners) in (0..).zip(&self.owners) {
+            if owners.contains(&number) {
+                let others = owners.iter().filter(|other| **other != number);
+                let others = others.filter(|other| !self.removed.contains(&(**other, key)));
+                owed.extend(
+                    others.map(|other| self.owed_from(*other, key, self.view.epoch.number)),
+                );
+            }
+        }
+        owed
+    }
+
+    fn owed_from(&self, other: u16, key: u16, epoch: u64) -> Owed {
+        let held = self.holders.now_on(other, key, Shelf::Owned);
+        Owed { key, other, held, inherited: Bits::new(), epoch }
+    }
+
+    /// A node's record is about to corrupt. The node need not get again the versions that it had already, because corruption repair brings
+    /// those back. It is no source of that key any more.
+    pub(super) fn excuse_rotted(&mut self, number: u16, key: u16) {
+        let had = self.holders.at_most(number, key).unwrap_or_default();
+        for (reader, owed) in self.losses.iter_mut().chain(&mut self.copies) {
+            for owed in owed.iter_mut().filter(|owed| owed.key == key) {
+                let is_source = owed.other == number;
+                owed.retain(|version| !(is_source || *reader == number && had.contains(version)));
+            }
+        }
+    }
+
+    /// A node has lost its disk. What it owed as a source is owed by the other sources that hold it now.
+    pub(super) fn excuse_lost(&mut self, number: u16) {
+        for all in self.losses.values_mut().chain(self.copies.values_mut()) {
+            let mut lost = Vec::new();
+            for owed in all.iter_mut().filter(|owed| owed.other == number) {
+                lost.push((owed.key, owed.versions()));
+                owed.retain(|_| false);
+            }
+            for (key, versions) in lost {
+                for heir in all.iter_mut().filter(|owed| owed.key == key) {
+                    let mut held = self.holders.now_on(heir.other, key, Shelf::Owned);
+                    held.intersect_with(&versions);
+                    heir.inherited.union_with(&held);
+                }
+            }
+        }
+    }
+}
