@@ -8,6 +8,7 @@ use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
+use crate::engine::planted::Planted;
 use crate::engine::refill::DueWalk;
 use crate::engine::refill::page::effort;
 use crate::engine::replica::wrong_place;
@@ -67,7 +68,7 @@ impl RefillWalk {
                 self.question += 1;
                 let (number, question) = (self.question, Box::new(question));
                 turn.send(self.peer, PeerMessage::Ask { number, question });
-                turn.wake_at(turn.now.after_ms(limits::REFILL_SILENCE_MS));
+                turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
                 Progress::Waiting
             }
             WalkStep::Take(records) => {
@@ -91,8 +92,7 @@ impl RefillWalk {
     /// Takes steps of background work for what was read here, or says when to ask again. Even if two owners hold the same, both read
     /// all of it.
     fn pay(&mut self, turn: &mut Turn<'_>) -> Result<(), u64> {
-        let is_little = (self.read as u64) < limits::STEP_BYTES;
-        if is_little && !turn.scheduler.is_paused(self.kind) {
+        if !turn.is_step(self.read) && !turn.scheduler.is_paused(self.kind) {
             return Ok(());
         }
         turn.begin_step(self.kind, Some(self.peer))?;
@@ -105,7 +105,7 @@ impl RefillWalk {
         let WalkPhase::Merging { records, in_flight } = &mut self.phase else {
             return Progress::Waiting;
         };
-        while *in_flight < limits::REFILL_RECORDS && !records.is_empty() {
+        while *in_flight < turn.shrink.size(limits::REFILL_RECORDS) && !records.is_empty() {
             if let Err(at_ns) = turn.begin_step(self.kind, Some(self.peer)) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;
@@ -132,7 +132,7 @@ impl RefillWalk {
 
     /// This node or the owner is overloaded. The page is read again after a pause.
     fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let at_ns = turn.now.after_ms(limits::REFILL_REST_MS);
+        let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_REST_MS));
         self.pause_until(turn, at_ns)
     }
 
@@ -164,7 +164,8 @@ impl Machine for RefillWalk {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.read += effort(&page.records);
-                let step = self.walk.on_own(&page.records, page.through);
+                let sync_first = !turn.refill.has_answered(self.peer);
+                let step = self.walk.on_own(&page.records, page.through, sync_first);
                 self.follow(turn, step)
             }
             StoreEvent::Records { result: Err(_), .. } => self.postpone(turn),
@@ -184,7 +185,12 @@ impl Machine for RefillWalk {
         // The same answer may arrive twice.
         self.question += 1;
         match *answer {
-            Answer::Records { records, through } => {
+            Answer::Records { records, through, rebuild } => {
+                if turn.refill.is_current(self.attempt)
+                    && !turn.has_planted(Planted::CountsIncompleteSource)
+                {
+                    turn.refill.note_answer(self.peer, rebuild);
+                }
                 let step = self.walk.on_records(records, through);
                 self.follow(turn, step)
             }
