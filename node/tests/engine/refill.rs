@@ -70,7 +70,7 @@ pub(crate) fn unknown_upload(planted: Option<Planted>) -> [Verdict; 2] {
     let (mut cluster, keys) = wiped(settings);
     cluster.restart(0);
     [1, 2].map(|number| {
-        let (key, work) = (cluster.record(&keys[1]), Some(Some((TaskKind::Collections, 0))));
+        let (key, work) = (cluster.record(&keys[1]), Some((TaskKind::Collections, 0)));
         let judged = Judged { number, key, upload: Actor(9), thoroughly: false, work };
         assert_eq!(is_refilling(&cluster), number == 1);
         cluster.tell(1, Input::Judge(judged));

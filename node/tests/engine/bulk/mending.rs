@@ -66,5 +66,5 @@ fn what_cannot_be_mended_is_tried_once_in_a_round() {
     nodes.start(5);
     nodes.nodes[5].files.set_capacity(Some(0));
     nodes.pass(MINUTES / 2, None);
-    assert_eq!(nodes.moved, 10);
+    assert_eq!(nodes.moved, 20, "after the check of its start, and in the round that follows");
 }
