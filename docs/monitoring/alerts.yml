@@ -89,6 +89,21 @@ groups:
           summary: "{{ $labels.instance }} found damaged data"
           description: "The other owners give it back. If this goes on, the disk fails."
 
+      - alert: KvorumLargeValuesAtRisk
+        expr: kvorum_large_values_at_risk > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} counts {{ $value }} large values below full redundancy"
+          description: "Take no node away. kv status says what they wait for, and kv repair ls lists them."
+
+      - alert: KvorumLargeValuesLost
+        expr: kvorum_large_values_lost > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} counts {{ $value }} lost large values"
+          description: "Too few of their fragments are left. kv repair ls lists them: put them again, or delete their keys."
+
       - alert: KvorumLogSetAside
         expr: kvorum_logs_set_aside > 0
         labels: { severity: warning }

@@ -94,8 +94,9 @@ impl Fragments {
 
     /// Notes that nothing of a node is left.
     pub fn wipe(&mut self, node: u16) {
-        let rotten = self.rotten.extract_if(.., |(holder, _)| *holder == node);
-        let rotten: Vec<Fragment> = rotten.map(|(_, fragment)| fragment).collect();
+        let rotten = self.rotten.iter().filter(|(holder, _)| *holder == node);
+        let rotten: Vec<Fragment> = rotten.map(|(_, fragment)| *fragment).collect();
+        self.rotten.retain(|(holder, _)| *holder != node);
         let held = self.held.remove(&node).unwrap_or_default();
         self.missed.extend(&held);
         for fragment in held.into_iter().chain(rotten) {

@@ -148,7 +148,7 @@ impl Check {
             loop {
                 let list = bucket.list(Vec::new());
                 let list = match &after {
-                    Some(after) => list.after(after.to_bytes()),
+                    Some(after) => list.after(after.clone()),
                     None => list,
                 };
                 let page = list.send().await?.answer;
