@@ -22,7 +22,9 @@ fn joined(coding: Coding, length: usize, fragments: &[Bytes]) -> Vec<u8> {
 #[test]
 fn any_k_fragments_give_a_piece_back_whatever_its_length() {
     let cell = CELL_BYTES;
-    for coding in [coding(4, 2), coding(1, 1), coding(1, 0), coding(3, 2)] {
+    for coding in
+        [coding(4, 2), coding(1, 1), coding(1, 0), coding(3, 2), coding(1, 2), coding(2, 4)]
+    {
         let k = usize::from(coding.data);
         for length in [1, 2, 9, 4_097, k * cell - 1, k * cell, k * cell + 1, 3 * k * cell + 777] {
             let piece = piece(length);
@@ -84,4 +86,57 @@ fn a_coding_that_is_not_valid_has_lengths_all_the_same() {
     );
     assert_eq!(coding(1, 0).fragment_length(u32::MAX), u32::MAX - 1);
     assert_eq!([0, 1, 4, 5].map(|length| coding(2, 1).fragment_length(length)), [0, 2, 2, 4]);
+}
+
+/// Lengths of a fragment: two that are no multiple of 64, one cell, and more than one cell.
+const FRAGMENT_LENGTHS: [usize; 4] = [66, 1_000, CELL_BYTES, CELL_BYTES + 1_002];
+
+/// The coding k+m, the length, and the BLAKE3-128 of the concatenated parity fragments of `piece(k * length)`.
+const PARITY: &str = "\
+4+2 66 ab5fa0106ad2373db30573369b4a0bb2
+4+2 1000 2632d17d8e5c7bf7a1e5a95abdf386e7
+4+2 65536 a27e84a732c279b75f2c12d5162c41d1
+4+2 66538 fec598de04cf60c215e755512f4f39c2
+1+1 66 02ecbee06dd548b0a39180a651c2ea60
+1+1 1000 a6928a111ce1ed624b94771a353ae958
+1+1 65536 34f8f827a7778da7988e56dbf4c6f009
+1+1 66538 9b6ec5ee5e3f6022c027d383bd8e435e
+1+2 66 f67eba12978d2305e05557f0ef7310c4
+1+2 1000 f928c18efb3d74eb5bea89d238ed4569
+1+2 65536 fb75faf04d6acbc1f34392f499f75f88
+1+2 66538 b8732dc44df190d9f3e7edc8297d8455
+2+1 66 a4da412c23539c046a6385709f7434e4
+2+1 1000 e03c0a411f244ceda68ddad6e1f34ded
+2+1 65536 e54c5cf2f97b5ccf62d7513475538d58
+2+1 66538 4a103ce706fc33fcecfe596c74557fd3
+2+2 66 37257cfedb563aab2668bd97036588d7
+2+2 1000 f3a6d7bf667fff4f14daaa613e21e245
+2+2 65536 ba25e30888daa0d5f433e9164e7d2aab
+2+2 66538 8f4a1e36ca0d97d182c311fda47fd064
+3+2 66 e9330b258c7a5344e9a9ccec4f2fb60c
+3+2 1000 b0ee56a25155cd4223d72cc4702ad527
+3+2 65536 80ca690378b64012c294a4c11ba047b3
+3+2 66538 a870cce34ca07412abdf4ff9d099bbaf
+3+3 66 d3145c3de34a27ff226f28c7893ef080
+3+3 1000 051e663228133f3715dcfa84d6c721c4
+3+3 65536 6f9088daa8a10240e37b896c951437f1
+3+3 66538 ed3e4c3ed871dab816d156869161716b
+2+4 66 df366269a1fe481ccf83d997f123ae2a
+2+4 1000 f25c29f85c4e923579e4a7ba5446ae5b
+2+4 65536 9eda45229d0b469d77a3837e3f70b6aa
+2+4 66538 131f12ba9dd047c76f3e93bd168541cb
+";
+
+/// Stored values hold these bytes, and clients compute them with their own build of the library. They must never change.
+#[test]
+fn parity_bytes_are_those_that_released_versions_have_stored() {
+    let mut computed = String::new();
+    for (data, parity) in [(4, 2), (1, 1), (1, 2), (2, 1), (2, 2), (3, 2), (3, 3), (2, 4)] {
+        for length in FRAGMENT_LENGTHS {
+            let fragments = coding(data, parity).encode(&piece(usize::from(data) * length));
+            let hash = blake3::hash(&fragments[usize::from(data)..].concat()).to_hex();
+            computed += &format!("{data}+{parity} {length} {}\n", &hash[..32]);
+        }
+    }
+    assert!(computed == PARITY, "the parity has changed:\n{computed}");
 }
