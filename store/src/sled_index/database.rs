@@ -2,6 +2,8 @@
 //!
 //! - `flush` ends in `sync_file_range`, which flushes neither the disk's write cache nor metadata: a power cut after it loses
 //!   everything. So each flush is followed by an fdatasync of the data file and of its directory.
+//! - It stores items above 128 KiB in blob files, which it never syncs, and it deletes the blobs that they replace without waiting for a flush.
+//!   So new blobs are synced after every write.
 //! - After a power cut it may open empty, without an error. An index without the sentinel that the manifest expects is damaged.
 //! - On damaged or missing pages it panics, while opening and later. So every call is guarded, a panic counts as an error, and the
 //!   index is rebuilt from the segments. (This is why every build profile unwinds.)
@@ -13,6 +15,7 @@
 //!
 //! Its own flusher is off: checkpoints decide when entries become durable.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::panic::{self, AssertUnwindSafe};
@@ -25,9 +28,11 @@ use crate::index::IndexError;
 /// sled's data file within its directory.
 pub(super) const DATA_FILE: &str = "db";
 
+/// Its blob files, each named by its position in sled's log.
+pub(super) const BLOBS_DIRECTORY: &str = "blobs";
+
 /// Other names that sled uses there.
 const CONFIG_FILE: &str = "conf";
-const BLOBS_DIRECTORY: &str = "blobs";
 const SNAPSHOT_PREFIX: &str = "snap.";
 
 /// Written and removed again to test for space.
@@ -51,7 +56,9 @@ impl Home {
             .flush_every_ms(None)
             .print_profile_on_drop(false);
         match guarded(|| config.open()) {
-            Ok(db) => Ok(Database { db, directory: self.directory.clone() }),
+            Ok(db) => {
+                Ok(Database { db, directory: self.directory.clone(), next_blob: Cell::new(0) })
+            }
             Err(IndexError::NoSpace) => Err(IndexError::NoSpace),
             Err(_) => Err(IndexError::Unopenable),
         }
@@ -124,6 +131,8 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 pub(super) struct Database {
     db: sled::Db,
     directory: PathBuf,
+    /// Blobs with lower numbers are durable. It starts at 0, because a killed process may have left unsynced ones.
+    next_blob: Cell<u64>,
 }
 
 impl Database {
@@ -160,11 +169,36 @@ impl Database {
                 None => batch.remove(key),
             }
         }
-        guarded(|| self.db.apply_batch(batch))
+        guarded(|| self.db.apply_batch(batch))?;
+        self.sync_blobs().map_err(|error| io_error(&error))
+    }
+
+    /// Makes the new blob files and their names durable.
+    fn sync_blobs(&self) -> io::Result<()> {
+        let directory = self.directory.join(BLOBS_DIRECTORY);
+        let mut newest = None;
+        for entry in fs::read_dir(&directory)? {
+            let entry = entry?;
+            let number = entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok());
+            if number >= Some(self.next_blob.get()) {
+                match File::open(entry.path()) {
+                    // A thread of sled has deleted it since the listing.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    blob => blob?.sync_data()?,
+                }
+                newest = newest.max(number);
+            }
+        }
+        if let Some(newest) = newest {
+            sync_directory(&directory)?;
+            self.next_blob.set(newest.saturating_add(1));
+        }
+        Ok(())
     }
 
     /// Makes everything durable that was written.
     pub(super) fn flush(&self) -> Result<(), IndexError> {
+        self.sync_blobs().map_err(|error| io_error(&error))?;
         guarded(|| self.db.flush())?;
         let data = File::open(self.directory.join(DATA_FILE)).map_err(|error| io_error(&error))?;
         data.sync_data().map_err(|error| io_error(&error))?;

@@ -8,7 +8,7 @@ use std::path::Path;
 use kvorum_protocol::SetDigest;
 use tempfile::TempDir;
 
-use super::database::DATA_FILE;
+use super::database::{BLOBS_DIRECTORY, DATA_FILE};
 use super::journal::{Journal, play};
 use super::page::Page;
 use super::pages::{Bound, Pages};
@@ -80,6 +80,30 @@ fn a_flushed_index_is_trusted_after_reopening() {
     let directory = root.path().join("index");
     let sentinel = filled(&directory);
     assert!(is_trusted(&directory, sentinel));
+}
+
+/// A sync of `/dev/null` fails, so a link to it shows which files are synced. `tests/power-cut` checks the effect on a real file system.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_write_or_flush_succeeds_only_after_each_new_blob_file_was_synced() {
+    let root = TempDir::new().unwrap();
+    let database = SledOpener::new(root.path(), CACHE_BYTES).0.open().unwrap();
+    let write = |key| database.write(vec![(vec![key], Some(vec![key; 200 << 10]))]);
+    let blobs = root.path().join(BLOBS_DIRECTORY);
+    let spoil = |number: u64| {
+        let blob = blobs.join(number.to_string());
+        std::os::unix::fs::symlink("/dev/null", &blob).unwrap();
+        blob
+    };
+    write(1).unwrap();
+    let names = fs::read_dir(&blobs).unwrap().map(|blob| blob.unwrap().file_name());
+    let newest = names.map(|name| name.to_str().unwrap().parse::<u64>().unwrap()).max();
+    let newest = newest.expect("sled stores a large item in a blob file");
+    let new = spoil(newest + 1);
+    assert_eq!([write(2), database.flush()], [Err(IndexError::Io); 2]);
+    fs::remove_file(new).unwrap();
+    spoil(newest - 1);
+    assert_eq!([write(3), database.flush()], [Ok(()); 2], "old blobs are not synced again");
 }
 
 #[test]
