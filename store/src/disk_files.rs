@@ -64,6 +64,12 @@ impl Files for DiskFiles {
             .map_err(|error| FileError::from_io(FileOperation::Open, &error))
     }
 
+    fn open_to_read(&self, name: &str) -> Result<DiskFile, FileError> {
+        let file = fs::File::open(self.path(name));
+        file.map(|file| DiskFile { file })
+            .map_err(|error| FileError::from_io(FileOperation::Open, &error))
+    }
+
     fn rename(&self, from: &str, to: &str) -> Result<(), FileError> {
         fs::rename(self.path(from), self.path(to))
             .map_err(|error| FileError::from_io(FileOperation::Rename, &error))

@@ -115,6 +115,14 @@ pub trait Files: Send + Sync + 'static {
     /// `NotFound` when there is none; otherwise what the disk says.
     fn open(&self, name: &str) -> Result<Self::File, FileError>;
 
+    /// Opens an existing file that will only be read. This also works on a read-only disk.
+    ///
+    /// # Errors
+    /// As of [`Files::open`].
+    fn open_to_read(&self, name: &str) -> Result<Self::File, FileError> {
+        self.open(name)
+    }
+
     /// Gives a file another name, replacing what had that name before. A crash leaves the one or the other, never
     /// neither.
     ///

@@ -36,10 +36,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_protocol::limits::PIECE_BYTES;
 use kvorum_protocol::{Actor, Coding, ContentHash, PartId, RecordKey, wire_struct};
 use kvorum_ring::{KeyHash, PartitionId};
 
-use crate::files::{FileError, FileErrorKind, Files};
+use crate::files::{FileError, FileErrorKind, FileOperation, Files, preallocate};
 use crate::limits;
 
 pub use worker::FragmentWorker;
@@ -233,8 +234,9 @@ pub enum FragmentDone {
 /// Why a [`FragmentJob`] was not done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FragmentError {
-    /// What is free is kept for the log. Nothing is left of the fragment that was being written; another node may take it.
-    #[error("the rest of the disk is kept for the log")]
+    /// The disk is out of space, quota or inodes, or its free space is reserved for the log. Nothing is left of the fragment that was being
+    /// written; another node may take it.
+    #[error("the disk has no room for fragments")]
     Full,
     /// There is no such fragment. It was never written, was removed, or was lost when something else failed: write it again.
     #[error("no such fragment")]
@@ -258,6 +260,10 @@ impl From<FileError> for FragmentError {
     fn from(error: FileError) -> FragmentError {
         match error.kind {
             FileErrorKind::NoSpace => FragmentError::Full,
+            // The directory is missing, not a fragment.
+            FileErrorKind::NotFound if error.operation == FileOperation::Create => {
+                FragmentError::Disk(error)
+            }
             FileErrorKind::NotFound => FragmentError::Missing,
             FileErrorKind::AlreadyExists | FileErrorKind::Io(_) => FragmentError::Disk(error),
         }
@@ -292,6 +298,29 @@ impl FragmentOptions {
         let kept = share.max(limits::KEPT_FOR_LOG_BYTES_SMALL);
         self.kept_free_bytes = self.kept_free_bytes.min(kept);
     }
+
+    /// Checks that a write of `bytes` leaves the log its reserve.
+    fn check_room<F: Files>(&self, files: &F, bytes: u64) -> Result<(), FragmentError> {
+        let has_room = files.free_bytes()? >= self.kept_free_bytes.saturating_add(bytes);
+        if has_room { Ok(()) } else { Err(FragmentError::Full) }
+    }
+}
+
+/// The file of [`probe_fragments`].
+const PROBE: &str = "probe";
+
+/// Tests whether the disk accepts fragments: writes a file as large as a piece, syncs it and removes it.
+///
+/// # Errors
+/// The error that a fragment would get: `Full` or `Disk`.
+pub fn probe_fragments<F: Files>(files: &F, options: FragmentOptions) -> Result<(), FragmentError> {
+    // An earlier probe may have failed to remove its file.
+    worker::remove(files, PROBE)?;
+    let file = files.create(PROBE)?;
+    let written = options
+        .check_room(files, PIECE_BYTES.into())
+        .and_then(|()| Ok(preallocate(&file, PIECE_BYTES.into())?));
+    written.and(worker::remove(files, PROBE).map_err(FragmentError::from))
 }
 
 /// The sealed fragments in a directory, in the order of their names. Removes the others. Call it before any worker begins.
@@ -303,6 +332,8 @@ pub fn open_fragments<F: Files>(files: &F) -> Result<Vec<FragmentName>, FileErro
     for file in files.list()? {
         match file.strip_suffix(UNSEALED) {
             Some(name) if FragmentName::parse(name).is_some() => files.remove(&file)?,
+            // It is only wasted space, so a failure does not stop the start.
+            _ if file == PROBE => drop(files.remove(&file)),
             _ => sealed.extend(FragmentName::parse(&file)),
         }
     }

@@ -49,7 +49,7 @@ pub use event::{DamageNotice, MintedDot, PoisonReason, ReadError, StoreEvent, St
 pub use files::{File, FileError, FileErrorKind, FileOperation, Files};
 pub use fragments::{
     FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName, FragmentOptions,
-    FragmentWorker, SealedFragment, open_fragments,
+    FragmentWorker, SealedFragment, open_fragments, probe_fragments,
 };
 pub use index::{Index, IndexBatch, IndexEntry, IndexError, IndexKey, IndexOpener, Sentinel};
 pub use job::{CommitJob, CompactJob, Done, IndexJob, Job, ReadJob};

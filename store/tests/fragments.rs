@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::{Actor, Coding, ContentHash};
 use kvorum_store::memory_index::MemoryDisk;
-use kvorum_store::sim_files::SimFiles;
+use kvorum_store::sim_files::{Fault, SimFiles};
 use kvorum_store::{
     DiskFiles, File, Files, FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName,
-    FragmentOptions, FragmentWorker, ShardOptions, StoreRefusal, open_fragments,
+    FragmentOptions, FragmentWorker, ShardOptions, StoreRefusal, open_fragments, probe_fragments,
 };
 use support::Store;
 use support::fragments::{Holder, NARROW, Part, SMALL};
@@ -370,4 +370,71 @@ fn a_shared_fragment_is_read_under_both_uploads_until_neither_has_it() {
     assert!(open_fragments(&files.snapshot().crash(1)).unwrap().contains(&other));
     assert_eq!(worker.run(remove(other)), FragmentDone::Removed);
     assert_eq!(files.used(), 0);
+}
+
+/// Runs `job` with each fault in each of its file operations. A job that fails must name the kind of the fault and leave no file behind.
+fn check_faults(job: impl Fn(&SimFiles) -> Result<(), FragmentError>) {
+    for fault in Fault::ERRORS {
+        let mut failures = 0;
+        for operation in 0.. {
+            let files = sealed(&Part::new(1, SMALL, 2_500)).0;
+            let before = files.list().unwrap();
+            files.fail_nth(operation, fault);
+            let done = job(&files);
+            if files.fault_is_pending() {
+                assert_eq!(done, Ok(()));
+                break;
+            }
+            let Err(error) = done else { continue };
+            failures += 1;
+            let case = format!("{fault:?} in operation {operation}: {error:?}");
+            match fault {
+                Fault::Eio => assert!(matches!(error, FragmentError::Disk(_)), "{case}"),
+                _ => assert_eq!(error, FragmentError::Full, "{case}"),
+            }
+            assert_eq!(open_fragments(&files.snapshot()).unwrap().len(), 1, "{case}");
+            let mut left = files.list().unwrap();
+            left.retain(|file| file != "probe");
+            assert_eq!(left, before, "{case}");
+        }
+        assert!(failures > 0);
+    }
+}
+
+#[test]
+fn a_failed_write_share_or_probe_says_full_or_disk_and_leaves_no_fragment_behind() {
+    let holder = |files: &SimFiles| {
+        let worker = FragmentWorker::new(Arc::new(files.clone()), NARROW);
+        Holder { worker, found: Vec::new() }
+    };
+    check_faults(|files| holder(files).store(&Part::new(2, SMALL, 2_500)));
+    check_faults(|files| {
+        let names = vec![Part::new(1, SMALL, 2_500).name()];
+        match holder(files).run(FragmentJob::Share { names, upload: Actor(8) }) {
+            FragmentDone::Failed(error) => Err(error),
+            _ => Ok(()),
+        }
+    });
+    check_faults(|files| probe_fragments(files, NARROW));
+}
+
+#[test]
+fn a_probe_respects_the_reserve_of_the_log_and_removes_its_file() {
+    let files = SimFiles::new();
+    files.set_capacity(Some(8 << 20));
+    let probe =
+        |kept_free_bytes| probe_fragments(&files, FragmentOptions { kept_free_bytes, ..NARROW });
+    assert_eq!([probe(7 << 20), probe(0)], [Err(FragmentError::Full), Ok(())]);
+    assert!(files.list().unwrap().is_empty());
+}
+
+#[test]
+fn a_missing_directory_is_a_fault_of_the_disk() {
+    let root = tempfile::tempdir().unwrap();
+    let (directory, part) = (root.path().join("fragments"), Part::new(1, SMALL, 2_500));
+    let mut holder = Holder::start(DiskFiles::new(&directory).unwrap(), NARROW);
+    std::fs::remove_dir(&directory).unwrap();
+    assert!(matches!(holder.store(&part), Err(FragmentError::Disk(_))));
+    std::fs::create_dir(&directory).unwrap();
+    assert_eq!(holder.store(&part), Ok(()));
 }

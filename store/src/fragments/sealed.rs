@@ -20,7 +20,7 @@ pub(super) struct Sealed<F: Files> {
 
 impl<F: Files> Sealed<F> {
     pub(super) fn open(files: &F, name: &FragmentName) -> Result<Sealed<F>, FragmentError> {
-        let file = Checked::new(files.open(&name.to_string())?, name);
+        let file = Checked::new(files.open_to_read(&name.to_string())?, name);
         // What lies behind a range belongs to another piece, and ranges are large enough by themselves.
         file.file.read_no_further();
         let end = file.file.len()?;

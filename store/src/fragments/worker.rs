@@ -130,9 +130,7 @@ impl<F: Files> FragmentWorker<F> {
         if unsealed.has(piece)? {
             return Ok(());
         }
-        if files.free_bytes()? < options.kept_free_bytes.saturating_add(bytes.len() as u64) {
-            return Err(FragmentError::Full);
-        }
+        options.check_room(&*files, bytes.len() as u64)?;
         Ok(unsealed.write(piece, bytes, unsynced_bytes)?)
     }
 
@@ -206,22 +204,31 @@ impl<F: Files> FragmentWorker<F> {
         Ok(())
     }
 
+    /// If it fails, it removes the links that it made: the holder would never learn of them.
     fn share(
         &self,
         names: &[FragmentName],
         upload: Actor,
     ) -> Result<Vec<FragmentName>, FragmentError> {
-        let mut shared = Vec::new();
-        for name in names {
+        let (mut shared, mut made) = (Vec::new(), Vec::new());
+        let linked = names.iter().try_for_each(|name| {
             let other = FragmentName { upload, ..*name };
             match self.files.link(&name.to_string(), &other.to_string()) {
-                Ok(()) => shared.push(other),
-                Err(error) if error.kind == FileErrorKind::AlreadyExists => shared.push(other),
-                Err(error) if error.is_not_found() => {}
-                Err(error) => return Err(error.into()),
+                Ok(()) => made.push(other),
+                Err(error) if error.kind == FileErrorKind::AlreadyExists => {}
+                Err(error) if error.is_not_found() => return Ok(()),
+                Err(error) => return Err(error),
             }
+            shared.push(other);
+            Ok(())
+        });
+        if let Err(error) = linked.and_then(|()| self.files.sync_dir()) {
+            // A link that cannot be removed names a complete fragment, which the next start finds.
+            for link in made {
+                let _ = self.files.remove(&link.to_string());
+            }
+            return Err(error.into());
         }
-        self.files.sync_dir()?;
         Ok(shared)
     }
 
@@ -253,7 +260,7 @@ fn is_fatal(error: FragmentError) -> bool {
 }
 
 /// Removes a file, which may be gone already.
-fn remove<F: Files>(files: &F, file: &str) -> Result<(), FileError> {
+pub(super) fn remove<F: Files>(files: &F, file: &str) -> Result<(), FileError> {
     match files.remove(file) {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),
