@@ -14,7 +14,7 @@ import pytest
 from scripted import NODE, Drop, Node
 
 import kvorum
-from kvorum import aio, download, errors, messages, upload
+from kvorum import aio, cluster, download, errors, messages, upload
 from kvorum.blake3 import hash16
 
 INLINE, PIECE, PART = 10, 16, 64
@@ -538,3 +538,63 @@ def test_open_uploads_are_listed_to_the_last_page_and_given_up() -> None:
 
     store = Store()
     assert play(store, work) is None
+
+
+def blaming(needed: int, got: int, *causes: tuple[bytes, errors.OwnerCause]) -> errors.Unavailable:
+    return errors.Unavailable(needed, got, tuple(errors.OwnerFailure(*cause) for cause in causes))
+
+
+async def put_and_read(bucket: aio.Bucket) -> bytes:
+    """Asks for a beginning, a place, one piece, the sealing, the end, the key and one range."""
+    await bucket.put_from(b"k", chunks(content(PIECE)), deadline=5)
+    return await read(bucket)
+
+
+def test_overload_slows_a_transfer_down_and_uses_up_none_of_its_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "ATTEMPTS", 2)
+    for step in (1, 2, 3, 4, 6):
+        store = Store()
+        store.refused = dict.fromkeys(range(step, step + 3), errors.Overloaded(1))
+        assert play(store, put_and_read) == content(PIECE)
+        assert len(store.asked) == 7 + 3, "nothing else was repeated"
+    store = Store()
+    store.refused = {2: blaming(6, 4, (NODE, errors.OwnerCause.OVERLOADED))}
+    assert play(store, put_and_read) == content(PIECE)
+    assert len(asked_for(store, messages.PlacePart)) == 1
+
+
+def test_slow_holders_get_a_longer_deadline() -> None:
+    store = Store()
+    slow = blaming(6, 4, (NODE, errors.OwnerCause.UNREACHABLE))
+    store.refused = {2: slow, 8: errors.DeadlineExceeded()}
+    assert play(store, put_and_read) == content(PIECE)
+    assert [piece.options.deadline_ms for piece in asked_for(store, messages.PutPiece)] == [5_000, 20_000]
+    first, second = (asked.options.deadline_ms for asked in asked_for(store, messages.GetRange))
+    assert second > first
+
+
+def test_an_end_that_misses_a_part_of_a_stream_is_asked_for_once_more() -> None:
+    store = Store()
+    # A beginning, and for each of three parts a place, four pieces and the sealing.
+    store.refused = {19: errors.PartsMissing((0,))}
+    play(store, lambda bucket: bucket.put_from(b"k", chunks(content(3 * PART))))
+    assert (len(asked_for(store, messages.FinishUpload)), len(asked_for(store, messages.PlacePart))) == (2, 3)
+    assert b"k" in store.versions
+
+
+def test_a_failed_read_is_explained_by_fragments_and_the_names_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "ATTEMPTS", 1)
+    down, other = errors.OwnerCause.UNREACHABLE, bytes([255] * 16)
+    for error, why in (
+        (blaming(4, 3, (NODE, down)), "3 of the 4 fragments needed are reachable. Node n1 is down."),
+        (
+            blaming(4, 2, (NODE, down), (other, down)),
+            f"2 of the 4 fragments needed are reachable. Nodes {other.hex()} and n1 are down.",
+        ),
+        (blaming(1, 0, (NODE, errors.OwnerCause.TIMED_OUT)), "none of its copies is reachable. Node n1: timed out."),
+        (errors.Damaged(), "too many of its fragments are lost or damaged."),
+    ):
+        store = Store()
+        store.refused = {6: error}
+        outcome = play(store, put_and_read)
+        assert (type(outcome), str(outcome)) == (type(error), f"Cannot read the value: {why}")

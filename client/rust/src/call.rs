@@ -6,6 +6,9 @@
 //! An attempt that takes much longer than usual is hedged: the operation is sent to another node as well, under the same id, and the
 //! first good answer counts ("The Tail at Scale", Dean and Barroso 2013).
 //!
+//! Requests of large transfers are patient: `Overloaded` costs them no attempt, and after a timeout they give the node a longer deadline. So a
+//! busy cluster slows a transfer down and does not fail it.
+//!
 //! In the order in which things happen: [`Shared::call`] runs the attempts, [`CallState`] chooses nodes and times, [`Attempts`] says
 //! what may be retried and what is certain, [`Hedging`] says when to hedge, and [`InFlight`] holds the attempts without an answer.
 
@@ -19,7 +22,7 @@ use std::time::Duration;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
-    ArgumentKind, ErrorClass, GetValue, Request, RequestError, Response,
+    ArgumentKind, ErrorClass, GetValue, OwnerCause, Request, RequestError, Response,
 };
 use kvorum_protocol::{BucketName, OperationId};
 use kvorum_ring::NodeId;
@@ -203,7 +206,7 @@ impl Shared {
             }
             match state.fail(outcome) {
                 Next::GiveUp => break,
-                again => next = state.pause(again, self.attempts),
+                again => next = state.pause(again),
             }
         }
         Err(state.verdict())
@@ -261,9 +264,9 @@ impl Shared {
             let refusal = refusal(&state.unreachable);
             let next =
                 refusal.map_or(WITH_FRESH_TOPOLOGY, |refused| state.attempts.failed(refused));
-            return state.pause(next, self.attempts);
+            return state.pause(next);
         };
-        let is_last = state.rounds >= self.attempts;
+        let is_last = state.rounds >= state.attempts.most;
         let window = window(left, is_last);
         let request = state.request(window);
         state.attempts.begin(connection.node());
@@ -275,6 +278,7 @@ impl Shared {
 /// An operation between its first attempt and its verdict.
 struct CallState {
     call: Call,
+    begun: Instant,
     end: Instant,
     attempts: Attempts,
     /// Attempts so far, including those for which no node could be reached.
@@ -299,6 +303,7 @@ impl CallState {
             end: begun + call.deadline.min(longest) + on_the_way,
             attempts: Attempts::new(call.is_write, attempts),
             call,
+            begun,
             rounds: 0,
             avoided: Vec::new(),
             refresh: false,
@@ -332,6 +337,7 @@ impl CallState {
     fn fail(&mut self, outcome: Outcome) -> Next {
         let (node, is_behind) = (outcome.node(), self.is_bucket_known && lacks_bucket(&outcome));
         let is_misplaced = self.call.is_placed && lacks_holders(&outcome);
+        self.allow_for_load(&outcome);
         let failed = self.attempts.failed(outcome);
         let next = match failed {
             _ if is_behind => ELSEWHERE,
@@ -345,12 +351,29 @@ impl CallState {
         next
     }
 
+    /// Gives a request of a large transfer more attempts or more time when a node is busy, unless the caller wants no retries.
+    fn allow_for_load(&mut self, outcome: &Outcome) {
+        let Outcome::Answered(_, error) = outcome else { return };
+        if !is_transfer(&self.call.request) || self.attempts.most == 1 {
+            return;
+        }
+        match error.of_attempt() {
+            RequestError::Overloaded { .. } => {
+                let latest = self.begun + limits::TRANSFER_THROTTLED_LONGEST;
+                self.end = self.end.max(latest.min(Instant::now() + limits::PIECE_ON_THE_WAY));
+                self.attempts.most += 1;
+            }
+            RequestError::DeadlineExceeded => self.call.deadline = extended(self.call.deadline),
+            _ => {}
+        }
+    }
+
     /// When the next attempt begins, if the deadline and the number of attempts allow one.
-    fn pause(&mut self, next: Next, most: u32) -> Option<Instant> {
+    fn pause(&mut self, next: Next) -> Option<Instant> {
         let Next::Again { at_least, refresh, .. } = next else { return None };
         self.refresh = refresh;
         let at = Instant::now() + backoff(self.rounds, rand::random(), at_least);
-        (self.rounds < most && at < self.end).then_some(at)
+        (self.rounds < self.attempts.most && at < self.end).then_some(at)
     }
 
     fn verdict(self) -> OperationError {
@@ -362,6 +385,25 @@ impl CallState {
         let retried = self.call.is_retry && self.call.is_write;
         OperationError { operation: self.call.operation, attempts, retried, kind }
     }
+}
+
+/// The deadline of a transfer after nodes were too slow for this one.
+pub(crate) fn extended(deadline: Duration) -> Duration {
+    let longest = Duration::from_millis(DEADLINE_MAX_MS.into());
+    deadline.saturating_mul(limits::TRANSFER_DEADLINE_GROWTH).min(longest)
+}
+
+/// Whether a request is a step of a large put or get.
+fn is_transfer(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::PlacePart(_)
+            | Request::PutPiece(_)
+            | Request::PutFragment(_)
+            | Request::SealPart(_)
+            | Request::FinishUpload(_)
+            | Request::GetRange(_)
+    )
 }
 
 /// The share of the remaining time that an attempt gets.
@@ -447,10 +489,14 @@ fn may_be_removed(outcome: &Outcome) -> bool {
     matches!(error.of_attempt(), RequestError::Unavailable { .. } | RequestError::Stopping)
 }
 
-/// Whether too few of the nodes that were to store something can.
+/// Whether too few of the nodes that were to store something can. Holders that are only overloaded are asked again.
 fn lacks_holders(outcome: &Outcome) -> bool {
-    let Outcome::Answered(_, error) = outcome else { return false };
-    matches!(error, RequestError::Unavailable { .. } | RequestError::DiskFull)
+    match outcome {
+        Outcome::Answered(_, RequestError::Unavailable { causes, .. }) => {
+            causes.is_empty() || causes.iter().any(|holder| holder.cause != OwnerCause::Overloaded)
+        }
+        outcome => matches!(outcome, Outcome::Answered(_, RequestError::DiskFull)),
+    }
 }
 
 /// How an attempt failed.

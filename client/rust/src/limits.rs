@@ -97,6 +97,13 @@ pub const PIECES_UNDER_WAY: usize = 3;
 /// How long one of these may be on the way, beyond its deadline: enough for three at a time over a line of 2 Mbit/s.
 pub const PIECE_ON_THE_WAY: Duration = Duration::from_secs(60);
 
+/// How long a request of a large transfer is repeated while nodes answer that they are overloaded. After this time holders discard the
+/// unsealed fragments of a part.
+pub const TRANSFER_THROTTLED_LONGEST: Duration = Duration::from_secs(600);
+
+/// The factor by which a transfer extends its deadline after nodes were too slow. Two steps lead from a usual deadline to the longest.
+pub const TRANSFER_DEADLINE_GROWTH: u32 = 4;
+
 /// How often a part of a large value is sent at most. Each of its requests is retried by itself, so a second time is needed only when a node
 /// goes down that has taken a share of it.
 pub const PART_ATTEMPTS: u32 = 4;

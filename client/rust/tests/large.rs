@@ -12,13 +12,16 @@ use std::task::{self, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_client::large::{Cut, Progress};
+use kvorum_client::large::{Cut, Progress, explain_read};
 use kvorum_client::{
     Bucket, Client, Config, Endpoint, ErrorKind, OperationError, PutError, Source,
 };
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
-use kvorum_protocol::message::{ErrorClass, GetOutcome, Request, RequestError};
-use kvorum_protocol::{Context, Key, Replaces, SessionToken};
+use kvorum_protocol::message::{
+    ErrorClass, GetOutcome, OwnerCause, OwnerFailure, Request, RequestError,
+};
+use kvorum_protocol::{Context, Key, OperationId, Replaces, SessionToken};
+use kvorum_ring::NodeId;
 use scripted::model::{HOLDERS, Model};
 use scripted::{Cluster, Reaction};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
@@ -678,4 +681,103 @@ async fn a_file_that_changes_while_it_is_read_is_not_stored() {
     let put = put.watch(move |_| written.set_len(PART as u64 + 1).expect("shortened"));
     assert!(matches!(put.send().await, Err(PutError::Source(_))));
     assert!(stage.bucket.get("k").any_size().send().await.expect("read").values.is_empty());
+}
+
+/// An `Unavailable` that blames these nodes.
+fn unavailable(needed: u8, got: u8, causes: &[(u128, OwnerCause)]) -> RequestError {
+    let causes =
+        causes.iter().map(|(node, cause)| OwnerFailure { node: NodeId(*node), cause: *cause });
+    RequestError::Unavailable { needed, got, causes: causes.collect() }
+}
+
+#[tokio::test]
+async fn overload_slows_a_transfer_down_and_uses_up_none_of_its_attempts() {
+    let model = Arc::new(Model::new(PIECE as u32));
+    let cluster = Cluster::storing(1, &model).await;
+    let node = &cluster.nodes[0];
+    let cut = Cut { inline_bytes: INLINE, part_bytes: PART as u32 };
+    let config = Config::new([Endpoint::loopback(node.address.port())]).cut(cut).direct(false);
+    let client = Client::connect(config.attempts(2)).await.expect("a node answers");
+    let bucket = client.bucket("default").expect("a name");
+    let busy = || Reaction::Fail(RequestError::Overloaded { retry_after_ms: 1 });
+    let busy_holder = Reaction::Fail(unavailable(6, 4, &[(1, OwnerCause::Overloaded)]));
+    let step = || [busy(), busy(), busy(), Reaction::Usual];
+    // The beginning, then the place, the only piece, the sealing and the end.
+    node.script([Reaction::Usual].into_iter().chain(step()).chain([busy_holder]));
+    node.script((0..3).flat_map(|_| step()));
+    bucket.put("k", bytes(PIECE)).send().await.expect("stored");
+    let places = node.asked().into_iter().filter(|asked| matches!(asked, Request::PlacePart(_)));
+    assert_eq!(places.count(), 4, "the part was placed once, after three refusals");
+    node.script([Reaction::Usual].into_iter().chain(step()));
+    assert!(read(&bucket, "k").await.expect("read") == bytes(PIECE));
+}
+
+#[tokio::test]
+async fn slow_holders_get_a_longer_deadline() {
+    let stage = Stage::open(1).await;
+    let node = &stage.cluster.nodes[0];
+    let deadline = Duration::from_secs(5);
+    let deadlines = |is_meant: fn(&Request) -> bool| -> Vec<u32> {
+        let asked = stage.asked().into_iter().filter(is_meant);
+        asked.map(|request| request.options().expect("a data request").deadline_ms).collect()
+    };
+    let usual = |count| std::iter::repeat_n(Reaction::Usual, count);
+    let slow = Reaction::Fail(unavailable(6, 4, &[(1, OwnerCause::Unreachable)]));
+    node.script(usual(2).chain([slow]));
+    let put = stage.bucket.put_from("k", Source::chunks([Bytes::from(bytes(PIECE))]));
+    put.deadline(deadline).send().await.expect("stored");
+    assert_eq!(deadlines(|asked| matches!(asked, Request::PutPiece(_))), [5_000, 20_000]);
+
+    let found = stage.bucket.get("k").any_size().send().await.expect("found");
+    node.script([Reaction::Fail(RequestError::DeadlineExceeded)]);
+    stage.bucket.open("k", &found.values[0]).deadline(deadline).send().await.expect("opened");
+    assert_eq!(deadlines(|asked| matches!(asked, Request::GetRange(_))), [5_000, 20_000]);
+}
+
+#[tokio::test]
+async fn an_end_that_misses_a_part_of_a_stream_is_asked_for_once_more() {
+    let stage = Stage::open(1).await;
+    let missing = Reaction::Fail(RequestError::PartsMissing { numbers: vec![0] });
+    // A beginning, and for each of three parts a place, four pieces and the sealing.
+    stage.cluster.nodes[0].script(std::iter::repeat_n(Reaction::Usual, 19).chain([missing]));
+    let stream = Source::stream(std::io::Cursor::new(bytes(3 * PART)));
+    stage.bucket.put_from("k", stream).send().await.expect("stored");
+    assert!(stage.read("k").await == bytes(3 * PART));
+}
+
+#[tokio::test]
+async fn a_put_whose_upload_may_have_begun_has_certainly_not_changed_the_value() {
+    let stage = Stage::open(1).await;
+    let (operation, causes) = (OperationId(1), Vec::new());
+    let below = RequestError::AppliedBelowW { needed: 2, got: 1, operation, causes };
+    for doubt in [below, RequestError::OutcomeUnknown { operation }] {
+        stage.cluster.nodes[0].script([doubt, RequestError::NotAllowed].map(Reaction::Fail));
+        let error = stage.bucket.put("k", bytes(PIECE)).send().await.expect_err("refused");
+        assert_eq!(error.class(), ErrorClass::Unavailable, "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_failed_read_is_explained_by_fragments_and_the_names_of_nodes() {
+    let topology = Cluster::start(4).await.client().await.topology();
+    let (down, slow) = (OwnerCause::Unreachable, OwnerCause::TimedOut);
+    for (error, why) in [
+        (
+            unavailable(4, 3, &[(3, down), (1, down)]),
+            "3 of the 4 fragments needed are reachable. Nodes n1 and n3 are down.",
+        ),
+        (
+            unavailable(4, 1, &[(2, slow), (4, down)]),
+            "1 of the 4 fragments needed is reachable. Node n4 is down. Node n2: timed out.",
+        ),
+        (unavailable(1, 0, &[(2, down)]), "none of its copies is reachable. Node n2 is down."),
+        (unavailable(6, 0, &[]), "too few of its fragments are reachable."),
+        (RequestError::Damaged, "too many of its fragments are lost or damaged."),
+        (RequestError::DeadlineExceeded, "deadline exceeded."),
+    ] {
+        let kind = ErrorKind::Answered { node: NodeId(1), error };
+        let error = OperationError { operation: OperationId(1), attempts: 1, retried: false, kind };
+        assert_eq!(explain_read(&error, &topology), format!("Cannot read the value: {why}"));
+        assert!(!error.to_string().contains("applied"), "{error}");
+    }
 }

@@ -14,7 +14,8 @@ use bytes::Bytes;
 use kvorum_protocol::large::Slice;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::message::{
-    Get, GetRange, RangeDone, Request, RequestError, RequestOptions, Response,
+    Get, GetRange, OwnerCause, OwnerFailure, RangeDone, Request, RequestError, RequestOptions,
+    Response,
 };
 use kvorum_protocol::{Coding, Part};
 use kvorum_ring::{KeyHash, NodeId};
@@ -22,7 +23,6 @@ use kvorum_store::FragmentName;
 
 use super::located::Places;
 use super::message::{BulkMessage, Refusal, UploadName};
-use super::place::too_few;
 use super::task::{Progress, Task, Turn};
 
 /// The same cells of the fragments of one piece.
@@ -89,6 +89,8 @@ pub(super) struct ReadRange {
     /// Who held what of the part when they were asked last, and before that.
     findings: [Option<BTreeSet<(u8, NodeId)>>; 2],
     refused: Vec<(NodeId, Refusal)>,
+    /// Fragments that their holders failed to read since the last search.
+    unreadable: BTreeSet<(u8, NodeId)>,
 }
 
 impl ReadRange {
@@ -107,6 +109,7 @@ impl ReadRange {
             is_patient: false,
             findings: [None, None],
             refused: Vec::new(),
+            unreadable: BTreeSet::new(),
         }
     }
 
@@ -122,6 +125,7 @@ impl ReadRange {
 
     fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.is_fresh = true;
+        self.unreadable.clear();
         self.lacks_words = !turn.reaches_all();
         self.gathered.values_mut().for_each(|gathering| gathering.tried.clear());
         self.phase = Phase::Finding(Places::new());
@@ -232,6 +236,29 @@ impl ReadRange {
         turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
         Progress::Waiting
     }
+
+    /// The error when too few fragments are reachable. It counts fragments, and names the nodes that are down or did not deliver.
+    fn unavailable(&self, turn: &Turn<'_>) -> RequestError {
+        let needed = self.range.part.coding.data;
+        let readable = self.findings[0].iter().flat_map(|held| held.difference(&self.unreadable));
+        let reachable: BTreeSet<u8> =
+            readable.filter(|(_, node)| turn.reaches(*node)).map(|(index, _)| *index).collect();
+        let cause = |node: NodeId| {
+            if !turn.reaches(node) {
+                return Some(OwnerCause::Unreachable);
+            }
+            match self.refused.iter().rfind(|(refuser, _)| *refuser == node)?.1 {
+                Refusal::Unreachable => Some(OwnerCause::TimedOut),
+                refusal => Some(refusal.cause()),
+            }
+        };
+        let members = turn.view.members.iter().map(|member| member.id);
+        let causes = members
+            .filter(|node| !turn.view.epoch.gone.contains(node))
+            .filter_map(|node| Some(OwnerFailure { node, cause: cause(node)? }));
+        let got = reachable.len().min(usize::from(needed) - 1) as u8;
+        RequestError::Unavailable { needed, got, causes: causes.collect() }
+    }
 }
 
 fn is_away((_, refusal): &(NodeId, Refusal)) -> bool {
@@ -339,7 +366,8 @@ impl Task for ReadRange {
                     gathering.found.push((index, bytes));
                 }
             }
-            (_, answer, _) => {
+            (_, answer, asked) => {
+                self.unreadable.extend(asked.map(|(_, index)| (index, from)));
                 let refusal = answer.refusal();
                 self.lacks_words |= matches!(refusal, Refusal::Unreachable | Refusal::Overloaded);
                 self.refused.push((from, refusal));
@@ -372,9 +400,11 @@ impl Task for ReadRange {
                         self.is_patient = true;
                         return self.find(turn);
                     }
-                    true => too_few(self.range.part.coding, 0, &self.refused),
+                    true => self.unavailable(turn),
                 }
             }
+            // The client asked for fragments. How many owners answered this node's own read would mislead it.
+            Response::Error { error: RequestError::Unavailable { .. } } => self.unavailable(turn),
             Response::Error { error } => error,
             _ => RequestError::Damaged,
         };

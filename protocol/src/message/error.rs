@@ -15,8 +15,8 @@ crate::wire_enum! {
     /// Why a request was not carried out as asked. [`RequestError::class`] and [`RequestError::retry`] say what to do.
     #[derive(thiserror::Error)]
     pub enum RequestError {
-        /// Too few nodes could be reached. Nothing was applied.
-        #[error("not applied: {got} of {needed} could be reached")]
+        /// Too few nodes could be reached. Nothing was applied. In the answer to a read of a large value, the numbers count fragments.
+        #[error("too few nodes are available: got {got} of the {needed} answers needed")]
         1 = Unavailable {
             /// Answers that were asked for.
             needed: u8,
@@ -82,7 +82,7 @@ crate::wire_enum! {
         #[error("too many siblings: read and resolve them first")]
         10 = TooManySiblings,
         /// The deadline passed before anything was applied.
-        #[error("deadline exceeded, not applied")]
+        #[error("deadline exceeded")]
         11 = DeadlineExceeded,
         /// The node has another layout than the client. Nothing was applied. Ask for the topology and retry.
         #[error("the layout has changed: ask for the topology again")]

@@ -26,6 +26,7 @@ from kvorum.errors import (
     AppliedBelowW,
     ClockSkew,
     ConnectError,
+    DeadlineExceeded,
     DiskFull,
     EarlierAttemptUnknown,
     KvorumError,
@@ -34,6 +35,7 @@ from kvorum.errors import (
     OldNode,
     OutcomeUnknown,
     Overloaded,
+    OwnerCause,
     ProtocolError,
     RequestError,
     SessionUnmet,
@@ -74,6 +76,12 @@ HEDGES_SAVED = 10
 ON_THE_WAY_S = 60.0
 """How long megabytes may be on the way, beyond the deadline: enough for three pieces at a time over a line of 2 Mbit/s."""
 
+THROTTLED_LONGEST_S = 600.0
+"""How long a request of a large transfer is repeated while nodes answer that they are overloaded."""
+
+DEADLINE_GROWTH = 4
+"""The factor by which a transfer extends its deadline after nodes were too slow."""
+
 ATTEMPTS = 16
 """Attempts of one request. The deadline alone is no bound: a node that refuses within microseconds would get ten thousand attempts."""
 
@@ -99,6 +107,9 @@ _WRITES = (
 
 _WITH_MEGABYTES = (messages.PutPiece, messages.SealPart, messages.GetRange)
 """What moves megabytes, over a line or to disks, which may be slow."""
+
+_OF_TRANSFERS = (messages.PlacePart, messages.FinishUpload, *_WITH_MEGABYTES)
+"""The steps of a large put or get. A busy cluster slows them down and does not fail them."""
 
 _PLACED = (messages.PutPiece, messages.SealPart)
 """What certain nodes are to store. When these cannot, another place is better than another attempt."""
@@ -469,7 +480,8 @@ class _Operation:
         self._request = request
         self._session = session
         self._time_s = time_s
-        self._end = _now() + time_s + (ON_THE_WAY_S if isinstance(request, _WITH_MEGABYTES) else 0)
+        self._begun = _now()
+        self._end = self._begun + time_s + (ON_THE_WAY_S if isinstance(request, _WITH_MEGABYTES) else 0)
         self._names_itself = options is not None
         self._is_retry = bool(options and options.retry)
         self._attempts = Attempts(operation, isinstance(request, _WRITES), self._is_retry)
@@ -549,7 +561,7 @@ class _Operation:
         self._ask(connection, left / 2 if left > _WHOLE_BELOW_S else left)
         # Another beginning of an upload would be another upload.
         may_be_hedged = self._names_itself and not isinstance(self._request, messages.BeginUpload)
-        return another_at if may_be_hedged and self._rounds < ATTEMPTS else None
+        return another_at if may_be_hedged and self._rounds < attempts.most else None
 
     def _ask(self, connection: Connection, window: float) -> None:
         request = self._request
@@ -597,22 +609,44 @@ class _Operation:
             return answer
         if not isinstance(answer, messages.Failed):
             raise ProtocolError(f"an answer of another kind: {type(answer).__name__}")
-        next_step = self._attempts.answered(node, answer.error)
-        # If the topology lists the bucket, news of it has not reached this node yet.
         error = answer.error.refusal if isinstance(answer.error, EarlierAttemptUnknown) else answer.error
+        if isinstance(self._request, _OF_TRANSFERS):
+            self._allow_for_load(error)
+        next_step = self._attempts.answered(node, answer.error)
         if isinstance(error, Unavailable | Stopping):
             # A node that was removed and has not heard of it reaches nobody.
             self._cluster.doubt()
-        if isinstance(self._request, _PLACED) and isinstance(error, Unavailable | DiskFull):
+        if isinstance(self._request, _PLACED) and _lacks_holders(error):
             return None
+        # If the topology lists the bucket, news of it has not reached this node yet.
         return Again(elsewhere=True) if isinstance(error, NoSuchBucket) and self._knows_bucket else next_step
+
+    def _allow_for_load(self, error: RequestError) -> None:
+        """Gives a request of a large transfer more attempts or more time when a node is busy."""
+        if isinstance(error, Overloaded):
+            self._end = max(self._end, min(_now() + ON_THE_WAY_S, self._begun + THROTTLED_LONGEST_S))
+            self._attempts.most += 1
+        elif isinstance(error, DeadlineExceeded):
+            self._time_s = extended(self._time_s)
 
     def _pause(self, next_step: Again) -> float | None:
         """When the next attempt begins, if the deadline and the number of attempts allow one."""
         self._refresh = next_step.refresh
         at = _now() + pause_s(self._rounds, random.random(), next_step.at_least_s)
-        may_ask = at < self._end and self._rounds < ATTEMPTS and not self._home.is_closed
+        may_ask = at < self._end and self._rounds < self._attempts.most and not self._home.is_closed
         return at if may_ask else None
+
+
+def extended(deadline_s: float) -> float:
+    """The deadline of a transfer after nodes were too slow for this one."""
+    return min(deadline_s * DEADLINE_GROWTH, messages.DEADLINE_MAX_MS / 1000)
+
+
+def _lacks_holders(error: RequestError) -> bool:
+    """Whether too few of the nodes that were to store something can. Holders that are only overloaded are asked again."""
+    if isinstance(error, Unavailable):
+        return {holder.cause for holder in error.causes} != {OwnerCause.OVERLOADED}
+    return isinstance(error, DiskFull)
 
 
 # Errors after which another node may succeed. A coordinator that applied a write below W may be cut off from the other owners.
@@ -642,6 +676,7 @@ class Attempts:
 
     def __init__(self, operation: bytes, is_write: bool, is_retry: bool) -> None:
         self.made = 0
+        self.most = ATTEMPTS
         self.in_flight: set[bytes] = set()
         """Nodes that have not answered yet."""
         self.first_coordinator: bytes | None = None
@@ -699,7 +734,7 @@ class Attempts:
     @property
     def _is_over(self) -> bool:
         # Attempts in flight may still succeed.
-        return self.made >= ATTEMPTS and not self.in_flight
+        return self.made >= self.most and not self.in_flight
 
     def unreachable(self, error: KvorumError) -> Again:
         """No node could be reached. Nothing was sent."""

@@ -20,7 +20,8 @@ from typing import IO, Any
 from kvorum import messages
 from kvorum.blake3 import hash16, is_fast
 from kvorum.cluster import Cluster
-from kvorum.errors import Damaged
+from kvorum.errors import Damaged, OwnerCause, Unavailable
+from kvorum.routing import Topology
 from kvorum.upload import PIECES_UNDER_WAY, cancel
 
 Target = str | os.PathLike[str] | IO[bytes]
@@ -48,7 +49,11 @@ async def pieces(
     async def ask(part: messages.Part, offset: int, length: int) -> bytes:
         options = messages.Options(messages.draw_operation())
         request = messages.GetRange(bucket, key, version.dot.actor, part, offset, length, options)
-        return (await core.call(request, messages.RangeDone, deadline)).content
+        try:
+            return (await core.call(request, messages.RangeDone, deadline)).content
+        except (Unavailable, Damaged) as error:
+            error.explanation = f"Cannot read the value: {_why(error, core.topology)}"
+            raise
 
     wanted = _ranges(version.large.parts, start, stop)
     asked: deque[tuple[messages.Part, int, int, asyncio.Task[bytes]]] = deque()
@@ -78,6 +83,28 @@ async def pieces(
             yield content
     finally:
         await cancel([answer for *_, answer in asked])
+
+
+def _why(error: Unavailable | Damaged, topology: Topology) -> str:
+    """Why a range cannot be read, with the names of the nodes at fault."""
+    if isinstance(error, Damaged):
+        return "too many of its fragments are lost or damaged."
+    if not error.causes:
+        # Older nodes name no node that is down, and do not count fragments.
+        return "too few of its fragments are reachable."
+    count = f"{error.got} of the {error.needed} fragments needed {'is' if error.got == 1 else 'are'} reachable."
+    sentences = ["none of its copies is reachable." if error.needed == 1 else count]
+    names = {node: known.name for node, known in topology.nodes.items()}
+    causes = {names.get(failure.node, failure.node.hex()): failure.cause for failure in error.causes}
+    down = sorted(name for name, cause in causes.items() if cause == OwnerCause.UNREACHABLE)
+    if len(down) > 1:
+        sentences.append(f"Nodes {', '.join(down[:-1])} and {down[-1]} are down.")
+    elif down:
+        sentences.append(f"Node {down[0]} is down.")
+    for name, cause in causes.items():
+        if name not in down:
+            sentences.append(f"Node {name}: {cause.name.lower().replace('_', ' ')}.")
+    return " ".join(sentences)
 
 
 def _ranges(parts: Iterable[messages.Part], start: int, stop: int | None) -> Iterator[tuple[messages.Part, int, int]]:

@@ -206,12 +206,15 @@ class RequestError(KvorumError):
     _advice: ClassVar[Retry | None] = None
     _text: ClassVar[str] = "failed"
 
+    explanation: str | None = None
+    """The message, where the client can say more than the node did."""
+
     @property
     def retry(self) -> Retry | None:
         return self._advice
 
     def __str__(self) -> str:
-        return self._text.format(**vars(self))
+        return self.explanation or self._text.format(**vars(self))
 
 
 @dataclass(eq=False)
@@ -220,7 +223,7 @@ class Unavailable(RequestError):
 
     code = 1
     _advice = Retry()
-    _text = "not applied: {got} of {needed} could be reached"
+    _text = "too few nodes are available: got {got} of the {needed} answers needed"
     needed: int
     got: int
     causes: tuple[OwnerFailure, ...]
@@ -327,7 +330,7 @@ class DeadlineExceeded(RequestError):
 
     code = 11
     _advice = Retry()
-    _text = "deadline exceeded, not applied"
+    _text = "deadline exceeded"
 
 
 @dataclass(eq=False)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from kvorum import messages
 from kvorum.blake3 import hash16, is_fast
-from kvorum.cluster import Cluster, of_retry
+from kvorum.cluster import Cluster, extended, of_retry
 from kvorum.errors import (
     Damaged,
     EarlierAttemptUnknown,
@@ -99,7 +99,7 @@ class _Upload:
         self._core = core
         self._put = put
         self._source = source
-        self._deadline = deadline
+        self._deadline = core.deadline_s if deadline is None else deadline
         self._resumes = resumes
         self._id: int | None = None
 
@@ -201,6 +201,8 @@ class _Upload:
         except KvorumError as error:
             if attempts == 1 or isinstance(error, _EVERYWHERE):
                 raise
+        # Its holders may only have been slow.
+        self._deadline = extended(self._deadline)
         return await self._part(number, attempts - 1)
 
     async def _part_at(self, place: messages.PartPlace) -> messages.Part:
@@ -249,7 +251,12 @@ class _Upload:
                 missing = refusal.numbers if isinstance(refusal, PartsMissing) else ()
                 # After a lost answer a refusal is not told, because the value may be stored. As a retry it is.
                 may_succeed = missing or (attempt == 1 and not error.not_applied)
-                if attempt == FINISH_ATTEMPTS or not may_succeed or not await self._again(missing, parts):
+                if attempt == FINISH_ATTEMPTS or not may_succeed:
+                    raise
+                # The parts of a slow holder count as missing, too. A longer deadline may find those that cannot be sent again.
+                self._deadline = extended(self._deadline)
+                asks_only = attempt == 1 and not all(self._source.has(number * PART_BYTES) for number in missing)
+                if not asks_only and not await self._again(missing, parts):
                     raise
                 options = dataclasses.replace(options, retry=options.retry or not error.not_applied)
         raise AssertionError("the last attempt returns or raises")

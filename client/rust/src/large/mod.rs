@@ -37,7 +37,7 @@ mod uploads;
 
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, PART_BYTES};
 
-pub use reader::{OpenRequest, Reader};
+pub use reader::{OpenRequest, Reader, explain_read};
 pub use source::Source;
 pub use store::{Progress, PutFromRequest};
 

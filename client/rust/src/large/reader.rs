@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use kvorum_protocol::limits::PIECE_BYTES;
-use kvorum_protocol::message::{GetRange, GetValue, RequestError};
+use kvorum_protocol::message::{GetRange, GetValue, OwnerCause, OwnerFailure, RequestError};
 use kvorum_protocol::{ContentHash, Key, Part};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::JoinHandle;
 
 use super::piece::{Fetched, Route, same};
 use crate::bucket::{Bucket, Reply, Settings, settings};
+use crate::client::Topology;
 use crate::error::{ErrorKind, OperationError};
 use crate::limits;
 
@@ -88,7 +89,7 @@ impl OpenRequest {
                 Err(error) => return Err(error),
             };
             let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
-            let mut values = get.send().await?.answer.values;
+            let mut values = get.send().await.map(|read| read.answer.values).unwrap_or_default();
             match values.pop() {
                 Some(only) if values.is_empty() && attempt < limits::REPLACED_ATTEMPTS => {
                     value = only;
@@ -104,9 +105,53 @@ fn is_replaced(error: &OperationError) -> bool {
     matches!(&error.kind, ErrorKind::Answered { error: RequestError::Replaced, .. })
 }
 
+/// Explains to a person why a large value could not be opened or read, with the names of the nodes at fault.
+pub fn explain_read(error: &OperationError, topology: &Topology) -> String {
+    let why = match &error.kind {
+        // Older nodes name no node that is down, and do not count fragments.
+        ErrorKind::Answered {
+            error: RequestError::Unavailable { needed, got, causes }, ..
+        } => match causes[..] {
+            [] => "too few of its fragments are reachable.".to_owned(),
+            _ => {
+                let verb = if *got == 1 { "is" } else { "are" };
+                let count = match needed {
+                    1 => "none of its copies is reachable.".to_owned(),
+                    _ => format!("{got} of the {needed} fragments needed {verb} reachable."),
+                };
+                count + &blame(causes, topology)
+            }
+        },
+        ErrorKind::Answered { error: RequestError::Damaged, .. } => {
+            "too many of its fragments are lost or damaged.".to_owned()
+        }
+        _ if is_replaced(error) => "it was replaced or deleted during the read.".to_owned(),
+        _ => format!("{error}."),
+    };
+    format!("Cannot read the value: {why}")
+}
+
+/// A sentence about the nodes that are down, and one for each other failure. Each begins with a space.
+fn blame(causes: &[OwnerFailure], topology: &Topology) -> String {
+    let (mut down, mut others) = (Vec::new(), String::new());
+    for OwnerFailure { node, cause } in causes {
+        match cause {
+            OwnerCause::Unreachable => down.push(topology.name_of(*node)),
+            cause => others += &format!(" Node {}: {cause}.", topology.name_of(*node)),
+        }
+    }
+    down.sort();
+    down.dedup();
+    match &down[..] {
+        [] => others,
+        [only] => format!(" Node {only} is down.{others}"),
+        [first @ .., last] => format!(" Nodes {} and {last} are down.{others}", first.join(", ")),
+    }
+}
+
 /// The bytes of a value, in order. Read them by [`next`](Reader::next) or as [`AsyncRead`], whose errors hold an [`OperationError`].
 ///
-/// After an error nothing more comes, and what came before is not the whole value.
+/// After an error nothing more comes, and what came before is not the whole value. [`explain_read`] puts the error into words.
 pub struct Reader {
     bucket: Bucket,
     key: Key,

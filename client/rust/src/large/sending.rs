@@ -1,6 +1,7 @@
 //! A large value on its way: its parts, one after the other, and its end.
 //!
-//! The pieces of a part are sent a few at a time. A part that fails is placed and sent again as a whole.
+//! The pieces of a part are sent a few at a time. A part that fails is placed and sent again as a whole. Its holders may only have been slow, so
+//! the rest of the upload has a longer deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 use super::piece::{Route, same};
 use super::store::{Progress, PutFromRequest, refusal};
 use crate::bucket::{Reply, accept_put, exactly};
-use crate::call::{Ready, only};
+use crate::call::{Ready, extended, only};
 use crate::error::{OperationError, PutError};
 use crate::limits;
 
@@ -100,6 +101,7 @@ impl<'a> Sending<'a> {
                 {
                     tracing::debug!(%error, number, attempt, "a part is sent again");
                     self.tell(0);
+                    self.put.settings.deadline = extended(self.put.settings.deadline);
                     attempt += 1;
                 }
                 other => return other,
@@ -198,7 +200,7 @@ impl<'a> Sending<'a> {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            let missing = match refusal(&error) {
+            let mut missing = match refusal(&error) {
                 Some(RequestError::PartsMissing { numbers }) => numbers.clone(),
                 // After a lost answer a refusal is not told, because the value may be stored. As a retry it is.
                 _ if !error.is_not_applied() && attempt == 1 => Vec::new(),
@@ -207,9 +209,13 @@ impl<'a> Sending<'a> {
             let can_be_sent = |number: &u32| {
                 (*number as usize) < parts.len() && self.put.source.has(self.begin_of(*number))
             };
-            if attempt == limits::FINISH_ATTEMPTS || !missing.iter().all(can_be_sent) {
+            let can_resend = missing.iter().all(can_be_sent);
+            if attempt == limits::FINISH_ATTEMPTS || !can_resend && attempt > 1 {
                 return Err(error.into());
             }
+            // The parts of a slow holder count as missing, too. A longer deadline may find them.
+            settings.deadline = extended(settings.deadline);
+            missing.retain(|_| can_resend);
             for number in missing {
                 // Its own failure would say that nothing was applied.
                 let Ok(part) = self.part(number).await else { return Err(error.into()) };

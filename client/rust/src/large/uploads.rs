@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    BeginUpload, List, PutDone, Request, Response, TakeParts, UploadRequest, UploadedParts, Uploads,
+    BeginUpload, List, PutDone, Request, RequestError, Response, TakeParts, UploadRequest,
+    UploadedParts, Uploads,
 };
 use kvorum_protocol::{Actor, Key};
 
 use crate::bucket::{Bucket, Reply, Settings, accept_put};
 use crate::call::only;
-use crate::error::OperationError;
+use crate::error::{ErrorKind, OperationError};
 
 impl Bucket {
     /// Lists open uploads by the keys that they are for, in order, after the key `after`, at most `limit` keys. With `partial` the answer may
@@ -66,7 +67,7 @@ impl Bucket {
         settings.write(self, request, accept_put).send().await
     }
 
-    /// Begins an upload.
+    /// Begins an upload. Readers do not see an open upload, so after any failure the key's value is certainly unchanged.
     pub(super) async fn begin_upload(
         &self,
         key: &Key,
@@ -74,7 +75,22 @@ impl Bucket {
     ) -> Result<Actor, OperationError> {
         let (bucket, key, options) = (self.name.clone(), key.clone(), settings.options.clone());
         let request = Request::BeginUpload(BeginUpload { bucket, key, options });
-        Ok(settings.write(self, request, accept_put).send().await?.dot.actor)
+        let begun = settings.write(self, request, accept_put).send().await;
+        begun.map(|done| done.dot.actor).map_err(|error| {
+            let is_certain = error.is_not_applied();
+            let kind = match error.kind {
+                ErrorKind::Answered {
+                    node,
+                    error: RequestError::AppliedBelowW { needed, got, causes, .. },
+                } => ErrorKind::Answered {
+                    node,
+                    error: RequestError::Unavailable { needed, got, causes },
+                },
+                kind if is_certain => kind,
+                _ => ErrorKind::NoAnswer,
+            };
+            OperationError { kind, ..error }
+        })
     }
 
     /// Gives an upload the parts of another one of the same key.
