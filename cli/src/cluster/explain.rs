@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::future::Future;
 use std::os::unix::ffi::OsStringExt;
 
+use kvorum_client::large::explain_read;
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerFailure, RequestError};
@@ -33,8 +34,28 @@ pub(crate) fn code_of(class: ErrorClass) -> ExitCode {
     }
 }
 
-/// The failure of an operation. `doing` completes "cannot ..".
+/// The failure of an operation that may change something. `doing` completes "cannot ..".
 pub(crate) fn operation(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
+    failure(doing, "; nothing was applied", error, topology)
+}
+
+/// The failure of a read. `doing` completes "cannot ..".
+pub(crate) fn read(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
+    failure(doing, "", error, topology)
+}
+
+/// The failure to read the bytes of a large value.
+pub(crate) fn large_read(error: &OperationError, topology: &Topology) -> Failure {
+    let failure = Failure::new(code_of(error.class()), explain_read(error, topology));
+    let failure = match failure.code() {
+        ExitCode::Damaged => failure.advise("Put the value again, or delete the key."),
+        _ => failure,
+    };
+    with_details(failure, error)
+}
+
+/// `unchanged` ends the message when the cluster was unavailable.
+fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topology) -> Failure {
     let code = match &error.kind {
         ErrorKind::Answered { error: RequestError::SessionUnmet { .. }, .. } => {
             ExitCode::SessionUnmet
@@ -46,17 +67,25 @@ pub(crate) fn operation(doing: &str, error: &OperationError, topology: &Topology
             format!("{doing}: {error}; what an earlier attempt did is not known")
         }
         ExitCode::Unknown => format!("{doing}: {error}"),
-        ExitCode::Unavailable => format!("cannot {doing}: {error}; nothing was applied"),
+        ExitCode::Unavailable => format!("cannot {doing}: {error}{unchanged}"),
         // The client library's own words are for programs.
         _ if is_large(error) => format!("cannot {doing}: it holds a value above 1 MiB"),
         _ => format!("cannot {doing}: {error}"),
     };
-    let mut failure = Failure::new(code, message)
-        .detail("operation", error.operation.to_string())
-        .detail("attempts", error.attempts);
-    for cause in owner_failures(error) {
-        failure = failure.advise(format!("{}: {}", topology.name_of(cause.node), cause.cause));
-    }
+    let mut causes: Vec<String> = owner_failures(error)
+        .iter()
+        .map(|cause| format!("{}: {}", topology.name_of(cause.node), cause.cause))
+        .collect();
+    // A holder of several fragments fails once for each.
+    causes.sort();
+    causes.dedup();
+    with_details(causes.into_iter().fold(Failure::new(code, message), Failure::advise), error)
+}
+
+/// Adds the fields of `--json`, the endpoints that could not be reached, and advice.
+fn with_details(failure: Failure, error: &OperationError) -> Failure {
+    let mut failure =
+        failure.detail("operation", error.operation.to_string()).detail("attempts", error.attempts);
     if let ErrorKind::NoNode(causes) = &error.kind {
         for (endpoint, cause) in causes.iter().take(5) {
             failure = failure.advise(format!("{endpoint}: {cause}"));
@@ -149,7 +178,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::PartsMissing { .. } => {
             Some("Nodes have lost them meanwhile. Put the value again.")
         }
-        RequestError::DiskFull => Some("Delete something, or give the nodes more room."),
+        RequestError::DiskFull => Some(
+            "kv status names the nodes that lack space or inodes. Delete something, or give them more room.",
+        ),
         RequestError::MemoryFull => Some(
             "Keys that exist can still be written. Raise store.index_mib, add nodes, or delete keys; kv status shows the memory.",
         ),
@@ -234,7 +265,7 @@ pub(crate) fn heard<T>(told: &[Told<T>], doing: &str, topology: &Topology) -> Ou
     let silent = || told.iter().filter_map(|told| told.answer.as_ref().err());
     match silent().next() {
         None => Ok(ExitCode::Success),
-        Some(error) if silent().count() == told.len() => Err(operation(doing, error, topology)),
+        Some(error) if silent().count() == told.len() => Err(read(doing, error, topology)),
         Some(_) => Ok(ExitCode::SomeSilent),
     }
 }

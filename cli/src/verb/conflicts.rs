@@ -176,8 +176,7 @@ async fn list(options: &ConflictsArguments, output: Output) -> Outcome<ExitCode>
 /// The buckets in which versions can stand side by side, as far as the caller may know of them.
 async fn keeping_siblings(client: &Client) -> Outcome<Vec<BucketName>> {
     let told = client.list_buckets().await;
-    let told =
-        told.map_err(|error| explain::operation("list buckets", &error, &client.topology()))?;
+    let told = told.map_err(|error| explain::read("list buckets", &error, &client.topology()))?;
     let keeps = told.answer.buckets.into_iter();
     let keeps = keeps.filter(|bucket| bucket.settings.rule == MergeRule::Siblings);
     Ok(keeps.map(|bucket| bucket.name).collect())
@@ -201,7 +200,7 @@ async fn gather(
         let limit = left.min(LIST_PAGE_ITEMS) as u32;
         let page = bucket.conflicts(prefix.clone(), after, limit, options.partial).await;
         let page = page.map_err(|error| {
-            explain::operation(&format!("list conflicts of {name}"), &error, &client.topology())
+            explain::read(&format!("list conflicts of {name}"), &error, &client.topology())
         })?;
         found.uncovered = found.uncovered.max(page.uncovered.len());
         found.keys.extend(page.answer.items.into_iter().map(|item| (name.clone(), item)));
@@ -275,8 +274,8 @@ async fn look(client: &Client, key: &KeyArguments, access: Access) -> Outcome<Sh
     let bucket = client.bucket_named(key.bucket.clone());
     let name = key_text(&key.key);
     let read = bucket.get(key.key.to_bytes()).any_size().send().await;
-    let read = read
-        .map_err(|error| explain::operation(&format!("read {name}"), &error, &client.topology()))?;
+    let read =
+        read.map_err(|error| explain::read(&format!("read {name}"), &error, &client.topology()))?;
     if read.values.is_empty() {
         return Err(Failure::new(ExitCode::NotFound, format!("{name} holds nothing")));
     }
@@ -402,9 +401,7 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
         (Some(given), _) => given,
         (None, Some(chosen)) => {
             let opened = bucket.open(options.key.key.to_bytes(), chosen).send().await;
-            let opened = opened.map_err(|error| {
-                explain::operation(&format!("read {name}"), &error, &client.topology())
-            })?;
+            let opened = opened.map_err(|error| explain::large_read(&error, &client.topology()))?;
             (kvorum_client::Source::stream(opened), Some(chosen.size()))
         }
         (None, None) => unreachable!("the parser wants one of them"),

@@ -1,8 +1,11 @@
 //! `kv export`: prints keys with all their siblings, as lines of JSON.
+//!
+//! A value that cannot be read is left out and named, and the export goes on. No line of it may stay in the output, or the import would
+//! fail. A file is truncated to where the key began. A stream cannot be, so there each large value is read once before it is written.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -10,15 +13,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, OperationError};
-use kvorum_protocol::message::{Bucket, GetValue, RequestError};
+use kvorum_client::{Client, OperationError, Reader};
+use kvorum_protocol::message::{Bucket, GetValue};
 use kvorum_protocol::{BucketName, Key, MergeRule};
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
 use crate::args::ConnectionArguments;
 use crate::cluster::connect::connect;
+use crate::cluster::explain;
 use crate::encoding::key_text;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
@@ -26,8 +30,8 @@ use crate::output::{Output, units};
 use crate::transfer::fingerprint::Fingerprint;
 use crate::transfer::line::{self, Held};
 use crate::transfer::partial::Target;
-use crate::transfer::{Course, Pages, UnderWay, deadline, failed};
-use crate::verb::merged;
+use crate::transfer::{Course, Pages, UnderWay, deadline};
+use crate::verb::{get, merged};
 
 pub(crate) const EXPORT_EXAMPLES: &str = "\
 Examples:
@@ -79,29 +83,49 @@ pub(super) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     let mut export = Export {
         client,
         sink,
-        lines: 0,
+        output,
         keys: 0,
         values: 0,
+        left_out: Vec::new(),
+        code: ExitCode::Success,
         deadline: deadline(&options.connection),
         course: Course::begin(output, "Exporting", total),
     };
     let written = export.write(&buckets, options).await;
-    let Export { sink, values, keys, course, .. } = export;
+    let Export { sink, values, keys, course, left_out, code, .. } = export;
     // The writer reports why it does not take lines any more.
-    let (is_written, closed) = (written.is_ok(), sink.close(written.is_ok()));
-    if !is_written && closed.is_ok() {
-        written?;
-    }
-    let bytes = closed.map_err(|error| match &file {
+    let unwritable = |error: io::Error| match &file {
         Some(path) => Failure::file("write", path, &error),
         None => error.into(),
-    })?;
+    };
+    let bytes = sink.position.bytes;
+    let destination = sink.close().map_err(unwritable)?;
+    written?;
+    let older = destination.persist(!left_out.is_empty()).map_err(unwritable)?;
     course.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if let Some(path) = file.filter(|_| output.is_json()) {
-        let counts = json!({ "file": path, "keys": keys, "values": values, "bytes": bytes });
+        let counts = json!({ "file": path, "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
         output.json(&counts)?;
     }
-    Ok(ExitCode::Success)
+    if left_out.is_empty() {
+        return Ok(ExitCode::Success);
+    }
+    let count = units::plural(left_out.len() as u64, "value");
+    let what = format!("The export lacks {count} that could not be read. It has everything else.");
+    let failure = Failure::new(code, what).detail("left_out", left_out);
+    Err(match older.as_deref().map(Path::to_string_lossy) {
+        Some(older) => failure
+            .advise(format!(
+                "The older file may still have what is missing. It is kept as {older}."
+            ))
+            .detail("older_file", older),
+        None => failure,
+    })
+}
+
+/// Why something could not be read. `doing` completes "cannot ..".
+fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
+    explain::read(doing, error, &client.topology())
 }
 
 /// The buckets of these names, or all, ascending.
@@ -139,10 +163,13 @@ async fn count(client: &Client, buckets: &[Bucket], options: &ExportArguments) -
 struct Export {
     client: Client,
     sink: Sink,
-    /// Written behind the first one.
-    lines: u64,
+    output: Output,
     keys: u64,
     values: u64,
+    /// A JSON document for each value that could not be read.
+    left_out: Vec<Value>,
+    /// The worst exit code of these.
+    code: ExitCode,
     deadline: Duration,
     course: Course,
 }
@@ -156,7 +183,7 @@ impl Export {
         for bucket in buckets {
             self.write_bucket(bucket, &options.prefix()).await?;
         }
-        self.sink.line(line::end(self.lines)).await
+        self.sink.line(line::end(self.sink.position.lines - 1)).await
     }
 
     async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
@@ -191,39 +218,42 @@ impl Export {
     }
 
     /// Writes the lines of a key. One that was deleted since it was listed, or has expired, has none.
-    async fn write_key(&mut self, described: &Bucket, (key, values): Read) -> Outcome<()> {
+    async fn write_key(&mut self, described: &Bucket, (key, mut values): Read) -> Outcome<()> {
         let bucket = self.client.bucket_named(described.name.clone());
-        let mut values = values?;
         // The keys before it may have taken long, and the bytes of a value do not outlast it.
-        if values.iter().any(|value| value.large.is_some()) {
-            values = self.read(&bucket, key.clone()).await.1?;
+        if values.iter().flatten().any(|value| value.large.is_some()) {
+            values = self.read(&bucket, key.clone()).await.1;
         }
+        let values = match values {
+            Err(failure) if failure.code() == ExitCode::Damaged => {
+                self.leave_out(described, &key, &failure);
+                Vec::new()
+            }
+            values => values?,
+        };
         let mut siblings = Vec::new();
         for value in values {
-            let large = match value.large.is_some() && value.size() > 0 {
-                true => Some(Fingerprint::of_value(&bucket, &key, &value).await),
-                false => None,
-            };
-            let held = Held {
-                stored: value.value.clone(),
-                large: large.transpose().map_err(|error| unread(&key, &error, &self.client))?,
-                expires_at_ms: value.expires_at_ms,
-                plain: described.settings.rule == MergeRule::Siblings,
-                about: value.about.clone(),
-            };
-            siblings.push((held, value));
+            match self.fingerprint(&bucket, &key, &value).await {
+                Ok(large) => {
+                    let (stored, about) = (value.value.clone(), value.about.clone());
+                    let plain = described.settings.rule == MergeRule::Siblings;
+                    let expires_at_ms = value.expires_at_ms;
+                    siblings.push((Held { stored, large, expires_at_ms, plain, about }, value));
+                }
+                Err(failure) => self.leave_out(described, &key, &failure),
+            }
         }
         // Their dots differ from cluster to cluster.
         siblings.sort_by(|one, other| one.0.cmp(&other.0));
-        for (held, _) in &siblings {
-            let line = line::holds(described, &key, held, merged::shown);
-            let line = line.map_err(|cause| {
-                Failure::new(ExitCode::Damaged, format!("{}: {cause}", key_text(&key)))
-            })?;
-            self.line(line).await?;
-        }
-        for (_, value) in siblings.iter().filter(|(held, _)| held.large.is_some()) {
-            self.write_pieces(&bucket, &key, value).await?;
+        let start = self.sink.position;
+        while let Some((place, failure)) = self.write_siblings(described, &key, &siblings).await? {
+            if !self.sink.can_truncate {
+                let what = format!("The export broke off in {}. {failure}", key_text(&key));
+                return Err(Failure::new(failure.code(), what).advise("Run it again."));
+            }
+            self.sink.truncate(start).await?;
+            siblings.remove(place);
+            self.leave_out(described, &key, &failure);
         }
         self.keys += u64::from(!siblings.is_empty());
         self.values += siblings.len() as u64;
@@ -231,32 +261,90 @@ impl Export {
         Ok(())
     }
 
-    async fn write_pieces(
-        &mut self,
+    /// The fingerprint of a value that is large. Before it goes to a stream, all of it is read.
+    async fn fingerprint(
+        &self,
         bucket: &kvorum_client::Bucket,
         key: &Key,
         value: &GetValue,
-    ) -> Outcome<()> {
-        let client = self.client.clone();
-        let unread = |error| unread(key, &error, &client);
-        let open = bucket.open(key.to_bytes(), value).deadline(self.deadline);
-        let mut reader = open.send().await.map_err(unread)?;
-        if reader.value().dot != value.dot {
-            let what = format!("cannot read {}: {}", key_text(key), RequestError::Replaced);
-            return Err(Failure::new(ExitCode::Conflict, what));
+    ) -> Outcome<Option<Fingerprint>> {
+        if value.large.is_none() || value.size() == 0 {
+            return Ok(None);
         }
-        while let Some(bytes) = reader.next().await.map_err(unread)? {
-            for piece in bytes.chunks(line::PIECE_BYTES) {
-                self.line(line::piece(piece)).await?;
-                self.course.carry(piece.len());
-            }
+        if !self.sink.can_truncate {
+            let mut reader = self.open(bucket, key, value).await?;
+            while self.next(&mut reader).await?.is_some() {}
         }
-        Ok(())
+        let fingerprint = Fingerprint::of_value(bucket, key, value).await;
+        fingerprint.map(Some).map_err(|error| self.unreadable(&error))
     }
 
-    async fn line(&mut self, line: String) -> Outcome<()> {
-        self.lines += 1;
-        self.sink.line(line).await
+    /// Writes the lines of all siblings, then their pieces. Stops at a value that cannot be read, and returns its place and the cause.
+    async fn write_siblings(
+        &mut self,
+        described: &Bucket,
+        key: &Key,
+        siblings: &[(Held, GetValue)],
+    ) -> Outcome<Option<(usize, Failure)>> {
+        let bucket = self.client.bucket_named(described.name.clone());
+        for (held, _) in siblings {
+            let line = line::holds(described, key, held, merged::shown);
+            let line = line.map_err(|cause| {
+                Failure::new(ExitCode::Damaged, format!("{}: {cause}", key_text(key)))
+            })?;
+            self.sink.line(line).await?;
+        }
+        let large = siblings.iter().enumerate().filter(|(_, (held, _))| held.large.is_some());
+        for (place, (_, value)) in large {
+            let mut reader = match self.open(&bucket, key, value).await {
+                Ok(reader) => reader,
+                Err(failure) => return Ok(Some((place, failure))),
+            };
+            while let Some(read) = self.next(&mut reader).await.transpose() {
+                let Ok(bytes) = read else { return Ok(read.err().map(|failure| (place, failure))) };
+                for piece in bytes.chunks(line::PIECE_BYTES) {
+                    self.sink.line(line::piece(piece)).await?;
+                    self.course.carry(piece.len());
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Opens exactly this value, not one that has replaced it.
+    async fn open(
+        &self,
+        bucket: &kvorum_client::Bucket,
+        key: &Key,
+        value: &GetValue,
+    ) -> Outcome<Reader> {
+        let open = bucket.open(key.to_bytes(), value).deadline(self.deadline);
+        let reader = open.send().await.map_err(|error| self.unreadable(&error))?;
+        if reader.value().dot != value.dot {
+            let what = "Cannot read the value: it was replaced during the export.";
+            return Err(Failure::new(ExitCode::Conflict, what));
+        }
+        Ok(reader)
+    }
+
+    async fn next(&self, reader: &mut Reader) -> Outcome<Option<Bytes>> {
+        reader.next().await.map_err(|error| self.unreadable(&error))
+    }
+
+    fn unreadable(&self, error: &OperationError) -> Failure {
+        explain::large_read(error, &self.client.topology())
+    }
+
+    /// Records that a value of this key is not in the export.
+    fn leave_out(&mut self, described: &Bucket, key: &Key, failure: &Failure) {
+        let (bucket, mut document) = (described.name.as_str(), get::failed(key, failure));
+        if !self.output.is_json() {
+            self.output
+                .remark(&format!("kv: left out {} of bucket {bucket}. {failure}", key_text(key)));
+        }
+        document["bucket"] = bucket.into();
+        self.left_out.push(document);
+        self.code = get::worse(self.code, failure.code());
     }
 }
 
@@ -266,15 +354,31 @@ fn unread(key: &Key, error: &OperationError, client: &Client) -> Failure {
 
 /// Writes the lines, in a thread: requests must not wait for a slow reader.
 struct Sink {
-    lines: mpsc::Sender<String>,
-    writer: JoinHandle<io::Result<(Destination, u64)>>,
+    edits: mpsc::Sender<Edit>,
+    writer: JoinHandle<io::Result<Destination>>,
+    can_truncate: bool,
+    position: Position,
+}
+
+/// How much has been written.
+#[derive(Clone, Copy, Default)]
+struct Position {
+    lines: u64,
+    bytes: u64,
+}
+
+/// A job for the writing thread.
+enum Edit {
+    Append(String),
+    /// Keep only so many bytes.
+    Truncate(u64),
 }
 
 enum Destination {
     Stdout,
     /// A device or pipe.
     Stream(File),
-    /// A new file, which replaces the old one when it is complete.
+    /// A new file, which replaces the old one when the export ends.
     File(NamedTempFile, PathBuf),
 }
 
@@ -286,38 +390,47 @@ impl Sink {
                 Destination::open(path).map_err(|error| Failure::file("write", path, &error))?
             }
         };
-        let (lines, mut taken) = mpsc::channel::<String>(LINES_WAITING);
+        let can_truncate = matches!(destination, Destination::File(..));
+        let (edits, mut taken) = mpsc::channel(LINES_WAITING);
         let writer = std::thread::spawn(move || {
-            let mut written = 0;
             let mut out = BufWriter::new(destination);
-            while let Some(mut line) = taken.blocking_recv() {
-                line.push('\n');
-                out.write_all(line.as_bytes())?;
-                written += line.len() as u64;
+            while let Some(edit) = taken.blocking_recv() {
+                match edit {
+                    Edit::Append(line) => out.write_all(line.as_bytes())?,
+                    Edit::Truncate(bytes) => {
+                        out.flush()?;
+                        out.get_mut().truncate(bytes)?;
+                    }
+                }
             }
             out.flush()?;
-            let (destination, _) = out.into_parts();
-            Ok((destination, written))
+            Ok(out.into_parts().0)
         });
-        Ok(Sink { lines, writer })
+        Ok(Sink { edits, writer, can_truncate, position: Position::default() })
     }
 
-    async fn line(&self, line: String) -> Outcome<()> {
-        let sent = self.lines.send(line).await;
+    async fn line(&mut self, mut line: String) -> Outcome<()> {
+        line.push('\n');
+        self.position.lines += 1;
+        self.position.bytes += line.len() as u64;
+        self.edit(Edit::Append(line)).await
+    }
+
+    /// Removes the lines written since an earlier position.
+    async fn truncate(&mut self, position: Position) -> Outcome<()> {
+        self.position = position;
+        self.edit(Edit::Truncate(position.bytes)).await
+    }
+
+    async fn edit(&self, edit: Edit) -> Outcome<()> {
+        let sent = self.edits.send(edit).await;
         sent.map_err(|_| Failure::unavailable("the export cannot be written"))
     }
 
-    /// Waits until all is written. A new file replaces the old one only if it `is_whole`.
-    fn close(self, is_whole: bool) -> io::Result<u64> {
-        drop(self.lines);
-        let (destination, written) = self.writer.join().expect("writing does not panic")?;
-        if let Destination::File(file, path) = destination
-            && is_whole
-        {
-            file.as_file().sync_all()?;
-            file.persist(path)?;
-        }
-        Ok(written)
+    /// Waits until all is written.
+    fn close(self) -> io::Result<Destination> {
+        drop(self.edits);
+        self.writer.join().expect("writing does not panic")
     }
 }
 
@@ -330,6 +443,33 @@ impl Destination {
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
         Ok(Destination::File(file, path))
+    }
+
+    fn truncate(&mut self, bytes: u64) -> io::Result<()> {
+        let Destination::File(file, _) = self else {
+            return Err(io::ErrorKind::NotSeekable.into());
+        };
+        file.as_file().set_len(bytes)?;
+        file.seek(SeekFrom::Start(bytes)).map(drop)
+    }
+
+    /// Gives a new file its name. If it `lacks_values`, an older file of that name may be their last copy: it is renamed, and its new name
+    /// is returned.
+    fn persist(self, lacks_values: bool) -> io::Result<Option<PathBuf>> {
+        let Destination::File(file, path) = self else { return Ok(None) };
+        file.as_file().sync_all()?;
+        let mut names = (1_u64..).map(|number| {
+            let mut name = path.clone().into_os_string();
+            name.push(format!(".older-{number}"));
+            PathBuf::from(name)
+        });
+        let older =
+            (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
+        if let Some(older) = &older {
+            fs::rename(&path, older)?;
+        }
+        file.persist(&path)?;
+        Ok(older)
     }
 }
 

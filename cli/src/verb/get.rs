@@ -136,7 +136,7 @@ pub(super) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
     let request = |key: &Key| bucket.get(key.to_bytes()).any_size().with(&options.read);
     let found = |key, read: Result<Reply<GetDone>, OperationError>| {
         let read = read.map_err(|error| {
-            explain::operation(&format!("get {}", key_text(key)), &error, &client.topology())
+            explain::read(&format!("get {}", key_text(key)), &error, &client.topology())
         })?;
         remark(&client, &read, output);
         Ok(Found { key, bucket: name, read })
@@ -229,8 +229,7 @@ struct Delivery<'a> {
 
 impl Delivery<'_> {
     fn failed(&self, error: &OperationError) -> Failure {
-        let doing = format!("get {}", key_text(self.key));
-        explain::operation(&doing, error, &self.client.topology())
+        explain::large_read(error, &self.client.topology())
     }
 
     async fn open(&self, value: &GetValue, range: ByteRange) -> Outcome<Reader> {

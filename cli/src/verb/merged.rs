@@ -366,8 +366,8 @@ async fn read(rule: MergeRule, options: &KeyReadArguments, output: Output) -> Ou
     let request = client.bucket_named(bucket.clone()).read(key.to_bytes()).with(&options.read);
     let name = key_text(key);
     let read = session.send(request).await;
-    let read = read
-        .map_err(|error| explain::operation(&format!("read {name}"), &error, &client.topology()))?;
+    let read =
+        read.map_err(|error| explain::read(&format!("read {name}"), &error, &client.topology()))?;
     session.save()?;
     output.detail(|| {
         format!(

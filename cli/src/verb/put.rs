@@ -9,9 +9,9 @@ use std::time::Duration;
 use clap::Args;
 use kvorum_client::bucket::Reply;
 use kvorum_client::large::{Progress, PutFromRequest};
-use kvorum_client::{Bucket, Client, Config, OperationError, PutError};
+use kvorum_client::{Bucket, Client, Config, ErrorKind, OperationError, PutError};
 use kvorum_protocol::limits::PART_BYTES;
-use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone};
+use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone, RequestError};
 use kvorum_protocol::{About, Context, Key};
 use serde_json::{Value, json};
 
@@ -188,7 +188,7 @@ fn context_of(
 ) -> Outcome<Context> {
     let read = read.map_err(|error| {
         let doing = format!("read {} to resolve it", key_text(key));
-        explain::operation(&doing, &error, &client.topology())
+        explain::read(&doing, &error, &client.topology())
     })?;
     if !read.complete && read.values.is_empty() {
         return Err(Failure::unavailable(
@@ -320,11 +320,25 @@ pub(super) fn failed(
         (PutError::Source(error), Some(_)) => {
             return Failure::usage(format!("cannot read standard input: {error}"));
         }
-        (PutError::Source(_), None) => {
-            return Failure::unavailable(format!("cannot {doing}: {error}; nothing was applied"));
+        (PutError::Source(cause), None) => {
+            return match cause.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(read) => explain::large_read(read, &client.topology()),
+                None => {
+                    Failure::unavailable(format!("cannot {doing}: {error}; nothing was applied"))
+                }
+            };
         }
         (PutError::TooLarge, _) => return Failure::usage(format!("cannot {doing}: {error}")),
     };
+    if let ErrorKind::Answered { error: RequestError::NoSuchUpload, .. } = error.kind
+        && error.is_not_applied()
+    {
+        let what = format!("cannot {doing}: its upload was aborted, so the key is unchanged");
+        return Failure::new(ExitCode::NotFound, what)
+            .detail("operation", error.operation.to_string())
+            .detail("attempts", error.attempts)
+            .advise("Put the value again.");
+    }
     let failure = explain::write(doing, error, &client.topology());
     let bytes = source.and_then(Source::bytes);
     match (failure.code(), source) {

@@ -43,9 +43,10 @@ pub(super) async fn run(options: &StatArguments, output: Output) -> Outcome<Exit
     let (mut known, mut code) = (Known::default(), ExitCode::Success);
     for keys in options.keys.keys.chunks(AT_ONCE) {
         let request = bucket.stat_batch(keys.to_vec()).with(&options.read);
-        let outcomes = session.send(request).await.map_err(|error| {
-            explain::operation("read what is known", &error, &client.topology())
-        })?;
+        let outcomes = session
+            .send(request)
+            .await
+            .map_err(|error| explain::read("read what is known", &error, &client.topology()))?;
         for (key, outcome) in keys.iter().zip(outcomes.answer.outcomes) {
             if let Some(failure) = known.add(key, &outcome) {
                 output.failure(&failure);

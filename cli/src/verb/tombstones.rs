@@ -58,7 +58,7 @@ pub(super) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
     if let Some(Told { tombstones: Err(error), .. }) = told.first()
         && told.iter().all(|told| told.tombstones.is_err())
     {
-        return Err(explain::operation("ask for tombstones", error, &topology));
+        return Err(explain::read("ask for tombstones", error, &topology));
     }
     print(&told, &topology, output)?;
     if !output.is_json()

@@ -89,7 +89,7 @@ pub(super) async fn run(
     let bucket = client.bucket_named(key.bucket.clone());
     let doing = format!("explain {}", key_text(&key.key));
     let reply = bucket.why(key.key.to_bytes()).await;
-    let reply = reply.map_err(|error| explain::operation(&doing, &error, &client.topology()))?;
+    let reply = reply.map_err(|error| explain::read(&doing, &error, &client.topology()))?;
     let topology = client.topology();
     let explanation = explain(&reply.answer);
     let told = Told { key, topology: &topology, done: &reply.answer, explanation: &explanation };
