@@ -149,7 +149,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 
 /// Messages that were appended to since a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
-    ("status-response", 4),
+    ("status-response", 5),
     ("why-response", 4),
     ("get-response", 3),
     ("batch-get-response", 3),
@@ -408,6 +408,8 @@ fn said_earlier<M: Tagged>(name: &str) -> M {
 #[test]
 fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     let mut status = samples::status();
+    status.node.disk_fault = None;
+    assert_eq!(said_earlier::<Response>("status-response-4"), Response::Status(status.clone()));
     (status.node.index_bytes, status.node.index_limit_bytes) = (0, 0);
     assert_eq!(said_earlier::<Response>("status-response-3"), Response::Status(status.clone()));
     status.tasks.iter_mut().for_each(|task| task.waits_for = None);

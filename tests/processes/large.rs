@@ -255,3 +255,91 @@ fn a_link_to_a_pipe_is_written_through_and_a_private_file_stays_private() {
     dev.kv(&["get", "k", "--file", text(&private)]).expect(0);
     assert_eq!(fs::metadata(&private).expect("there").permissions().mode() & 0o777, 0o600);
 }
+
+#[test]
+fn an_export_leaves_out_what_is_lost_and_all_the_rest_can_be_imported() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let (value, file) = (large(9), home.path().join("all.jsonl"));
+    for key in ["a-lost", "b-torn", "c-whole"] {
+        dev.kv_with_input(&["put", key, "-"], &value).expect(0);
+    }
+    dev.kv(&["put", "b-torn", "its sibling", "--sibling"]).expect(0);
+    dev.kv(&["put", "d-small", "small"]).expect(0);
+    dev.kv(&["export", text(&file)]).expect(0);
+    let complete = fs::read(&file).expect("written");
+    for node in dev.node_names() {
+        for path in fragments(home.path(), &node, "a-lost") {
+            fs::remove_file(path).expect("removed");
+        }
+        // Only the last piece is damaged, so the read fails after lines of the value were written.
+        for path in fragments(home.path(), &node, "b-torn") {
+            let mut bytes = fs::read(&path).expect("read");
+            let place = bytes.len() - 10_000;
+            bytes[place] ^= 1;
+            fs::write(path, bytes).expect("written");
+        }
+    }
+
+    let report = dev.kv(&["export", text(&file), "--json"]).expect(7).json();
+    let left_out = report["left_out"].as_array().expect("a list").iter();
+    let left_out: Vec<_> = left_out.map(|value| (&value["key"], &value["error"]["kind"])).collect();
+    assert_eq!(
+        serde_json::json!(left_out),
+        serde_json::json!([["a-lost", "damaged"], ["b-torn", "damaged"]])
+    );
+    assert_eq!(report["values"], 3);
+    assert!(fs::read(home.path().join("all.jsonl.older-1")).expect("kept") == complete);
+    let piped = dev.kv(&["export"]).expect(7);
+    assert!(piped.stderr.contains("left out a-lost of bucket default"), "{}", piped.stderr);
+    assert!(piped.stdout == fs::read(&file).expect("written"));
+    let said = dev.kv(&["get", "a-lost"]).expect(7).stderr;
+    assert!(said.contains("too many of its fragments are lost or damaged"), "{said}");
+
+    let other_home = directory();
+    let other = Dev::start(other_home.path(), 1);
+    other.kv(&["import", text(&file)]).expect(0);
+    other.kv(&["get", "a-lost"]).expect(1);
+    assert_eq!(other.kv(&["get", "b-torn", "d-small"]).expect(0).text(), "its sibling\nsmall");
+    assert!(other.kv(&["get", "c-whole"]).expect(0).stdout == value);
+}
+
+#[test]
+fn a_get_that_lacks_fragments_counts_them_and_names_the_nodes_that_are_down() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let names = dev.node_names();
+    let key = until("a value with two fragments on each node", || {
+        let key = format!("film{}", rand::random::<u32>());
+        dev.kv_with_input(&["put", &key, "-"], &large(2)).expect(0);
+        names.iter().all(|node| fragments(home.path(), node, &key).len() == 2).then_some(key)
+    });
+    dev.stop();
+    let dev = Dev::reopen(home.path(), Some(&names[1]));
+    let said = dev.kv(&["get", &key, "--r", "1"]).expect(3).stderr;
+    let expected = format!(
+        "Cannot read the value: 2 of the 4 fragments needed are reachable. Nodes {} and {} are down.",
+        names[0], names[2]
+    );
+    assert!(said.contains(&expected) && !said.contains("applied"), "{said}");
+}
+
+#[test]
+fn the_status_names_a_disk_on_which_fragment_writes_fail_until_they_work_again() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    let folder = home.path().join("cluster").join(&dev.node_names()[0]).join("log/fragments");
+    let trouble =
+        || dev.kv(&["status", "--json"]).json()["nodes"][0]["troubles"][0]["kind"].clone();
+    // Permissions would not stop root. A file in place of the directory does, and passes for writable until a write is tried.
+    fs::remove_dir(&folder).and_then(|()| fs::write(&folder, "")).expect("replaced");
+    assert_ne!(dev.kv_with_input(&["put", "film", "-"], &large(2)).code, Some(0));
+    until("the status names the disk", || (trouble() == "disk_failing").then_some(()));
+    assert!(dev.kv(&["status"]).expect(10).text().contains("cannot store large values"));
+    dev.kv(&["put", "small", "still works"]).expect(0);
+
+    fs::remove_file(&folder).and_then(|()| fs::create_dir(&folder)).expect("restored");
+    until("the status recovers", || trouble().is_null().then_some(()));
+    assert_eq!(fs::read_dir(&folder).expect("listed").count(), 0);
+    dev.kv_with_input(&["put", "film", "-"], &large(2)).expect(0);
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
-use kvorum_protocol::message::{DiskRoom, NodeStatus, PeerStatus, StatusDone};
+use kvorum_protocol::message::{DiskFault, DiskRoom, NodeStatus, PeerStatus, StatusDone};
 use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -377,6 +377,8 @@ pub(crate) enum Trouble {
         /// What is left.
         free_bytes: u64,
     },
+    /// Its disk does not accept fragments of large values.
+    DiskFault(DiskFault),
     /// Its index has no memory for new keys.
     MemoryFull,
     /// Its index will soon have none.
@@ -417,6 +419,10 @@ impl Trouble {
             DiskRoom::Low => Some(Trouble::DiskLow { free_bytes }),
             DiskRoom::Enough | DiskRoom::Unknown(_) => None,
         };
+        // A full disk is named once.
+        let is_news =
+            |fault: &DiskFault| (*fault, figures.disk) != (DiskFault::NoSpace, DiskRoom::Full);
+        let fault = figures.disk_fault.filter(is_news).map(Trouble::DiskFault);
         let clock = match (figures.clock_ahead_ms, figures.clock_behind_ms) {
             (0, 0) => None,
             (0, ms) => Some(Trouble::ClockBehind { ms }),
@@ -427,10 +433,19 @@ impl Trouble {
         let refilling = figures.refilling.then_some(Trouble::Refilling);
         let catching_up = (!with.is_empty()).then(|| Trouble::CatchingUp { with: with.to_vec() });
         let not_handed_over = (keys > 0).then_some(Trouble::NotHandedOver { keys });
-        [cut_off, refilling, catching_up, not_handed_over, disk, Trouble::of_memory(figures), clock]
-            .into_iter()
-            .flatten()
-            .collect()
+        [
+            cut_off,
+            refilling,
+            catching_up,
+            not_handed_over,
+            disk,
+            fault,
+            Trouble::of_memory(figures),
+            clock,
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     fn of_memory(figures: &NodeStatus) -> Option<Trouble> {
@@ -459,6 +474,9 @@ impl Trouble {
             Trouble::NotHandedOver { .. } => "not_handed_over",
             Trouble::DiskFull { .. } => "disk_full",
             Trouble::DiskLow { .. } => "disk_low",
+            Trouble::DiskFault(DiskFault::NoInodes) => "no_inodes",
+            Trouble::DiskFault(DiskFault::NoSpace) => "no_fragment_space",
+            Trouble::DiskFault(_) => "disk_failing",
             Trouble::MemoryFull => "memory_full",
             Trouble::MemoryLow { .. } => "memory_low",
             Trouble::ClockAhead { .. } => "clock_ahead",
@@ -478,6 +496,9 @@ impl Trouble {
             Trouble::NotHandedOver { .. } => "lacking what others hold for it",
             Trouble::DiskFull { .. } => "disk full",
             Trouble::DiskLow { .. } => "disk nearly full",
+            Trouble::DiskFault(DiskFault::NoInodes) => "out of inodes",
+            Trouble::DiskFault(DiskFault::NoSpace) => "disk too full for large values",
+            Trouble::DiskFault(_) => "disk writes fail",
             Trouble::MemoryFull => "memory full",
             Trouble::MemoryLow { .. } => "memory nearly full",
             Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } => "clock off",
@@ -508,6 +529,7 @@ impl Trouble {
             Trouble::DiskLow { free_bytes } => {
                 format!("disk nearly full: {} left", units::bytes(*free_bytes))
             }
+            Trouble::DiskFault(fault) => format!("cannot store large values: {fault}"),
             Trouble::MemoryFull => "MEMORY FULL: new keys are refused".to_owned(),
             Trouble::MemoryLow { free_bytes } => {
                 format!("memory nearly full: {} left for the index", units::bytes(*free_bytes))
@@ -525,7 +547,8 @@ pub(crate) mod tests {
     use kvorum_client::{ErrorKind, OperationError, Topology};
     use kvorum_protocol::OperationId;
     use kvorum_protocol::message::{
-        ChangePhase, DiskRoom, MemberState, NodeStatus, PeerStatus, StatusDone, TopologyNode,
+        ChangePhase, DiskFault, DiskRoom, MemberState, NodeStatus, PeerStatus, StatusDone,
+        TopologyNode,
     };
     use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 
@@ -594,6 +617,7 @@ pub(crate) mod tests {
             clock_behind_ms: 0,
             index_bytes: 0,
             index_limit_bytes: 0,
+            disk_fault: None,
         }
     }
 
@@ -743,6 +767,21 @@ pub(crate) mod tests {
         assert_eq!(of(1_000, 1_000), (ExitCode::Degraded, vec!["memory_full"]));
         assert_eq!(of(2_000, 1_000), (ExitCode::Degraded, vec!["memory_full"]));
         assert_eq!(of(2_000, 0), (ExitCode::Success, vec![]), "no limit");
+    }
+
+    #[test]
+    fn a_disk_that_takes_no_fragments_degrades_the_cluster() {
+        for (disk, fault, kind) in [
+            (DiskRoom::Enough, DiskFault::NoInodes, "no_inodes"),
+            (DiskRoom::Enough, DiskFault::NoSpace, "no_fragment_space"),
+            (DiskRoom::Enough, DiskFault::ReadOnly, "disk_failing"),
+            (DiskRoom::Full, DiskFault::NoSpace, "disk_full"),
+        ] {
+            let mut answers = whole();
+            let node = &mut status(&mut answers, 1).node;
+            (node.disk, node.disk_fault) = (disk, Some(fault));
+            assert_eq!(judged(answers), (ExitCode::Degraded, vec![vec![kind], vec![], vec![]]));
+        }
     }
 
     #[test]

@@ -9,16 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use kvorum_protocol::{Request, Response, codec};
 use kvorum_ring::NodeId;
-use kvorum_store::{Files, FragmentDone, FragmentName, FragmentOptions};
+use kvorum_store::{Files, FragmentDone, FragmentError, FragmentName, FragmentOptions};
 use quinn::{Connection, SendStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::{LocalSet, spawn_local, yield_now};
 use tokio::time::sleep_until;
 
 use crate::bulk::{
@@ -86,6 +87,8 @@ pub(crate) struct BulkParts<F> {
     pub(crate) held: Vec<FragmentName>,
     pub(crate) reports: mpsc::Sender<BulkReport>,
     pub(crate) counts: Arc<FragmentCounts>,
+    /// Receives the errors of failed fragment writes.
+    pub(crate) write_errors: SyncSender<FragmentError>,
 }
 
 impl BulkThread {
@@ -159,11 +162,11 @@ struct Inbox {
     small: SmallRequests,
 }
 
-/// Lets this thread, and those that it starts, have only what the node's others leave of the processors, if they want them.
+/// Lowers the priority of this thread, and of those that it starts, relative to the node's other threads.
 fn yield_to_small_requests() {
     // On Linux this is about the calling thread, elsewhere about the whole process.
     #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::setpriority_process(None, limits::BULK_NICENESS) {
+    if let Err(error) = rustix::process::nice(limits::BULK_NICENESS) {
         tracing::warn!(%error, "transfers of large values may delay small requests");
     }
 }
@@ -212,12 +215,14 @@ struct Chunks {
 }
 
 impl Chunks {
-    /// Takes a frame; false when too much waits.
+    /// Takes a frame; false when too much waits. Fragments cannot take the room of short messages.
     fn push(&self, chunks: Vec<Bytes>) -> bool {
-        if self.is_closed.get() || self.bytes.get() >= limits::PEER_PENDING_BYTES {
+        let bytes: usize = chunks.iter().map(Bytes::len).sum();
+        let shares = if bytes < limits::SHORT_BULK_FRAME_BYTES { 2 } else { 1 };
+        if self.is_closed.get() || self.bytes.get() >= shares * limits::PEER_PENDING_BYTES {
             return false;
         }
-        self.bytes.set(self.bytes.get() + chunks.iter().map(Bytes::len).sum::<usize>());
+        self.bytes.set(self.bytes.get() + bytes);
         self.waiting.borrow_mut().extend(chunks);
         self.wake.notify_one();
         true
@@ -263,14 +268,24 @@ struct Hall {
 
 impl Hall {
     fn open<F: Files>(parts: BulkParts<F>, small: &SmallRequests) -> io::Result<Hall> {
-        let BulkParts { me, clock, view, files, options, fragment_options, held, reports, counts } =
-            parts;
+        let BulkParts {
+            me,
+            clock,
+            view,
+            files,
+            options,
+            fragment_options,
+            held,
+            reports,
+            counts,
+            write_errors,
+        } = parts;
         let (done, disk) = mpsc::channel(limits::DONE_JOBS);
         let (to_frames, frames) = mpsc::channel(limits::BULK_ORDERS);
         Ok(Hall {
             clock,
             machine: Bulk::new(me, options, rand::random(), view, held),
-            lanes: Lanes::start(&files, fragment_options, small, &done)?,
+            lanes: Lanes::start(&files, fragment_options, small, &write_errors, &done)?,
             small: small.span(),
             disk,
             peers: BTreeMap::new(),
@@ -295,7 +310,11 @@ impl Hall {
             };
             tokio::select! {
                 order = inbox.orders.recv() => match order {
-                    Some(order) => self.obey(order),
+                    Some(order) => {
+                        self.obey(order);
+                        // To code a piece takes milliseconds. The connections get their turn between two.
+                        yield_now().await;
+                    }
                     None => break,
                 },
                 Some(link) = inbox.links.recv() => self.connect(link),
@@ -431,5 +450,22 @@ impl Hall {
             let frame = BulkFrame { task, number, message };
             self.handle(BulkInput::Peer { from: to, frame });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::Chunks;
+
+    #[test]
+    fn a_queue_that_is_full_of_fragments_still_takes_short_messages_up_to_a_limit() {
+        let queue = Chunks::default();
+        let fill = |bytes| {
+            let frame = Bytes::from(vec![0; bytes]);
+            (0..10_000).take_while(|_| queue.push(vec![frame.clone()])).count()
+        };
+        assert_eq!([fill(1 << 20), fill(8 << 10)], [32, 4_096]);
     }
 }

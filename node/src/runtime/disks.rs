@@ -2,6 +2,9 @@
 //!
 //! A thread of its own asks the system every few seconds: a disk that hangs keeps whoever asks waiting, and nobody else may be. The
 //! driver looks at what it found, tells the store and the operator, and answers for it in the node's status.
+//!
+//! The same thread finds out whether the disk accepts fragments. After a failed fragment write, or when the directory is not writable, it writes
+//! a probe file at each measurement until that succeeds. A healthy disk is never written to.
 
 use std::fs;
 use std::io;
@@ -10,9 +13,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use kvorum_protocol::message::DiskRoom;
-use kvorum_store::{Now, ShardStats};
-use rustix::fs::statvfs;
+use kvorum_protocol::message::{DiskFault, DiskRoom};
+use kvorum_store::files::FileErrorKind;
+use kvorum_store::{FragmentError, Now, ShardStats};
+use rustix::fs::{Access, access, statvfs};
 
 use crate::runtime::limits;
 use crate::runtime::set_aside::FRAGMENTS;
@@ -47,9 +51,29 @@ pub(crate) struct Measured {
     pub(crate) index: Option<DiskSpace>,
     /// The mean size of a fragment of a large value; 0 when there is none.
     pub(crate) mean_fragment_bytes: u64,
+    /// The disk of the log, the index or the fragments has almost no free inodes.
+    lacks_inodes: bool,
+    /// Why fragments cannot be written.
+    write_error: Option<FragmentError>,
 }
 
 impl Measured {
+    /// Why the disk does not accept fragments.
+    pub(crate) fn fault(&self) -> Option<DiskFault> {
+        if self.lacks_inodes {
+            return Some(DiskFault::NoInodes);
+        }
+        Some(match self.write_error? {
+            FragmentError::Full => DiskFault::NoSpace,
+            FragmentError::Disk(error) => match error.kind {
+                FileErrorKind::Io(io::ErrorKind::ReadOnlyFilesystem) => DiskFault::ReadOnly,
+                FileErrorKind::Io(io::ErrorKind::PermissionDenied) => DiskFault::NoPermission,
+                _ => DiskFault::Io,
+            },
+            _ => DiskFault::Io,
+        })
+    }
+
     /// What that means beside what the store says. A disk without room for another segment is not full yet: clients may use up some of
     /// those in stock.
     pub(crate) fn room(&self, store: &ShardStats) -> DiskRoom {
@@ -81,23 +105,35 @@ pub(crate) struct Disks {
     /// How many measurements the driver has seen.
     seen: u64,
     notices: Notices,
-    /// Ends the thread when it is dropped.
-    _stop: SyncSender<()>,
+    /// The fault that the log named last.
+    logged_fault: Option<DiskFault>,
+    /// The thread ends when this and its clones are dropped.
+    write_errors: SyncSender<FragmentError>,
 }
 
 impl Disks {
-    /// Starts the thread.
+    /// Starts the thread. `probe` tests whether a fragment can be written.
     ///
     /// # Errors
     /// When the system gives none.
-    pub(crate) fn start(log: PathBuf, index: PathBuf) -> io::Result<Disks> {
+    pub(crate) fn start(
+        log: PathBuf,
+        index: PathBuf,
+        probe: impl Fn() -> Result<(), FragmentError> + Send + 'static,
+    ) -> io::Result<Disks> {
         let latest = Arc::<Mutex<(u64, Measured)>>::default();
-        let (stop, stopped) = sync_channel(0);
+        let (write_errors, reported) = sync_channel(1);
         let directories = [log, index];
         let (measured, paths) = (Arc::clone(&latest), directories.clone());
-        let measure = move || measure(&paths, &measured, &stopped);
+        let measure = move || measure(&paths, probe, &measured, &reported);
         thread::Builder::new().name("kv-disks".to_owned()).spawn(measure)?;
-        Ok(Disks { directories, latest, seen: 0, notices: Notices::default(), _stop: stop })
+        let notices = Notices::default();
+        Ok(Disks { directories, latest, seen: 0, notices, logged_fault: None, write_errors })
+    }
+
+    /// Where the writers of fragments report failed writes.
+    pub(crate) fn write_errors(&self) -> SyncSender<FragmentError> {
+        self.write_errors.clone()
     }
 
     /// What was found last.
@@ -115,6 +151,7 @@ impl Disks {
 
     /// Tells the operator when the state has changed, and what to do.
     pub(crate) fn tell(&mut self, now: Now, measured: &Measured, store: &ShardStats) {
+        self.log_fault(measured);
         let room = measured.room(store);
         if !self.notices.is_due(now, room) {
             return;
@@ -137,25 +174,65 @@ impl Disks {
             }
         }
     }
+
+    fn log_fault(&mut self, measured: &Measured) {
+        let fault = measured.fault();
+        if std::mem::replace(&mut self.logged_fault, fault) == fault {
+            return;
+        }
+        let directory = self.directories[0].join(FRAGMENTS);
+        let (directory, error) =
+            (directory.display(), measured.write_error.map(tracing::field::display));
+        match fault {
+            Some(fault) => tracing::error!(
+                %directory, error,
+                "this node cannot store large values: {fault}. Fix the disk; the node needs no restart"
+            ),
+            None => tracing::info!(%directory, "this node can store large values again"),
+        }
+    }
 }
 
 fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
     latest.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn measure([log, index]: &[PathBuf; 2], latest: &Mutex<(u64, Measured)>, stopped: &Receiver<()>) {
+fn measure(
+    [log, index]: &[PathBuf; 2],
+    probe: impl Fn() -> Result<(), FragmentError>,
+    latest: &Mutex<(u64, Measured)>,
+    write_errors: &Receiver<FragmentError>,
+) {
+    let fragments = log.join(FRAGMENTS);
+    let (mut reported, mut write_error) = (None, None);
     loop {
-        let mean_fragment_bytes = mean_file_bytes(&log.join(FRAGMENTS));
-        let measured =
-            Measured { log: DiskSpace::of(log), index: DiskSpace::of(index), mean_fragment_bytes };
+        let is_suspect = write_error.is_some() || access(&fragments, Access::WRITE_OK).is_err();
+        write_error = reported.or_else(|| is_suspect.then(&probe)?.err());
+        let measured = Measured {
+            log: DiskSpace::of(log),
+            index: DiskSpace::of(index),
+            mean_fragment_bytes: mean_file_bytes(&fragments),
+            lacks_inodes: [log, index, &fragments].into_iter().any(|path| lacks_inodes(path)),
+            write_error,
+        };
         let mut latest = locked(latest);
         *latest = (latest.0 + 1, measured);
         drop(latest);
-        let waited = stopped.recv_timeout(limits::DISK_MEASURED_EVERY);
-        if waited != Err(RecvTimeoutError::Timeout) {
-            return;
+        // The first error is published at once. Further ones wait for the next measurement.
+        let mut wait = limits::DISK_MEASURED_EVERY;
+        if write_error.is_some() {
+            thread::sleep(std::mem::take(&mut wait));
         }
+        reported = match write_errors.recv_timeout(wait) {
+            Err(RecvTimeoutError::Disconnected) => return,
+            received => received.ok(),
+        };
     }
+}
+
+/// File systems that allocate inodes on demand report a total of 0.
+fn lacks_inodes(directory: &Path) -> bool {
+    statvfs(directory).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < limits::INODES_NEEDED)
 }
 
 /// The mean size of the first files that a directory lists. Fragments are named by hashes, so these are a fair sample.
@@ -193,8 +270,12 @@ impl Notices {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_protocol::message::DiskRoom;
-    use kvorum_store::{Now, ShardStats};
+    use std::io;
+
+    use kvorum_protocol::message::{DiskFault, DiskRoom};
+    use kvorum_store::files::FileOperation;
+    use kvorum_store::{FileError, FragmentError, Now, ShardStats};
+    use rustix::io::Errno;
 
     use super::{DiskSpace, Disks, Measured, Notices};
     use crate::runtime::limits::DISK_NOTICE_PAUSE;
@@ -232,6 +313,27 @@ mod tests {
     }
 
     #[test]
+    fn a_fault_is_named_by_the_error_of_the_system_and_a_lack_of_inodes_first() {
+        let of = |errno: Errno, lacks_inodes| {
+            let error = FileError::from_io(FileOperation::Create, &io::Error::from(errno));
+            let write_error = Some(FragmentError::from(error));
+            Measured { lacks_inodes, write_error, ..Measured::default() }.fault()
+        };
+        for (errno, fault) in [
+            (Errno::NOSPC, DiskFault::NoSpace),
+            (Errno::DQUOT, DiskFault::NoSpace),
+            (Errno::ROFS, DiskFault::ReadOnly),
+            (Errno::ACCESS, DiskFault::NoPermission),
+            (Errno::PERM, DiskFault::NoPermission),
+            (Errno::IO, DiskFault::Io),
+        ] {
+            assert_eq!(of(errno, false), Some(fault));
+        }
+        assert_eq!(of(Errno::NOSPC, true), Some(DiskFault::NoInodes));
+        assert_eq!(Measured::default().fault(), None);
+    }
+
+    #[test]
     fn a_large_disk_with_room_for_days_is_not_low() {
         let of = |free_bytes| {
             let log = Some(DiskSpace { total_bytes: 1 << 40, free_bytes });
@@ -260,7 +362,7 @@ mod tests {
         assert!(space.total_bytes >= space.free_bytes && space.total_bytes > 0);
         assert_eq!(DiskSpace::of(&root.path().join("absent")), None);
         let path = root.path().to_owned();
-        let mut disks = Disks::start(path.clone(), path).unwrap();
+        let mut disks = Disks::start(path.clone(), path, || Ok(())).unwrap();
         let measured = loop {
             if let Some(measured) = disks.news() {
                 break measured;

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 use std::thread::{self, JoinHandle};
 
 use kvorum_protocol::PartId;
 use kvorum_store::{
-    Files, FragmentDone, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
+    Files, FragmentDone, FragmentError, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
 };
 use tokio::sync::mpsc;
 
@@ -31,14 +32,25 @@ impl Lanes {
         files: &Arc<F>,
         options: FragmentOptions,
         small: &SmallRequests,
+        write_errors: &SyncSender<FragmentError>,
         reports: &mpsc::Sender<WorkerReport<Numbered<FragmentDone>>>,
     ) -> io::Result<Lanes> {
         let mut threads = Vec::new();
         let worker = || FragmentWorker::new(Arc::clone(files), options);
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for _ in 0..limits::FRAGMENT_WRITERS {
-            let (mut worker, small) = (worker(), small.clone());
-            let run = move |(number, job)| (number, write_and_rest(&mut worker, job, &small));
+            let (mut worker, small, write_errors) = (worker(), small.clone(), write_errors.clone());
+            let run = move |(number, job)| {
+                let done = write_and_rest(&mut worker, job, &small);
+                if let FragmentDone::Failed(
+                    error @ (FragmentError::Full | FragmentError::Disk(_)),
+                ) = done
+                {
+                    // If the channel is full, an earlier error is being reported.
+                    let _ = write_errors.try_send(error);
+                }
+                (number, done)
+            };
             writers.push(Lane::start("fragments", run, reports, &mut threads)?);
         }
         for _ in 0..limits::READERS {

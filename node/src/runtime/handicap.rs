@@ -90,6 +90,10 @@ impl<F: Files> Files for Handicapped<F> {
         self.0.open(name).map(Handicapped)
     }
 
+    fn open_to_read(&self, name: &str) -> Result<Self::File, FileError> {
+        self.0.open_to_read(name).map(Handicapped)
+    }
+
     fn rename(&self, from: &str, to: &str) -> Result<(), FileError> {
         self.0.rename(from, to)
     }

@@ -159,6 +159,10 @@ pub const ADD_CLASS_WITHIN_MS: u32 = 4_000;
 /// A connection that hears nothing for so long is lost. Shorter would mistake a pause of a busy machine for death.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The same for a bulk connection. Its thread codes and copies megabytes at a low priority, so on a busy machine it may be silent for seconds.
+/// A dead peer is noticed by the connection for requests, whose loss closes this one.
+pub(crate) const BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// An idle connection sends something so often, and a lost packet or three do not end it.
 pub const KEEP_ALIVE: Duration = Duration::from_millis(600);
 
@@ -185,6 +189,9 @@ pub const STOP_WITHIN: Duration = Duration::from_secs(10);
 /// A stop waits so long for the other sides to take what is pending: moments for whoever is there. One that has vanished or does
 /// not read must not hold it up for longer.
 pub const WRITE_OUT_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long a stop waits for the other sides to acknowledge that their connections are closed.
+pub(crate) const GOODBYE_WITHIN: Duration = Duration::from_millis(500);
 
 /// Connections to the admin port that are served at a time: scrapers are few, and each asks once.
 pub const ADMIN_CONNECTIONS: usize = 8;
@@ -236,6 +243,9 @@ pub(crate) const DISK_LOW_SHARE: u64 = 10;
 /// whose disk others fill to nine tenths may have room for years.
 pub(crate) const DISK_LOW_BYTES: u64 = 10 * 1024 * 1024 * 1024;
 
+/// A disk with fewer free inodes is out of inodes: one part of a large value and a checkpoint can take this many files.
+pub(crate) const INODES_NEEDED: u64 = 16;
+
 /// How long after one notice of a disk's state the next one may say that it is better.
 pub(crate) const DISK_NOTICE_PAUSE: Duration = Duration::from_secs(60);
 
@@ -265,8 +275,12 @@ pub const BULK_ORDERS: usize = 32;
 /// Threads that write the files of large values. One syncs while another one writes.
 pub const FRAGMENT_WRITERS: usize = 2;
 
-/// How far the threads of large values stand back behind the others, from 0 to 19.
-pub(crate) const BULK_NICENESS: i32 = 15;
+/// Added to the nice value of the threads of large values. At 5 such a thread gets a third of the processor time of a competing thread. The
+/// competitors include other programs, so a much higher value starves transfers on a busy machine: at 15 the share is a thirtieth.
+pub(crate) const BULK_NICENESS: i32 = 5;
+
+/// A shorter message about fragments is queued for a peer even when fragments fill [`PEER_PENDING_BYTES`], up to twice that limit.
+pub(crate) const SHORT_BULK_FRAME_BYTES: usize = 16 << 10;
 
 /// For how long transfers make way for each small request. From a thousand a second on they do all that they can, and no more: they go on under
 /// any load.

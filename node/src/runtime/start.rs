@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use kvorum_antientropy::LeafKey;
 use kvorum_gossip::{Membership, MembershipOptions};
@@ -14,13 +14,12 @@ use kvorum_protocol::ContextKeys;
 use kvorum_store::limits::DISK_BYTES_USEFUL;
 use kvorum_store::{
     DiskFiles, FragmentOptions, IndexOpener, OpenError, Opened, Shard, ShardOptions, SledOpener,
-    give_up_spare, open_fragments,
+    give_up_spare, open_fragments, probe_fragments,
 };
-use quinn::{Endpoint, VarInt};
+use quinn::Endpoint;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::timeout;
 
 use crate::bulk::BulkOptions;
 use crate::config::{Config, StoreConfig};
@@ -42,8 +41,8 @@ use crate::runtime::memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::metrics::{Meters, SyncTimes, TimedFiles};
 use crate::runtime::open_files::OpenFiles;
 use crate::runtime::peers::{
-    Accepted, Acceptor, BulkDoor, CloseCode, Dialler, LinkNumbers, Members, PeerEvent, Whereabouts,
-    accept, system_lookup,
+    Accepted, Acceptor, BulkDoor, Dialler, LinkNumbers, Members, PeerEvent, Whereabouts, accept,
+    say_goodbye, system_lookup,
 };
 use crate::runtime::renewal::{Endpoints, Home, Renewal};
 use crate::runtime::resume::Known;
@@ -53,9 +52,6 @@ use crate::runtime::set_aside;
 use crate::runtime::strangers::Strangers;
 use crate::runtime::transport;
 use crate::runtime::workers::{StoreWorkers, WorkerReport, Workers};
-
-/// What closed connections may take to tell the other side.
-const GOODBYE_WITHIN: Duration = Duration::from_millis(500);
 
 const MIB: u64 = 1 << 20;
 
@@ -104,7 +100,9 @@ pub(crate) async fn serve(
     if let Err(RunError::Gone { .. } | RunError::Left { .. }) = ended {
         directory.note_gone();
     }
-    say_goodbye(&endpoints).await;
+    for endpoint in &endpoints {
+        say_goodbye(endpoint).await;
+    }
     ended
 }
 
@@ -138,7 +136,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let meters = Rc::new(Meters::new(syncs));
     let (bulk_reports, bulk) = mpsc::channel(limits::BULK_ORDERS);
     let view = cluster.view().clone();
-    let (bulk_thread, door) =
+    let (bulk_thread, door, disks) =
         start_bulk(directory, config, (clock, view), (bulk_reports, &meters))?;
     let faults = meters.faults.clone();
     let process = Process::new(config, clock, known_members, (peer_events, door), faults);
@@ -155,7 +153,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         shard,
         workers: start_workers(store_workers, &reports, directory, config)?,
         bulk: bulk_thread,
-        disks: watch_disks(directory, config)?,
+        disks,
         memory: MemoryNotice::default(),
         membership: membership(config, starts),
         cluster,
@@ -343,14 +341,16 @@ fn start_workers(
     Workers::start(workers, reports, remove_index(directory, config)).map_err(RunError::Runtime)
 }
 
-/// Opens the files of large values, which lie within the log's directory and so on its disk, and starts their thread.
+/// Opens the files of large values, which lie within the log's directory and so on its disk. Starts their thread, and the one that watches
+/// the disks.
 fn start_bulk(
     directory: &Directory,
     config: &Config,
     (clock, view): (Clock, Arc<ClusterView>),
     (reports, meters): (mpsc::Sender<BulkReport>, &Meters),
-) -> Result<(BulkThread, BulkDoor), RunError> {
-    let path = directory.path(&config.paths.log).join(set_aside::FRAGMENTS);
+) -> Result<(BulkThread, BulkDoor, Disks), RunError> {
+    let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
+    let path = log.join(set_aside::FRAGMENTS);
     let files = Arc::new(Handicapped(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "files of large values open");
@@ -358,15 +358,24 @@ fn start_bulk(
     let options = BulkOptions { scrub_bytes_per_s, scrub_every_ms, ..BulkOptions::default() };
     let (me, mut fragment_options) = (config.node.id, FragmentOptions::default());
     DiskSpace::of(&path).inspect(|disk| fragment_options.fit_to_disk(disk.total_bytes));
-    let counts = Arc::clone(&meters.fragments);
-    let parts =
-        BulkParts { me, clock, view, files, options, fragment_options, held, reports, counts };
-    BulkThread::start(parts).map_err(RunError::Runtime)
-}
-
-fn watch_disks(directory: &Directory, config: &Config) -> Result<Disks, RunError> {
-    let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
-    Disks::start(log, index).map_err(RunError::Runtime)
+    let probed = Arc::clone(&files);
+    let probe = move || probe_fragments(&*probed, fragment_options);
+    let disks = Disks::start(log, index, probe).map_err(RunError::Runtime)?;
+    let (counts, write_errors) = (Arc::clone(&meters.fragments), disks.write_errors());
+    let parts = BulkParts {
+        me,
+        clock,
+        view,
+        files,
+        options,
+        fragment_options,
+        held,
+        reports,
+        counts,
+        write_errors,
+    };
+    let (thread, door) = BulkThread::start(parts).map_err(RunError::Runtime)?;
+    Ok((thread, door, disks))
 }
 
 /// Removes the index for good, so that the next start rebuilds it.
@@ -488,14 +497,5 @@ fn open_doors(
 async fn once(mut admitted: watch::Receiver<bool>, accepting: impl Future<Output = ()>) {
     if admitted.wait_for(|admitted| *admitted).await.is_ok() {
         accepting.await;
-    }
-}
-
-/// Closes all connections and waits a moment for the other sides to hear of it.
-async fn say_goodbye(endpoints: &[Endpoint]) {
-    for endpoint in endpoints {
-        endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");
-        // Whoever does not answer finds out by its idle timeout.
-        let _ = timeout(GOODBYE_WITHIN, endpoint.wait_idle()).await;
     }
 }

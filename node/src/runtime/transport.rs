@@ -26,17 +26,26 @@ const BACKLOG: i32 = 1_024;
 
 /// The profile of connections between nodes: a local network, few long-lived streams, small messages.
 pub(crate) fn peer_transport() -> Arc<TransportConfig> {
+    between_nodes(limits::IDLE_TIMEOUT)
+}
+
+/// The same for bulk connections, which outlast a busy thread at either end.
+pub(crate) fn bulk_transport() -> Arc<TransportConfig> {
+    between_nodes(limits::BULK_IDLE_TIMEOUT)
+}
+
+fn between_nodes(idle: Duration) -> Arc<TransportConfig> {
     let mut transport = TransportConfig::default();
     // The first retransmission after tens of milliseconds, not after a second.
     transport.initial_rtt(Duration::from_millis(10));
-    transport.max_idle_timeout(Some(idle_timeout()));
+    transport.max_idle_timeout(Some(idle_timeout(idle)));
     transport.keep_alive_interval(Some(limits::KEEP_ALIVE));
     transport.max_concurrent_bidi_streams(VarInt::from_u32(8));
     transport.max_concurrent_uni_streams(VarInt::from_u32(0));
     transport.stream_receive_window(VarInt::from_u32(16 << 20));
     transport.send_window(limits::PEER_WINDOW_BYTES);
-    // One stream carries nearly everything, so turns between streams only cost.
-    transport.send_fairness(false);
+    // Without fairness a stream keeps its turn while it has data, even against a higher priority, and fragments starve all other streams.
+    transport.send_fairness(true);
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.ack_eliciting_threshold(VarInt::from_u32(10));
     acknowledgements.max_ack_delay(Some(Duration::from_millis(5)));
@@ -61,8 +70,8 @@ pub(crate) fn client_transport() -> Arc<TransportConfig> {
     Arc::new(transport)
 }
 
-fn idle_timeout() -> quinn::IdleTimeout {
-    let millis = u32::try_from(limits::IDLE_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+fn idle_timeout(idle: Duration) -> quinn::IdleTimeout {
+    let millis = u32::try_from(idle.as_millis()).unwrap_or(u32::MAX);
     quinn::IdleTimeout::from(VarInt::from_u32(millis))
 }
 

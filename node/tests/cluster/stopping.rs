@@ -1,20 +1,24 @@
 //! What a node that stops still says.
 
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::SystemTime;
 use std::{io, thread};
 
 use bytes::BytesMut;
-use kvorum_node::identity::{self, ALPN_CLIENT};
+use kvorum_node::identity::{self, ALPN_CLIENT, ALPN_PEER};
 use kvorum_protocol::frame::{FrameDecoder, read_message, write_message};
 use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::{Get, Greeting, Put, RequestOptions};
 use kvorum_protocol::{Key, OperationId, Replaces, Request, Response};
+use kvorum_ring::NodeId;
+use quinn::crypto::rustls::QuicClientConfig;
+use quinn::{ConnectionError, ConnectionId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::Builder;
 
 use crate::doors::{credentials, greet, quic_stream, tls_stream};
-use crate::nodes::provisioned_with;
+use crate::nodes::{provisioned_with, started};
 
 /// Twenty of them are far more than a connection has under way at once, and are written within a moment.
 const VALUE: &[u8] = &[7; 20 << 10];
@@ -107,4 +111,26 @@ fn every_request_that_a_stopping_node_took_gets_its_answer() {
         node.stop().unwrap();
         assert_eq!(asking.join().unwrap(), (1..GETS.end).collect::<Vec<u64>>(), "QUIC: {is_quic}");
     }
+}
+
+/// Bulk connections are driven by a thread of their own, which has to outlive their close.
+#[test]
+fn a_stopping_node_closes_its_bulk_connections() {
+    let mut cluster = started(1);
+    let peer = cluster.authority.issue_node(NodeId(1), SystemTime::now()).unwrap();
+    let tls = identity::dial(&credentials(&cluster.authority, &peer), ALPN_PEER).unwrap();
+    let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
+    config.initial_dst_cid_provider(Arc::new(|| ConnectionId::new(b"kv bulk\0of this test")));
+    let node = &mut cluster.nodes[0];
+    let (address, name) = (node.config.listen.peers, node.config.node.id.dns_name());
+    let reason = Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
+        let connection = endpoint.connect_with(config, address, &name).unwrap().await.unwrap();
+        while connection.stats().frame_rx.handshake_done == 0 {
+            tokio::task::yield_now().await;
+        }
+        node.stop().unwrap();
+        connection.closed().await
+    });
+    assert!(matches!(reason, ConnectionError::ApplicationClosed(_)), "{reason:?}");
 }

@@ -117,6 +117,32 @@ crate::wire_enum! {
     }
 }
 
+crate::wire_enum! {
+    /// Why a node's disk does not accept new files, such as fragments of large values.
+    #[derive(Copy, thiserror::Error)]
+    pub enum DiskFault {
+        /// The file system has no free inodes.
+        #[error("the disk is out of inodes")]
+        1 = NoInodes,
+        /// The disk or a quota is full, or the free space is reserved for the log.
+        #[error("the disk has no space for fragments")]
+        2 = NoSpace,
+        /// The file system is read-only.
+        #[error("the file system is read-only")]
+        3 = ReadOnly,
+        /// The node may not write to the directory of its fragments.
+        #[error("no permission to write fragments")]
+        4 = NoPermission,
+        /// Any other error. The node's log names it.
+        #[error("fragment writes fail with an I/O error")]
+        5 = Io,
+    } else {
+        /// A fault that a later version added.
+        #[error("disk fault {0}")]
+        Other
+    }
+}
+
 crate::wire_struct! {
     /// A background task.
     pub struct TaskStatus {
@@ -176,6 +202,8 @@ crate::wire_struct! {
         pub index_bytes: u64 = 0,
         /// From so many `index_bytes` on it refuses new keys; 0 when there is no limit or that is not known.
         pub index_limit_bytes: u64 = 0,
+        /// Why it cannot store fragments of large values; `None` when it can or that is not known.
+        pub disk_fault: Option<DiskFault> = None,
     }
 }
 

@@ -13,16 +13,16 @@ use kvorum_protocol::mergeable::{
 use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, BatchGet, BatchGetDone, BatchPut, BatchPutDone, BeginUpload,
     Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeRefusal, Delete, Diag,
-    DiagSection, Diagnosis, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange,
-    GetValue, Greeting, Hello, HintsAsk, HintsDone, LayoutLabel, LimitKind, List, ListDone,
-    ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload,
-    OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone,
-    PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding,
-    RepairTarget, RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response,
-    SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus,
-    TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
-    TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts,
-    Uploads, WaitingTombstones, Welcome, Why,
+    DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome,
+    GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone, LayoutLabel, LimitKind, List,
+    ListDone, ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing,
+    OpenUpload, OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed,
+    Put, PutDone, PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone,
+    RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
+    RequestOptions, Response, SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind,
+    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
+    TombstonesDone, TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart,
+    UploadedParts, Uploads, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -584,6 +584,7 @@ pub(crate) fn status() -> StatusDone {
         clock_behind_ms: 0,
         index_bytes: 60 << 20,
         index_limit_bytes: 5 << 30,
+        disk_fault: Some(DiskFault::NoInodes),
     };
     let peer = PeerStatus {
         node: NodeId(5),

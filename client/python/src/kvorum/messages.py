@@ -1017,6 +1017,16 @@ class DiskRoom(OpenEnum):
     FULL = 3
 
 
+class DiskFault(OpenEnum):
+    """Why a node's disk does not accept fragments of large values."""
+
+    NO_INODES = 1
+    NO_SPACE = 2
+    READ_ONLY = 3
+    NO_PERMISSION = 4
+    IO = 5
+
+
 @dataclass(frozen=True)
 class NodeStatus:
     """One node's figures."""
@@ -1040,6 +1050,7 @@ class NodeStatus:
     clock_behind_ms: int = 0
     index_bytes: int = 0
     index_limit_bytes: int = 0
+    disk_fault: DiskFault | None = None
 
 
 @dataclass(frozen=True)

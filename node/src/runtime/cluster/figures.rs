@@ -140,6 +140,7 @@ impl Figures {
             clock_behind_ms: 0,
             index_bytes: 0,
             index_limit_bytes: 0,
+            disk_fault: None,
         };
         Figures {
             node,

@@ -41,6 +41,7 @@ impl Driver {
             clock_behind_ms: u64::try_from(clock_off_ms.saturating_neg()).unwrap_or(0),
             index_bytes: store.index_bytes,
             index_limit_bytes: told_limit_bytes(&store),
+            disk_fault: disks.fault(),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);

@@ -74,10 +74,10 @@ impl Driver {
     }
 
     /// Tells a peer the number of the epoch before any facts, by which one that starts might think that it can serve.
-    pub(super) fn show_epoch(&self, peer: NodeId) {
+    pub(super) fn show_epoch(&mut self, now: Now, peer: NodeId) {
         let epoch = self.parts.cluster.view().epoch.number;
         if epoch > 0 {
-            self.send(peer, &PeerFrame { token: 0, epoch, message: PeerMessage::Hello });
+            self.send(now, peer, &PeerFrame { token: 0, epoch, message: PeerMessage::Hello });
         }
     }
 

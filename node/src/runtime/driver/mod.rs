@@ -63,7 +63,7 @@ use crate::runtime::listener::{ClientEvent, ClientNumber};
 use crate::runtime::memory::MemoryNotice;
 use crate::runtime::metrics::Meters;
 use crate::runtime::peers::{
-    Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose,
+    Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose, say_goodbye,
 };
 use crate::runtime::saver::Saver;
 use crate::runtime::security::Current;
@@ -145,11 +145,11 @@ impl Driver {
         self.turn(|driver, now| driver.parts.membership.tick(now.mono_ns));
         loop {
             if let Some(error) = self.failed.take() {
-                self.end().await;
+                self.end(&mut inbox).await;
                 return Err(error);
             }
             if self.stopping.as_ref().is_some_and(Stopping::is_done) {
-                self.end().await;
+                self.end(&mut inbox).await;
                 return Ok(());
             }
             let deadline = self.next_deadline().map(|deadline| self.parts.clock.instant(deadline));
@@ -333,7 +333,7 @@ impl Driver {
                 match purpose {
                     Purpose::Membership => self.parts.membership.reachable(now.mono_ns, peer),
                     Purpose::Requests => {
-                        self.show_epoch(peer);
+                        self.show_epoch(now, peer);
                         self.parts.cluster.peer_up(peer);
                         self.tell_engine(now, peer);
                     }
@@ -388,9 +388,22 @@ impl Driver {
     }
 
     fn lost(&mut self, now: Now, peer: NodeId, purpose: Purpose, id: LinkId) {
-        if self.peers.disconnected(peer, purpose, id) && purpose == Purpose::Requests {
-            self.parts.cluster.peer_down(peer);
-            self.tell_engine(now, peer);
+        if !self.peers.disconnected(peer, purpose, id) {
+            return;
+        }
+        match purpose {
+            Purpose::Requests => {
+                self.parts.cluster.peer_down(peer);
+                self.tell_engine(now, peer);
+            }
+            // The engine sees one connection to each peer. A reconnection makes rebuilds and layout changes repeat what was lost. It also
+            // fails the requests in flight to that peer, so the engine is told only if it may be waiting.
+            Purpose::Bulk if self.peers.take_heavy_wait(now, peer) => {
+                tracing::info!(%peer, "the bulk connection was lost; transfers of records resume");
+                self.parts.engine.handle(now, Input::PeerDown { node: peer });
+                self.parts.engine.handle(now, Input::PeerUp { node: peer });
+            }
+            Purpose::Bulk | Purpose::Membership => {}
         }
     }
 
@@ -545,7 +558,7 @@ impl Driver {
                 self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
             Effect::Judged { number, verdict } => self.parts.bulk.judged(number, verdict),
-            Effect::Send { to, frame } => self.send(to, &frame),
+            Effect::Send { to, frame } => self.send(now, to, &frame),
             Effect::Store(request) => {
                 let Parts { workers, shard, engine, .. } = &mut self.parts;
                 workers.submit(shard, engine.time(now), request);
@@ -561,11 +574,8 @@ impl Driver {
 
     /// Encodes a message straight into the peer's buffer. Lost when there is no connection or the buffer is full: then
     /// the engine has heard, or will hear from its deadline.
-    fn send(&self, to: NodeId, frame: &PeerFrame) {
-        // Releases without epochs read no heavy message on the bulk connection.
-        let is_heavy = frame.epoch > 0 && frame.message.is_heavy();
-        let bulk = if is_heavy { self.peers.link(to, Purpose::Bulk) } else { None };
-        if let Some(link) = bulk.or_else(|| self.peers.link(to, Purpose::Requests)) {
+    fn send(&mut self, now: Now, to: NodeId, frame: &PeerFrame) {
+        if let Some(link) = self.peers.route(now, to, frame) {
             let write = |out: &mut Vec<u8>| {
                 write_frame(out, PEER_FRAME_BYTES, |writer| frame.write(writer)).is_ok()
             };
@@ -744,7 +754,9 @@ impl Driver {
     }
 
     /// Lets the connections write what is pending, as far as the other sides take it, and ends the threads.
-    pub(super) async fn end(mut self) {
+    pub(super) async fn end(mut self, inbox: &mut Inbox) {
+        // Reports are no longer read, and the bulk thread must not block on a full queue.
+        inbox.bulk.close();
         let links =
             self.peers.links().flat_map(|link| std::iter::once(&link.main).chain(&link.facts));
         let connections: Vec<_> = self.clients.all().chain(links).cloned().collect();
@@ -758,6 +770,7 @@ impl Driver {
             tracing::debug!("some connections did not take their last answers");
         }
         self.parts.workers.stop();
+        say_goodbye(&self.parts.dialler.endpoint).await;
         self.parts.bulk.stop();
         self.parts.saver.stop();
         self.parts.keeper.stop();

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use kvorum_ring::NodeId;
 
-use crate::engine::PeerStats;
+use crate::engine::{Now, PeerStats};
+use crate::limits::REFILL_SILENCE_MS;
+use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::cluster::{PeerFigures, Traffic};
-use crate::runtime::peers::{Link, LinkId, Purpose};
+use crate::runtime::peers::{CloseCode, Link, LinkId, Purpose};
 
 /// One peer.
 #[derive(Default)]
@@ -18,6 +20,8 @@ struct Peer {
     up: bool,
     /// This node held records when that was, the last time.
     may_lack: bool,
+    /// Until when the engine may be waiting for the answer to a heavy message, in monotonic nanoseconds.
+    heavy_until_ns: u64,
 }
 
 /// What a change means for the engine.
@@ -36,17 +40,48 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// A connection is open.
+    /// A connection is open. If the peer was killed and has restarted, the bulk connection to its old process is closed: until its idle
+    /// timeout, everything sent on it would be lost.
     pub(crate) fn connected(&mut self, node: NodeId, purpose: Purpose, link: Link) {
-        self.peers.entry(node).or_default().links.insert(purpose, link);
+        let links = &mut self.peers.entry(node).or_default().links;
+        if let (Purpose::Requests, Some(bulk)) = (purpose, links.get(&Purpose::Bulk))
+            && bulk.process != link.process
+        {
+            CloseCode::Replaced.close(&bulk.connection);
+        }
+        links.insert(purpose, link);
     }
 
-    /// A connection is lost; false when it has been replaced before and nothing changes.
+    /// The connection on which a frame is sent. Heavy messages use the bulk connection while it is open.
+    pub(crate) fn route(&mut self, now: Now, node: NodeId, frame: &PeerFrame) -> Option<&Link> {
+        let peer = self.peers.get_mut(&node)?;
+        // Releases without epochs read no heavy message on the bulk connection.
+        let is_heavy = frame.epoch > 0 && frame.message.is_heavy();
+        if is_heavy && !matches!(frame.message, PeerMessage::Answered { .. }) {
+            peer.heavy_until_ns = now.after_ms(REFILL_SILENCE_MS);
+        }
+        let is_usable = |link: &&Link| is_heavy && link.connection.close_reason().is_none();
+        let bulk = peer.links.get(&Purpose::Bulk).filter(is_usable);
+        bulk.or_else(|| peer.links.get(&Purpose::Requests))
+    }
+
+    /// Called when the bulk connection is lost: whether the engine may be waiting for a heavy message or its answer that was lost with it.
+    pub(crate) fn take_heavy_wait(&mut self, now: Now, node: NodeId) -> bool {
+        let peer = self.peers.get_mut(&node).filter(|peer| peer.up);
+        peer.is_some_and(|peer| now.mono_ns < std::mem::take(&mut peer.heavy_until_ns))
+    }
+
+    /// A connection is lost; false when it has been replaced before and nothing changes. The bulk connection has a long idle timeout, so it is
+    /// closed with the connection for requests to the same process.
     pub(crate) fn disconnected(&mut self, node: NodeId, purpose: Purpose, id: LinkId) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let is_current = peer.links.get(&purpose).is_some_and(|link| link.id == id);
-        if is_current {
-            peer.links.remove(&purpose);
+        if is_current
+            && let Some(lost) = peer.links.remove(&purpose)
+            && let (Purpose::Requests, Some(bulk)) = (purpose, peer.links.get(&Purpose::Bulk))
+            && bulk.process == lost.process
+        {
+            CloseCode::Replaced.close(&bulk.connection);
         }
         is_current
     }
@@ -119,4 +154,73 @@ fn traffic(peer: &Peer) -> Traffic {
             congestion_events: sum.congestion_events + stats.path.congestion_events,
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_ring::{ClassId, PartitionId};
+
+    use super::{Change, Peers};
+    use crate::engine::Now;
+    use crate::limits::REFILL_SILENCE_MS;
+    use crate::peer_message::{OfferedPage, PeerFrame, PeerMessage};
+    use crate::runtime::peers::tests::{HIGH, links_to, run};
+    use crate::runtime::peers::{Link, Purpose};
+
+    fn connected([requests, bulk]: &[Link; 2]) -> Peers {
+        let mut peers = Peers::default();
+        peers.connected(HIGH, Purpose::Bulk, bulk.clone());
+        peers.connected(HIGH, Purpose::Requests, requests.clone());
+        peers.set_alive(HIGH, true);
+        assert_eq!(peers.change(HIGH, true), Some(Change::Up));
+        peers
+    }
+
+    fn heavy() -> PeerFrame {
+        let page = Box::new(OfferedPage {
+            class: ClassId(0),
+            partition: PartitionId(0),
+            after: None,
+            through: None,
+            records: Vec::new(),
+        });
+        PeerFrame { token: 1, epoch: 1, message: PeerMessage::Offer { number: 0, page } }
+    }
+
+    #[test]
+    fn the_loss_of_a_bulk_connection_concerns_the_engine_only_while_it_may_wait_for_an_answer() {
+        run(async {
+            let (links, _open) = links_to(2).await;
+            let (mut peers, now) = (connected(&links), Now::default());
+            let light = PeerFrame { message: PeerMessage::AskClock, ..heavy() };
+            assert_eq!(peers.route(now, HIGH, &light).unwrap().id, links[0].id);
+            assert!(!peers.take_heavy_wait(now, HIGH));
+            assert_eq!(peers.route(now, HIGH, &heavy()).unwrap().id, links[1].id);
+            assert!(peers.take_heavy_wait(now, HIGH) && !peers.take_heavy_wait(now, HIGH));
+            peers.route(now, HIGH, &heavy());
+            let later = Now { mono_ns: now.after_ms(REFILL_SILENCE_MS), ..now };
+            assert!(!peers.take_heavy_wait(later, HIGH));
+        });
+    }
+
+    #[test]
+    fn the_bulk_connection_ends_with_the_connection_for_requests() {
+        run(async {
+            let (links, _open) = links_to(2).await;
+            assert!(connected(&links).disconnected(HIGH, Purpose::Requests, links[0].id));
+            assert!(links[1].connection.close_reason().is_some());
+        });
+    }
+
+    #[test]
+    fn nothing_is_sent_on_the_bulk_connection_to_a_process_that_was_replaced() {
+        run(async {
+            let ((old, _open), ([new, _], _also_open)) = (links_to(2).await, links_to(3).await);
+            let mut peers = connected(&old);
+            assert!(old[1].connection.close_reason().is_none());
+            peers.connected(HIGH, Purpose::Requests, new);
+            assert!(old[1].connection.close_reason().is_some());
+            assert_eq!(peers.route(Now::default(), HIGH, &heavy()).unwrap().process, 3);
+        });
+    }
 }

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use kvorum_ring::NodeId;
 use quinn::{Connection, Endpoint, Incoming};
@@ -68,9 +69,13 @@ pub(crate) async fn accept(endpoint: Endpoint, acceptor: Rc<Acceptor>) {
 async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Stranger) {
     let address = transport::unmapped(incoming.remote_address());
     let is_knock = is_knock(&incoming);
-    let accepting = {
+    let accepting = if is_bulk(&incoming) {
+        let mut config = acceptor.security.borrow().peers.clone();
+        config.transport_config(transport::bulk_transport());
         // A connection is driven by the thread on which it was accepted.
-        let _bulk = is_bulk(&incoming).then(|| acceptor.bulk.runtime.enter());
+        let _bulk = acceptor.bulk.runtime.enter();
+        incoming.accept_with(Arc::new(config))
+    } else {
         incoming.accept()
     };
     let connection = match stranger.until(async { accepting?.await }).await {
@@ -153,9 +158,17 @@ impl Acceptor {
             Purpose::Requests => Some(receive_stream(connection).await?.1),
             Purpose::Membership | Purpose::Bulk => None,
         };
-        let (id, features) = (self.numbers.next(), hello.features);
-        let mut greeted =
-            Greeted { peer, purpose, id, features, connection: connection.clone(), main, facts };
+        let (id, features, process) = (self.numbers.next(), hello.features, hello.process);
+        let mut greeted = Greeted {
+            peer,
+            purpose,
+            id,
+            features,
+            process,
+            connection: connection.clone(),
+            main,
+            facts,
+        };
         let answer = PeerHello::new(&self.cluster, self.process, purpose);
         for stream in [Some(&mut greeted.main), greeted.facts.as_mut()].into_iter().flatten() {
             answer.send(&mut stream.send).await?;

@@ -171,6 +171,7 @@ impl Dialler {
             // A connection is driven by the thread on which it was dialled.
             let _bulk = (purpose == Purpose::Bulk).then(|| {
                 tls.initial_dst_cid_provider(Arc::new(bulk_connection_id));
+                tls.transport_config(transport::bulk_transport());
                 self.bulk.runtime.enter()
             });
             self.endpoint.connect_with(tls, address, &peer.dns_name())
@@ -234,13 +235,21 @@ impl Dialler {
             Purpose::Requests => Some(open(connection, &hello).await?),
             Purpose::Membership | Purpose::Bulk => None,
         };
-        let (id, features) = (self.numbers.next(), Features::NONE);
-        let mut greeted =
-            Greeted { peer, purpose, id, features, connection: connection.clone(), main, facts };
+        let (id, features, process) = (self.numbers.next(), Features::NONE, 0);
+        let mut greeted = Greeted {
+            peer,
+            purpose,
+            id,
+            features,
+            process,
+            connection: connection.clone(),
+            main,
+            facts,
+        };
         for stream in [Some(&mut greeted.main), greeted.facts.as_mut()].into_iter().flatten() {
             let answer = PeerHello::receive(&mut stream.receive).await?;
             answer.check(&self.cluster)?;
-            greeted.features = answer.features;
+            (greeted.features, greeted.process) = (answer.features, answer.process);
         }
         Ok(greeted)
     }

@@ -11,7 +11,10 @@ use kvorum_protocol::frame::{FrameDecoder, write_frame};
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
 use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
-use quinn::{Connection, ConnectionError, ConnectionId, Incoming, RecvStream, SendStream, VarInt};
+use quinn::{
+    Connection, ConnectionError, ConnectionId, Endpoint, Incoming, ReadError, RecvStream,
+    SendStream, VarInt,
+};
 use rustls::pki_types::CertificateDer;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -52,6 +55,8 @@ pub(crate) struct Greeted {
     pub(crate) id: LinkId,
     /// What the peer's greeting says that it knows.
     pub(crate) features: Features,
+    /// The peer's process, from its greeting.
+    pub(crate) process: u64,
     pub(crate) connection: Connection,
     pub(crate) main: Duplex,
     /// Only on the requests connection.
@@ -142,7 +147,7 @@ pub(crate) async fn carry(
     events: mpsc::Sender<PeerEvent>,
     bulk: BulkDoor,
 ) {
-    let Greeted { peer, purpose, id, features, connection, main, facts } = greeted;
+    let Greeted { peer, purpose, id, features, process, connection, main, facts } = greeted;
     let stream =
         |duplex, channel| open_stream((peer, channel), duplex, &connection, clock, &events);
     let main = match purpose {
@@ -162,6 +167,7 @@ pub(crate) async fn carry(
     let link = Link {
         id,
         features,
+        process,
         main: main.clone(),
         facts: facts.clone(),
         connection: connection.clone(),
@@ -186,6 +192,14 @@ pub(crate) async fn carry(
     facts.inspect(|facts| facts.close());
     // A closed channel means that the driver is gone, and then nobody wants to know.
     let _ = events.send(PeerEvent::Down { peer, purpose, id }).await;
+}
+
+/// Closes all connections of an endpoint and waits briefly for the other sides. Each connection sends its close from the thread that drives
+/// it, so the bulk thread must still be running.
+pub(crate) async fn say_goodbye(endpoint: &Endpoint) {
+    endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");
+    // A side that misses the close finds out by its idle timeout.
+    let _ = timeout(limits::GOODBYE_WITHIN, endpoint.wait_idle()).await;
 }
 
 /// The certificate chain that TLS has verified; empty when none was shown.
@@ -234,6 +248,8 @@ pub(crate) async fn read(
                 let _ = timeout(limits::GREETING_WITHIN, connection.closed()).await;
                 return CloseCode::Protocol.close(&connection);
             }
+            // To close it again would hide why it was lost.
+            Err(ReadError::ConnectionLost(_)) => return,
             Err(_) => return CloseCode::Protocol.close(&connection),
         }
         let arrived_ns = clock.now().mono_ns;
@@ -306,6 +322,8 @@ pub(crate) struct Link {
     pub(crate) id: LinkId,
     /// What the peer's greeting says that it knows.
     pub(crate) features: Features,
+    /// The peer's process, from its greeting.
+    pub(crate) process: u64,
     /// Of the bulk connection: the stream for the engine's heavy messages.
     pub(crate) main: Rc<Outgoing>,
     /// Only on the requests connection.

@@ -23,7 +23,7 @@ mod dial;
 mod knock;
 mod link;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod whereabouts;
 
 pub(crate) use accept::{Accepted, Acceptor, accept};
@@ -31,6 +31,6 @@ pub(crate) use dial::Dialler;
 pub(crate) use knock::{Answer, Welcome, knock};
 pub(crate) use link::{
     BulkDoor, BulkLink, Channel, CloseCode, Link, LinkId, LinkNumbers, Members, PeerEvent, Purpose,
-    read, verified_chain,
+    read, say_goodbye, verified_chain,
 };
 pub(crate) use whereabouts::{Whereabouts, system_lookup};

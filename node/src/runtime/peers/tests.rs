@@ -1,7 +1,7 @@
 //! Real QUIC over loopback: who is let in, and what then travels.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -22,7 +22,7 @@ use crate::runtime::error::Listener;
 use crate::runtime::faults::{Faults, Gate, Whose};
 use crate::runtime::peers::accept::{Accepted, Acceptor, accept};
 use crate::runtime::peers::dial::Dialler;
-use crate::runtime::peers::link::{BulkDoor, CloseCode};
+use crate::runtime::peers::link::{BulkDoor, BulkLink, CloseCode};
 use crate::runtime::peers::link::{Channel, Link, Members, PeerEvent, Purpose};
 use crate::runtime::peers::whereabouts::{Lookup, Whereabouts, system_lookup};
 use crate::runtime::security::Security;
@@ -30,11 +30,11 @@ use crate::runtime::strangers::Strangers;
 use crate::runtime::transport;
 
 const LOW: NodeId = NodeId(1);
-const HIGH: NodeId = NodeId(2);
+pub(crate) const HIGH: NodeId = NodeId(2);
 const STRANGER: NodeId = NodeId(0);
 
 /// Runs a test on the kind of runtime that a node has.
-fn run(test: impl Future<Output = ()>) {
+pub(crate) fn run(test: impl Future<Output = ()>) {
     Builder::new_current_thread()
         .enable_all()
         .build_local(LocalOptions::default())
@@ -87,6 +87,8 @@ struct Peer {
     members: watch::Sender<Members>,
     security: watch::Sender<Rc<Security>>,
     faults: Rc<Faults>,
+    /// What the thread of large values would get.
+    bulk_links: mpsc::Receiver<BulkLink>,
 }
 
 fn peer(me: NodeId, process: u64, credentials: Credentials) -> Peer {
@@ -106,7 +108,7 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
     let whereabouts = Rc::new(Whereabouts::new(members.clone(), Members::new(), lookup));
     let accepted: Rc<Accepted> = Rc::default();
     let (security, current) = watch::channel(Rc::new(security));
-    let (links, _) = mpsc::channel(1);
+    let (links, bulk_links) = mpsc::channel(64);
     let bulk = BulkDoor { runtime: Handle::current(), links };
     let acceptor = Acceptor {
         me,
@@ -139,7 +141,16 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
         events: sender,
         bulk,
     });
-    Peer { endpoint, credentials, events, dialler, members: members_sender, security, faults }
+    Peer {
+        endpoint,
+        credentials,
+        events,
+        dialler,
+        members: members_sender,
+        security,
+        faults,
+        bulk_links,
+    }
 }
 
 impl Peer {
@@ -168,17 +179,18 @@ impl Peer {
 
     /// Waits until all three connections are up; gives that of the requests.
     async fn all_up(&mut self) -> (NodeId, Link) {
-        let mut up = BTreeSet::new();
-        let mut requests = None;
+        self.links().await.remove(&Purpose::Requests).unwrap()
+    }
+
+    /// Waits until all three connections are up.
+    async fn links(&mut self) -> BTreeMap<Purpose, (NodeId, Link)> {
+        let mut up = BTreeMap::new();
         while up.len() < Purpose::ALL.len() {
             if let PeerEvent::Up { peer, purpose, link } = self.next().await {
-                up.insert(purpose);
-                if purpose == Purpose::Requests {
-                    requests = Some((peer, link));
-                }
+                up.insert(purpose, (peer, link));
             }
         }
-        requests.unwrap()
+        up
     }
 
     async fn frame(&mut self) -> (NodeId, Channel, Vec<u8>) {
@@ -585,5 +597,36 @@ fn both_sides_know_which_certificate_ended_a_handshake_and_why() {
             low.met(Gate::Dialled, Whose::Theirs, known).await;
             high.met(Gate::Peers, Whose::Ours, heard).await;
         }
+    });
+}
+
+/// Open connections for requests and bulk transfers to a process of [`HIGH`], and what keeps them open.
+pub(crate) async fn links_to(process: u64) -> ([Link; 2], impl Sized) {
+    let authority = authority();
+    let (mut low, high) =
+        (peer(LOW, 1, node(&authority, LOW)), peer(HIGH, process, node(&authority, HIGH)));
+    low.dial(HIGH, &high);
+    let links = low.links().await;
+    ([Purpose::Requests, Purpose::Bulk].map(|purpose| links[&purpose].1.clone()), (low, high))
+}
+
+#[test]
+fn a_heavy_message_overtakes_the_fragments_that_wait_on_its_connection() {
+    // Less than the window of a stream, so that flow control never interrupts the fragments.
+    const FRAGMENT_BYTES: usize = 12 << 20;
+    run(async {
+        let authority = authority();
+        let (mut low, mut high) =
+            (peer(LOW, 1, node(&authority, LOW)), peer(HIGH, 2, node(&authority, HIGH)));
+        low.dial(HIGH, &high);
+        let (_, bulk) = low.links().await.remove(&Purpose::Bulk).unwrap();
+        let mut sending = low.bulk_links.recv().await.unwrap();
+        let mut receiving = high.bulk_links.recv().await.unwrap();
+        sending.main.send.write_chunk(vec![0; FRAGMENT_BYTES].into()).await.unwrap();
+        receiving.main.receive.read_exact(&mut [0]).await.unwrap();
+        push(&bulk.main, b"records");
+        assert_eq!(high.frame().await, (LOW, Channel::Requests, b"records".to_vec()));
+        let received = receiving.connection.stats().udp_rx.bytes;
+        assert!(received < FRAGMENT_BYTES as u64, "it came after {received} bytes");
     });
 }
