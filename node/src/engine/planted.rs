@@ -52,10 +52,10 @@
 //! | 112 | `112-refill-own-row` | a wiped owner refills from the owners alone while others have copies to hand over | here |
 //! | 113 | `113-change-early` | the next change begins before everybody has ended the last one | here |
 //! | 114 | `114-advance-onto-lost` | a layout of which too few owners are left is switched to all the same | here |
-//! | 115 | `115-counts-incomplete-source` | a copy or rebuild does not read its sources again after one of them has lost data | here |
-//! | 116 | `116-walk-skips-behind-short-page` | a source reports a page that was cut short as covering the whole range | here |
 //! | 117 | `117-bookmark-outlives-its-change` | the bookmark of a cancelled copy is used for the next one | here |
 //! | 118 | `118-vote-told-before-kept` | a voter answers before its vote is on disk | here |
+//! | 119 | `119-counts-incomplete-source` | a copy or rebuild does not read its sources again after one of them has lost data | here |
+//! | 120 | `120-walk-skips-behind-short-page` | a source reports a page that was cut short as covering the whole range | here |
 //! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
@@ -166,14 +166,14 @@ pub enum Planted {
     ChangesEarly,
     /// Bug 114: a layout of which too few owners are left is switched to all the same.
     AdvancesOntoLost,
-    /// Bug 115: a copy or rebuild does not read its sources again after one of them has lost data.
-    CountsIncompleteSource,
-    /// Bug 116: a source reports a page that was cut short as covering the whole range.
-    SkipsBehindShortPage,
     /// Bug 117: the bookmark of a cancelled copy is used for the next one.
     BookmarkOutlivesChange,
     /// Bug 118: a voter answers before its vote is on disk.
     VoteToldBeforeKept,
+    /// Bug 119: a copy or rebuild does not read its sources again after one of them has lost data.
+    CountsIncompleteSource,
+    /// Bug 120: a source reports a page that was cut short as covering the whole range.
+    SkipsBehindShortPage,
 }
 
 impl Planted {
@@ -226,10 +226,10 @@ impl Planted {
         Planted::RefillsOwnRow,
         Planted::ChangesEarly,
         Planted::AdvancesOntoLost,
-        Planted::CountsIncompleteSource,
-        Planted::SkipsBehindShortPage,
         Planted::BookmarkOutlivesChange,
         Planted::VoteToldBeforeKept,
+        Planted::CountsIncompleteSource,
+        Planted::SkipsBehindShortPage,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -282,10 +282,10 @@ impl Planted {
             Planted::RefillsOwnRow => "112-refill-own-row",
             Planted::ChangesEarly => "113-change-early",
             Planted::AdvancesOntoLost => "114-advance-onto-lost",
-            Planted::CountsIncompleteSource => "115-counts-incomplete-source",
-            Planted::SkipsBehindShortPage => "116-walk-skips-behind-short-page",
             Planted::BookmarkOutlivesChange => "117-bookmark-outlives-its-change",
             Planted::VoteToldBeforeKept => "118-vote-told-before-kept",
+            Planted::CountsIncompleteSource => "119-counts-incomplete-source",
+            Planted::SkipsBehindShortPage => "120-walk-skips-behind-short-page",
         }
     }
 

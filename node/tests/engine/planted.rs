@@ -53,7 +53,7 @@ fn bug_02_an_actor_continued_from_what_others_hand_back_is_found() {
 }
 
 #[test]
-fn bug_115_a_source_that_counts_although_it_was_incomplete_is_found() {
+fn bug_119_a_source_that_counts_although_it_was_incomplete_is_found() {
     for (name, schedule) in incomplete_sources::SCHEDULES {
         assert!(!schedule(Some(Planted::CountsIncompleteSource)), "{name}");
     }
