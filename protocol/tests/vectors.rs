@@ -64,6 +64,8 @@ const REQUESTS: &[&str] = &[
     "uploaded-parts-request",
     "finish-upload-request",
     "abort-upload-request",
+    "discard-parts-request",
+    "at-risk-request",
     "get-range-request",
     "uploads-request",
     "take-parts-request",
@@ -140,6 +142,7 @@ const RESPONSES: &[&str] = &[
     "range-response",
     "uploads-response",
     "get-large-response",
+    "at-risk-response",
     "part-holders-response",
     "cluster-response",
 ];
@@ -408,7 +411,7 @@ fn said_earlier<M: Tagged>(name: &str) -> M {
 #[test]
 fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     let mut status = samples::status();
-    status.node.disk_fault = None;
+    (status.node.disk_fault, status.large) = (None, None);
     assert_eq!(said_earlier::<Response>("status-response-4"), Response::Status(status.clone()));
     (status.node.index_bytes, status.node.index_limit_bytes) = (0, 0);
     assert_eq!(said_earlier::<Response>("status-response-3"), Response::Status(status.clone()));

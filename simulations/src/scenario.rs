@@ -23,7 +23,7 @@ pub use record::{Look, Record, Sighting, Work};
 pub use script::{Incident, Request, Script};
 
 /// The scenarios that come with the program, by name.
-pub const BUILT_IN: [(&str, &str); 12] = [
+pub const BUILT_IN: [(&str, &str); 16] = [
     ("rolling-restart", include_str!("../scenarios/rolling-restart.toml")),
     ("rolling-upgrade", include_str!("../scenarios/rolling-upgrade.toml")),
     ("zone-lost", include_str!("../scenarios/zone-lost.toml")),
@@ -36,6 +36,13 @@ pub const BUILT_IN: [(&str, &str); 12] = [
     ("flapping", include_str!("../scenarios/flapping.toml")),
     ("join-and-replace", include_str!("../scenarios/join-and-replace.toml")),
     ("large-values-under-loss", include_str!("../scenarios/large-values-under-loss.toml")),
+    ("resumed-puts", include_str!("../scenarios/resumed-puts.toml")),
+    ("replace-disks", include_str!("../scenarios/replace-disks.toml")),
+    ("large-values-lose-a-zone", include_str!("../scenarios/large-values-lose-a-zone.toml")),
+    (
+        "large-values-beside-a-full-disk",
+        include_str!("../scenarios/large-values-beside-a-full-disk.toml"),
+    ),
 ];
 
 /// A scenario whose settings have all been checked. Times are microseconds, and nodes are positions in `nodes`.
@@ -99,6 +106,8 @@ pub struct Workload {
     pub value_bytes: u32,
     /// The time to live of values, which is longer than the run.
     pub ttl_us: Option<u64>,
+    /// Every put of a large value is interrupted, and resumed after so long.
+    pub resume_us: Option<u64>,
     /// How long a request may take, retries included.
     pub timeout_us: u64,
     /// From when on an answer counts as late.

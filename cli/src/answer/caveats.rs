@@ -28,14 +28,14 @@ pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<Stri
                 "Properties were judged by what clients and operators can see, and copies by a sample of the keys until that is complete; those questions are among the bytes that nodes sent. The simulator sees every store.".to_owned(),
             ],
             vec![
-                (has(|deed| matches!(deed, Deed::Kill | Deed::Wipe)), "A killed process closes its connections, and what it has not synced survives. A machine without power does neither."),
-                (has(|deed| matches!(deed, Deed::SlowDisk { .. } | Deed::FillDisk | Deed::Clock { .. })), "Slow disks, full disks and wrong clocks are imposed within the node's process, on its log and its time of day."),
+                (has(|deed| matches!(deed, Deed::Kill | Deed::Wipe | Deed::ReplaceDisks)), "A killed process closes its connections, and what it has not synced survives. A machine without power does neither."),
+                (has(|deed| matches!(deed, Deed::SlowDisk { .. } | Deed::FillDisk | Deed::Clock { .. })), "Slow disks, full disks and wrong clocks are imposed within the node's process, on its log, its fragments and its time of day."),
             ],
         ),
     };
     let both = [
         (
-            has(|deed| matches!(deed, Deed::Wipe | Deed::Change(_))),
+            has(|deed| matches!(deed, Deed::Wipe | Deed::ReplaceDisks | Deed::Change(_))),
             "Refills and changes take longer with more keys.",
         ),
         (

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_simulations::scenario::{Deed, Expect, Figures, Kind, Scenario, Work};
+use kvorum_simulations::scenario::{Deed, Expect, Figures, Incident, Kind, Scenario, Work};
 
 use super::{Run, Span, moment, time};
 use crate::output::units::{bytes, count, percent, plural};
@@ -192,10 +192,13 @@ pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
         Some(format!("{name} is {}, and at most {} is expected", told(is), told(most)))
     };
     let left_out = run.record.left_out.iter().map(|(at_us, node)| {
+        let (name, at) = (&scenario.nodes[usize::from(*node)].name, moment(*at_us));
+        let replaces = |it: &Incident| it.deed == Deed::ReplaceDisks && it.nodes.contains(node);
+        if run.script.incidents.iter().any(|it| replaces(it) && it.until_us <= *at_us) {
+            return format!("the disk of {name} was not replaced: the status was not healthy in time, by {at}");
+        }
         format!(
-            "the loss of {} at {} was not played: the simulator cannot judge a last copy or a majority that is lost in a scenario with a change, or with large values; `kv chaos run` plays it",
-            scenario.nodes[usize::from(*node)].name,
-            moment(*at_us),
+            "the loss of {name} at {at} was not played: the simulator cannot judge a last copy or a majority that is lost in a scenario with a change, or with large values; `kv chaos run` plays it",
         )
     });
     let unmet = [

@@ -3,22 +3,25 @@
 //! At each moment at which an incident begins or ends, processes are signalled or started. Links and handicaps are then set anew from all
 //! incidents that last, so that those which overlap need no thought.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum_client::Config;
+use kvorum_client::{Client, Config};
 use kvorum_node::runtime::handicap::Handicap;
 use kvorum_ring::NodeId;
 use kvorum_simulations::scenario::{Change, Deed, Incident};
 use kvorum_simulations::violation::{Property, Violation};
 use rustix::process::Signal;
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::relay::{Link, Relay};
 use super::site::Site;
 use super::{Scene, Setup, Standing, operator};
+use crate::cluster::health::Health;
+use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::local::LocalCluster;
 use crate::local::process::{Launch, how_it_ended, wait_until_ready};
@@ -35,6 +38,10 @@ pub(super) struct Director {
     launches: Vec<Launch>,
     /// The last change that was asked for. The next one waits for it.
     change: Option<JoinHandle<()>>,
+    /// The nodes whose disks are replaced next.
+    disks: VecDeque<usize>,
+    /// The disks for which the status was not healthy in time, each with the end of its incident.
+    pub(super) left_out: Vec<(u64, u16)>,
 }
 
 impl Director {
@@ -42,7 +49,8 @@ impl Director {
         let options = setup.planted.map(|bug| vec!["--planted".to_owned(), bug.name().to_owned()]);
         let launch = Launch { program: setup.from.clone(), options: options.unwrap_or_default() };
         let launches = vec![launch; cluster.nodes().len()];
-        Director { cluster, relay, scene: Rc::clone(scene), launches, change: None }
+        let (scene, (change, disks, left_out)) = (Rc::clone(scene), Default::default());
+        Director { cluster, relay, scene, launches, change, disks, left_out }
     }
 
     /// The ids of the nodes.
@@ -68,14 +76,18 @@ impl Director {
     }
 
     /// Plays the incidents, until the last one has ended or a property is violated.
-    pub(super) async fn direct(&mut self, incidents: &[Incident]) -> Outcome<()> {
+    pub(super) async fn direct(&mut self, client: &Client, incidents: &[Incident]) -> Outcome<()> {
         let mut moments: Vec<u64> =
             incidents.iter().flat_map(|it| [it.at_us, it.until_us]).collect();
         moments.push(self.scene.scenario.time_us);
         moments.sort_unstable();
         moments.dedup();
+        let mut lasting: Vec<&Incident> = Vec::new();
         for at_us in moments {
             let due = self.scene.instant(at_us);
+            while !self.disks.is_empty() && Instant::now() < due && !self.scene.is_broken() {
+                self.replace_disk(client, due, &lasting).await?;
+            }
             tokio::select! {
                 () = sleep_until(due) => {}
                 () = self.mind() => return Ok(()),
@@ -86,11 +98,35 @@ impl Director {
             for incident in incidents.iter().filter(|it| it.at_us == at_us) {
                 self.begin(incident).await?;
             }
-            let lasting: Vec<&Incident> =
-                incidents.iter().filter(|it| it.lasts_at(at_us)).collect();
+            lasting = incidents.iter().filter(|it| it.lasts_at(at_us)).collect();
             self.set_conditions(&lasting).await;
         }
         Ok(())
+    }
+
+    /// Asks for the status as `kv status` does, and replaces the next disk if it is healthy.
+    async fn replace_disk(
+        &mut self,
+        client: &Client,
+        due: Instant,
+        lasting: &[&Incident],
+    ) -> Outcome<()> {
+        let health = timeout_at(due, Health::ask(client)).await;
+        if health.is_ok_and(|health| health.code() == ExitCode::Success)
+            && let Some(node) = self.disks.pop_front()
+            && self.standing(node) == Standing::Running
+        {
+            self.wipe(node);
+            self.start_again(node, &Deed::Wipe).await?;
+            self.set_conditions(lasting).await;
+        }
+        let _ = timeout_at(due.min(Instant::now() + super::watch::EVERY), self.mind()).await;
+        Ok(())
+    }
+
+    fn wipe(&mut self, node: usize) {
+        self.signal(node, Signal::KILL, Standing::Down);
+        self.scene.wipes.borrow_mut()[node] += 1;
     }
 
     /// Looks after processes that end, until a property is violated.
@@ -135,10 +171,8 @@ impl Director {
                 Deed::Kill => self.signal(node, Signal::KILL, Standing::Down),
                 Deed::Restart | Deed::Upgrade => self.signal(node, Signal::TERM, Standing::Down),
                 Deed::Pause => self.signal(node, Signal::STOP, Standing::Paused),
-                Deed::Wipe => {
-                    self.signal(node, Signal::KILL, Standing::Down);
-                    self.scene.wipes.borrow_mut()[node] += 1;
-                }
+                Deed::Wipe => self.wipe(node),
+                Deed::ReplaceDisks => self.disks.push_back(node),
                 _ => {}
             }
         }
@@ -171,6 +205,9 @@ impl Director {
         for node in self.nodes_of(incident) {
             if incident.deed == Deed::Pause {
                 self.signal(node, Signal::CONT, Standing::Running);
+            } else if incident.deed == Deed::ReplaceDisks && self.disks.contains(&node) {
+                self.disks.retain(|other| *other != node);
+                self.left_out.push((incident.until_us, node as u16));
             } else if incident.deed.ends_process() {
                 self.start_again(node, &incident.deed).await?;
             }

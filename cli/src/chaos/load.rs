@@ -1,10 +1,12 @@
 //! The clients of a scenario: each request begins when it is due, through the client library, and its time counts from then.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_client::{Bucket, Client, OperationError};
+use kvorum_client::large::{Cut, Progress};
+use kvorum_client::{Bucket, Client, Config, OperationError, PutError};
 use kvorum_protocol::mergeable::{Joined, Operation};
 use kvorum_protocol::message::GetValue;
 use kvorum_ring::NodeId;
@@ -12,6 +14,7 @@ use kvorum_simulations::checkers::p13_integrity::value_of;
 use kvorum_simulations::checkers::p23_one_effect::amount;
 use kvorum_simulations::scenario::{Kind, Request};
 use kvorum_simulations::violation::{Property, Violation};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -34,6 +37,8 @@ struct Terms {
     deadline: Duration,
     r: u8,
     strict: bool,
+    /// A put is interrupted, and resumed after so long.
+    resume: Option<Duration>,
 }
 
 /// Gives a request of any kind its terms.
@@ -44,6 +49,53 @@ macro_rules! on {
     }};
 }
 
+/// Values whose puts are interrupted have two parts, so that one is stored by then.
+pub(super) fn configure(config: Config, scene: &Scene) -> Config {
+    match scene.scenario.workload.resume_us {
+        Some(_) => config.cut(Cut { part_bytes: part_bytes(scene), ..Cut::default() }),
+        None => config,
+    }
+}
+
+fn part_bytes(scene: &Scene) -> u32 {
+    scene.scenario.workload.value_bytes.div_ceil(2)
+}
+
+/// Interrupts a put in its second part, and resumes it after a pause.
+async fn resumed(
+    bucket: &Bucket,
+    scene: &Scene,
+    request: Request,
+    (terms, pause): (Terms, Duration),
+) -> Result<(NodeId, Written), OperationError> {
+    let value = Bytes::from(value_of(request.id, scene.scenario.workload.value_bytes));
+    let put = || on!(terms, bucket.put_from(key(request.key).to_bytes(), value.clone())).resume();
+    let (interrupt, first_part) = (Arc::new(Notify::new()), u64::from(part_bytes(scene)));
+    let signal = Arc::clone(&interrupt);
+    let first = put().watch(move |progress| {
+        if matches!(progress, Progress::Stored { bytes } if bytes > first_part) {
+            signal.notify_one();
+        }
+    });
+    let sent = tokio::select! {
+        biased;
+        () = interrupt.notified() => None,
+        sent = first.send() => Some(sent),
+    };
+    let sent = match sent {
+        Some(sent) => sent,
+        None => {
+            sleep(pause).await;
+            put().send().await
+        }
+    };
+    let done = sent.map_err(|error| match error {
+        PutError::Operation(error) => error,
+        PutError::Source(_) | PutError::TooLarge => unreachable!("the value is in memory"),
+    })?;
+    Ok((done.node, Written { dot: done.dot, was_repeated: done.attempts > 1, context: None }))
+}
+
 async fn write(
     bucket: &Bucket,
     scene: &Scene,
@@ -51,6 +103,9 @@ async fn write(
     terms: Terms,
 ) -> Result<(NodeId, Written), OperationError> {
     let (workload, name) = (scene.scenario.workload, key(request.key).as_bytes().to_vec());
+    if let Some(pause) = terms.resume {
+        return resumed(bucket, scene, request, (terms, pause)).await;
+    }
     let change = match workload.kind {
         Kind::Set => Operation::Add { elements: vec![request.id.to_be_bytes().to_vec().into()] },
         Kind::Counter => Operation::Increment { by: amount(request.id) },
@@ -158,7 +213,7 @@ async fn send(
 pub(super) async fn fill(client: &Client, scene: &Rc<Scene>, loading: &[Request]) -> Outcome<()> {
     // A node that has not heard of the bucket would refuse its share of them.
     sleep(Duration::from_secs(1)).await;
-    let terms = Terms { deadline: PATIENCE, r: scene.scenario.r, strict: false };
+    let terms = Terms { deadline: PATIENCE, r: scene.scenario.r, strict: false, resume: None };
     let at_once = if scene.scenario.workload.kind == Kind::Large { 1 } else { AT_ONCE };
     for requests in loading.chunks(at_once) {
         let mut sending = JoinSet::new();
@@ -175,12 +230,13 @@ pub(super) async fn fill(client: &Client, scene: &Rc<Scene>, loading: &[Request]
 pub(super) async fn run(client: &Client, scene: &Rc<Scene>, requests: &[Request]) {
     let (scenario, mut sending) = (&scene.scenario, JoinSet::new());
     let deadline = Duration::from_micros(scenario.workload.timeout_us);
+    let resume = scenario.workload.resume_us.map(Duration::from_micros);
     for request in requests.iter().take_while(|_| !scene.is_broken()) {
         let due = scene.instant(request.at_us);
         if request.at_us > scene.now_us() {
             sleep_until(due).await;
         }
-        let terms = Terms { deadline, r: scenario.r, strict: scenario.strict };
+        let terms = Terms { deadline, r: scenario.r, strict: scenario.strict, resume };
         sending.spawn_local(send(
             client.clone(),
             Rc::clone(scene),
@@ -195,7 +251,7 @@ pub(super) async fn run(client: &Client, scene: &Rc<Scene>, requests: &[Request]
 
 /// Reads every key from all its owners. Nothing that was acknowledged may be missing.
 pub(super) async fn read_all(client: &Client, scene: &Rc<Scene>) {
-    let terms = Terms { deadline: PATIENCE, r: scene.scenario.n, strict: true };
+    let terms = Terms { deadline: PATIENCE, r: scene.scenario.n, strict: true, resume: None };
     let keys: Vec<u16> = (0..scene.scenario.workload.keys).collect();
     for keys in keys.chunks(AT_ONCE).take_while(|_| !scene.is_broken()) {
         let mut reading = JoinSet::new();

@@ -188,7 +188,7 @@ async fn perform(
     step: &Step,
 ) -> Outcome<Record> {
     step.reach_saying(0, "starting".to_owned());
-    let config = director.start().await?;
+    let config = load::configure(director.start().await?, scene);
     let connect = async || {
         let client = Client::connect(config.clone()).await;
         client
@@ -203,7 +203,7 @@ async fn perform(
     scene.zero.set(Instant::now());
     let is_over = Cell::new(false);
     let playing = async {
-        let directed = tokio::try_join!(director.direct(&script.incidents), async {
+        let directed = tokio::try_join!(director.direct(&client, &script.incidents), async {
             load::run(&client, scene, &script.requests).await;
             Ok(())
         });
@@ -222,7 +222,8 @@ async fn perform(
         } => {}
     }
     let (sightings, lost) = scene.ledger.borrow().sum_up();
-    Ok(Record { sightings, lost, ..watch.into_record() })
+    let left_out = std::mem::take(&mut director.left_out);
+    Ok(Record { sightings, lost, left_out, ..watch.into_record() })
 }
 
 async fn create_bucket(client: &Client, scene: &Scene) -> Outcome<()> {

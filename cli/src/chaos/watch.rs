@@ -328,6 +328,9 @@ impl Watch {
                 Some(it) if present.iter().any(|other| other != node && !sees(it, other)) => {
                     "it does not see all others".to_owned()
                 }
+                Some(it) if it.large.is_some_and(|large| !large.is_safe()) => {
+                    "it has large values that are unchecked or at risk".to_owned()
+                }
                 Some(_) => return None,
             };
             Some(Violation {

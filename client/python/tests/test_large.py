@@ -89,6 +89,8 @@ class Store:
                 return messages.Sealed(part)
             case messages.FinishUpload():
                 return self.finish(request)
+            case messages.DiscardParts():
+                return messages.Done()
             case messages.AbortUpload(upload=number):
                 return errors.NoSuchUpload() if self.open.pop(number, None) is None else self.done(number, 1)
             case messages.Put(key=key, value=value):
@@ -335,6 +337,7 @@ def test_what_fails_while_it_is_read_is_not_stored() -> None:
     store = Store()
     play(store, work)
     assert (store.versions, store.open) == ({}, {})
+    assert [type(request) for request in store.asked[-2:]] == [messages.DiscardParts, messages.AbortUpload]
 
 
 def test_a_file_that_changes_while_it_is_read_is_not_stored(tmp_path: Path) -> None:

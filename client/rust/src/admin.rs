@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
     AtRiskPage, Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets,
@@ -12,8 +13,8 @@ use kvorum_protocol::message::{
     RequestOptions, Response, StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke,
     TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
 };
-use kvorum_protocol::{AccessToken, Actor, BucketName, Key, TokenId};
-use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
+use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
+use kvorum_ring::{ClassId, Layout, NodeId, PartitionId};
 
 use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
@@ -205,7 +206,7 @@ impl Client {
     pub async fn at_risk_of(
         &self,
         node: NodeId,
-        after: Option<(KeyHash, Actor)>,
+        after: Option<Bytes>,
     ) -> Result<AtRiskPage, OperationError> {
         let list = ListAtRisk { after, options: RequestOptions::new(Client::draw_operation()) };
         self.ask_node(node, Request::AtRisk(list), only!(Response::AtRisk)).await

@@ -566,6 +566,7 @@ async fn a_source_that_fails_leaves_neither_a_value_nor_an_upload() {
     let broken = std::io::Cursor::new(vec![7; 2 * PART]).chain(Broken);
     let put = stage.bucket.put_from("k", Source::stream(broken)).send().await;
     assert!(matches!(put, Err(PutError::Source(_))), "{put:?}");
+    assert!(matches!(stage.asked()[..], [.., Request::DiscardParts(_), Request::AbortUpload(_)]));
     assert_eq!(stage.model.open_parts(), 0);
     assert!(stage.bucket.get("k").send().await.expect("read").values.is_empty());
 }

@@ -2,8 +2,8 @@
 //!
 //! Their keys are read from the heads of their fragments. An outage can put millions of values at risk, so keys are not kept in memory.
 
-use kvorum_protocol::RecordKey;
 use kvorum_protocol::message::{AtRiskPage, ListAtRisk, RequestError, Response, ValueAtRisk};
+use kvorum_protocol::{RecordKey, codec};
 use kvorum_ring::NodeId;
 
 use super::message::{BulkMessage, Refusal, UploadName};
@@ -19,9 +19,13 @@ pub(super) struct ListValues {
 }
 
 impl ListValues {
-    pub(super) fn new(list: &ListAtRisk) -> ListValues {
-        let last = list.after.map(|(key, upload)| UploadName { key, upload });
-        ListValues { last, values: Vec::new() }
+    /// `None` if the request continues from a position that no page has given.
+    pub(super) fn new(list: &ListAtRisk) -> Option<ListValues> {
+        let last = match &list.after {
+            Some(after) => Some(codec::decode(after.clone()).ok()?),
+            None => None,
+        };
+        Some(ListValues { last, values: Vec::new() })
     }
 
     fn next(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -36,7 +40,7 @@ impl ListValues {
                 Progress::Waiting
             }
             _ => {
-                let next = next.and(self.last).map(|last| (last.key, last.upload));
+                let next = next.and(self.last).map(|last| codec::encode(&last));
                 let values = std::mem::take(&mut self.values);
                 turn.answer(Response::AtRisk(AtRiskPage { values, next }))
             }

@@ -306,6 +306,10 @@ impl Holder {
             }
             BulkMessage::Abandon { upload, part, reason: None } => self.abandon((upload, part)),
             BulkMessage::Doubt { upload, key } => self.doubt(upload, key),
+            BulkMessage::Discard(upload) => {
+                self.drop_fragments(upload, |_| true);
+                self.unsettled.forget(upload);
+            }
             question => return self.answer(now, question),
         }
         Reaction::Nothing

@@ -155,6 +155,8 @@ wire_enum! {
         13 = Check,
         /// I could not write a fragment: place new ones elsewhere for a while. Not answered.
         14 = CannotWrite,
+        /// The upload will never end with a value: remove its fragments. Not answered.
+        15 = Discard(upload: UploadName),
         /// The fragment of the piece is written, and not durable yet.
         20 = Written,
         /// The fragment is durable.

@@ -12,6 +12,7 @@
 mod at_risk;
 mod chores;
 mod direct;
+mod discard;
 mod hand;
 mod holder;
 mod located;
@@ -49,6 +50,7 @@ pub use tolerance::{Policy, Tolerance};
 
 use crate::bulk::at_risk::ListValues;
 use crate::bulk::direct::{Locate, StoreFragment};
+use crate::bulk::discard::Discard;
 use crate::bulk::holder::{Asker, Holder, Reaction};
 use crate::bulk::located::Located;
 use crate::bulk::message::{Backlog, UploadName};
@@ -356,6 +358,7 @@ impl Bulk {
                 | Request::PutFragment(_)
                 | Request::LocatePart(_)
                 | Request::AtRisk(_)
+                | Request::DiscardParts(_)
                 | Request::Repair(Repair { target: RepairTarget::Key { .. }, .. })
         )
     }
@@ -691,7 +694,11 @@ impl Bulk {
                 check_parts(finish.parts.len())?;
                 (Box::new(FindParts::new(key, finish.upload, Wanted::Finish(finish))), 0)
             }
-            Request::AtRisk(list) => (Box::new(ListValues::new(&list)), 0),
+            Request::DiscardParts(upload) => {
+                let key = self.view.record_key(&upload.bucket, &upload.key)?;
+                (Box::new(Discard { key, upload: upload.upload }), 0)
+            }
+            Request::AtRisk(list) => (Box::new(ListValues::new(&list).ok_or(INVALID)?), 0),
             Request::GetRange(range) => {
                 let key = self.view.record_key(&range.bucket, &range.key)?.key_hash();
                 check_range(&range)?;

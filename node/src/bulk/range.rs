@@ -408,6 +408,12 @@ impl Task for ReadRange {
             Response::Error { error } => error,
             _ => RequestError::Damaged,
         };
+        // If no fragment is left, no holder would notice the loss.
+        if error == RequestError::Damaged
+            && let Ok(key) = turn.view.record_key(&self.range.bucket, &self.range.key)
+        {
+            turn.doubt(self.upload(), Some(&key));
+        }
         turn.fail(error)
     }
 

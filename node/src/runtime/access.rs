@@ -235,9 +235,9 @@ fn need(request: &Request) -> Need<'_> {
         Request::PlacePart(place) => Need::Rights(&place.bucket, Rights::WRITE),
         Request::PutPiece(piece) => Need::Rights(&piece.bucket, Rights::WRITE),
         Request::SealPart(seal) => Need::Rights(&seal.bucket, Rights::WRITE),
-        Request::UploadedParts(upload) | Request::AbortUpload(upload) => {
-            Need::Rights(&upload.bucket, Rights::WRITE)
-        }
+        Request::UploadedParts(upload)
+        | Request::AbortUpload(upload)
+        | Request::DiscardParts(upload) => Need::Rights(&upload.bucket, Rights::WRITE),
         Request::TakeParts(take) => Need::Rights(&take.bucket, Rights::WRITE),
         Request::FinishUpload(finish) => Need::Rights(&finish.bucket, Rights::WRITE),
         Request::BucketCreate(set) | Request::BucketSet(set) => {

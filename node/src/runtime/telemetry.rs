@@ -151,6 +151,7 @@ fn kind(request: &Request) -> &'static str {
         Request::PutFragment(_) => "put fragment",
         Request::LocatePart(_) => "locate part",
         Request::AtRisk(_) => "at risk",
+        Request::DiscardParts(_) => "discard parts",
         Request::BucketCreate(_) => "bucket create",
         Request::BucketSet(_) => "bucket set",
         Request::BucketShow(_) => "bucket show",

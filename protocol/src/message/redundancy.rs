@@ -3,7 +3,7 @@
 //! Every holder of a value's fragments checks that value, so several nodes know of the same risk. One of them counts the value: the sum over all
 //! nodes counts each value once.
 
-use kvorum_ring::KeyHash;
+use bytes::Bytes;
 
 use super::request::RequestOptions;
 use crate::key::{BucketName, Key};
@@ -50,7 +50,7 @@ crate::wire_struct! {
     /// Lists the large values that the answering node counts as below full redundancy or lost.
     pub struct ListAtRisk {
         /// Where the page begins: [`AtRiskPage::next`] of the page before, nil for the first.
-        pub after: Option<(KeyHash, Actor)>,
+        pub after: Option<Bytes>,
         /// Only the deadline counts.
         pub options: RequestOptions,
     }
@@ -76,6 +76,6 @@ crate::wire_struct! {
         /// The values, in the order of the hashes of their keys.
         pub values: Vec<ValueAtRisk>,
         /// Where the next page begins; nil after the last page.
-        pub next: Option<(KeyHash, Actor)>,
+        pub next: Option<Bytes>,
     }
 }

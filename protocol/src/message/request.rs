@@ -364,6 +364,8 @@ crate::wire_enum! {
         81 = LocatePart(locate: LocatePart),
         /// List the large values that the node counts as below full redundancy or lost. Answered by `AtRisk`. The operator's.
         82 = AtRisk(list: ListAtRisk),
+        /// Remove the parts of an open upload whose end was never sent. Answered by `Done`.
+        83 = DiscardParts(upload: UploadRequest),
     }
 }
 
@@ -396,7 +398,9 @@ impl Request {
             Request::PlacePart(place) => Some(&place.options),
             Request::PutPiece(piece) => Some(&piece.options),
             Request::SealPart(seal) => Some(&seal.options),
-            Request::UploadedParts(upload) | Request::AbortUpload(upload) => Some(&upload.options),
+            Request::UploadedParts(upload)
+            | Request::AbortUpload(upload)
+            | Request::DiscardParts(upload) => Some(&upload.options),
             Request::FinishUpload(finish) => Some(&finish.options),
             Request::GetRange(range) => Some(&range.options),
             Request::TakeParts(take) => Some(&take.options),
@@ -432,9 +436,9 @@ impl Request {
             Request::PlacePart(place) => Some(&mut place.options),
             Request::PutPiece(piece) => Some(&mut piece.options),
             Request::SealPart(seal) => Some(&mut seal.options),
-            Request::UploadedParts(upload) | Request::AbortUpload(upload) => {
-                Some(&mut upload.options)
-            }
+            Request::UploadedParts(upload)
+            | Request::AbortUpload(upload)
+            | Request::DiscardParts(upload) => Some(&mut upload.options),
             Request::FinishUpload(finish) => Some(&mut finish.options),
             Request::GetRange(range) => Some(&mut range.options),
             Request::TakeParts(take) => Some(&mut take.options),
@@ -464,7 +468,7 @@ impl Request {
         let says_something = match self.bare() {
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
-            Request::AtRisk(_) => return Features::REDUNDANCY,
+            Request::AtRisk(_) | Request::DiscardParts(_) => return Features::REDUNDANCY,
             Request::List(list) if !list.is_plain() => return Features::LISTINGS,
             Request::Put(put) => !put.about.is_empty(),
             Request::BatchPut(batch) => batch.about.iter().any(|about| !about.is_empty()),
@@ -505,9 +509,9 @@ impl Request {
             Request::PlacePart(place) => Some((&place.bucket, &place.key)),
             Request::PutPiece(piece) => Some((&piece.bucket, &piece.key)),
             Request::SealPart(seal) => Some((&seal.bucket, &seal.key)),
-            Request::UploadedParts(upload) | Request::AbortUpload(upload) => {
-                Some((&upload.bucket, &upload.key))
-            }
+            Request::UploadedParts(upload)
+            | Request::AbortUpload(upload)
+            | Request::DiscardParts(upload) => Some((&upload.bucket, &upload.key)),
             Request::FinishUpload(finish) => Some((&finish.bucket, &finish.key)),
             Request::GetRange(range) => Some((&range.bucket, &range.key)),
             Request::TakeParts(take) => Some((&take.bucket, &take.key)),

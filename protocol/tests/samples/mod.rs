@@ -11,20 +11,20 @@ use kvorum_protocol::mergeable::{
     Event, FieldChange, Joined, JoinedField, Operation, Stamped, State,
 };
 use kvorum_protocol::message::{
-    AccessRefusal, ArgumentKind, BatchGet, BatchGetDone, BatchPut, BatchPutDone, BeginUpload,
-    Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeRefusal, Delete, Diag,
-    DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome,
-    GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone, LayoutLabel, LimitKind, List,
-    ListDone, ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing,
-    OpenUpload, OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed,
-    Put, PutDone, PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone,
-    RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
-    RequestOptions, Response, SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind,
-    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
-    TombstonesDone, TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart,
-    UploadedParts, Uploads, WaitingTombstones, Welcome, Why,
+    AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
+    BeginUpload, Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeRefusal, Delete,
+    Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get, GetDone,
+    GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone, LargeValueStatus,
+    LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem, ListedToken, LocatePart,
+    MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders,
+    PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome, PutPiece,
+    RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget, RepairedOwner,
+    RepairedValue, Request, RequestError, RequestOptions, Response, SealPart, Sealed, StatusDone,
+    TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone,
+    TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode,
+    Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk,
+    ValueCount, WaitingTombstones, Welcome, Why,
 };
-use kvorum_protocol::message::{LargeValueStatus, ValueCount};
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
     ContextError, ContextKeys, Description, Dot, EncodedSet, Finish, Grant, Key, Manifest, Mark,
@@ -433,7 +433,12 @@ fn of_uploads() -> Vec<Request> {
         Request::SealPart(seal(named())),
         Request::UploadedParts(upload.clone()),
         Request::FinishUpload(finish(named())),
-        Request::AbortUpload(upload),
+        Request::AbortUpload(upload.clone()),
+        Request::DiscardParts(upload),
+        Request::AtRisk(ListAtRisk {
+            after: Some(Bytes::from_static(b"page")),
+            options: options.clone(),
+        }),
         Request::GetRange(range(named())),
         Request::Uploads(list(named())),
         Request::TakeParts(take(named())),
@@ -450,6 +455,8 @@ fn answers_of_uploads() -> Vec<Response> {
     let open = OpenUpload { key: key("greeting"), upload: UPLOAD, begun_ms: BEGUN_MS };
     let uploads = Uploads { uploads: vec![open], next: Some(key("greeting")), uncovered: vec![] };
     let parts = vec![UploadedPart { number: 0, part: part() }];
+    let lost =
+        ValueAtRisk { bucket: bucket(), key: key("greeting"), upload: UPLOAD, is_lost: true };
     vec![
         Response::Placed(Placed { place: place() }),
         Response::Piece(PieceDone { hash: ContentHash::of_piece(b"hello") }),
@@ -458,6 +465,10 @@ fn answers_of_uploads() -> Vec<Response> {
         Response::Range(RangeDone { bytes: Bytes::from_static(b"ell") }),
         Response::Uploads(uploads),
         Response::Get(large),
+        Response::AtRisk(AtRiskPage {
+            values: vec![lost],
+            next: Some(Bytes::from_static(b"page")),
+        }),
         Response::PartHolders(PartHolders { holders: vec![Some(place().holders[0]), None] }),
     ]
 }

@@ -9,12 +9,13 @@ use super::file::parse_time;
 use crate::limits;
 
 /// How each verb is written.
-const FORMS: [(&str, &str); 17] = [
+const FORMS: [(&str, &str); 18] = [
     ("kill", "kill NODES"),
     ("restart", "restart NODES"),
     ("upgrade", "upgrade NODES"),
     ("pause", "pause NODES"),
     ("wipe", "wipe NODES"),
+    ("replace-disks", "replace-disks NODES"),
     ("cut", "cut NODES, cut NODES from NODES, or cut NODES to NODES"),
     ("drop", "drop NODES 5%"),
     ("delay", "delay NODES 50ms"),
@@ -45,6 +46,8 @@ pub enum Deed {
     Pause,
     /// They die, and start again with empty disks.
     Wipe,
+    /// They are wiped one after the other, each as soon as the status says "healthy".
+    ReplaceDisks,
     /// Nothing that they send reaches the incident's other nodes.
     Cut {
         /// Nothing comes back, either.
@@ -317,6 +320,7 @@ fn fault(verb: &str, amount: &[&str]) -> Result<Deed, String> {
         ("upgrade", []) => Deed::Upgrade,
         ("pause", []) => Deed::Pause,
         ("wipe", []) => Deed::Wipe,
+        ("replace-disks", []) => Deed::ReplaceDisks,
         ("fill-disk", []) => Deed::FillDisk,
         ("delay", [time]) => Deed::Delay { us: short(time)? },
         ("slow-disk", [time]) => Deed::SlowDisk { us: short(time)? },

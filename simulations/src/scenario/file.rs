@@ -74,6 +74,7 @@ struct WorkloadText {
     keys: Option<u32>,
     value_bytes: Option<u32>,
     ttl: Option<Time>,
+    resume: Option<Time>,
     timeout: Option<Time>,
     late: Option<Time>,
 }
@@ -326,6 +327,9 @@ impl WorkloadText {
                 "only registers have one, and it must exceed `time` by 10m or more",
             );
         }
+        if self.resume.is_some() && self.kind != Kind::Large {
+            return wrong("workload.resume", "only puts of large values can be resumed");
+        }
         let keys = within("workload.keys", self.keys.unwrap_or(keys), 1..=limits::MAX_KEYS.into());
         let value_bytes = self.value_bytes.unwrap_or(value_bytes);
         let timeout = at_most("workload.timeout", self.timeout, u64::from(DEADLINE_MAX_MS) * 1_000);
@@ -341,6 +345,7 @@ impl WorkloadText {
             keys: keys? as u16,
             value_bytes: within("workload.value_bytes", value_bytes, sizes)?,
             ttl_us: us(self.ttl),
+            resume_us: at_most("workload.resume", self.resume, 60 * SECOND_US)?,
             timeout_us: timeout?.unwrap_or(5 * SECOND_US).max(1_000),
             late_us: us(self.late).unwrap_or(late_us),
         })

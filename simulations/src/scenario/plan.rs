@@ -100,7 +100,9 @@ impl Scenario {
         let size = workload.value_bytes;
         let kind = match (workload.kind, request.is_write) {
             (Kind::Large, true) => {
-                let (end, resumes, doubled) = (UploadEnd::Finished, false, false);
+                let resumed = |after_us| UploadEnd::Resumed { after_us, careless: false };
+                let end = workload.resume_us.filter(|_| !is_loading).map(resumed);
+                let (end, resumes, doubled) = (end.unwrap_or(UploadEnd::Finished), false, false);
                 OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct: false }
             }
             (Kind::Large, false) => OperationKind::Read { key, range: None, direct: false },
@@ -153,6 +155,9 @@ impl Scenario {
             Deed::Upgrade => of_nodes(&|node| stop(node, IndexDamage::Refuses)),
             Deed::Pause => of_nodes(&|node| Fault::Pause { node, for_us }),
             Deed::Wipe => of_nodes(&|node| Fault::Wipe { node, down_us: for_us }),
+            Deed::ReplaceDisks => {
+                vec![Fault::ReplaceDisks { nodes: incident.nodes.clone(), down_us: 0, for_us }]
+            }
             // A connection outlives a short cut, and sends again what was lost.
             Deed::Cut { .. } if u128::from(for_us) < IDLE_TIMEOUT.as_micros() => {
                 of_links(&|from, to| Fault::Clog { from, to, for_us })

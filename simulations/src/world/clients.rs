@@ -343,7 +343,9 @@ impl World {
     /// Where rows may be shorter than the copies that are wanted, a majority is left to the bucket.
     fn asked_quorum(&self, operation: &Operation) -> Option<u8> {
         let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
-        Some(operation.quorum).filter(|_| !(self.epochs.may_change && is_majority))
+        // The bucket's own quorum is a majority of three at most.
+        let is_left = self.epochs.may_change && is_majority && self.copies() <= 3;
+        Some(operation.quorum).filter(|_| !is_left)
     }
 
     fn request(&self, running: &Running, deadline_ms: u32) -> Request {

@@ -135,6 +135,12 @@ impl World {
         }
     }
 
+    /// Whether a node reports no large value as unchecked or at risk.
+    pub(super) fn has_safe_values(&self, number: u16) -> bool {
+        let life = self.nodes[usize::from(number)].life.as_ref();
+        life.and_then(|life| life.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
+    }
+
     /// Whether `kv status` would say "healthy", as far as nodes and large values go.
     pub(super) fn is_healthy(&mut self) -> bool {
         let present = self.present();
@@ -142,8 +148,7 @@ impl World {
             self.view.layout().members().iter().any(|it| !present.contains(&self.number_of(it.id)));
         !has_lost
             && present.iter().all(|number| {
-                let life = self.nodes[usize::from(*number)].life.as_ref();
-                life.and_then(|life| life.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
+                self.has_safe_values(*number)
                     && self.nodes[usize::from(*number)].is_awake()
                     && !self.is_refilling(*number)
                     && self.epoch_of(*number).number == self.view.epoch.number
@@ -154,7 +159,7 @@ impl World {
     /// The operator asks for the status, and replaces the next disk if it is healthy.
     pub(super) fn ask_status(&mut self, mut replacement: Replacement) {
         if self.healed || self.schedule.now_ns() >= replacement.until_ns {
-            return;
+            return replacement.nodes.into_iter().for_each(|number| self.watch_left_out(number));
         }
         if self.is_healthy() {
             for part in self.fragments.promised() {

@@ -156,6 +156,7 @@ impl World {
         let is_well = present.iter().all(|node| {
             self.nodes[usize::from(*node)].is_awake()
                 && !self.is_refilling(*node)
+                && self.has_safe_values(*node)
                 && self.peers_of(*node).len() + 1 >= present.len()
         });
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());

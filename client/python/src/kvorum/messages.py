@@ -27,7 +27,9 @@ LISTINGS = 4
 """The feature of a node that lists with a delimiter, and from a quorum."""
 EPOCHS = 8
 """The feature of a node that takes part in changes of the layout."""
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS
+REDUNDANCY = 16
+"""The feature of a node that tracks the redundancy of large values."""
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY
 """All that this client knows."""
 
 BucketName = Annotated[str, Name]
@@ -583,6 +585,19 @@ class AbortUpload(GetUploadedParts):
 
 
 @dataclass(frozen=True)
+class DiscardParts(GetUploadedParts):
+    """Removes the parts of an open upload whose end was never sent."""
+
+
+@dataclass(frozen=True)
+class ListAtRisk:
+    """Lists the large values that a node counts as below full redundancy or lost."""
+
+    after: bytes | None
+    options: Options
+
+
+@dataclass(frozen=True)
 class GetRange:
     """Reads some bytes of a part of a large value."""
 
@@ -726,6 +741,8 @@ REQUEST = Choice(
         59: TakeParts,
         80: PutFragment,
         81: LocatePart,
+        82: ListAtRisk,
+        83: DiscardParts,
     }
 )
 
@@ -1079,6 +1096,28 @@ class TaskStatus:
 
 
 @dataclass(frozen=True)
+class ValueCount:
+    """A number of large values, as one node sees them."""
+
+    known: int
+    counted: int
+    """Those that no other node counts."""
+
+
+@dataclass(frozen=True)
+class LargeValueStatus:
+    """The large values of which one node holds fragments."""
+
+    fragments: int
+    size: int
+    """Bytes."""
+    is_starting: bool
+    unchecked: int
+    at_risk: ValueCount
+    lost: ValueCount
+
+
+@dataclass(frozen=True)
 class StatusDone:
     """The figures of the node that answers, its view of its peers, and its tasks."""
 
@@ -1087,6 +1126,7 @@ class StatusDone:
     tasks: tuple[TaskStatus, ...]
     below_quorum: int = 0
     degraded: int = 0
+    large: LargeValueStatus | None = None
 
 
 @dataclass(frozen=True)
@@ -1277,6 +1317,24 @@ class PartHolders:
 
 
 @dataclass(frozen=True)
+class ValueAtRisk:
+    """A large value that is below full redundancy or lost."""
+
+    bucket: BucketName
+    key: bytes
+    upload: int
+    is_lost: bool
+
+
+@dataclass(frozen=True)
+class AtRiskPage:
+    """A page of large values that are below full redundancy or lost."""
+
+    values: tuple[ValueAtRisk, ...]
+    next: bytes | None
+
+
+@dataclass(frozen=True)
 class RangeDone:
     """The bytes that were asked for."""
 
@@ -1364,23 +1422,24 @@ RESPONSE = Choice(
         57: RangeDone,
         58: UploadsDone,
         81: PartHolders,
+        82: AtRiskPage,
     }
 )
 
 UploadRequest = (
     BeginUpload | PlacePart | PutPiece | SealPart | GetUploadedParts | FinishUpload | AbortUpload | GetRange | TakeParts
-    | PutFragment | LocatePart
+    | PutFragment | LocatePart | DiscardParts
 )  # fmt: skip
 DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Update | UploadRequest
 Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
-    | AskCluster | ChangeCluster
+    | AskCluster | ChangeCluster | ListAtRisk
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
-    | RangeDone | UploadsDone | PartHolders | ClusterDone
+    | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage
 )  # fmt: skip
 
 
@@ -1401,6 +1460,8 @@ def needs(request: Request) -> int:
         return ABOUT
     if isinstance(request, BeginUpload | ListUploads):
         return LARGE_VALUES
+    if isinstance(request, ListAtRisk | DiscardParts):
+        return REDUNDANCY
     if isinstance(request, List) and (request.delimiter or request.quorum):
         return LISTINGS
     if isinstance(request, AskCluster | ChangeCluster):

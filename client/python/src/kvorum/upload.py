@@ -55,7 +55,7 @@ UPLOADS_COMPARED = 8
 """Open uploads of one key that are compared with a file at most. More than one or two are rare."""
 
 _ABORT_S = 1.0
-"""How long giving an upload up may take. The cluster does it by itself after a week."""
+"""How long giving an upload up may take. The cluster does it by itself after 30 days."""
 
 _EVERYWHERE = (NoSuchBucket, NoSuchUpload, NotAllowed, Unauthenticated, Forbidden)
 """What no other place for a part would change."""
@@ -102,6 +102,8 @@ class _Upload:
         self._deadline = core.deadline_s if deadline is None else deadline
         self._resumes = resumes
         self._id: int | None = None
+        self._has_unused_parts = False
+        """Parts are stored, and no end was sent."""
 
     async def run(self) -> messages.PutDone:
         """Stores the value."""
@@ -146,13 +148,18 @@ class _Upload:
     async def _give_up(self) -> None:
         """Leaves nothing behind but what another attempt would go on with."""
         if self._id is not None and not self._resumes:
+            if self._has_unused_parts:
+                await self._try(messages.DiscardParts, messages.Done, self._id)
             await self._abort(self._id)
 
     async def _abort(self, upload: int) -> None:
-        options = messages.Options(messages.draw_operation())
-        abort = messages.AbortUpload(self._put.bucket, self._put.key, upload, options)
+        await self._try(messages.AbortUpload, messages.PutDone, upload)
+
+    async def _try(self, request: Callable[..., messages.DataRequest], kind: type[T], upload: int) -> None:
+        """Takes a step that only frees space sooner than the cluster would."""
+        asked = request(self._put.bucket, self._put.key, upload, messages.Options(messages.draw_operation()))
         with contextlib.suppress(KvorumError):
-            await self._core.call(abort, messages.PutDone, _ABORT_S)
+            await self._core.call(asked, kind, _ABORT_S)
 
     async def _interrupted(self) -> dict[int, dict[int, messages.Part]]:
         """Open uploads of the key, with those of their parts that the source has, too, by number."""
@@ -189,6 +196,7 @@ class _Upload:
                 raise TooLarge(Limit.PARTS, PARTS + 1, PARTS)
             self._source.forget(len(parts) * PART_BYTES)
             parts.append(found.get(len(parts)) or await self._part(len(parts)))
+            self._has_unused_parts = True
         await self._source.check_unchanged()
         return parts
 
@@ -238,6 +246,7 @@ class _Upload:
     async def _finish(self, parts: list[messages.Part]) -> messages.PutDone:
         """Has the key show the value. Parts that have got lost meanwhile are sent again."""
         assert self._id is not None
+        self._has_unused_parts = False
         put, options = self._put, self._put.options
         for attempt in range(1, FINISH_ATTEMPTS + 1):
             address = put.bucket, put.key, self._id

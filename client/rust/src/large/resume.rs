@@ -53,9 +53,7 @@ impl PutFromRequest {
         // What cannot be taken is sent again.
         let taken = taken.map(|listed| listed.answer.parts).unwrap_or_default();
         same.retain(|_, part| taken.iter().any(|taken| taken.part == *part));
-        if !same.is_empty()
-            && let Err(error) = self.bucket.abort_upload(key.to_bytes(), from).await
-        {
+        if let Err(error) = self.bucket.abort_upload(key.to_bytes(), from).await {
             tracing::debug!(%error, upload = %from, "the interrupted upload stays open");
         }
         same

@@ -41,7 +41,9 @@ impl<'a> Sending<'a> {
         &mut self,
         found: BTreeMap<u32, Part>,
     ) -> Result<Reply<PutDone>, PutError> {
-        let sent = match self.parts(found).await {
+        let parts = self.parts(found).await;
+        let has_unused_parts = parts.is_err() && self.bytes > 0;
+        let sent = match parts {
             Ok(mut parts) => self.finish(&mut parts).await,
             Err(error) => Err(error),
         };
@@ -49,6 +51,10 @@ impl<'a> Sending<'a> {
         let is_spare = sent.as_ref().is_ok_and(|done| done.dot.actor != self.upload);
         // Nobody would go on with it.
         if is_spare || !self.put.resumes && is_hopeless(&sent) {
+            if has_unused_parts {
+                // Without it their space comes back some minutes after the abort.
+                let _ = self.put.bucket.discard_parts(self.key, self.upload).await;
+            }
             let aborted = self.put.bucket.abort_upload(self.key.to_bytes(), self.upload).await;
             if let Err(error) = aborted {
                 let upload = self.upload;

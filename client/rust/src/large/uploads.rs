@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    BeginUpload, List, PutDone, Request, RequestError, Response, TakeParts, UploadRequest,
+    BeginUpload, List, Nothing, PutDone, Request, RequestError, Response, TakeParts, UploadRequest,
     UploadedParts, Uploads,
 };
 use kvorum_protocol::{Actor, Key};
@@ -65,6 +65,17 @@ impl Bucket {
         let settings = Settings::new(&self.client);
         let request = Request::AbortUpload(self.named(&settings, &key.into(), upload)?);
         settings.write(self, request, accept_put).send().await
+    }
+
+    /// Has the parts of an open upload removed at once. Only for an upload of this client whose end was never sent.
+    pub(super) async fn discard_parts(
+        &self,
+        key: &Key,
+        upload: Actor,
+    ) -> Result<Reply<Nothing>, OperationError> {
+        let settings = Settings::new(&self.client);
+        let request = Request::DiscardParts(self.named(&settings, &key.to_bytes(), upload)?);
+        settings.read(self, request, only!(Response::Done)).send().await
     }
 
     /// Begins an upload. Readers do not see an open upload, so after any failure the key's value is certainly unchanged.

@@ -202,6 +202,10 @@ impl State {
                 let parts = upload.parts.clone();
                 Ok(Response::UploadedParts(UploadedParts { parts }))
             }
+            Request::DiscardParts(upload) => {
+                self.open(upload.upload)?.parts.clear();
+                Ok(Response::Done(Nothing {}))
+            }
             Request::FinishUpload(finish) => self.finish(finish),
             Request::AbortUpload(upload) => {
                 let known = self.uploads.get_mut(&upload.upload);

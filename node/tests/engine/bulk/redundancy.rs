@@ -8,6 +8,7 @@ use kvorum_node::engine::{ClientId, ClusterView, Verdict};
 use kvorum_node::epoch::Epoch;
 use kvorum_protocol::message::{
     Features, LargeValueStatus, ListAtRisk, Request, RequestError, Response, TakeParts,
+    UploadRequest,
 };
 use kvorum_protocol::{Actor, Part};
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, ReplicationClass};
@@ -281,6 +282,23 @@ fn a_part_that_is_refused_leaves_no_file() {
     assert!(nodes.put_piece(0, &place, 0, value(PIECE)).is_err());
     nodes.pass(4 * SOON, None);
     assert_eq!(nodes.unsealed_files(), 0);
+}
+
+#[test]
+fn the_parts_of_an_open_upload_can_be_discarded_and_those_of_a_value_cannot() {
+    for is_open in [true, false] {
+        let mut nodes = Nodes::new(3);
+        let part = nodes.store_value(1)[0];
+        if is_open {
+            nodes.verdict = Verdict::Open;
+        }
+        let (upload, options) = (nodes.upload, request_options());
+        let discard = UploadRequest { bucket: bucket(), key: key("k"), upload, options };
+        assert_eq!(nodes.ask(0, Request::DiscardParts(discard)).is_ok(), is_open);
+        nodes.pass(1, None);
+        assert_eq!(nodes.lying(&part).iter().all(Vec::is_empty), is_open);
+        assert!(nodes.is_safe() && nodes.counted() == (0, 0));
+    }
 }
 
 #[test]
