@@ -19,6 +19,7 @@ use super::spread::{Holdings, Move, Spread};
 use super::task::Turn;
 use super::tolerance::{Policy, left};
 use super::unsettled::Risk;
+use crate::engine::planted::Planted;
 
 /// Whether the missing fragments of a part have to be reconstructed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,7 +119,8 @@ impl Chores {
         let is_own = |(index, _): &Move| source(&spread, held, *index) == Some(turn.me);
         chores.copies = copies.iter().copied().filter(is_own).collect();
         let lacks_some = margin.is_some() && (need == Need::Yes || spread.has_duplicates());
-        let is_planned = away.is_empty() && (!is_blocked || chores.is_retry);
+        let ignores_away = Planted::DropsSparesInOutage.is_armed(turn.options.planted);
+        let is_planned = (away.is_empty() || ignores_away) && (!is_blocked || chores.is_retry);
         let is_last = is_planned && chores.copies == copies && !lacks_some;
         chores.is_awaited = chores.risk != Risk::None || !is_last || spread.has_duplicates();
         if is_last {

@@ -26,6 +26,7 @@ use super::message::{BulkMessage, UploadName};
 use super::spread::Move;
 use super::task::{Progress, Question, Task, Turn};
 use crate::engine::Verdict;
+use crate::engine::planted::Planted;
 use crate::limits;
 
 /// The node for whose sake a fragment is given up.
@@ -124,6 +125,7 @@ impl HandOver {
             Step::Judging => return Progress::Done,
             // The part may need its spares until every copy is made.
             Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.clear(),
+            Step::Vouching(_) if Planted::OfferNotWithdrawn.is_armed(turn.options.planted) => {}
             Step::Vouching(index) => turn.holder.take_back(self.name(index)),
         }
         self.go_on(turn)

@@ -482,7 +482,8 @@ impl Bulk {
             self.round.begin_anew();
             self.located = Located::default();
         }
-        if asks_more || before.gone != epoch.gone {
+        let skips_check = Planted::StricterPolicyUnchecked.is_armed(self.options.planted);
+        if asks_more && !skips_check || before.gone != epoch.gone {
             self.holder.doubt_all();
         }
         if before.number != epoch.number {

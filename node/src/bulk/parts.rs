@@ -93,8 +93,9 @@ impl FindParts {
     fn is_good(&self, turn: &Turn<'_>, policy: &Policy, reported: &Reported) -> bool {
         let Reported { part, found, confirmed } = reported;
         let indexes = left(&holdings(found.iter().copied()), &[]);
-        let is_silent =
-            |node: &NodeId| !self.heard.contains(node) && !turn.view.epoch.gone.contains(node);
+        let counts_lost = Planted::LostHolderCounts.is_armed(turn.options.planted);
+        let is_gone = |node: &NodeId| turn.view.epoch.gone.contains(node) && !counts_lost;
+        let is_silent = |node: &NodeId| !self.heard.contains(node) && !is_gone(node);
         // A fragment that was found may have been moved since it was confirmed.
         let counts = |(index, node): &&Move| is_silent(node) && !indexes.contains(index);
         let mut held: Vec<Move> =

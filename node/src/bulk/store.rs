@@ -18,6 +18,7 @@ use super::message::{BulkMessage, FragmentWrite, Refusal, UploadName};
 use super::place::too_few;
 use super::task::{Progress, Task, Turn};
 use super::tolerance::{Policy, holdings};
+use crate::engine::planted::Planted;
 
 /// The holders of one part, and what each said.
 struct Share {
@@ -173,7 +174,10 @@ impl SealAll {
             return share.fail(turn, self.contents.values().map(BTreeSet::len).max().unwrap_or(0));
         };
         let PartPlace { id, partition, coding, .. } = share.place;
-        let holders = held.iter().copied().collect();
+        let holders = match Planted::ConfirmsPlannedHolders.is_armed(turn.options.planted) {
+            true => (0u8..).zip(share.place.holders.iter().copied()).collect(),
+            false => held.iter().copied().collect(),
+        };
         share.tell_holders(turn, &BulkMessage::Confirm { upload, part: id, holders });
         let part = Part { id, partition, coding, length: self.seal.length, hash: *hash };
         turn.answer(Response::Sealed(Sealed { part }))

@@ -217,6 +217,9 @@ impl Tend {
             risk = Risk::None;
         }
         let is_counted = lowest.or(self.asked.first().copied()) == Some(turn.me);
+        if Planted::StaleCheckClearsMark.is_armed(turn.options.planted) {
+            turn.holder.unsettled_mut().begin_check(upload);
+        }
         turn.holder.unsettled_mut().end_check(upload, |entry| {
             // Nobody waits for a fragment that is merely not in its preferred place, unless the layout has changed.
             let is_awaited = before.is_some() || risk != Risk::None;

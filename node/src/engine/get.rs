@@ -50,6 +50,7 @@ use crate::engine::admit::Desk;
 use crate::engine::holdings::{Holdings, give};
 use crate::engine::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
 use crate::engine::peers::Asking;
+use crate::engine::planted::Planted;
 use crate::engine::quorum::Quorum;
 use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
 use crate::engine::session::KeySession;
@@ -206,7 +207,8 @@ impl Get {
             }
             FetchOutcome::Refused { reason } => return self.owners.fail(node, cause_of(reason)),
         }
-        match refilling && (is_absent || self.read.strict || self.read.session.is_some()) {
+        let is_strict = self.read.strict && !turn.has_planted(Planted::StrictCountsRefilling);
+        match refilling && (is_absent || is_strict || self.read.session.is_some()) {
             true => self.owners.fail(node, OwnerCause::Refilling),
             false => self.owners.count(node),
         }
@@ -799,7 +801,7 @@ impl Machine for Get {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
             PeerMessage::Fetched { outcome, refilling, synced, .. } => {
-                self.is_volatile |= !synced;
+                self.is_volatile |= !synced && !turn.has_planted(Planted::PeerReadAssumedSynced);
                 // A second answer says nothing about how quickly the peer answers.
                 if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
                     self.note_time(turn, from);

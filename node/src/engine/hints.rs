@@ -180,7 +180,8 @@ impl OwnerDelivery {
     }
 
     fn end_pass(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if self.started == 0 && !self.is_incomplete {
+        let is_last = self.failed == 0 && turn.has_planted(Planted::SingleHintPass);
+        if (self.started == 0 || is_last) && !self.is_incomplete {
             return Progress::Done;
         }
         match self.failed > 0 || self.started == 0 {

@@ -62,6 +62,18 @@
 //! | 118 | `118-vote-told-before-kept` | a voter answers before its vote is on disk | here |
 //! | 119 | `119-counts-incomplete-source` | a copy or rebuild does not read its sources again after one of them has lost data | here |
 //! | 120 | `120-walk-skips-behind-short-page` | a source reports a page that was cut short as covering the whole range | here |
+//! | 130 | `130-lost-holder-counts` | the end of an upload counts confirmed fragments on a node that was declared lost | here |
+//! | 131 | `131-confirms-planned-holders` | the confirmation of a part lists its planned holders, not those that sealed it | here |
+//! | 132 | `132-stale-check-clears-mark` | a check marks a value as checked although the value was doubted again after the check began | here |
+//! | 133 | `133-drops-spares-in-outage` | spare fragments are removed while a node of the preference list is down | here |
+//! | 134 | `134-offer-not-withdrawn` | a fragment stays offered after its keeper has failed to vouch for it | here |
+//! | 135 | `135-stricter-policy-unchecked` | a layout that raises the tolerance does not mark large values as unchecked | here |
+//! | 136 | `136-adopts-first-accepted` | a proposer adopts the first accepted proposal that it hears of, not the one with the highest ballot | here |
+//! | 137 | `137-handover-skips-unreachable` | a record that is handed over is removed although an owner that needs it was unreachable | here |
+//! | 138 | `138-missing-watch-is-quiet` | a node that lost its watch in a restart tells a reclaim round that the watch was undisturbed | here |
+//! | 139 | `139-strict-counts-refilling` | a strict get counts the record of an owner that is being rebuilt | here |
+//! | 140 | `140-single-hint-pass` | hint delivery ends after one pass without failures, and misses hints that were stored meanwhile | here |
+//! | 141 | `141-peer-read-assumed-synced` | a get in a session treats a peer's unsynced record as durable | here |
 //! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
@@ -192,11 +204,35 @@ pub enum Planted {
     CountsIncompleteSource,
     /// Bug 120: a source reports a page that was cut short as covering the whole range.
     SkipsBehindShortPage,
+    /// Bug 130: the end of an upload counts confirmed fragments on a node that was declared lost.
+    LostHolderCounts,
+    /// Bug 131: the confirmation of a part lists its planned holders, not those that sealed it.
+    ConfirmsPlannedHolders,
+    /// Bug 132: a check marks a value as checked although the value was doubted again after the check began.
+    StaleCheckClearsMark,
+    /// Bug 133: spare fragments are removed while a node of the preference list is down.
+    DropsSparesInOutage,
+    /// Bug 134: a fragment stays offered after its keeper has failed to vouch for it.
+    OfferNotWithdrawn,
+    /// Bug 135: a layout that raises the tolerance does not mark large values as unchecked.
+    StricterPolicyUnchecked,
+    /// Bug 136: a proposer adopts the first accepted proposal that it hears of, not the one with the highest ballot.
+    AdoptsFirstAccepted,
+    /// Bug 137: a record that is handed over is removed although an owner that needs it was unreachable.
+    HandoverSkipsUnreachable,
+    /// Bug 138: a node that lost its watch in a restart tells a reclaim round that the watch was undisturbed.
+    MissingWatchIsQuiet,
+    /// Bug 139: a strict get counts the record of an owner that is being rebuilt.
+    StrictCountsRefilling,
+    /// Bug 140: hint delivery ends after one pass without failures, and misses hints that were stored meanwhile.
+    SingleHintPass,
+    /// Bug 141: a get in a session treats a peer's unsynced record as durable.
+    PeerReadAssumedSynced,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 57] = [
+    pub const ALL: [Planted; 69] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -254,6 +290,18 @@ impl Planted {
         Planted::VoteToldBeforeKept,
         Planted::CountsIncompleteSource,
         Planted::SkipsBehindShortPage,
+        Planted::LostHolderCounts,
+        Planted::ConfirmsPlannedHolders,
+        Planted::StaleCheckClearsMark,
+        Planted::DropsSparesInOutage,
+        Planted::OfferNotWithdrawn,
+        Planted::StricterPolicyUnchecked,
+        Planted::AdoptsFirstAccepted,
+        Planted::HandoverSkipsUnreachable,
+        Planted::MissingWatchIsQuiet,
+        Planted::StrictCountsRefilling,
+        Planted::SingleHintPass,
+        Planted::PeerReadAssumedSynced,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -316,6 +364,18 @@ impl Planted {
             Planted::VoteToldBeforeKept => "118-vote-told-before-kept",
             Planted::CountsIncompleteSource => "119-counts-incomplete-source",
             Planted::SkipsBehindShortPage => "120-walk-skips-behind-short-page",
+            Planted::LostHolderCounts => "130-lost-holder-counts",
+            Planted::ConfirmsPlannedHolders => "131-confirms-planned-holders",
+            Planted::StaleCheckClearsMark => "132-stale-check-clears-mark",
+            Planted::DropsSparesInOutage => "133-drops-spares-in-outage",
+            Planted::OfferNotWithdrawn => "134-offer-not-withdrawn",
+            Planted::StricterPolicyUnchecked => "135-stricter-policy-unchecked",
+            Planted::AdoptsFirstAccepted => "136-adopts-first-accepted",
+            Planted::HandoverSkipsUnreachable => "137-handover-skips-unreachable",
+            Planted::MissingWatchIsQuiet => "138-missing-watch-is-quiet",
+            Planted::StrictCountsRefilling => "139-strict-counts-refilling",
+            Planted::SingleHintPass => "140-single-hint-pass",
+            Planted::PeerReadAssumedSynced => "141-peer-read-assumed-synced",
         }
     }
 

@@ -181,7 +181,8 @@ impl Proposal {
         let lineage = turn.view.epoch.lineage();
         let taken = vote.accepted.filter(|taken| !anew || taken.epoch.lineage() > lineage);
         let ballot = |taken: &Option<Accepted>| taken.as_ref().map(|taken| taken.ballot);
-        if self.stage == Stage::Preparing && ballot(&taken) > ballot(&self.found) {
+        let keeps_first = self.found.is_some() && turn.has_planted(Planted::AdoptsFirstAccepted);
+        if self.stage == Stage::Preparing && ballot(&taken) > ballot(&self.found) && !keeps_first {
             self.found = taken;
         }
         self.agreed.insert(node, store);

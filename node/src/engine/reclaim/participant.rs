@@ -55,7 +55,9 @@ impl Engine {
             ReclaimStep::Fence { class, partition, settled } => {
                 let promises = &mut self.reclaims.promises;
                 promises.fence(settled);
-                let is_quiet = promises.is_quiet((class, partition), round);
+                let is_quiet = promises.is_quiet((class, partition), round)
+                    || Planted::MissingWatchIsQuiet.is_armed(self.options.planted)
+                        && !promises.watches.contains_key(&((class, partition), round));
                 return self.answer_leader(now, round, ReclaimAnswer::Fenced { is_quiet });
             }
         };

@@ -6,6 +6,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::{ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::machine::{Machine, Progress, Turn};
+use crate::engine::planted::Planted;
 use crate::engine::quorum::Owners;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
@@ -29,7 +30,8 @@ impl Handing {
 
     /// Those who can be reached get it, whether or not all can.
     fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
-        self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node));
+        self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node))
+            && !turn.has_planted(Planted::HandoverSkipsUnreachable);
         self.awaited.retain(|node| turn.reaches(*node));
         let (deadline_ms, way) = (limits::DELIVERY_DEADLINE_MS, Way::Hint);
         for node in &self.awaited {
