@@ -14,7 +14,7 @@ use kvorum_protocol::message::{
     TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
-use kvorum_ring::{ClassId, Layout, NodeId, PartitionId};
+use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 
 use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;

@@ -308,6 +308,8 @@ wire_enum! {
         6 = Overloaded,
         /// It leaves the cluster and takes nothing new, or is giving this fragment up.
         7 = Leaving,
+        /// It can be reached, and did not answer a write in time. Never sent.
+        8 = TimedOut,
     } else {
         /// A reason that a later version added.
         Other
@@ -324,6 +326,7 @@ impl Refusal {
     pub(super) fn cause(self) -> OwnerCause {
         match self {
             Refusal::Unreachable | Refusal::Leaving => OwnerCause::Unreachable,
+            Refusal::TimedOut => OwnerCause::TimedOut,
             Refusal::Full => OwnerCause::DiskFull,
             Refusal::Missing | Refusal::Damaged | Refusal::Mismatch => OwnerCause::Damaged,
             Refusal::Overloaded | Refusal::Other(_) => OwnerCause::Overloaded,

@@ -111,8 +111,10 @@ pub(super) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)
     if refusals.iter().any(|(_, refusal)| *refusal == Refusal::Full) {
         return RequestError::DiskFull;
     }
-    let failure =
-        |(node, refusal): &(NodeId, Refusal)| OwnerFailure { node: *node, cause: refusal.cause() };
+    let failure = |(node, refusal): &(NodeId, Refusal)| {
+        let cause = if refusal.is_of_disk() { OwnerCause::DiskError } else { refusal.cause() };
+        OwnerFailure { node: *node, cause }
+    };
     RequestError::Unavailable {
         needed: u8::try_from(coding.fragments()).unwrap_or(u8::MAX),
         got: u8::try_from(held).unwrap_or(u8::MAX),

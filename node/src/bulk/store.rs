@@ -27,11 +27,13 @@ struct Share {
     policy: Policy,
     took: BTreeSet<(u8, NodeId)>,
     refused: Vec<(NodeId, Refusal)>,
+    /// Until then silent holders are waited for if the part needs them, in monotonic nanoseconds.
+    last_ns: u64,
 }
 
 impl Share {
     fn new(upload: UploadName, place: PartPlace, policy: Policy) -> Share {
-        Share { upload, place, policy, took: BTreeSet::new(), refused: Vec::new() }
+        Share { upload, place, policy, took: BTreeSet::new(), refused: Vec::new(), last_ns: 0 }
     }
 
     fn is_safe(&self, fragments: &BTreeSet<(u8, NodeId)>) -> bool {
@@ -63,8 +65,10 @@ impl Share {
         for (index, node) in asked {
             turn.ask(node, index.into(), question(index));
         }
-        // Whoever is silent for so long is left out.
-        *turn.alarm_ns = turn.now.mono_ns + turn.alarm_ns.saturating_sub(turn.now.mono_ns) / 2;
+        // The answer has to reach the client before its deadline.
+        let left_ns = turn.alarm_ns.saturating_sub(turn.now.mono_ns);
+        self.last_ns = turn.now.mono_ns + left_ns / 8 * 7;
+        *turn.alarm_ns = turn.now.mono_ns + left_ns / 2;
     }
 
     fn note(&mut self, turn: &mut Turn<'_>, node: NodeId, number: u32, refusal: Option<Refusal>) {
@@ -77,10 +81,14 @@ impl Share {
         }
     }
 
-    /// Nobody is waited for any longer.
+    /// Leaves out the silent holders: after half the deadline if the others are enough, else just before it.
     fn give_up(&mut self, turn: &mut Turn<'_>) {
+        if turn.now.mono_ns < self.last_ns && !self.is_safe(&self.took) {
+            *turn.alarm_ns = self.last_ns;
+            return;
+        }
         let silent = turn.give_up().into_values();
-        self.refused.extend(silent.map(|node| (node, Refusal::Unreachable)));
+        self.refused.extend(silent.map(|node| (node, Refusal::TimedOut)));
     }
 
     /// Fails the request, of which so many fragments were taken.

@@ -396,6 +396,9 @@ crate::wire_enum! {
         /// Its clock differs from that of most of its peers, and the bucket's merge rule uses clocks.
         #[error("clock off")]
         11 = ClockSkew,
+        /// Its disk failed to write a fragment.
+        #[error("disk error")]
+        12 = DiskError,
     } else {
         /// A cause that a later version added.
         #[error("cause {0}")]

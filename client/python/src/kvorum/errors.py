@@ -61,6 +61,7 @@ class OwnerCause(OpenEnum):
     NOT_AN_OWNER = 9
     OVERSIZED = 10
     CLOCK_SKEW = 11
+    DISK_ERROR = 12
 
 
 class ContextReason(OpenEnum):

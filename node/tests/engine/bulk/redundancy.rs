@@ -296,7 +296,7 @@ fn the_parts_of_an_open_upload_can_be_discarded_and_those_of_a_value_cannot() {
         let discard = UploadRequest { bucket: bucket(), key: key("k"), upload, options };
         assert_eq!(nodes.ask(0, Request::DiscardParts(discard)).is_ok(), is_open);
         nodes.pass(1, None);
-        assert_eq!(nodes.lying(&part).iter().all(Vec::is_empty), is_open);
+        assert_eq!(nodes.lying(&part).iter().all(BTreeSet::is_empty), is_open);
         assert!(nodes.is_safe() && nodes.counted() == (0, 0));
     }
 }
