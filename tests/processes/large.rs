@@ -343,3 +343,38 @@ fn the_status_names_a_disk_on_which_fragment_writes_fail_until_they_work_again()
     assert_eq!(fs::read_dir(&folder).expect("listed").count(), 0);
     dev.kv_with_input(&["put", "film", "-"], &large(2)).expect(0);
 }
+
+#[test]
+fn a_healthy_status_means_that_a_node_has_its_fragments_back_and_a_lost_value_is_listed() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let (names, value) = (dev.node_names(), large(2));
+    let healthy =
+        |dev: &Dev| until("healthy", || (dev.kv(&["status"]).code == Some(0)).then_some(()));
+    let remove = |node: &str, key: &str| {
+        fragments(home.path(), node, key).iter().for_each(|it| fs::remove_file(it).expect("gone"));
+    };
+    healthy(&dev);
+    for key in ["kept", "lost"] {
+        dev.kv_with_input(&["put", key, "-"], &value).expect(0);
+    }
+    let mut dev = dev;
+    for node in &names {
+        dev.stop();
+        remove(node, "kept");
+        remove(node, "lost");
+        dev = Dev::reopen(home.path(), None);
+        healthy(&dev);
+    }
+    assert!(dev.kv(&["get", "kept"]).expect(0).stdout == value);
+    dev.kv(&["repair", "ls"]).expect(0);
+
+    names.iter().for_each(|node| remove(node, "lost"));
+    dev.kv(&["get", "lost"]).expect(7);
+    let count = || dev.kv(&["status", "--json"]).json()["large_values"]["lost"].as_u64();
+    until("the loss is counted", || (count() == Some(1)).then_some(()));
+    dev.kv(&["status"]).expect(10);
+    let listed = dev.kv(&["repair", "ls", "--json"]).expect(7).json();
+    let lost = serde_json::json!([{ "bucket": "default", "key": "lost", "state": "lost" }]);
+    assert_eq!(listed["values"], lost);
+}
