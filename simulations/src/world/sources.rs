@@ -108,12 +108,22 @@ impl World {
             // A corrupt record is brought back by corruption repair.
             let Some(here) = self.holders.at_most(number, key) else { continue };
             owed.intersect_with(&self.holders.now_on(source, key, Shelf::Owned));
+            if self.is_removing_tombstone(source, key) {
+                continue;
+            }
             let oracle = &self.oracle[usize::from(key)];
             let here = oracle.with_reclaimed(here);
             let judgement =
                 p11_transitions::check_copied(oracle, source, &owed, &here, kept.is_done());
             self.report(judgement, Some(number), Some(key));
         }
+    }
+
+    /// Whether tombstone GC has removed a node's record, and that is not durable yet. P8 judges the removal when it is.
+    fn is_removing_tombstone(&self, number: u16, key: u16) -> bool {
+        let pending = self.nodes[usize::from(number)].life.iter().flat_map(|life| &life.pending);
+        let mut of_record = pending.filter(|one| (one.key, one.shelf) == (key, Shelf::Owned));
+        of_record.any(|one| one.released.is_some() && one.handed_to.is_none())
     }
 
     /// Whether a bookmark counts the partition of a key as read from its source.
