@@ -23,7 +23,8 @@ use kvorum_store::FragmentName;
 
 use super::located::Places;
 use super::message::{BulkMessage, Refusal, UploadName};
-use super::task::{Progress, Task, Turn};
+use super::task::{Progress, Question, Task, Turn};
+use crate::engine::Verdict;
 
 /// The same cells of the fragments of one piece.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -237,6 +238,18 @@ impl ReadRange {
         Progress::Waiting
     }
 
+    /// A majority does not show the value. It was replaced, or they have not heard of it yet.
+    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
+        let GetRange { bucket, key, upload, .. } = &self.range;
+        match turn.view.record_key(bucket, key) {
+            Ok(key) => {
+                turn.judge = Some(Question { key, upload: *upload, thoroughly: false, work: None });
+                Progress::Waiting
+            }
+            Err(error) => turn.fail(error),
+        }
+    }
+
     /// The error when too few fragments are reachable. It counts fragments, and names the nodes that are down or did not deliver.
     fn unavailable(&self, turn: &Turn<'_>) -> RequestError {
         let needed = self.range.part.coding.data;
@@ -393,7 +406,7 @@ impl Task for ReadRange {
                     .any(|value| value.large.is_some() && value.dot.actor == upload);
                 let is_everybody_here = turn.reaches_all();
                 match holds {
-                    false => RequestError::Replaced,
+                    false => return self.judge(turn),
                     true if self.findings[0] != self.findings[1] => return self.find(turn),
                     true if is_everybody_here && !self.lacks_words => RequestError::Damaged,
                     true if is_everybody_here && !self.is_patient => {
@@ -414,6 +427,12 @@ impl Task for ReadRange {
         {
             turn.doubt(self.upload(), Some(&key));
         }
+        turn.fail(error)
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        let is_gone = matches!(verdict, Verdict::Replaced | Verdict::Unknown);
+        let error = if is_gone { RequestError::Replaced } else { self.unavailable(turn) };
         turn.fail(error)
     }
 

@@ -483,7 +483,7 @@ fn uploads_go_on_with_two_of_six_nodes_down_and_bear_the_loss_of_a_third() {
     nodes.kill(2);
     assert_eq!(nodes.range(0, &late, 0, bytes.len() as u32).unwrap(), bytes);
     let refused = nodes.range(0, &early, 0, bytes.len() as u32);
-    assert_eq!(refused, Err(RequestError::Replaced), "the engine holds nothing here");
+    assert!(matches!(refused, Err(RequestError::Unavailable { .. })), "{refused:?}");
     nodes.kill(3);
     nodes.kill(5);
     assert!(matches!(nodes.place(0, 2), Err(RequestError::Unavailable { .. })));
@@ -575,7 +575,11 @@ fn what_is_gone_was_replaced_or_else_is_lost() {
         let names = open_fragments(&*nodes.nodes[node].files).unwrap();
         nodes.nodes[node].worker.run(FragmentJob::Remove { names });
     }
+    let unheard = nodes.range(1, &part, 0, 10);
+    assert!(matches!(unheard, Err(RequestError::Unavailable { .. })), "its end is on a fallback");
+    nodes.verdict = Verdict::Replaced;
     assert_eq!(nodes.range(1, &part, 0, 10), Err(RequestError::Replaced));
+    nodes.verdict = Verdict::Open;
     let large = Some(Manifest { parts: vec![part] });
     let value = GetValue { large, ..GetValue::new(Dot::new(UPLOAD, 2), Bytes::new()) };
     nodes.held.push(value);

@@ -14,6 +14,7 @@
 
 use bytes::Bytes;
 use kvorum_antientropy::{Digest, LEAVES, LeafKey, Sum, Tree};
+use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{EngineStats, Input};
 use kvorum_protocol::message::TaskKind;
 use kvorum_protocol::{Actor, Change, Key, RecordKey, Replaces};
@@ -261,10 +262,10 @@ impl World {
         }
     }
 
-    /// Whether this run scrubs. A scrub would hide planted bugs whose damage it repairs; those of changes do no such damage.
+    /// Whether this run scrubs. A scrub would hide planted bugs of the store whose damage it repairs.
     fn scrubs(&self) -> bool {
-        self.epochs.may_change
-            || self.plan.planted.as_ref().is_none_or(|bug| bug.starts_with("38-"))
+        let is_seen = |bug: &String| bug.starts_with("38-") || Planted::named(bug).is_some();
+        self.epochs.may_change || self.plan.planted.as_ref().is_none_or(is_seen)
     }
 
     /// Scrubs every store.

@@ -367,6 +367,11 @@ impl World {
 
     /// A request of a transfer reaches its node.
     pub(super) fn arrive_transfer(&mut self, node: u16, request_id: u64, request: Request) {
+        // The libraries go on to the next node at once when a connection is refused.
+        if self.plan.lifelike.is_some() && !self.nodes[usize::from(node)].is_up() {
+            let (slot, request) = ((request_id >> 32) as u32, request_id as u32 >> 1);
+            return self.after(1_000_000, Happening::Unanswered { slot, request });
+        }
         let run = self.nodes[usize::from(node)].run;
         let again = Happening::Ask { node, request_id, request: request.clone() };
         if !self.is_deferred(node, run, again) {
