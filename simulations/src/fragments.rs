@@ -48,6 +48,8 @@ impl Fragment {
 /// The sealed fragments on each disk.
 #[derive(Clone, Debug, Default)]
 pub struct Fragments {
+    /// All that nodes have ever sealed.
+    sealed: BTreeSet<(u16, Fragment)>,
     held: BTreeMap<u16, BTreeSet<Fragment>>,
     /// What has rotted, by node. A power cut may bring it back after it was removed.
     rotten: BTreeSet<(u16, Fragment)>,
@@ -103,6 +105,16 @@ impl Fragments {
             self.wiped.insert((node, fragment));
             self.struck.insert((fragment.of(), node));
         }
+    }
+
+    /// Notes that a node has sealed a fragment, whatever becomes of either.
+    pub fn note_seal(&mut self, node: u16, fragment: Fragment) {
+        self.sealed.insert((node, fragment));
+    }
+
+    /// Whether it ever has.
+    pub fn was_sealed(&self, node: u16, fragment: Fragment) -> bool {
+        self.sealed.contains(&(node, fragment))
     }
 
     /// The status has said that what was wiped is restored.

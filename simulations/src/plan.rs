@@ -386,6 +386,8 @@ pub enum UploadEnd {
     Broken(u16),
     /// With its value, while somebody else ends it without one.
     Contested,
+    /// With its value, but its client waits so many microseconds before it asks for the end.
+    Late(u64),
     /// Its client is interrupted just before the end, and resumes it as another upload.
     Resumed {
         /// After so long.

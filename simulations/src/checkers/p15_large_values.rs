@@ -70,6 +70,21 @@ pub fn check_redundancy(
     Err(Violation::new(Property::P15, what))
 }
 
+/// Judges a fragment of a part that holders are told to be durable on a node.
+pub fn check_confirmed(
+    (part, index): (u64, u8),
+    node: u16,
+    was_sealed: bool,
+) -> Result<(), Violation> {
+    if was_sealed {
+        return Ok(());
+    }
+    let what = format!(
+        "fragment {index} of part {part:x} is confirmed, and node {node} has never sealed it"
+    );
+    Err(Violation::new(Property::P15, what))
+}
+
 /// Judges a value's length, as a read tells it before any of its bytes. `stored` is that of the write, if it stored a large value.
 pub fn check_size(stored: Option<u64>, size: u64) -> Result<(), Violation> {
     if stored == Some(size) {

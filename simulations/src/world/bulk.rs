@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkOptions};
+use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions};
 use kvorum_node::engine::planted::Planted;
-use kvorum_node::engine::{ClientId, Input, Verdict};
+use kvorum_node::engine::{ClientId, ClusterView, Input, Verdict};
 use kvorum_protocol::Actor;
 use kvorum_protocol::codec::{Wire, Writer, decode};
 use kvorum_protocol::message::Request;
@@ -49,6 +49,10 @@ pub(super) struct BulkLife {
     asked: BTreeMap<u64, (Actor, Refilling)>,
     /// Until then the machine hears of no new epoch.
     stale_until_ns: Option<u64>,
+    /// The last view that it was given.
+    view: Arc<ClusterView>,
+    /// The view by which it began to end an upload, by the id of the request.
+    ending: BTreeMap<u64, Arc<ClusterView>>,
 }
 
 impl BulkLife {
@@ -131,7 +135,7 @@ impl World {
                 node.id,
                 options(&self.plan, large, (self.is_tending, self.healed)),
                 seed,
-                view,
+                Arc::clone(&view),
                 held,
             ),
             workers: [worker(), worker()],
@@ -140,6 +144,8 @@ impl World {
             tick_ns: None,
             asked: BTreeMap::new(),
             stale_until_ns: None,
+            view,
+            ending: BTreeMap::new(),
         })))
     }
 
@@ -176,9 +182,22 @@ impl World {
     /// Gives a machine one input. What follows is carried out by the turn under way.
     pub(super) fn hand_bulk(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        let is_view = matches!(input, BulkInput::View(_));
-        if let Some(bulk) = self.bulk(number).filter(|it| !is_view || it.stale_until_ns.is_none()) {
-            bulk.machine.handle(now, input);
+        let Some(bulk) = self.bulk(number) else { return };
+        let earlier = match &input {
+            BulkInput::View(_) if bulk.stale_until_ns.is_some() => return,
+            BulkInput::View(view) => Some(std::mem::replace(&mut bulk.view, Arc::clone(view))),
+            BulkInput::Client { request_id, request: Request::FinishUpload(_), .. } => {
+                bulk.ending.entry(*request_id).or_insert_with(|| Arc::clone(&bulk.view));
+                None
+            }
+            _ => None,
+        };
+        bulk.machine.handle(now, input);
+        if let Some(earlier) = earlier {
+            let (view, status) = (Arc::clone(&bulk.view), bulk.machine.status());
+            if status.is_safe() && status.fragments > 0 {
+                self.judge_new_tolerance(number, &earlier.epoch, &view.epoch);
+            }
         }
     }
 
@@ -238,7 +257,9 @@ impl World {
             }
             BulkEffect::Pass { client, request_id, request } => {
                 if let Request::FinishUpload(finish) = &request {
-                    self.promise(number, finish.upload, &finish.parts);
+                    let view = self.bulk(number).and_then(|it| it.ending.get(&request_id).cloned());
+                    let gone = view.map(|view| view.epoch.gone.clone()).unwrap_or_default();
+                    self.promise(number, finish, &gone);
                 }
                 self.hand(number, Input::Client { client, request_id, request });
             }
@@ -257,6 +278,9 @@ impl World {
             }
             BulkEffect::Fragments(count) => self.hand(number, count.into()),
             BulkEffect::Send { to, frame } => {
+                if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
+                    self.judge_confirmation(number, (upload.upload.0, part.0), holders);
+                }
                 self.send_fragment(number, self.number_of(to), &frame);
             }
             BulkEffect::Disk { job, what } => self.begin_fragment_job(number, job, what),

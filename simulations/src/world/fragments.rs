@@ -70,6 +70,9 @@ impl World {
 
     /// Notes what came of a job.
     pub(super) fn note_fragments(&mut self, number: u16, done: &FragmentDone) {
+        if let FragmentDone::Sealed(fragment) = done {
+            self.fragments.note_seal(number, plain(&fragment.head.name()));
+        }
         match done {
             _ if self.is_written_off(number) => {}
             FragmentDone::Sealed(fragment) => {

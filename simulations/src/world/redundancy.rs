@@ -6,19 +6,21 @@
 
 use std::collections::BTreeSet;
 
-use kvorum_protocol::{Actor, Part};
-use kvorum_ring::Layout;
+use kvorum_node::epoch::Epoch;
+use kvorum_protocol::Actor;
+use kvorum_protocol::message::FinishUpload;
+use kvorum_ring::{Layout, NodeId};
 
 use super::{Happening, World};
 use crate::checkers::p15_large_values::{self, Promise, Zones};
 use crate::checkers::p17_dropping::Need;
-use crate::fragments::{Count, PartName};
+use crate::fragments::{Count, Fragment, PartName};
 use crate::reached::Rare;
 
 /// Nanoseconds between two times that the operator asks for the status.
 const ASK_EVERY_NS: u64 = 15_000_000;
 
-/// An operator who replaces disks, each as soon as the status says "healthy".
+/// An operator who watches the status, and replaces disks, each as soon as it says "healthy".
 #[derive(Clone, Debug)]
 pub(super) struct Replacement {
     /// The nodes that are left, the next one last.
@@ -63,23 +65,61 @@ impl World {
         self.report(judgement, None, None);
     }
 
-    /// A node lets an upload end with these parts.
-    pub(super) fn promise(&mut self, number: u16, upload: Actor, parts: &[Part]) {
+    /// A node lets an upload end. It has known since the request came that these nodes are `gone`.
+    pub(super) fn promise(&mut self, number: u16, finish: &FinishUpload, gone: &BTreeSet<NodeId>) {
         let zones = self.zones_in(self.view.layout());
-        for part in parts.iter().map(|part| (upload.0, part.id.0)) {
+        for part in finish.parts.iter().map(|part| (finish.upload.0, part.id.0)) {
             let (held, full) =
                 (self.fragments.holdings(part, Count::Sound), Promise::of(&zones, self.copies()));
-            let is_full = full.breach(&held, self.fragments.needed(part.1), &zones).is_none();
+            let needed = self.fragments.needed(part.1);
+            let is_full = full.breach(&held, needed, &zones).is_none();
             self.fragments.give_promise(part, if is_full { full } else { self.minimum() });
-            // A disk that was lost a moment ago is the failure that the value has to survive. But a node knows of its own.
-            if self.promise_of(part).is_some() {
-                self.check_promise(
-                    part,
-                    self.minimum(),
-                    Count::Ever(Some(number)),
-                    "when its upload ends",
-                );
+            if self.promise_of(part).is_none() {
+                continue;
             }
+            // A disk that was lost a moment ago is the failure that the value has to survive. But a node knows of its own.
+            let mut held = self.fragments.holdings(part, Count::Ever(Some(number)));
+            held.retain(|node, _| !gone.contains(&self.nodes[usize::from(*node)].id));
+            let (promise, when) = ((self.minimum(), &zones), "when its upload ends");
+            let judgement =
+                p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
+            self.report(judgement, Some(number), None);
+        }
+    }
+
+    /// A node tells the holders of a part who has sealed which fragment.
+    pub(super) fn judge_confirmation(&mut self, number: u16, of: PartName, told: &[(u8, NodeId)]) {
+        for (index, node) in
+            told.iter().map(|(index, node)| (*index, self.number_of(*node))).collect::<Vec<_>>()
+        {
+            let was_sealed =
+                self.fragments.was_sealed(node, Fragment { upload: of.0, part: of.1, index });
+            let judgement = p15_large_values::check_confirmed((of.1, index), node, was_sealed);
+            self.report(judgement, Some(number), None);
+        }
+    }
+
+    /// A node has taken a new epoch, and still calls its values safe. If the epoch asks for more redundancy, they must have it.
+    pub(super) fn judge_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
+        let [(before, _), (promise, zones)] = [earlier, epoch].map(|epoch| {
+            let mut zones = self.zones_in(&epoch.layout);
+            zones.retain(|node, _| !self.is_gone(epoch, *node));
+            let copies = epoch.layout.classes().next().map_or(0, |class| class.n());
+            (Promise::of(&zones, copies.into()), zones)
+        });
+        if promise.nodes <= before.nodes && (before.zone || !promise.zone) {
+            return;
+        }
+        let parts: BTreeSet<PartName> = self.fragments.of(number).map(|it| it.of()).collect();
+        for part in
+            parts.into_iter().filter(|it| self.need_of_part(*it) == Need::Value).collect::<Vec<_>>()
+        {
+            let (held, needed) =
+                (self.fragments.holdings(part, Count::Believed), self.fragments.needed(part.1));
+            let (promise, when) = ((promise, &zones), "while a new layout is called safe");
+            let judgement =
+                p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
+            self.report(judgement, Some(number), None);
         }
     }
 
@@ -175,8 +215,7 @@ impl World {
                 }
             }
             self.fragments.forget_wipes();
-            let Some(number) = replacement.nodes.last().copied() else { return };
-            if self.wipe(number, replacement.down_ns) {
+            if replacement.nodes.last().is_some_and(|node| self.wipe(*node, replacement.down_ns)) {
                 self.reached.mark(Rare::DiskReplacedByStatus);
                 replacement.nodes.pop();
             }

@@ -231,6 +231,11 @@ impl World {
             (UploadEnd::Aborted(after), Some(_)) if transfer.answered >= after => {
                 step = Step::Abort;
             }
+            (UploadEnd::Late(after_us), _)
+                if matches!(step, Step::Finish) && !matches!(transfer.step, Step::Finish) =>
+            {
+                wait_ns = after_us * 1_000;
+            }
             (UploadEnd::Resumed { after_us, .. }, Some(upload))
                 if matches!(step, Step::Finish) && transfer.interrupted.is_none() =>
             {

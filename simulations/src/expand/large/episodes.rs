@@ -31,11 +31,11 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
     Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
 }
 
-/// Replaces about one plan with large values in four by an episode, and says whether it did.
+/// Replaces four in ten of the plans with large values by an episode, and says whether it did.
 pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
-    let moves = episode > 1 && Stream::at(plan.seed, Purpose::Topology, 60, 0).is_multiple_of(16);
-    if episode > 1 && !moves {
+    let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
+    if other.is_some_and(|other| other > 3) {
         return false;
     }
     calm(plan);
@@ -44,7 +44,9 @@ pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     plan.events.clear();
     let mut story = Story { own, plan, at_us: 0, timeout_us: 500_000 };
     match (episode > 0).then(|| story.own.below(5)) {
-        _ if moves => story.moves_by_two_layouts(),
+        _ if other == Some(0) => story.moves_by_two_layouts(),
+        _ if other == Some(1) => story.outlives_outages(),
+        _ if other.is_some() => story.fails_before_the_end(),
         None => story.loses_a_witness(),
         Some(0 | 1) => story.ends_too_late(),
         Some(2) => story.hands_over_between_two_questions(),
@@ -111,14 +113,54 @@ impl Story<'_> {
     fn moves_by_two_layouts(&mut self) {
         let (founders, nodes) = (3, self.own.pick(&[5, 6]));
         (self.plan.topology.nodes, self.plan.spares) = (nodes, nodes - founders);
-        self.plan.network.mean_us = self.own.pick(&[100, 2_000]);
+        (self.plan.network.mean_us, self.plan.network.reorder_ppm) = (2_000, 1_000_000);
         self.ask(200, 0, upload(UploadEnd::Finished, false));
         for node in founders..nodes {
-            self.fault(50, Fault::StaleView { node, for_us: 2_000_000 });
+            self.fault(50, Fault::StaleView { node, for_us: 8_000_000 });
         }
         let step = Step::Move(Move { join: (founders..nodes).collect(), ..Move::default() });
         self.after(50, Action::Operator(Operator { node: 0, step, retries: 3 }));
-        self.ask(1_500, 1, READ);
+        self.ask(7_500, 1, READ);
+    }
+
+    /// Uploads have stored their parts, and a holder fails before they end. They end one after the other, so some do before any repair.
+    fn fails_before_the_end(&mut self) {
+        let nodes = self.own.between(3, 6) as u16;
+        (self.plan.topology.nodes, self.plan.network.mean_us) = (nodes, 1_000);
+        let (node, kind) = (self.own.between(1, u64::from(nodes) - 1) as u16, self.own.below(4));
+        self.at_us = 200_000;
+        for turn in 0..8 {
+            let after_us = 200_000 + turn * 15_000;
+            let end = match kind > 1 && self.own.below(2) == 0 {
+                true => UploadEnd::Resumed { after_us, careless: self.own.below(2) == 0 },
+                false => UploadEnd::Late(after_us),
+            };
+            self.ask(1, 0, upload(end, false));
+        }
+        let lose = Step::Lose { lost: node, anew: false, back_us: None };
+        match kind {
+            0 | 1 => {
+                self.after(200, Action::Operator(Operator { node: 0, step: lose, retries: 12 }))
+            }
+            2 => self.fault(200, Fault::restart(node, 300_000)),
+            _ => self.fault(200, Fault::Wipe { node, down_us: 20_000 }),
+        }
+        self.ask(1_000, 0, READ);
+    }
+
+    /// A value is put while only two nodes are up. Later, disks are lost while the answers of another node are slow, and somebody watches the status.
+    fn outlives_outages(&mut self) {
+        self.plan.large = Some(LargePlan { round_ms: 200, away_ms: 100, ..LARGE });
+        let [first, second, third] = self.cast();
+        self.fault(100, Fault::restart(third, 400_000));
+        self.ask(100, first, upload(UploadEnd::Finished, false));
+        self.fault(0, Fault::ReplaceDisks { nodes: Vec::new(), down_us: 0, for_us: 6_000_000 });
+        for (asks, lost) in [(first, second), (second, first), (first, second)] {
+            let (ms, for_us) = (self.own.between(900, 1_100), self.own.between(300_000, 600_000));
+            self.fault(ms, Fault::Clog { from: third, to: asks, for_us });
+            self.fault(250, Fault::Wipe { node: lost, down_us: 1_000 });
+        }
+        self.ask(1_000, first, READ);
     }
 
     /// The end of an upload has found its parts, and waits for a node that has nothing to do with them. Meanwhile the upload is aborted, or
