@@ -43,6 +43,10 @@ const SEEDS: &[(&str, u64)] = &[
     ("90-no-settling", 210),
     ("92-unknown-in-change", 201),
     ("93-off-early", 28),
+    ("94-absent-holder-counts", 53),
+    ("95-ready-without-fragments", 57),
+    ("96-finish-with-bare-k", 53),
+    ("97-vouches-for-what-it-offers", 636),
     ("100-read-old-epoch", 3),
     ("101-cancel-late", 24),
     ("102-late-mint", 155),
@@ -58,6 +62,13 @@ const SEEDS: &[(&str, u64)] = &[
     ("113-change-early", 63),
     ("114-advance-onto-lost", 559),
     ("117-bookmark-outlives-its-change", 33),
+    ("130-lost-holder-counts", 106),
+    ("131-confirms-planned-holders", 420),
+    ("132-stale-check-clears-mark", 466),
+    ("133-drops-spares-in-outage", 363),
+    ("134-offer-not-withdrawn", 522),
+    ("135-stricter-policy-unchecked", 57),
+    ("137-handover-skips-unreachable", 239),
 ];
 
 /// Bugs that hardly one seed of the budget shows. A plan in `regress` shows the first; the second needs a cluster of one member and a wipe

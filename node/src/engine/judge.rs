@@ -77,7 +77,7 @@ pub enum Verdict {
     Replaced,
     /// Nobody has heard of it, or everybody has forgotten it: nobody needs its parts.
     Unknown,
-    /// No owner holds it live. It was aborted and may still end somewhere, or its replacement is not durable. Keep its parts, and mend none.
+    /// It has expired, it was aborted and may still end somewhere, or its replacement is not durable. Keep its parts, and mend none.
     Ending,
     /// Too few nodes could be asked, the owners disagree, or the layout is changing. Ask again later.
     Unsure,
@@ -155,6 +155,8 @@ struct Judge {
     words: BTreeMap<NodeId, Word>,
     /// Somebody has not answered, or went away after it had.
     lacks_words: bool,
+    /// Somebody holds it as a value whose time to live is over.
+    has_expired: bool,
     /// When it was asked, in monotonic nanoseconds.
     asked_ns: u64,
 }
@@ -168,6 +170,7 @@ impl Engine {
             awaited: BTreeSet::new(),
             words: BTreeMap::new(),
             lacks_words: false,
+            has_expired: false,
             asked_ns: now.mono_ns,
         };
         self.start(now, Box::new(judge), None, Kind::Exchange);
@@ -265,6 +268,11 @@ impl Judge {
         }
         let refilling = refilling && !turn.has_planted(Planted::RefillingCounts);
         let synced = synced || turn.has_planted(Planted::MemoryCounts);
+        if let FetchOutcome::Held { set } = outcome {
+            let live = set.versions().iter().find(|(dot, _)| dot.actor == self.judged.upload);
+            let expires_at_ms = live.and_then(|(_, version)| version.expires_at_ms);
+            self.has_expired |= expires_at_ms.is_some_and(|at_ms| at_ms <= turn.now.wall_ms);
+        }
         let word = match outcome {
             _ if refilling => None,
             FetchOutcome::Held { set } => match Word::of(set, self.judged.upload, synced) {
@@ -323,6 +331,9 @@ impl Judge {
     fn verdict(&self, turn: &Turn<'_>) -> Option<Verdict> {
         if self.is_replaced(turn) {
             return Some(Verdict::Replaced);
+        }
+        if self.has_expired {
+            return Some(Verdict::Ending);
         }
         if self.words.values().any(|word| matches!(word, Word::Replaced | Word::Ended)) {
             // An owner that holds the upload live may have acknowledged a value, which outlives an abort.

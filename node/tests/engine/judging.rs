@@ -6,12 +6,12 @@ use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{EngineOptions, Input, Judged, Verdict};
 use kvorum_node::epoch::{Epoch, Phase};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
-use kvorum_protocol::message::{Request, TaskKind};
+use kvorum_protocol::message::{FinishUpload, Request, TaskKind};
 use kvorum_protocol::{Actor, Key, Replaces};
 use kvorum_ring::{Layout, LayoutInput, Member};
 
 use crate::cluster::{Cluster, Settings, key, node_id};
-use crate::uploads::{abort, begin, finish};
+use crate::uploads::{abort, begin, finish, finish_request};
 
 fn judge_with(
     cluster: &mut Cluster,
@@ -59,6 +59,17 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     cluster.kill(owners[0]);
     cluster.kill(owners[1]);
     assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure);
+}
+
+#[test]
+fn an_expired_value_is_needed_no_more_also_while_an_owner_is_down() {
+    let (mut cluster, key) = (Cluster::new(3), key("k"));
+    let upload = begin(&mut cluster, 0, &key);
+    let finish = finish_request(&mut cluster, &key, upload, Replaces::Latest);
+    cluster.call(0, Request::FinishUpload(FinishUpload { ttl_ms: Some(5_000), ..finish }));
+    cluster.kill(2);
+    assert!(matches!(judge(&mut cluster, 1, &key, upload), Verdict::Value { .. }));
+    assert_eq!(judge(&mut cluster, 1, &key, upload), Verdict::Ending);
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub(crate) fn begin(cluster: &mut Cluster, at: usize, key: &Key) -> Actor {
     done.dot.actor
 }
 
-fn finish_request(
+pub(crate) fn finish_request(
     cluster: &mut Cluster,
     key: &Key,
     upload: Actor,

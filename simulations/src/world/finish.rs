@@ -604,7 +604,7 @@ impl World {
     }
 
     /// Pauses or resumes the reclaim rounds of all engines.
-    fn pause_reclaims(&mut self, is_paused: bool) {
+    pub(super) fn pause_reclaims(&mut self, is_paused: bool) {
         self.reclaims_paused = is_paused;
         if self.plan.reclaim.is_none() {
             return;

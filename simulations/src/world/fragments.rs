@@ -242,7 +242,11 @@ impl World {
     }
 
     fn may_destroy(&self, number: u16, fragment: Fragment) -> bool {
-        self.is_covered(fragment.of(), number) || self.fragments.can_spare(number, fragment.of())
+        let is_left_over = self.value_of_upload(fragment.upload).is_some()
+            && self.need_of_part(fragment.of()) == Need::Nobody;
+        is_left_over
+            || self.is_covered(fragment.of(), number)
+            || self.fragments.can_spare(number, fragment.of())
     }
 
     /// Flips a bit of one of a node's fragments, within the fault budget.

@@ -71,7 +71,14 @@ impl World {
         if judgement.is_err() && state.looks < LOOKS {
             // After a round on slow links a node rests for long.
             let stretches = u64::from(state.looks);
+            // Holders of an aborted upload wait for a reclaim round, which they can ask for only now.
+            if state.looks == LOOKS / 3 {
+                self.pause_reclaims(false);
+            }
             return self.after(stretches * STRETCH_NS, Happening::Tended);
+        }
+        if state.looks > LOOKS / 3 {
+            self.pause_reclaims(true);
         }
         self.report(judgement, None, None);
         self.restart_bulk(false);

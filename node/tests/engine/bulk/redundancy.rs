@@ -290,7 +290,7 @@ fn the_parts_of_an_open_upload_can_be_discarded_and_those_of_a_value_cannot() {
         let mut nodes = Nodes::new(3);
         let part = nodes.store_value(1)[0];
         if is_open {
-            nodes.verdict = Verdict::Open;
+            (nodes.held, nodes.verdict) = (Vec::new(), Verdict::Open);
         }
         let (upload, options) = (nodes.upload, request_options());
         let discard = UploadRequest { bucket: bucket(), key: key("k"), upload, options };

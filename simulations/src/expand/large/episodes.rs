@@ -151,13 +151,14 @@ impl Story<'_> {
     /// A value is put while only two nodes are up. Later, disks are lost while the answers of another node are slow, and somebody watches the status.
     fn outlives_outages(&mut self) {
         self.plan.large = Some(LargePlan { round_ms: 200, away_ms: 100, ..LARGE });
-        let [first, second, third] = self.cast();
+        let [first, second, third, fallback] = self.cast();
         self.fault(100, Fault::restart(third, 400_000));
+        self.fault(0, Fault::restart(fallback, 400_000));
         self.ask(100, first, upload(UploadEnd::Finished, false));
         self.fault(0, Fault::ReplaceDisks { nodes: Vec::new(), down_us: 0, for_us: 6_000_000 });
         for (asks, lost) in [(first, second), (second, first), (first, second)] {
             let (ms, for_us) = (self.own.between(900, 1_100), self.own.between(300_000, 600_000));
-            self.fault(ms, Fault::Clog { from: third, to: asks, for_us });
+            self.fault(ms, Fault::Clog { from: fallback, to: asks, for_us });
             self.fault(250, Fault::Wipe { node: lost, down_us: 1_000 });
         }
         self.ask(1_000, first, READ);
