@@ -64,6 +64,8 @@ pub struct Holders {
     lost: BTreeMap<u16, Bits>,
     /// What each node had applied when it died. Its disk may have kept that.
     perhaps: BTreeMap<(u16, u16), Bits>,
+    /// For each key the versions that some node has synced, or had applied to a record or hint when it died.
+    synced: BTreeMap<u16, Bits>,
     /// For each node the writes that it held for others when they were acknowledged. Others came along with a later write of the key.
     counted: BTreeMap<u16, Bits>,
     /// Nodes that are gone, or will be. Nothing that they hold counts.
@@ -78,6 +80,17 @@ impl Holders {
             self.durable.entry((node, key)).or_default().add(shelf, versions);
         }
         self.ever.entry((node, key)).or_default().add(shelf, versions);
+        self.note_synced(key, versions);
+    }
+
+    /// Notes that `versions` of `key` have reached some node's disk, or may have.
+    pub fn note_synced(&mut self, key: u16, versions: &Bits) {
+        self.synced.entry(key).or_default().union_with(versions);
+    }
+
+    /// The versions of `key` that have ever reached some node's disk, or may have.
+    pub fn synced(&self, key: u16) -> Bits {
+        self.synced.get(&key).cloned().unwrap_or_default()
     }
 
     /// Notes that `node` has ended its hint or removed its record of `key`.

@@ -71,9 +71,20 @@ pub fn check_lasting(write: WriteId, copies: usize, needed: usize) -> Result<(),
     Err(Violation::new(Property::P7, what))
 }
 
+/// Judges a version that a session's read returns. It must be among the `synced` ones, which have reached some node's
+/// disk: otherwise a power cut could lose it, and the session's next read would go back.
+pub fn check_synced(oracle: &KeyOracle, version: usize, synced: &Bits) -> Result<(), Violation> {
+    if synced.contains(version) || oracle.reclaimed().contains(version) {
+        return Ok(());
+    }
+    let write = oracle.versions()[version].write;
+    let what = format!("a session reads write {write}, which no node has synced");
+    Err(Violation::new(Property::P7, what))
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{check_lasting, check_read, check_strict_read};
+    use super::{check_lasting, check_read, check_strict_read, check_synced};
     use crate::bits::Bits;
     use crate::oracle::{KeyOracle, ShadowDot};
 
@@ -93,6 +104,13 @@ mod tests {
         assert_eq!(check_read(&key, &owed, &[(10, 1), (20, 1)]), Ok(()));
         assert!(check_read(&key, &owed, &[(10, 1)]).unwrap_err().what.contains("write 2"));
         assert!(check_read(&key, &owed, &[]).is_err(), "nobody deleted it");
+    }
+
+    #[test]
+    fn a_session_that_reads_an_unsynced_version_is_caught() {
+        let (key, synced): (_, Bits) = (two_writes(false), [0].into_iter().collect());
+        assert_eq!(check_synced(&key, 0, &synced), Ok(()));
+        assert!(check_synced(&key, 1, &synced).unwrap_err().what.contains("write 2"));
     }
 
     #[test]

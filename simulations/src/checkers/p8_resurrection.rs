@@ -73,6 +73,16 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
     }
 }
 
+/// Judges a node that tells a reclaim round that it was given no hint. Only a process that `has_watched` for that round
+/// can know: an earlier process of the node may have stored one.
+pub fn check_quiet(has_watched: bool) -> Result<(), Violation> {
+    if has_watched {
+        return Ok(());
+    }
+    let what = "a node reports an undisturbed watch to a reclaim round, though it has restarted since the watch began";
+    Err(Violation::new(Property::P8, what.to_owned()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{check_mint, check_reclaimed, check_removed, check_spent, check_stays_away};

@@ -20,7 +20,7 @@ const MOST_NODES: u16 = 7;
 const RETRIES: u8 = 12;
 
 /// Lets operators change the cluster in two plans of five. One in eight of those is an episode about epochs, and one in
-/// twelve of the others is an episode about a copy.
+/// twelve of the others is an episode about a copy. One in 32 of the rest is an episode with two rival proposals.
 pub(super) fn operate(plan: &mut Plan) {
     let mut own = Stream::new(plan.seed, Purpose::Operators, 0);
     if own.below(5) >= 2 {
@@ -31,6 +31,9 @@ pub(super) fn operate(plan: &mut Plan) {
     }
     if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 2, 0).is_multiple_of(12) {
         return episodes::disturb_copy(own, plan);
+    }
+    if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 3, 0).is_multiple_of(32) {
+        return episodes::contest_vote(own, plan);
     }
     // Every acknowledged write must survive.
     plan.over_budget = false;

@@ -37,6 +37,7 @@ mod judge;
 mod lifelike;
 mod node;
 mod operators;
+mod reclaims;
 mod redundancy;
 mod responses;
 mod sources;

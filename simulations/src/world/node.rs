@@ -9,7 +9,7 @@
 //! channels. A job's file operations happen at its end, so a death before that leaves no trace of it on the disk,
 //! unless the plan has the node die within a disk operation.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
@@ -93,6 +93,8 @@ pub(super) struct Life {
     pub(super) pending: VecDeque<Pending>,
     /// What is being written about epochs.
     pub(super) keeping: Option<Arc<Kept>>,
+    /// The reclaim rounds of other nodes for which it was asked to watch, by leader and token.
+    pub(super) watched: BTreeSet<(u16, u64)>,
     pub(super) served: bool,
     /// The number of hinted keys at the last check.
     pub(super) hinted: usize,
@@ -117,6 +119,7 @@ impl Life {
             tick_ns: None,
             pending: VecDeque::new(),
             keeping: None,
+            watched: BTreeSet::new(),
             served: false,
             // So that the first check covers all keys.
             hinted: usize::MAX,
@@ -432,6 +435,9 @@ impl World {
         }
         let pending = life.pending.make_contiguous();
         self.mark_lost_mints(pending);
+        for Pending { key, covered, .. } in pending.iter() {
+            covered.as_ref().inspect(|covered| self.holders.note_synced(*key, covered));
+        }
         self.forget_released(number, pending);
         self.mark_work(&life.engine);
         self.network.process_died(now_ns, number);
@@ -718,6 +724,7 @@ impl World {
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
         self.judge_served(from, to, &frame);
         self.judge_vote(from, &frame);
+        self.judge_quiet(from, to, &frame);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));
@@ -781,6 +788,7 @@ impl World {
         };
         self.trace.hash.word(digest);
         self.note_asked(to, from, &frame);
+        self.note_watch(to, from, &frame);
         let from = self.nodes[usize::from(from)].id;
         self.feed(to, Input::Peer { from, frame });
     }

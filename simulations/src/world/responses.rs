@@ -497,7 +497,8 @@ impl World {
             let judgement = match claim {
                 Claim::Read(done) => self
                     .judge_read_claim(number, attempt, index, done)
-                    .and_then(|()| self.judge_lasting(attempt, id + index as u32, done)),
+                    .and_then(|()| self.judge_lasting(attempt, id + index as u32, done))
+                    .and_then(|()| self.judge_synced(attempt, key, done)),
                 Claim::Checked(dot) => self.judge_checked(number, attempt, index, dot),
             };
             self.report(judgement, Some(number), Some(key));
@@ -641,6 +642,16 @@ impl World {
             judgements.reduce(Result::or).unwrap_or(Ok(()))?;
         }
         Ok(())
+    }
+
+    /// Judges whether some node has synced each version that a session's read returns.
+    fn judge_synced(&self, attempt: Attempt, key: u16, done: &GetDone) -> Result<(), Violation> {
+        if !self.running[attempt.slot as usize].in_session {
+            return Ok(());
+        }
+        let (oracle, synced) = (&self.oracle[usize::from(key)], self.holders.synced(key));
+        let mut versions = done.values.iter().filter_map(|it| oracle.version_of(shadow(it.dot)));
+        versions.try_for_each(|version| p7_sessions::check_synced(oracle, version, &synced))
     }
 
     /// Judges a strict read by the clock of its context, and notes for later ones what it returned.

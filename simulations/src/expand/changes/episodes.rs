@@ -49,6 +49,13 @@ pub(super) fn disturb_copy(own: Stream, plan: &mut Plan) {
     story.end(plan);
 }
 
+/// Replaces a plan by an episode in which voters have accepted different proposals for one epoch.
+pub(super) fn contest_vote(own: Stream, plan: &mut Plan) {
+    let mut story = Story::begin(own, plan);
+    story.finds_two_accepted_proposals();
+    story.end(plan);
+}
+
 /// Keys of such an episode: more than a reduced page holds.
 const COPIED_KEYS: u16 = 6;
 
@@ -168,6 +175,29 @@ impl Story {
         self.after(200, isolate(away, 2_000));
         self.after(10, wipe(wiped));
         self.after(400, change(late, &[], &[away]));
+    }
+
+    /// Only its proposer accepts a first proposal. The other two voters choose a second one, whose proposer is cut off before it tells
+    /// anybody. The next ballot finds both proposals, the outdated one first.
+    fn finds_two_accepted_proposals(&mut self) {
+        let ([first, second, slow], [one, two, _]) = (self.old, self.new);
+        let mute =
+            |from, to| Action::Fault(Fault::Cut { from, to, both: false, for_us: 3_000_000 });
+        let once = |node, joiner| {
+            let step = Step::Move(Move { join: vec![joiner], ..Move::default() });
+            Action::Operator(Operator { node, step, retries: 0 })
+        };
+        for node in self.new {
+            self.after(1, isolate(node, 3_000));
+        }
+        self.after(1, cut(first, slow, 800));
+        self.when((Moment::Promised, second), 0, mute(first, second));
+        self.after(100, once(first, one));
+        self.after(200, cut(first, second, 3_000));
+        self.after(0, Action::Fault(Fault::SlowDisk { node: slow, factor: 10, for_us: 3_000_000 }));
+        self.when((Moment::Accepted, slow), 0, mute(second, slow));
+        self.after(50, once(second, two));
+        self.after(700, once(first, one));
     }
 
     /// A member that was none in epoch 0 is wiped, and is asked together with one that has missed a write.
