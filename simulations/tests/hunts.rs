@@ -68,7 +68,10 @@ const SEEDS: &[(&str, u64)] = &[
     ("133-drops-spares-in-outage", 363),
     ("134-offer-not-withdrawn", 522),
     ("135-stricter-policy-unchecked", 57),
+    ("136-adopts-first-accepted", 30),
     ("137-handover-skips-unreachable", 239),
+    ("138-missing-watch-is-quiet", 31),
+    ("141-peer-read-assumed-synced", 366),
 ];
 
 /// Bugs that hardly one seed of the budget shows. A plan in `regress` shows the first; the second needs a cluster of one member and a wipe

@@ -146,7 +146,7 @@ def play(store: Store, work: Callable[[aio.Bucket], Awaitable[Any]]) -> Any:
 
     async def main() -> Any:
         node = Node(store.answer)
-        node.features = messages.LARGE_VALUES
+        node.features = messages.LARGE_VALUES | messages.REDUNDANCY
         async with node.running(), await aio.connect(node.endpoint) as client:
             try:
                 return await work(client.bucket())
@@ -337,7 +337,17 @@ def test_what_fails_while_it_is_read_is_not_stored() -> None:
     store = Store()
     play(store, work)
     assert (store.versions, store.open) == ({}, {})
-    assert [type(request) for request in store.asked[-2:]] == [messages.DiscardParts, messages.AbortUpload]
+
+
+def test_the_parts_of_a_refused_put_are_discarded_unless_its_end_was_sent() -> None:
+    usual = Store()
+    play(usual, lambda bucket: bucket.put_from(b"k", content(2 * PART)))
+    for kind, is_discarded in ((messages.PlacePart, True), (messages.FinishUpload, False)):
+        last = max(number for number, request in enumerate(usual.asked) if isinstance(request, kind))
+        store = Store()
+        store.refused = {last: MISFIT}
+        play(store, lambda bucket: bucket.put_from(b"k", content(2 * PART)))
+        assert (bool(asked_for(store, messages.DiscardParts)), store.open) == (is_discarded, {})
 
 
 def test_a_file_that_changes_while_it_is_read_is_not_stored(tmp_path: Path) -> None:

@@ -305,6 +305,7 @@ impl Planted {
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
+    #[expect(clippy::too_many_lines, reason = "one line for each bug")]
     pub fn name(self) -> &'static str {
         match self {
             Planted::FallbacksUnasked => "4-fallbacks-unasked",
