@@ -302,6 +302,8 @@ impl Holder {
                 self.abandon((upload, part));
             }
             BulkMessage::Abandon { upload, part, reason: Some(reason) } => {
+                let reason =
+                    if reason == Refusal::Full { Refusal::GivenUp } else { Refusal::Missing };
                 self.give_up(now, (upload, part), reason, options);
             }
             BulkMessage::Abandon { upload, part, reason: None } => self.abandon((upload, part)),

@@ -310,6 +310,8 @@ wire_enum! {
         7 = Leaving,
         /// It can be reached, and did not answer a write in time. Never sent.
         8 = TimedOut,
+        /// The part was given up because some holder is full. This says nothing about the disk of the node that answers.
+        9 = GivenUp,
     } else {
         /// A reason that a later version added.
         Other
@@ -327,7 +329,7 @@ impl Refusal {
         match self {
             Refusal::Unreachable | Refusal::Leaving => OwnerCause::Unreachable,
             Refusal::TimedOut => OwnerCause::TimedOut,
-            Refusal::Full => OwnerCause::DiskFull,
+            Refusal::Full | Refusal::GivenUp => OwnerCause::DiskFull,
             Refusal::Missing | Refusal::Damaged | Refusal::Mismatch => OwnerCause::Damaged,
             Refusal::Overloaded | Refusal::Other(_) => OwnerCause::Overloaded,
         }

@@ -108,7 +108,7 @@ pub(super) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
 
 /// What a client is told when too few holders took something.
 pub(super) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)]) -> RequestError {
-    if refusals.iter().any(|(_, refusal)| *refusal == Refusal::Full) {
+    if refusals.iter().any(|(_, refusal)| refusal.cause() == OwnerCause::DiskFull) {
         return RequestError::DiskFull;
     }
     let failure = |(node, refusal): &(NodeId, Refusal)| {

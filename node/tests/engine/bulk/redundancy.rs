@@ -285,6 +285,17 @@ fn a_part_that_is_refused_leaves_no_file() {
 }
 
 #[test]
+fn a_late_piece_of_a_refused_part_does_not_make_sound_holders_look_full() {
+    let mut nodes = Nodes::new(3);
+    let place = nodes.place(0, 0).unwrap();
+    nodes.nodes[2].files.set_capacity(Some(0));
+    for piece in 0..2 {
+        assert_eq!(nodes.put_piece(0, &place, piece, value(PIECE)), Err(RequestError::DiskFull));
+    }
+    nodes.store(0, &value(PIECE)).unwrap();
+}
+
+#[test]
 fn the_parts_of_an_open_upload_can_be_discarded_and_those_of_a_value_cannot() {
     for is_open in [true, false] {
         let mut nodes = Nodes::new(3);
