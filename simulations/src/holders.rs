@@ -5,6 +5,7 @@
 //! Only what a shard reported as synced counts as durable.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
@@ -60,12 +61,14 @@ pub struct Holders {
     ever: BTreeMap<(u16, u16), Copies>,
     /// Copies that have rotted. They do not count until they are written anew, whatever their node reports.
     rotten: BTreeSet<(u16, u16)>,
+    /// Records that were written over rotten ones and are not repaired yet. They say so when they are read, also after a restart.
+    in_doubt: BTreeSet<(u16, u16)>,
     /// For each key the writes whose last durable copy a plan has destroyed.
     lost: BTreeMap<u16, Bits>,
     /// What each node had applied when it died. Its disk may have kept that.
     perhaps: BTreeMap<(u16, u16), Bits>,
-    /// For each key the versions that some node has synced, or had applied to a record or hint when it died.
-    synced: BTreeMap<u16, Bits>,
+    /// By key and node, the versions that it has synced, or had applied to a record or hint when it died.
+    synced: BTreeMap<(u16, u16), Bits>,
     /// For each node the writes that it held for others when they were acknowledged. Others came along with a later write of the key.
     counted: BTreeMap<u16, Bits>,
     /// Nodes that are gone, or will be. Nothing that they hold counts.
@@ -80,17 +83,20 @@ impl Holders {
             self.durable.entry((node, key)).or_default().add(shelf, versions);
         }
         self.ever.entry((node, key)).or_default().add(shelf, versions);
-        self.note_synced(key, versions);
+        self.note_synced(node, key, versions);
     }
 
-    /// Notes that `versions` of `key` have reached some node's disk, or may have.
-    pub fn note_synced(&mut self, key: u16, versions: &Bits) {
-        self.synced.entry(key).or_default().union_with(versions);
+    /// Notes that `versions` of `key` have reached the disk of `node`, or may have.
+    pub fn note_synced(&mut self, node: u16, key: u16, versions: &Bits) {
+        self.synced.entry((key, node)).or_default().union_with(versions);
     }
 
-    /// The versions of `key` that have ever reached some node's disk, or may have.
-    pub fn synced(&self, key: u16) -> Bits {
-        self.synced.get(&key).cloned().unwrap_or_default()
+    /// The versions of `key` that have ever reached the disk of one of these nodes, or may have.
+    pub fn synced(&self, nodes: RangeInclusive<u16>, key: u16) -> Bits {
+        let (first, last) = nodes.into_inner();
+        let mut all = Bits::new();
+        self.synced.range((key, first)..=(key, last)).for_each(|(_, its)| all.union_with(its));
+        all
     }
 
     /// Notes that `node` has ended its hint or removed its record of `key`.
@@ -127,7 +133,19 @@ impl Holders {
 
     /// Notes that `node` has written its record of `key` anew.
     pub fn write_anew(&mut self, node: u16, key: u16) {
-        self.rotten.remove(&(node, key));
+        if self.rotten.remove(&(node, key)) {
+            self.in_doubt.insert((node, key));
+        }
+    }
+
+    /// Notes that the record of `key` at `node` was repaired or removed.
+    pub fn end_doubt(&mut self, node: u16, key: u16) {
+        self.in_doubt.remove(&(node, key));
+    }
+
+    /// Whether the record of `key` at `node` has replaced a rotten one, and is not repaired yet.
+    pub fn is_in_doubt(&self, node: u16, key: u16) -> bool {
+        self.in_doubt.contains(&(node, key))
     }
 
     /// Whether what `node` has of `key` may rot: every version of it that is durable there is durable elsewhere, too.
@@ -242,6 +260,7 @@ impl Holders {
             self.ever.entry(*place).or_default().add(Shelf::Owned, &std::mem::take(perhaps));
         }
         self.rotten.retain(|(holder, _)| *holder != node);
+        self.in_doubt.retain(|(holder, _)| *holder != node);
     }
 
     /// Notes that nothing counts any more that `node` holds, or will hold.

@@ -51,6 +51,8 @@ pub(super) struct Chores {
     pub(super) is_retry: bool,
     /// Other holders wait for this work.
     pub(super) is_awaited: bool,
+    /// The other holders that have to copy or remove a fragment before this node can remove its spares.
+    pub(super) awaits: Vec<NodeId>,
 }
 
 impl Chores {
@@ -124,10 +126,27 @@ impl Chores {
         let is_last = is_planned && chores.copies == copies && !lacks_some;
         chores.is_awaited = chores.risk != Risk::None || !is_last || spread.has_duplicates();
         if is_last {
-            let keeper = |index| Some((index, keeper(&spread, held, index)?));
-            chores.spares = spares.into_iter().filter_map(keeper).collect();
+            chores.remove_spares(&spread, held, (&spares, own.len()));
+        } else if !spares.is_empty() && !is_blocked {
+            let sources = copies.iter().filter_map(|(index, _)| source(&spread, held, *index));
+            chores.awaits = sources.filter(|node| *node != turn.me).collect();
         }
         chores
+    }
+
+    /// Plans the removal of the spares of a node that has so many fragments.
+    ///
+    /// Holders that have seen different copies arrive follow different plans. Together they could leave too many last copies with a keeper that has
+    /// spares of its own. So such a keeper goes first if it has more fragments.
+    fn remove_spares(&mut self, spread: &Spread, held: &Holdings, (spares, load): (&[u8], usize)) {
+        for (index, keeper) in
+            spares.iter().filter_map(|it| Some((*it, keeper(spread, held, *it)?)))
+        {
+            match usize::from(keeper.most) > load.max(spread.share(keeper.node).len()) {
+                true => self.awaits.push(keeper.node),
+                false => drop(self.spares.insert(index, keeper)),
+            }
+        }
     }
 }
 

@@ -38,6 +38,13 @@ pub(super) struct Visit {
     pub(super) retries: bool,
 }
 
+impl Visit {
+    /// Whether it is made because the upload is still unsettled.
+    pub(super) fn is_repeated(&self) -> bool {
+        self.mends.is_some() && !self.retries
+    }
+}
+
 /// The looks at what is unsettled.
 #[derive(Clone, Copy, Debug)]
 struct Again {

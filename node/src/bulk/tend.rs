@@ -64,6 +64,8 @@ struct Findings {
     due: Vec<Due>,
     /// Fragments that this node has still to hand over or to see reconstructed.
     left: u64,
+    /// The holders that have to act first.
+    awaits: BTreeSet<NodeId>,
     risk: Risk,
     /// The upload is a value, and too few fragments of one of its parts were found.
     is_unreadable: bool,
@@ -199,7 +201,12 @@ impl Tend {
             turn.holder.unsettled_mut().forget(upload);
             return Progress::Done;
         }
-        let Findings { mut due, left, mut risk, is_unreadable } = self.examine(turn, &key, &found);
+        let Findings { mut due, left, awaits, mut risk, is_unreadable } =
+            self.examine(turn, &key, &found);
+        if self.visit.is_repeated() {
+            // They may see nothing wrong with their own fragments, and would wait for their next round.
+            awaits.into_iter().for_each(|node| turn.notify(node, BulkMessage::Tend(upload)));
+        }
         let unsettled = turn.holder.unsettled();
         let before = unsettled.get(upload).map(|entry| entry.risk);
         if is_unreadable && turn.reaches_all() {
@@ -267,6 +274,7 @@ impl Tend {
                 continue;
             }
             findings.left += chores.left;
+            findings.awaits.extend(&chores.awaits);
             let Chores { mut mends, margin, copies, spares, .. } = chores;
             if chores.is_retry && !self.visit.retries {
                 continue;

@@ -100,6 +100,8 @@ pub(crate) struct Replica {
     stray: Option<RecordKey>,
     /// The hint, meanwhile.
     hinted: Option<EncodedSet>,
+    /// Whether all that was read is synced.
+    synced: bool,
 }
 
 /// A request that is refused: the reply, and what is remembered of it.
@@ -139,6 +141,7 @@ impl Replica {
             key,
             stray: None,
             hinted: None,
+            synced: true,
         }))
     }
 
@@ -335,9 +338,10 @@ impl Machine for Replica {
                 reply.written(ReplicateOutcome::Durable)
             }
             (Reply::Fetched { hinted }, StoreEvent::Read { result, refilling, synced, .. }) => {
+                self.synced &= synced;
                 let Some(outcome) = self.gather(turn, result) else { return Progress::Waiting };
                 let handovers = if hinted { turn.peers.own_handovers() } else { 0 };
-                PeerMessage::Fetched { outcome, refilling, handovers, synced }
+                PeerMessage::Fetched { outcome, refilling, handovers, synced: self.synced }
             }
             (Reply::Fetched { .. }, StoreEvent::Digest { result, refilling, synced, .. }) => {
                 let outcome = match result {

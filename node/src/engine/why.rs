@@ -281,7 +281,8 @@ impl OwnTestimony {
                 version: name.version,
                 hash: LayoutHash(name.hash),
             },
-            refilling: self.refilling,
+            // A wiped node may not know yet that it is an owner.
+            refilling: self.refilling || turn.epochs.kept().lacks,
             owned: self.owned.clone(),
             hinted: self.hinted.clone(),
             leaf: self.leaf,

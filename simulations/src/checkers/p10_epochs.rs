@@ -41,6 +41,34 @@ pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Vi
     check(!is_hidden, || "a promise is sent without the proposal that was accepted".to_owned())
 }
 
+/// Judges a vote that is written over an earlier one of the same epoch. Nothing is taken back, and no proposal accepted below a promise.
+pub fn check_next_vote(on_disk: &Vote, written: &Vote) -> Result<(), Violation> {
+    let accepted = |vote: &Vote| vote.accepted.as_ref().map(|accepted| accepted.ballot);
+    let is_allowed = written.accepted == on_disk.accepted || accepted(written) >= on_disk.promised;
+    let is_promised = written.promised >= on_disk.promised.max(accepted(written));
+    check(is_allowed && is_promised, || "a voter breaks its promise, or forgets a vote".to_owned())
+}
+
+/// Judges a proposal: a majority of the voters must have promised, and the highest proposal that they report must be adopted.
+pub fn check_proposal(
+    (promised, voters): (usize, usize),
+    is_adopted: bool,
+) -> Result<(), Violation> {
+    check(2 * promised > voters, || {
+        format!("a proposal has promises of {promised} of {voters} voters")
+    })?;
+    check(is_adopted, || "a proposal passes over one that a voter has accepted".to_owned())
+}
+
+/// Judges an epoch that ends copying or handing over, by a member that has never been done with that.
+pub fn check_phase_ended(number: u64, busy: Option<u16>) -> Result<(), Violation> {
+    let Some(node) = busy else { return Ok(()) };
+    Err(Violation::new(
+        Property::P10,
+        format!("epoch {number} ends a phase before node {node} is done"),
+    ))
+}
+
 /// Judges an epoch that a node takes for chosen, by the most voters that have durably accepted it under one ballot.
 pub fn check_majority(number: u64, accepted: usize, voters: usize) -> Result<(), Violation> {
     check(2 * accepted > voters, || {

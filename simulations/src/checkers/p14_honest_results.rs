@@ -42,6 +42,36 @@ pub fn check_replies(replies: usize, claimed: usize) -> Result<(), Violation> {
     Err(Violation::new(Property::P14, what))
 }
 
+/// Judges a success by the quorum that its request asked for. Fallbacks do not count in a strict request.
+pub fn check_quorum(
+    (owners, fallbacks): (u8, u8),
+    quorum: u8,
+    strict: bool,
+) -> Result<(), Violation> {
+    if owners + if strict { 0 } else { fallbacks } >= quorum {
+        return Ok(());
+    }
+    let what =
+        format!("a request for {quorum} succeeds with {owners} owners and {fallbacks} fallbacks");
+    Err(Violation::new(Property::P14, what))
+}
+
+/// Judges a replica's reply: one that is being rebuilt has to say so.
+pub fn check_rebuild_reported(denies_rebuild: bool) -> Result<(), Violation> {
+    if !denies_rebuild {
+        return Ok(());
+    }
+    let what = "a replica that is being rebuilt reports its record as complete";
+    Err(Violation::new(Property::P14, what.to_owned()))
+}
+
+/// Judges a replica's reply that calls a record synced, by a write in it that is not.
+pub fn check_sync_reported(unsynced: Option<WriteId>) -> Result<(), Violation> {
+    let Some(write) = unsynced else { return Ok(()) };
+    let what = format!("a replica reports write {write} as synced before it is");
+    Err(Violation::new(Property::P14, what))
+}
+
 /// Judges a "not found" that calls itself complete. `held` are the versions that nodes held from the request to the
 /// response.
 pub fn check_complete(oracle: &KeyOracle, held: &[(u16, Bits)]) -> Result<(), Violation> {

@@ -7,7 +7,7 @@
 //! the later write might lose it with its disk. That is judged when a node comes to know that its value was replaced. Where two layouts serve
 //! it takes a majority by each, and where fewer owners than that are not gone, all of them.
 //!
-//! That nobody knows an upload must not rest on the word of an owner that is being refilled. This is judged as a rule, not by a loss: within the
+//! That nobody knows an upload must not be found while an owner or fallback is down or being rebuilt. This is judged as a rule, not by a loss: within the
 //! fault budget another node knows what that owner has lost, and all are asked. Nor may it be found while the layout changes.
 
 use crate::fragments::Fragment;
@@ -63,11 +63,12 @@ pub fn check_was_value(upload: u64) -> Result<(), Violation> {
     Err(Violation::new(Property::P17, what))
 }
 
-/// Judges a node that has found out that nobody knows an upload: `refilling` is an owner that could not tell, all the while.
-pub fn check_unknown(upload: u64, refilling: Option<u16>) -> Result<(), Violation> {
-    let Some(owner) = refilling else { return Ok(()) };
-    let what =
-        format!("upload {upload:x} is taken for unknown while owner {owner} is being refilled");
+/// Judges a node that has found out that all nodes agree on an upload, or that none knows it. `unable` could not tell, all the while.
+pub fn check_unanimous(upload: u64, unable: Option<u16>) -> Result<(), Violation> {
+    let Some(node) = unable else { return Ok(()) };
+    let what = format!(
+        "all nodes are said to agree on upload {upload:x} while node {node} is down or being rebuilt"
+    );
     Err(Violation::new(Property::P17, what))
 }
 
@@ -76,7 +77,9 @@ pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
     if is_resting {
         return Ok(());
     }
-    let what = format!("upload {upload:x} is taken for unknown while records change their owners");
+    let what = format!(
+        "all nodes are said to agree on upload {upload:x} while records change their owners"
+    );
     Err(Violation::new(Property::P17, what))
 }
 
@@ -94,7 +97,7 @@ pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Need, check, check_kept, check_replaced, check_resting, check_unknown};
+    use super::{Need, check, check_kept, check_replaced, check_resting, check_unanimous};
     use crate::fragments::Fragment;
 
     #[test]
@@ -107,7 +110,7 @@ mod tests {
         assert!(check_replaced(1, 2, (3, 3)).is_ok() && check_replaced(1, 1, (3, 2)).is_err());
         assert!(check_replaced(1, 1, (3, 1)).is_ok());
         assert!(check_resting(1, true).is_ok() && check_resting(1, false).is_err());
-        assert!(check_unknown(1, None).is_ok() && check_unknown(1, Some(0)).is_err());
+        assert!(check_unanimous(1, None).is_ok() && check_unanimous(1, Some(0)).is_err());
         assert!(check_kept(0, None).is_ok() && check_kept(0, Some(fragment)).is_err());
     }
 }

@@ -114,6 +114,23 @@ pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
     }
 }
 
+/// Judges a source's first page for a rebuild: the source must have synced the writes that it had minted when it was asked.
+pub fn check_first_page(is_early: bool) -> Result<(), Violation> {
+    if !is_early {
+        return Ok(());
+    }
+    let what = "a source first answers a rebuild before its own writes are synced";
+    Err(Violation::new(Property::P1, what.to_owned()))
+}
+
+/// Judges the end of a rebuild by one source. `later` is another one that first answered after this one was last read.
+pub fn check_read_again(source: u16, later: Option<u16>) -> Result<(), Violation> {
+    let Some(later) = later else { return Ok(()) };
+    let what =
+        format!("a rebuild ends that has not read node {source} since node {later} first answered");
+    Err(Violation::new(Property::P1, what))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Page, check_final, check_listed, check_page, check_refilled, check_strict_read};

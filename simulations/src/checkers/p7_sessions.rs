@@ -24,6 +24,17 @@ pub fn check_read(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Resu
     }
 }
 
+/// Judges a session's token. `owed` are the writes that it has seen and that a read could miss, `listed` the dots in the token.
+pub fn check_token(
+    oracle: &KeyOracle,
+    owed: &Bits,
+    listed: &[(u64, u64)],
+) -> Result<(), Violation> {
+    let Some(write) = unaccounted(oracle, owed, listed) else { return Ok(()) };
+    let what = format!("a session's token leaves out write {write}, which too few owners have");
+    Err(Violation::new(Property::P7, what))
+}
+
 /// The first of the `owed` writes for which a reply with this clock does not account.
 pub fn unaccounted(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Option<WriteId> {
     let known = seen(oracle, clock);

@@ -73,14 +73,49 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
     }
 }
 
-/// Judges a node that tells a reclaim round that it was given no hint. Only a process that `has_watched` for that round
-/// can know: an earlier process of the node may have stored one.
-pub fn check_quiet(has_watched: bool) -> Result<(), Violation> {
-    if has_watched {
+/// Judges a node that reports an undisturbed watch. The same process must have watched throughout, with no hint and no loss of records.
+pub fn check_quiet(is_undisturbed: bool) -> Result<(), Violation> {
+    if is_undisturbed {
         return Ok(());
     }
-    let what = "a node reports an undisturbed watch to a reclaim round, though it has restarted since the watch began";
+    let what = "a node reports an undisturbed watch to a reclaim round, though it has restarted, held a hint or lost records";
     Err(Violation::new(Property::P8, what.to_owned()))
+}
+
+/// What the leader of a reclaim round has heard of one participant.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Answers {
+    /// When it first reported that it watches.
+    pub watching_ns: Option<u64>,
+    /// Whether it has reported that its earlier requests have ended.
+    pub is_settled: bool,
+    /// Whether it has reported an undisturbed watch.
+    pub is_quiet: bool,
+}
+
+/// Judges a leader that begins to fence, or that `drops` the tombstones, by the answers of one participant.
+pub fn check_step(
+    node: u16,
+    answers: Answers,
+    (now_ns, rest_ns): (u64, u64),
+    drops: bool,
+) -> Result<(), Violation> {
+    let has_rested = answers.watching_ns.is_some_and(|since_ns| now_ns - since_ns >= rest_ns);
+    if has_rested && answers.is_settled && (answers.is_quiet || !drops) {
+        return Ok(());
+    }
+    let what = format!("a reclaim round takes a step too early for node {node}: {answers:?}");
+    Err(Violation::new(Property::P8, what))
+}
+
+/// Judges the removal of a tombstone by the age of its last delete.
+pub fn check_rested(deleted_ms: u64, rest_ms: u64) -> Result<(), Violation> {
+    if deleted_ms >= rest_ms {
+        return Ok(());
+    }
+    let what =
+        format!("a tombstone is removed after {deleted_ms} ms, and has to stay for {rest_ms}");
+    Err(Violation::new(Property::P8, what))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! P9: hints are bounded and lose nothing.
 //!
-//! A fallback ends a hint only when its owner has durably had all of it. It drops one only when as many owners have
-//! it as the write needs. The size of its hints is limited, and none are left once all owners have been up for long
+//! A fallback ends a hint only when its owner has durably had all of it. It drops one only when the write has its W
+//! copies without it. The size of its hints is limited, and none are left once all owners have been up for long
 //! enough.
 
 use crate::bits::Bits;
@@ -27,18 +27,18 @@ pub fn check_forgotten(
     }
 }
 
-/// Judges a hint that its store drops: for each version that it covers, how many owners ever held it durably, and how
-/// many its write needed.
+/// Judges a hint that its store drops: for each version that it covers, its other copies that count, and how many
+/// its write needed.
 pub fn check_dropped(
     oracle: &KeyOracle,
     held: impl IntoIterator<Item = (usize, usize, usize)>,
 ) -> Result<(), Violation> {
-    for (version, owners, needed) in held {
-        if owners < needed {
+    for (version, copies, needed) in held {
+        if copies < needed {
             let write = oracle.versions()[version].write;
             return Err(Violation::new(
                 Property::P9,
-                format!("write {write} was dropped, which needs {needed} owners and has {owners}"),
+                format!("write {write} was dropped, which needs {needed} copies and has {copies}"),
             ));
         }
     }

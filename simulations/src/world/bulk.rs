@@ -18,10 +18,11 @@ use kvorum_protocol::codec::{Wire, Writer, decode};
 use kvorum_protocol::message::Request;
 use kvorum_store::sim_files::{self, SimFiles};
 use kvorum_store::{
-    FileError, FragmentDone, FragmentJob, FragmentOptions, FragmentWorker, open_fragments,
+    FileError, FragmentDone, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
+    open_fragments,
 };
 
-use super::fragments::Refilling;
+use super::fragments::Unable;
 use super::{Happening, World};
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Plan};
@@ -45,10 +46,12 @@ pub(super) struct BulkLife {
     free_ns: [u64; 2],
     /// When the next tick is scheduled.
     tick_ns: Option<u64>,
-    /// The uploads that tasks have asked the engine about, each with the owners that were being refilled then.
-    asked: BTreeMap<u64, (Actor, Refilling)>,
-    /// Until then the machine hears of no new epoch.
-    stale_until_ns: Option<u64>,
+    /// The uploads that tasks have asked the engine about, each with the nodes that could not tell then.
+    asked: BTreeMap<u64, (Actor, Unable)>,
+    /// The machine hears of no new epoch.
+    is_stale: bool,
+    /// What [`BulkLife::is_safe`] said last.
+    pub(super) was_safe: bool,
     /// The last view that it was given.
     view: Arc<ClusterView>,
     /// The view by which it began to end an upload, by the id of the request.
@@ -58,7 +61,13 @@ pub(super) struct BulkLife {
 impl BulkLife {
     /// Whether the node reports that another one may be taken away.
     pub(super) fn is_safe(&self) -> bool {
-        self.machine.status().is_safe() && self.stale_until_ns.is_none()
+        self.machine.status().is_safe() && !self.is_stale
+    }
+
+    /// Whether the removal of a fragment is queued. If that is sealed meanwhile, nobody may count on it.
+    fn removes(&self, name: &FragmentName) -> bool {
+        let mut jobs = self.jobs.values();
+        jobs.any(|job| matches!(job, FragmentJob::Remove { names } if names.contains(name)))
     }
 
     /// Runs the next job up to one of its disk operations, which does not complete. The job, if there was one.
@@ -143,7 +152,8 @@ impl World {
             free_ns: [0; 2],
             tick_ns: None,
             asked: BTreeMap::new(),
-            stale_until_ns: None,
+            is_stale: false,
+            was_safe: false,
             view,
             ending: BTreeMap::new(),
         })))
@@ -184,7 +194,7 @@ impl World {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         let Some(bulk) = self.bulk(number) else { return };
         let earlier = match &input {
-            BulkInput::View(_) if bulk.stale_until_ns.is_some() => return,
+            BulkInput::View(_) if bulk.is_stale => return,
             BulkInput::View(view) => Some(std::mem::replace(&mut bulk.view, Arc::clone(view))),
             BulkInput::Client { request_id, request: Request::FinishUpload(_), .. } => {
                 bulk.ending.entry(*request_id).or_insert_with(|| Arc::clone(&bulk.view));
@@ -204,8 +214,8 @@ impl World {
     /// A machine hears of no new epoch for a while, as when its thread lags behind the engine's.
     pub(super) fn withhold_views(&mut self, number: u16, until_ns: u64) {
         let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
-        if let Some(bulk) = self.bulk(number).filter(|bulk| bulk.stale_until_ns.is_none()) {
-            bulk.stale_until_ns = Some(until_ns);
+        if let Some(bulk) = self.bulk(number).filter(|bulk| !bulk.is_stale) {
+            bulk.is_stale = true;
             self.after(left_ns, Happening::ShowView { node: number });
         }
     }
@@ -214,7 +224,7 @@ impl World {
     pub(super) fn show_view(&mut self, number: u16) {
         let run = self.nodes[usize::from(number)].run;
         if !self.is_deferred(number, run, Happening::ShowView { node: number })
-            && self.bulk(number).and_then(|bulk| bulk.stale_until_ns.take()).is_some()
+            && self.bulk(number).is_some_and(|bulk| std::mem::take(&mut bulk.is_stale))
         {
             self.feed_bulk(number, BulkInput::View(self.view_of(number)));
         }
@@ -226,7 +236,9 @@ impl World {
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
         match (asked, &verdict) {
             (Some((upload, _)), Verdict::Replaced) => self.judge_replaced(number, upload.0),
-            (Some((upload, then)), Verdict::Unknown) => self.judge_unknown(number, upload, &then),
+            (Some((upload, then)), Verdict::Unknown | Verdict::Value { is_agreed: true, .. }) => {
+                self.judge_unanimous(number, upload, &then);
+            }
             _ => {}
         }
         self.hand_bulk(number, BulkInput::Judged { task, verdict });
@@ -269,9 +281,9 @@ impl World {
             }
             BulkEffect::Judge(judged) => {
                 let (upload, task) = (judged.upload, judged.number);
-                let refilling = self.refilling_owners(number, upload);
+                let unable = self.unable(number, upload);
                 if let Some(bulk) = self.bulk(number) {
-                    bulk.asked.insert(task, (upload, refilling));
+                    bulk.asked.insert(task, (upload, unable));
                 }
                 self.log(Some(number), None, || format!("task {task:x} asks about {upload}"));
                 self.hand(number, Input::Judge(judged));
@@ -334,9 +346,8 @@ impl World {
     fn begin_fragment_job(&mut self, number: u16, job: u64, what: FragmentJob) {
         let (now_ns, mean_us) = (self.schedule.now_ns(), self.plan.disk.load_us);
         let node = &mut self.nodes[usize::from(number)];
-        let (factor, until_ns) = node.slow_disk;
-        let factor = if now_ns < until_ns { factor } else { 1 };
-        let took_ns = node.fragment_latency.exponential(5_000, mean_us * 1_000) * factor;
+        let usual_ns = node.fragment_latency.exponential(5_000, mean_us * 1_000);
+        let took_ns = node.slowed(usual_ns, now_ns, self.plan.heal_at_us * 1_000);
         let run = node.run;
         let Some(bulk) = self.bulk(number) else { return };
         let free_ns = &mut bulk.free_ns[worker_of(&what)];
@@ -362,8 +373,12 @@ impl World {
         self.note_fragment_job(number, &what);
         let Some(bulk) = self.bulk(number) else { return };
         let done = bulk.workers[worker_of(&what)].run(what);
+        let is_given_up =
+            matches!(&done, FragmentDone::Sealed(it) if bulk.removes(&it.head.name()));
         self.trace.hash.word(u64::from(number) << 48 | job);
-        self.note_fragments(number, &done);
+        if !is_given_up {
+            self.note_fragments(number, &done);
+        }
         if let FragmentDone::Failed(error) = &done {
             self.log(Some(number), None, || format!("a job about fragments fails: {error}"));
         }

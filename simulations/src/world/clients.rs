@@ -424,8 +424,9 @@ impl World {
     /// A request reaches its node.
     pub(super) fn arrive(&mut self, number: u16, attempt: Attempt, request: Request) {
         let now_ns = self.schedule.now_ns();
+        let is_too_late = self.outlives_its_id(attempt);
         let node = &mut self.nodes[usize::from(number)];
-        if !node.is_up() {
+        if !node.is_up() || is_too_late {
             let delay_ns = self.client_delay_ns(attempt, 1);
             self.after(delay_ns, Happening::Disconnected { attempt, was_sent: false });
             return;
@@ -443,6 +444,18 @@ impl World {
         self.note_arrival(number, attempt);
         self.feed(number, Input::Client { client, request_id, request });
         self.arriving = None;
+    }
+
+    /// Whether tombstone GC has let a counter forget an increment's id. A real grace period outlasts the retry window. Where a plan shortens
+    /// the one, it has to shorten the other.
+    fn outlives_its_id(&self, attempt: Attempt) -> bool {
+        let id = self.running[attempt.slot as usize].operation.id;
+        let pace = self.plan.reclaim.filter(|_| self.plan.rule == Rule::Counter);
+        pace.zip(self.history.row(id)).is_some_and(|(pace, row)| {
+            let oracle = &self.oracle[usize::from(row.key)];
+            self.schedule.now_ns() - row.invoked_ns > pace.rest_ms * 1_000_000
+                && oracle.write_is_in(id, oracle.reclaimed())
+        })
     }
 
     /// A node died: the clients that wait for it lose their connections.
@@ -611,6 +624,33 @@ impl World {
             }
             other => self.receive_unasked(id, other),
         }
+        for key in self.running[attempt.slot as usize].operation.keys().to_vec() {
+            self.report(self.judge_token(client, key, token), None, Some(key));
+        }
+    }
+
+    /// Judges whether a token makes later reads find what its session has seen of a key. Only siblings have an exact shadow past.
+    fn judge_token(&self, client: u16, key: u16, token: &SessionToken) -> Result<(), Violation> {
+        let oracle = &self.oracle[usize::from(key)];
+        let is_exact = self.plan.rule == Rule::Siblings && !oracle.has_expiries();
+        let session = Session::open(token).ok().filter(|_| is_exact && !self.epochs.may_change);
+        let Some(session) = session else { return Ok(()) };
+        let hash = self.record_of(self.keys[usize::from(key)].clone()).key_hash();
+        let listed: Vec<_> = session.of(hash).map(|dot| (dot.actor.0, dot.counter)).collect();
+        let owners = &self.owners[usize::from(key)];
+        let synced = |owner: &u16| oracle.closure(self.holders.synced(*owner..=*owner, key).iter());
+        let synced: Vec<Bits> = owners.iter().map(synced).collect();
+        let needed = match (session.is_strict(), session.needs_owner()) {
+            (true, _) => owners.len() / 2 + 1,
+            (false, true) => owners.len(),
+            (false, false) => usize::MAX,
+        };
+        let is_spread = |write: &usize| {
+            synced.iter().filter(|it| oracle.write_is_in(*write as WriteId, it)).count() >= needed
+        };
+        let seen = &self.clients[usize::from(client)].thread.seen[usize::from(key)];
+        let to_list = self.holders.left(key, seen).iter().filter(|it| !is_spread(it)).collect();
+        p7_sessions::check_token(oracle, &to_list, &listed)
     }
 
     fn session_wrote(&mut self, write: WriteId) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
 use kvorum_node::engine::{ClusterView, Input};
-use kvorum_node::epoch::{Accepted, Epoch, Kept, Vote};
+use kvorum_node::epoch::{Accepted, Ballot, Epoch, Kept, Vote};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_ring::{ClassId, Layout};
 
@@ -22,6 +22,9 @@ use crate::plan::{IndexDamage, Moment};
 use crate::reached::Rare;
 use crate::streams::Purpose;
 use crate::violation::Violation;
+
+/// By voter, the proposal that it had accepted.
+type Promises = BTreeMap<u16, Option<Accepted>>;
 
 /// See the module's page.
 #[derive(Debug)]
@@ -34,6 +37,10 @@ pub(super) struct Epochs {
     pub(super) off: BTreeSet<u16>,
     /// Every proposal that has been on a voter's disk, with those voters.
     accepted: Vec<(Accepted, BTreeSet<u16>)>,
+    /// The promises that have reached a proposer, by epoch and ballot. None once the ballot has proposed something.
+    promises: BTreeMap<(u64, Ballot), Option<Promises>>,
+    /// The nodes that have done the work of a change phase, each with the epoch that began it.
+    done: BTreeSet<(u64, u16)>,
 }
 
 impl Epochs {
@@ -43,6 +50,8 @@ impl Epochs {
             may_change,
             off: BTreeSet::new(),
             accepted: Vec::new(),
+            promises: BTreeMap::new(),
+            done: BTreeSet::new(),
         }
     }
 
@@ -162,9 +171,11 @@ impl World {
         let (now_ns, mean_ns) = (self.schedule.now_ns(), self.plan.disk.commit_us * 1_000);
         let node = &mut self.nodes[usize::from(number)];
         let on_disk = node.kept.as_ref().map_or(0, |kept| kept.epoch.number);
-        let judgement = p10_epochs::check_kept(on_disk, kept.epoch.number);
+        let earlier = node.kept.as_ref().filter(|_| on_disk == kept.epoch.number);
+        let judgement = p10_epochs::check_kept(on_disk, kept.epoch.number)
+            .and(earlier.map_or(Ok(()), |it| p10_epochs::check_next_vote(&it.vote, &kept.vote)));
         let usual_ns = node.keep_latency.exponential(5_000, mean_ns);
-        let (took_ns, run) = (node.slowed(usual_ns, now_ns, true), node.run);
+        let (took_ns, run) = (node.slowed(usual_ns, now_ns, node.slow_disk.1), node.run);
         let earlier = node.life.as_mut().and_then(|life| life.keeping.replace(kept));
         assert!(earlier.is_none(), "an engine has one thing kept at a time");
         self.report(judgement, Some(number), None);
@@ -198,6 +209,55 @@ impl World {
         if kept.is_none_or(|kept| kept.epoch.number <= frame.epoch) {
             let on_disk = kept.map(|kept| kept.vote.clone()).unwrap_or_default();
             self.report(p10_epochs::check_vote(&on_disk, vote, *has_taken), Some(number), None);
+        }
+    }
+
+    /// Notes a message that arrives, if it is a promise.
+    pub(super) fn note_promise(&mut self, from: u16, frame: &PeerFrame) {
+        if let PeerMessage::Voted { vote, has_taken: false, .. } = &frame.message
+            && let Some(ballot) = vote.promised
+            && frame.token == ballot.token
+            && let Some(promises) =
+                self.epochs.promises.entry((frame.epoch, ballot)).or_insert(Some(Promises::new()))
+        {
+            promises.insert(from, vote.accepted.clone());
+        }
+    }
+
+    /// Judges a message that is sent, if it is the first with a ballot's proposal. A proposer's own promise is no message, and is assumed.
+    pub(super) fn judge_proposal(&mut self, number: u16, frame: &PeerFrame) {
+        let PeerMessage::Propose { ballot, epoch: Some(proposed) } = &frame.message else { return };
+        let promises = self.epochs.promises.insert((frame.epoch, **ballot), None);
+        let present = self.epoch_of(number);
+        // A new lineage has other voters, and passes over what was accepted.
+        let is_anew = proposed.lineage() > present.lineage();
+        let Some(promises) = promises.unwrap_or(Some(Promises::new())).filter(|_| !is_anew) else {
+            return;
+        };
+        let voters: Vec<u16> = present.voters().into_iter().map(|id| self.number_of(id)).collect();
+        let has_promised = |node: &&u16| **node == number || promises.contains_key(node);
+        let promised = voters.iter().filter(has_promised).count();
+        let highest = promises.values().flatten().max_by_key(|it| it.ballot);
+        let is_adopted = highest.is_none_or(|highest| {
+            let own = self.epochs.accepted.iter().filter(|(_, voters)| voters.contains(&number));
+            let mut allowed = own.map(|it| &it.0).filter(|it| it.ballot > highest.ballot);
+            highest.epoch == *proposed || allowed.any(|it| it.epoch == *proposed)
+        });
+        let judgement = p10_epochs::check_proposal((promised, voters.len()), is_adopted);
+        self.report(judgement, Some(number), None);
+    }
+
+    /// Judges a node that would now report its part of a change as done.
+    pub(super) fn judge_duty(&mut self, number: u16) {
+        if !self.epochs.may_change {
+            return;
+        }
+        let epoch = self.epoch_of(number).clone();
+        let Some(life) = self.life(number).filter(|life| life.done != epoch.since) else { return };
+        if life.engine.duty().done {
+            life.done = epoch.since;
+            self.epochs.done.insert((epoch.since, number));
+            self.judge_copy(number, &Kept { done: Some(epoch.since), ..Kept::new(0, epoch) });
         }
     }
 
@@ -300,6 +360,11 @@ impl World {
         let accepted = ballots.map(|(_, voters)| voters.len()).max().unwrap_or(0);
         p10_epochs::check_majority(epoch.number, accepted, before.voters().len())?;
         let layout = &epoch.layout;
+        if before.target() == Some(layout) || before.former().is_some() && epoch.is_resting() {
+            let mut people = before.people().into_iter().map(|id| self.number_of(id));
+            let busy = people.find(|node| !self.epochs.done.contains(&(before.since, *node)));
+            p10_epochs::check_phase_ended(epoch.number, busy)?;
+        }
         p10_epochs::check_version(before.layout.name().version, layout.name().version)?;
         for key in (0..self.plan.topology.keys).filter(|_| *layout != before.layout) {
             let (owners, left) = (self.row(layout, key).0, self.left_of(epoch, layout, key));

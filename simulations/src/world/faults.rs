@@ -318,7 +318,9 @@ impl World {
     fn rot(&mut self, number: u16, key: u16, bit: u32) {
         let nodes = self.plan.topology.nodes;
         let oracle = &self.oracle[usize::from(key)];
-        let is_borne = !self.epochs.may_change || self.keeps_copies(number, key);
+        // A former owner's copy may be about to go, so an only owner has no other.
+        let is_borne = !self.epochs.may_change
+            || self.owners[usize::from(key)] != [number] && self.keeps_copies(number, key);
         if !is_borne || !self.holders.may_rot(number, nodes, key, oracle) {
             return;
         }

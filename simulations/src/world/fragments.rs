@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_protocol::{Actor, PartId, Run};
-use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName};
+use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Shard};
 
 use super::World;
 use super::bulk::fragments_of;
@@ -21,8 +21,8 @@ use crate::reached::Rare;
 /// The event of an upload's actor that ends it with a value.
 pub(super) const FINISHED: u64 = 2;
 
-/// Owners that are being refilled, each with the run of its store, which every loss begins anew.
-pub(super) type Refilling = BTreeSet<(u16, Run)>;
+/// Nodes that cannot tell what they hold: they are down after a run of their process, or being refilled in a run of their store.
+pub(super) type Unable = BTreeSet<(u16, u32, Option<Run>)>;
 
 /// A fragment's name in plain numbers.
 pub(super) const fn plain(name: &FragmentName) -> Fragment {
@@ -176,24 +176,23 @@ impl World {
         }
     }
 
-    /// The owners of an upload's key by a node's epoch that are being refilled.
-    pub(super) fn refilling_owners(&self, number: u16, upload: Actor) -> Refilling {
+    /// The owners and fallbacks of an upload's key by a node's epoch that cannot tell what they hold.
+    pub(super) fn unable(&self, number: u16, upload: Actor) -> Unable {
         let known = self.transfers.known.get(&upload).into_iter();
-        let owners = known.flat_map(|known| self.owners_in(self.epoch_of(number), known.key));
-        let refilling = |owner: u16| {
-            let shard = &self.nodes[usize::from(owner)].life.as_ref()?.shard;
-            shard.is_refilling().then(|| (owner, shard.run()))
+        let unable = |other: u16| {
+            let node = &self.nodes[usize::from(other)];
+            let shard = node.life.as_ref().map(|life| &life.shard);
+            shard.is_none_or(Shard::is_refilling).then(|| (other, node.run, shard.map(Shard::run)))
         };
-        owners.filter_map(refilling).collect()
+        known.flat_map(|known| self.known_by(number, known.key)).filter_map(unable).collect()
     }
 
-    /// Judges a node that has found out that nobody knows an upload. `then` is of the moment when it asked.
-    pub(super) fn judge_unknown(&mut self, number: u16, upload: Actor, then: &Refilling) {
+    /// Judges a node that has found out that all nodes agree on an upload, or that none knows it. `then` is of the moment when it asked.
+    pub(super) fn judge_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
         let judgement = p17_dropping::check_resting(upload.0, self.epoch_of(number).is_resting());
         self.report(judgement, Some(number), None);
-        let now = self.refilling_owners(number, upload);
-        let throughout = now.intersection(then).next().map(|(owner, _)| *owner);
-        self.report(p17_dropping::check_unknown(upload.0, throughout), Some(number), None);
+        let throughout = self.unable(number, upload).intersection(then).next().map(|it| it.0);
+        self.report(p17_dropping::check_unanimous(upload.0, throughout), Some(number), None);
     }
 
     /// Whether an owner durably holds something that replaced a version. What it held before its connection to `observer` broke, or

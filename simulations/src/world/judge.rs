@@ -44,12 +44,7 @@ impl World {
         self.digest_request(number, request);
         self.note_machine(request);
         let (token, key, change) = match request {
-            StoreRequest::Write { token, key, hint, write } => {
-                if hint.is_some() {
-                    self.reached.mark(Rare::HintHeld);
-                }
-                (token, key, Some(write))
-            }
+            StoreRequest::Write { token, key, write, .. } => (token, key, Some(write)),
             StoreRequest::EndHint { token, key, .. }
             | StoreRequest::Reclaim { token, key, .. }
             | StoreRequest::Release { token, key, .. }
@@ -69,9 +64,7 @@ impl World {
             Ok(key) => key,
             Err(violation) => return self.report(Err(violation), Some(number), None),
         };
-        if let StoreRequest::EndHint { target, set, .. } = request {
-            self.judge_release(number, key, *target, &seen(set));
-        }
+        self.judge_request(number, key, request);
         if record.space == Space::Owned && change.is_none() {
             self.explanations.note_reclaiming(number, key);
         }
@@ -95,6 +88,7 @@ impl World {
             key,
             write,
             is_of_upload,
+            heals: matches!(change, Some(StoreWrite::Heal { .. })),
             covered,
             minted,
             changed,
@@ -103,6 +97,23 @@ impl World {
         };
         if let Some(life) = &mut self.nodes[usize::from(number)].life {
             life.pending.push_back(pending);
+        }
+    }
+
+    /// Judges a request about a key, if it ends a hint or a repair.
+    fn judge_request(&mut self, number: u16, key: u16, request: &StoreRequest) {
+        match request {
+            StoreRequest::EndHint { target, set, .. } => {
+                self.judge_release(number, key, *target, &seen(set));
+            }
+            StoreRequest::Write { token, write: StoreWrite::Heal { .. }, .. } => {
+                self.judge_repair(number, token.0, key);
+            }
+            StoreRequest::Write { key, hint: Some(_), .. } => {
+                self.reached.mark(Rare::HintHeld);
+                self.disturb_watches(number, Some(key.partition));
+            }
+            _ => {}
         }
     }
 
@@ -143,12 +154,16 @@ impl World {
                     }
                     if shelf == Shelf::Owned {
                         self.holders.write_anew(number, key);
+                        self.holders.end_doubt(number, key);
                     }
                     return self.let_go(number, key, &record);
                 }
                 self.judge_hoard(number);
                 if changed && shelf == Shelf::Owned {
                     self.holders.write_anew(number, key);
+                }
+                if pending.heals {
+                    self.holders.end_doubt(number, key);
                 }
                 self.holders.hold(number, key, shelf, &covered.unwrap_or_default());
                 self.hold_uploads(number, &uploads);
@@ -470,11 +485,12 @@ impl World {
         let counted = held.map(|version| {
             let write = oracle.versions()[version].write;
             let needed = self.history.row(write).map_or(0, |row| usize::from(row.quorum));
-            (
-                version,
-                ever.iter().filter(|ever| ever.contains(version)).count(),
-                needed.min(shortest),
-            )
+            let has_copy = |node: &u16| {
+                let hinted = self.holders.now_on(*node, key, Shelf::Hinted);
+                let is_counted = *node != number && self.holders.has_counted(*node, write);
+                ever[usize::from(*node)].contains(version) || is_counted && hinted.contains(version)
+            };
+            (version, (0..self.plan.topology.nodes).filter(has_copy).count(), needed.min(shortest))
         });
         let judgement = p9_hints::check_dropped(oracle, counted);
         self.report(judgement, Some(number), Some(key));
@@ -539,7 +555,15 @@ impl World {
         }
         let judgement = p8_resurrection::check_reclaimed(&self.oracle[usize::from(key)], &covered);
         self.report(judgement, Some(number), Some(key));
-        self.reclaimed_ms.extend(self.deleted_ms_ago(key, &covered));
+        if let Some(deleted_ms) = self.deleted_ms_ago(key, &covered) {
+            let rest_ms = self.plan.reclaim.unwrap_or_default().rest_ms;
+            self.report(
+                p8_resurrection::check_rested(deleted_ms, rest_ms),
+                Some(number),
+                Some(key),
+            );
+            self.reclaimed_ms.push(deleted_ms);
+        }
         self.reached.mark(if self.healed { Rare::Reclaimed } else { Rare::ReclaimedAmidFaults });
         self.oracle[usize::from(key)].reclaim(&covered);
     }

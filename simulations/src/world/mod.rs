@@ -7,6 +7,8 @@
 //! - `node`: a node's start, inputs, effects, disk jobs and death;
 //! - `responses`: responses, judged when a node sends them and when a client receives them;
 //! - `judge`: store events, judged against the oracle; `sources`: copies and rebuilds, judged by what their sources held;
+//!   `rebuilds`: the order in which a rebuild reads them;
+//! - `replies`: what replicas report, and which reports a coordinator may count; `reclaims`: the steps of tombstone GC;
 //! - `expiries`: values that expire, and the clocks by which they do;
 //! - `transfers`: clients that store and read large values; `bulk`: the machine of a node that serves them; `fragments`: what disks do with them;
 //!   `redundancy`: what they have to survive;
@@ -37,8 +39,10 @@ mod judge;
 mod lifelike;
 mod node;
 mod operators;
+mod rebuilds;
 mod reclaims;
 mod redundancy;
+mod replies;
 mod responses;
 mod sources;
 mod tending;
@@ -86,6 +90,7 @@ use harm::Harm;
 use lifelike::Hardware;
 use node::{Node, PlannedDeath};
 use operators::{Errand, Question};
+use replies::Reply;
 use responses::Told;
 use sources::Owed;
 use tending::Live;
@@ -274,8 +279,8 @@ pub(crate) struct World {
     serving: usize,
     /// The operation whose request a node is handling now.
     arriving: Option<u32>,
-    /// Fetch replies that coordinators received: coordinator, token of its machine, replica.
-    replies: BTreeSet<(u16, u64, u16)>,
+    /// The best fetch reply that each machine has received of each replica: by node, token and replica.
+    replies: BTreeMap<(u16, u64, u16), Reply>,
     history: History,
     oracle: Vec<KeyOracle>,
     holders: Holders,
@@ -368,7 +373,7 @@ impl World {
             running: Vec::new(),
             serving: 0,
             arriving: None,
-            replies: BTreeSet::new(),
+            replies: BTreeMap::new(),
             history: History::default(),
             oracle: vec![KeyOracle::default(); keys.len()],
             holders: Holders::default(),

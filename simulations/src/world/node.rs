@@ -9,7 +9,7 @@
 //! channels. A job's file operations happen at its end, so a death before that leaves no trace of it on the disk,
 //! unless the plan has the node die within a disk operation.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvorum_node::bulk::BulkInput;
@@ -31,6 +31,8 @@ use kvorum_store::{
 
 use super::bulk::BulkLife;
 use super::detectors::Detector;
+use super::rebuilds::Rebuild;
+use super::reclaims::Rounds;
 use super::{Happening, Packet, World};
 use crate::bits::Bits;
 use crate::checkers::p19_liveness;
@@ -61,6 +63,8 @@ pub(super) struct Pending {
     pub(super) write: Option<WriteId>,
     /// Whether it begins an upload, or ends one without a value.
     pub(super) is_of_upload: bool,
+    /// Whether it repairs a corrupt record.
+    pub(super) heals: bool,
     /// Once it was applied: the versions that the record's clock covered then.
     pub(super) covered: Option<Bits>,
     pub(super) minted: Option<Dot>,
@@ -93,8 +97,11 @@ pub(super) struct Life {
     pub(super) pending: VecDeque<Pending>,
     /// What is being written about epochs.
     pub(super) keeping: Option<Arc<Kept>>,
-    /// The reclaim rounds of other nodes for which it was asked to watch, by leader and token.
-    pub(super) watched: BTreeSet<(u16, u64)>,
+    pub(super) rounds: Rounds,
+    /// Its rebuild, from when its store has reported the loss until that reports the end.
+    pub(super) rebuild: Option<Rebuild>,
+    /// The change phase whose work it has last reported as done, by the epoch that began it.
+    pub(super) done: u64,
     pub(super) served: bool,
     /// The number of hinted keys at the last check.
     pub(super) hinted: usize,
@@ -119,7 +126,9 @@ impl Life {
             tick_ns: None,
             pending: VecDeque::new(),
             keeping: None,
-            watched: BTreeSet::new(),
+            rounds: Rounds::default(),
+            rebuild: None,
+            done: 0,
             served: false,
             // So that the first check covers all keys.
             hinted: usize::MAX,
@@ -251,15 +260,10 @@ impl Node {
         Now { mono_ns: at_ns, wall_ms: wall_ms.max(0) as u64 }
     }
 
-    /// How long a disk operation takes that begins now. One that `ends_in_time` does not outlast the slowness of the disk, as others may by
-    /// minutes: nothing tells when such a cluster should have settled.
-    pub(super) fn slowed(&self, usual_ns: u64, now_ns: u64, ends_in_time: bool) -> u64 {
-        let (factor, until_ns) = self.slow_disk;
-        match until_ns.saturating_sub(now_ns) {
-            0 => usual_ns,
-            left_ns if ends_in_time => (usual_ns * factor).min(left_ns + usual_ns),
-            _ => usual_ns * factor,
-        }
+    /// How long a disk operation takes that begins now. It ends as usual once the disk is no longer slow at `until_ns`.
+    pub(super) fn slowed(&self, usual_ns: u64, now_ns: u64, until_ns: u64) -> u64 {
+        let factor = if now_ns < self.slow_disk.1 { self.slow_disk.0 } else { 1 };
+        (usual_ns * factor).min(until_ns.saturating_sub(now_ns) + usual_ns)
     }
 
     /// Empties its disk. The node must be down.
@@ -436,7 +440,7 @@ impl World {
         let pending = life.pending.make_contiguous();
         self.mark_lost_mints(pending);
         for Pending { key, covered, .. } in pending.iter() {
-            covered.as_ref().inspect(|covered| self.holders.note_synced(*key, covered));
+            covered.as_ref().inspect(|covered| self.holders.note_synced(number, *key, covered));
         }
         self.forget_released(number, pending);
         self.mark_work(&life.engine);
@@ -559,11 +563,13 @@ impl World {
             }
         }
         self.look_for_hints(number);
+        self.judge_duty(number);
+        self.judge_status(number);
         self.arm_tick(number, now.mono_ns);
         self.arm_bulk_tick(number, now.mono_ns);
     }
 
-    fn life(&mut self, number: u16) -> Option<&mut Life> {
+    pub(super) fn life(&mut self, number: u16) -> Option<&mut Life> {
         self.nodes[usize::from(number)].life.as_mut()
     }
 
@@ -645,7 +651,10 @@ impl World {
         let mean_us = [disk.commit_us, disk.load_us, disk.index_us, disk.compact_us][worker];
         let node = &mut self.nodes[usize::from(number)];
         let usual_ns = node.latency[worker].exponential(5_000, mean_us * 1_000);
-        let took_ns = node.slowed(usual_ns, now_ns, self.epochs.may_change);
+        // Without operators a slow job may outlast its fault, but not all faults.
+        let until_ns =
+            if self.epochs.may_change { node.slow_disk.1 } else { self.plan.heal_at_us * 1_000 };
+        let took_ns = node.slowed(usual_ns, now_ns, until_ns);
         let took_ns = took_ns + if worker == 0 { self.hardware.sync_ns(number, now_ns) } else { 0 };
         let run = node.run;
         let Some(life) = &mut node.life else { return };
@@ -724,7 +733,10 @@ impl World {
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
         self.judge_served(from, to, &frame);
         self.judge_vote(from, &frame);
-        self.judge_quiet(from, to, &frame);
+        self.judge_proposal(from, &frame);
+        self.judge_round(from, to, &frame);
+        self.judge_fetched(from, &frame);
+        self.judge_rebuild_message(from, to, &frame);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));
@@ -788,7 +800,9 @@ impl World {
         };
         self.trace.hash.word(digest);
         self.note_asked(to, from, &frame);
-        self.note_watch(to, from, &frame);
+        self.note_round(to, from, &frame);
+        self.note_promise(from, &frame);
+        self.note_rebuild_message(to, from, &frame);
         let from = self.nodes[usize::from(from)].id;
         self.feed(to, Input::Peer { from, frame });
     }

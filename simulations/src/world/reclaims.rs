@@ -1,29 +1,106 @@
-//! Reclaim rounds: which process was asked to watch for which round, and whether its report can be true.
+//! The steps of tombstone GC: what a participant may report, and when the leader may take the next step.
+//!
+//! A leader's own part is no message, so only that of the other participants is judged.
+
+use std::collections::BTreeMap;
 
 use kvorum_node::peer_message::{PeerFrame, PeerMessage, ReclaimAnswer, ReclaimStep};
+use kvorum_ring::{ClassId, PartitionId};
 
 use super::World;
-use crate::checkers::p8_resurrection;
+use crate::checkers::p8_resurrection::{self, Answers};
+use crate::holders::Shelf;
+
+/// What one process has heard of reclaim rounds.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    /// By leader and token: the partition that it was asked to watch, and whether it has stored a hint or lost records since.
+    watches: BTreeMap<(u16, u64), (Option<PartitionId>, bool)>,
+    /// Of the rounds that it leads, by token and participant.
+    answers: BTreeMap<(u64, u16), Answers>,
+}
 
 impl World {
-    /// Notes a message that arrives, if it begins a watch.
-    pub(super) fn note_watch(&mut self, number: u16, leader: u16, frame: &PeerFrame) {
-        if let PeerMessage::Reclaim { step } = &frame.message
-            && matches!(**step, ReclaimStep::Watch { .. })
-            && let Some(life) = &mut self.nodes[usize::from(number)].life
-        {
-            life.watched.insert((leader, frame.token));
+    /// Notes a message that arrives, if it begins a watch or answers a step.
+    pub(super) fn note_round(&mut self, number: u16, from: u16, frame: &PeerFrame) {
+        let (now_ns, epoch) = (self.schedule.now_ns(), self.epoch_of(number).number);
+        let Some(rounds) = self.life(number).map(|life| &mut life.rounds) else { return };
+        match &frame.message {
+            PeerMessage::Reclaim { step } => {
+                if let ReclaimStep::Watch { class, partition, .. } = **step {
+                    // A message of a later epoch waits for it. Other classes have no keys.
+                    let begins = frame.epoch == epoch && class == ClassId::default();
+                    rounds
+                        .watches
+                        .insert((from, frame.token), (begins.then_some(partition), false));
+                }
+            }
+            PeerMessage::Reclaimed { answer } => {
+                let answers = rounds.answers.entry((frame.token, from)).or_default();
+                match **answer {
+                    ReclaimAnswer::Watching { .. } => _ = answers.watching_ns.get_or_insert(now_ns),
+                    ReclaimAnswer::Settled(_) => answers.is_settled = true,
+                    ReclaimAnswer::Fenced { is_quiet } => answers.is_quiet |= is_quiet,
+                    _ => {}
+                }
+            }
+            _ => {}
         }
     }
 
-    /// Judges a message that is sent, if it reports an undisturbed watch.
-    pub(super) fn judge_quiet(&mut self, number: u16, leader: u16, frame: &PeerFrame) {
-        if let PeerMessage::Reclaimed { answer } = &frame.message
-            && matches!(**answer, ReclaimAnswer::Fenced { is_quiet: true })
-            && let Some(life) = &self.nodes[usize::from(number)].life
-        {
-            let has_watched = life.watched.contains(&(leader, frame.token));
-            self.report(p8_resurrection::check_quiet(has_watched), Some(number), None);
+    /// A node is given a hint of one partition, or has lost records of any.
+    pub(super) fn disturb_watches(&mut self, number: u16, of: Option<PartitionId>) {
+        let watches = self.life(number).into_iter().flat_map(|it| it.rounds.watches.values_mut());
+        for (partition, is_disturbed) in watches {
+            *is_disturbed |= partition.is_some() && (of.is_none() || of == *partition);
+        }
+    }
+
+    /// Judges a message that is sent, if it reports an undisturbed watch or begins one of the last two steps.
+    pub(super) fn judge_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+        match &frame.message {
+            PeerMessage::Reclaimed { answer } => {
+                if matches!(**answer, ReclaimAnswer::Fenced { is_quiet: true }) {
+                    self.judge_quiet(number, (to, frame.token));
+                }
+            }
+            PeerMessage::Reclaim { step } => match **step {
+                ReclaimStep::Fence { class, partition, .. } => {
+                    self.judge_step((number, frame.token), (class, partition), false);
+                }
+                ReclaimStep::Drop { class, partition, .. } => {
+                    self.judge_step((number, frame.token), (class, partition), true);
+                }
+                ReclaimStep::Watch { .. } | ReclaimStep::Settle => {}
+            },
+            _ => {}
+        }
+    }
+
+    fn judge_quiet(&mut self, number: u16, round: (u16, u64)) {
+        let Some(life) = &self.nodes[usize::from(number)].life else { return };
+        let watch = life.rounds.watches.get(&round);
+        let is_undisturbed = watch.is_some_and(|(partition, is_disturbed)| {
+            let holds_hint = |key: u16| {
+                !self.holders.now_on(number, key, Shelf::Hinted).is_empty()
+                    && !life.pending.iter().any(|one| one.key == key && one.released.is_some())
+                    && Some(self.partition_of(key).1) == *partition
+            };
+            !is_disturbed && !(0..self.plan.topology.keys).any(holds_hint)
+        });
+        self.report(p8_resurrection::check_quiet(is_undisturbed), Some(number), None);
+    }
+
+    fn judge_step(&mut self, (leader, token): (u16, u64), of: (ClassId, PartitionId), drops: bool) {
+        let (epoch, now_ns) = (self.epoch_of(leader).clone(), self.schedule.now_ns());
+        let Some(row) = epoch.layout.preference(of.0, of.1) else { return };
+        let rest_ns = self.plan.reclaim.unwrap_or_default().rest_ms * 1_000_000;
+        for id in row.owners().chain(row.fallbacks()).filter(|id| !epoch.gone.contains(id)) {
+            let node = self.number_of(id);
+            let Some(life) = self.life(leader).filter(|_| node != leader) else { continue };
+            let answers = life.rounds.answers.get(&(token, node)).copied().unwrap_or_default();
+            let judgement = p8_resurrection::check_step(node, answers, (now_ns, rest_ns), drops);
+            self.report(judgement, Some(leader), None);
         }
     }
 }

@@ -196,24 +196,32 @@ impl World {
             })
     }
 
+    /// Judges all values by their promises.
+    fn judge_values(&mut self, when: &str) {
+        for part in self.fragments.promised() {
+            let is_value = self.need_of_part(part) == Need::Value;
+            if let Some(promise) = self.promise_of(part).filter(|_| is_value) {
+                self.check_promise(part, promise, Count::Believed, when);
+            }
+        }
+    }
+
+    /// Judges all values when a node's report has turned safe, and with it the status.
+    pub(super) fn judge_status(&mut self, number: u16) {
+        let Some(bulk) = self.life(number).and_then(|life| life.bulk.as_mut()) else { return };
+        let is_safe = bulk.is_safe();
+        if !std::mem::replace(&mut bulk.was_safe, is_safe) && is_safe && self.is_healthy() {
+            self.judge_values("when the status turns healthy");
+        }
+    }
+
     /// The operator asks for the status, and replaces the next disk if it is healthy.
     pub(super) fn ask_status(&mut self, mut replacement: Replacement) {
         if self.healed || self.schedule.now_ns() >= replacement.until_ns {
             return replacement.nodes.into_iter().for_each(|number| self.watch_left_out(number));
         }
         if self.is_healthy() {
-            for part in self.fragments.promised() {
-                if let Some(promise) =
-                    self.promise_of(part).filter(|_| self.need_of_part(part) == Need::Value)
-                {
-                    self.check_promise(
-                        part,
-                        promise,
-                        Count::Believed,
-                        "while the status is healthy",
-                    );
-                }
-            }
+            self.judge_values("while the status is healthy");
             self.fragments.forget_wipes();
             if replacement.nodes.last().is_some_and(|node| self.wipe(*node, replacement.down_ns)) {
                 self.reached.mark(Rare::DiskReplacedByStatus);

@@ -19,20 +19,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_node::engine::ClientId;
-use kvorum_node::peer_message::{FetchOutcome, PeerFrame, PeerMessage};
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::mergeable::{Joined, Operation as Change};
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
     GetDone, GetOutcome, ListDone, MergedDone, PutDone, PutOutcome, Response, UpdateDone,
 };
 use kvorum_protocol::{Context, Dot, RequestError};
-use kvorum_ring::{KeyHash, NodeId};
+use kvorum_ring::KeyHash;
 use kvorum_store::StoreRequest;
 
 use super::clients::Held;
 use super::explanations::EXPLAINER;
 use super::judge::{describe, shadow};
 use super::operators::OPERATORS;
+use super::replies::Reply;
 use super::transfers::TRANSFERS;
 use super::{Attempt, Happening, World};
 use crate::bits::Bits;
@@ -168,6 +169,13 @@ impl World {
         };
         self.report(judgement, Some(number), Some(key));
         self.judge_rows(number, write);
+        self.report(self.judge_quorum(write, (owners, fallbacks)), Some(number), Some(key));
+    }
+
+    /// Judges the owners and fallbacks that a success names. While owners change, `judge_rows` does.
+    fn judge_quorum(&self, operation: WriteId, named: (u8, u8)) -> Result<(), Violation> {
+        let row = self.history.row(operation).filter(|_| !self.epochs.may_change);
+        row.map_or(Ok(()), |row| p14_honest_results::check_quorum(named, row.quorum, row.strict))
     }
 
     /// A response reaches its client.
@@ -420,7 +428,7 @@ impl World {
     }
 
     /// The owners, fallbacks and former owners of a key in a node's epoch.
-    fn known_by(&self, number: u16, key: u16) -> Vec<u16> {
+    pub(super) fn known_by(&self, number: u16, key: u16) -> Vec<u16> {
         let epoch = self.epoch_of(number);
         [self.owners_in(epoch, key), self.others_in(epoch, key)].concat()
     }
@@ -451,14 +459,6 @@ impl World {
         let key = request.key().and_then(|(_, key)| Self::number_of_key(key).ok());
         if let Some(arrival) = self.running[slot as usize].arrivals.last_mut() {
             arrival.forwarded.extend(key);
-        }
-    }
-
-    /// Notes a replica's reply to a fetch.
-    pub(super) fn note_reply(&mut self, number: u16, from: NodeId, frame: &PeerFrame) {
-        let PeerMessage::Fetched { outcome, .. } = &frame.message else { return };
-        if !matches!(outcome, FetchOutcome::Damaged | FetchOutcome::Refused { .. }) {
-            self.replies.insert((number, frame.token, self.number_of(from)));
         }
     }
 
@@ -497,6 +497,9 @@ impl World {
             let judgement = match claim {
                 Claim::Read(done) => self
                     .judge_read_claim(number, attempt, index, done)
+                    .and_then(|()| {
+                        self.judge_quorum(id + index as u32, (done.owners, done.fallbacks))
+                    })
                     .and_then(|()| self.judge_lasting(attempt, id + index as u32, done))
                     .and_then(|()| self.judge_synced(attempt, key, done)),
                 Claim::Checked(dot) => self.judge_checked(number, attempt, index, dot),
@@ -522,13 +525,6 @@ impl World {
         held.collect()
     }
 
-    /// The owners and fallbacks of a key that have not replied to a machine. Its own node's copy it reads itself.
-    fn silent(&self, number: u16, token: u64, key: u16) -> Vec<u16> {
-        let mut nodes = self.known_by(number, key);
-        nodes.retain(|node| *node != number && !self.replies.contains(&(number, token, *node)));
-        nodes
-    }
-
     fn judge_read_claim(
         &mut self,
         number: u16,
@@ -547,7 +543,8 @@ impl World {
             let is_denied = !strict && !done.is_found() && done.complete;
             return if is_denied { self.judge_complete(attempt, index) } else { Ok(()) };
         }
-        let silent = self.silent(number, *token, key);
+        let needed = if strict { Reply::Complete } else { Reply::Usable };
+        let silent = self.silent((number, *token), &self.known_by(number, key), needed);
         let owners = self.owners_in(self.epoch_of(number), key);
         let replies = owners.iter().filter(|owner| !silent.contains(owner)).count();
         // While owners change, a response counts them as if each row were as long as the old one.
@@ -595,7 +592,8 @@ impl World {
         }
         self.reached.mark(Rare::RepeatedForCertain);
         if !self.is_begun_again(number, attempt) {
-            p14_honest_results::check_all_replied(&self.silent(number, token, key))?;
+            let silent = self.silent((number, token), &self.known_by(number, key), Reply::Complete);
+            p14_honest_results::check_all_replied(&silent)?;
         }
         let oracle = &self.oracle[usize::from(key)];
         let Some(version) = oracle.version_of(shadow(dot)) else { return Ok(()) };
@@ -649,7 +647,8 @@ impl World {
         if !self.running[attempt.slot as usize].in_session {
             return Ok(());
         }
-        let (oracle, synced) = (&self.oracle[usize::from(key)], self.holders.synced(key));
+        let (oracle, synced) =
+            (&self.oracle[usize::from(key)], self.holders.synced(0..=u16::MAX, key));
         let mut versions = done.values.iter().filter_map(|it| oracle.version_of(shadow(it.dot)));
         versions.try_for_each(|version| p7_sessions::check_synced(oracle, version, &synced))
     }

@@ -15,6 +15,7 @@ use kvorum_store::{StoreEvent, StoreRequest, Token};
 use super::World;
 use super::judge::seen;
 use super::node::OWN_TOKENS;
+use super::rebuilds::Rebuild;
 use crate::bits::Bits;
 use crate::checkers::{p1_acknowledged_writes, p11_transitions};
 use crate::holders::Shelf;
@@ -83,7 +84,7 @@ impl World {
         }
     }
 
-    fn partition_of(&self, key: u16) -> (ClassId, PartitionId) {
+    pub(super) fn partition_of(&self, key: u16) -> (ClassId, PartitionId) {
         let record = self.record_of(self.keys[usize::from(key)].clone());
         (record.class, record.partition)
     }
@@ -149,6 +150,10 @@ impl World {
             StoreEvent::Refilling { .. } => {
                 self.log(Some(number), None, || "its store is refilling".to_owned());
                 self.explanations.note_refilling(number);
+                self.disturb_watches(number, None);
+                if let Some(life) = self.life(number) {
+                    life.rebuild = Some(Rebuild::default());
+                }
                 let owed = self.owed_to(number);
                 // Where the simulator has removed a tombstone here but not at every owner, the refill rightly brings it back.
                 for owed in owed.iter().filter(|owed| owed.held.iter().next().is_some()) {
@@ -159,6 +164,7 @@ impl World {
             StoreEvent::Refilled { is_over: true, .. } => {
                 self.log(Some(number), None, || "its store has everything again".to_owned());
                 self.reached.mark(Rare::Refilled);
+                self.end_rebuild(number);
                 let mut owed = self.losses.remove(&number).unwrap_or_default();
                 owed.retain(|owed| {
                     let here = self.holders.now(number, owed.key);

@@ -194,7 +194,8 @@ impl World {
         let counts = self.epoch_of(number).number == self.view.epoch.number
             && !life.shard.is_refilling()
             && !life.shard.holds_hint(&hint)
-            && !life.shard.doubts(&hint.in_space(Space::Owned));
+            && !life.shard.doubts(&hint.in_space(Space::Owned))
+            && !self.holders.is_in_doubt(number, key);
         let mut held = self.holders.at_most(number, key).filter(|_| counts)?;
         let applied = life.pending.iter().filter(|one| one.key == key);
         applied.filter_map(|one| one.covered.as_ref()).for_each(|covered| held.union_with(covered));
