@@ -593,7 +593,7 @@ impl Bulk {
             // The checks would take a node for down that is not known to be up.
             BulkMessage::Check if !self.peers.up.contains(&from) => return,
             BulkMessage::Check => {
-                if self.startup.is_new_run(from, task) {
+                if self.startup.is_new_run(from, task, self.options.planted) {
                     self.holder.doubt_node(from);
                 }
                 return self.answer(now, asker, BulkMessage::Checked(self.backlog()));

@@ -16,6 +16,7 @@ use kvorum_store::clock::NS_PER_MS;
 use super::message::Backlog;
 use super::task::Holders;
 use crate::engine::ClusterView;
+use crate::engine::planted::Planted;
 use crate::limits;
 
 /// See the module's page.
@@ -71,8 +72,9 @@ impl Startup {
     }
 
     /// A peer asks. Says whether it has started since it last asked.
-    pub(super) fn is_new_run(&mut self, peer: NodeId, run: u64) -> bool {
-        self.runs.insert(peer, run) != Some(run)
+    pub(super) fn is_new_run(&mut self, peer: NodeId, run: u64, planted: Option<Planted>) -> bool {
+        let known = self.runs.insert(peer, run);
+        known != Some(run) && !(known.is_some() && Planted::RestartUnnoticed.is_armed(planted))
     }
 
     /// A member reports.

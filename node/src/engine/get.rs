@@ -520,7 +520,8 @@ impl Get {
     /// The same at the deadline, when there is no time to make anything durable.
     fn conclude_late(&mut self, turn: &mut Turn<'_>) {
         let merged = self.holdings.merged().cloned();
-        let lasts = merged.as_ref().is_none_or(|merged| self.lasting(merged) == Lasting::Enough);
+        let lasts = merged.as_ref().is_none_or(|merged| self.lasting(merged) == Lasting::Enough)
+            || turn.has_planted(Planted::LateGetUnconfirmed);
         match self.has_enough() {
             true if self.is_behind() => self.fail_unmet(turn),
             true if lasts => self.succeed(turn, merged.as_ref()),
@@ -652,7 +653,10 @@ impl Get {
                 })
             }
         };
-        let is_everywhere = self.is_everywhere();
+        let is_everywhere = self.is_everywhere()
+            || turn.has_planted(Planted::SessionIgnoresDisagreement)
+                && self.owners.is_complete()
+                && !self.is_volatile;
         let response = match &mut self.read.session {
             Some(session) => {
                 session.read(merged, is_everywhere, self.read.strict);

@@ -311,7 +311,10 @@ impl HintDelivery {
         self.phase = DeliveryPhase::Deleting;
         turn.peers.hand_over();
         let (token, key, target) = (turn.token, self.key.clone(), self.target);
-        turn.store(StoreRequest::EndHint { token, key, target, set });
+        turn.store(match turn.has_planted(Planted::DeliveryRemovesHint) {
+            true => StoreRequest::Remove { token, key },
+            false => StoreRequest::EndHint { token, key, target, set },
+        });
     }
 
     fn refused(&self, turn: &mut Turn<'_>, reason: ReplicaRefusal) -> Progress {

@@ -248,7 +248,7 @@ impl Judge {
             } else if turn.reaches(node) {
                 turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
             } else {
-                self.lacks_words = true;
+                self.lacks_words |= !turn.has_planted(Planted::UnreachableKnowsNothing);
                 continue;
             }
             self.awaited.insert(node);

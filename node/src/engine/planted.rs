@@ -74,6 +74,18 @@
 //! | 139 | `139-strict-counts-refilling` | a strict get counts the record of an owner that is being rebuilt | here |
 //! | 140 | `140-single-hint-pass` | hint delivery ends after one pass without failures, and misses hints that were stored meanwhile | here |
 //! | 141 | `141-peer-read-assumed-synced` | a get in a session treats a peer's unsynced record as durable | here |
+//! | 142 | `142-context-skips-gap` | a put's context covers unseen writes of an actor that the client's context does not list | here |
+//! | 143 | `143-longer-row-same-quorum` | a write needs no more copies of a preference list that grows than of the old one | here |
+//! | 144 | `144-late-get-unconfirmed` | a get that reaches its deadline replies before its result is durable on enough nodes | here |
+//! | 145 | `145-session-ignores-disagreement` | a session does not list what it has read once all owners have answered, even if they differ | here |
+//! | 146 | `146-delivery-removes-hint` | a delivery removes the whole hint, although it has changed or is for other owners, too | here |
+//! | 147 | `147-failed-repair-keeps-claim` | anti-entropy does not release its claim on a key whose repair has failed | here |
+//! | 148 | `148-fence-not-advanced` | a node keeps the first fence for each process, and later reclaim rounds do not advance it | here |
+//! | 149 | `149-refill-skips-refused` | a copy or rebuild skips a record that its own store has refused for the moment | here |
+//! | 150 | `150-promise-counts-as-accept` | a proposer counts a late promise as an acceptance of its proposal | here |
+//! | 151 | `151-failed-handover-forgotten` | a former owner reports that it has handed everything over although single records have failed | here |
+//! | 152 | `152-unreachable-knows-nothing` | an upload is taken for unknown although some owners or fallbacks could not be asked | here |
+//! | 153 | `153-restart-unnoticed` | a holder checks its large values after the first start of a peer, and not after its restarts | here |
 //! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
 
 use std::collections::BTreeSet;
@@ -228,11 +240,35 @@ pub enum Planted {
     SingleHintPass,
     /// Bug 141: a get in a session treats a peer's unsynced record as durable.
     PeerReadAssumedSynced,
+    /// Bug 142: a put's context covers unseen writes of an actor that the client's context does not list.
+    ContextSkipsGap,
+    /// Bug 143: a write needs no more copies of a preference list that grows than of the old one.
+    LongerRowSameQuorum,
+    /// Bug 144: a get that reaches its deadline replies before its result is durable on enough nodes.
+    LateGetUnconfirmed,
+    /// Bug 145: a session does not list what it has read once all owners have answered, even if they differ.
+    SessionIgnoresDisagreement,
+    /// Bug 146: a delivery removes the whole hint, although it has changed or is for other owners, too.
+    DeliveryRemovesHint,
+    /// Bug 147: anti-entropy does not release its claim on a key whose repair has failed.
+    FailedRepairKeepsClaim,
+    /// Bug 148: a node keeps the first fence for each process, and later reclaim rounds do not advance it.
+    FenceNotAdvanced,
+    /// Bug 149: a copy or rebuild skips a record that its own store has refused for the moment.
+    RefillSkipsRefused,
+    /// Bug 150: a proposer counts a late promise as an acceptance of its proposal.
+    PromiseCountsAsAccept,
+    /// Bug 151: a former owner reports that it has handed everything over although single records have failed.
+    FailedHandoverForgotten,
+    /// Bug 152: an upload is taken for unknown although some owners or fallbacks could not be asked.
+    UnreachableKnowsNothing,
+    /// Bug 153: a holder checks its large values after the first start of a peer, and not after its restarts.
+    RestartUnnoticed,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 69] = [
+    pub const ALL: [Planted; 81] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -302,6 +338,18 @@ impl Planted {
         Planted::StrictCountsRefilling,
         Planted::SingleHintPass,
         Planted::PeerReadAssumedSynced,
+        Planted::ContextSkipsGap,
+        Planted::LongerRowSameQuorum,
+        Planted::LateGetUnconfirmed,
+        Planted::SessionIgnoresDisagreement,
+        Planted::DeliveryRemovesHint,
+        Planted::FailedRepairKeepsClaim,
+        Planted::FenceNotAdvanced,
+        Planted::RefillSkipsRefused,
+        Planted::PromiseCountsAsAccept,
+        Planted::FailedHandoverForgotten,
+        Planted::UnreachableKnowsNothing,
+        Planted::RestartUnnoticed,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -377,6 +425,18 @@ impl Planted {
             Planted::StrictCountsRefilling => "139-strict-counts-refilling",
             Planted::SingleHintPass => "140-single-hint-pass",
             Planted::PeerReadAssumedSynced => "141-peer-read-assumed-synced",
+            Planted::ContextSkipsGap => "142-context-skips-gap",
+            Planted::LongerRowSameQuorum => "143-longer-row-same-quorum",
+            Planted::LateGetUnconfirmed => "144-late-get-unconfirmed",
+            Planted::SessionIgnoresDisagreement => "145-session-ignores-disagreement",
+            Planted::DeliveryRemovesHint => "146-delivery-removes-hint",
+            Planted::FailedRepairKeepsClaim => "147-failed-repair-keeps-claim",
+            Planted::FenceNotAdvanced => "148-fence-not-advanced",
+            Planted::RefillSkipsRefused => "149-refill-skips-refused",
+            Planted::PromiseCountsAsAccept => "150-promise-counts-as-accept",
+            Planted::FailedHandoverForgotten => "151-failed-handover-forgotten",
+            Planted::UnreachableKnowsNothing => "152-unreachable-knows-nothing",
+            Planted::RestartUnnoticed => "153-restart-unnoticed",
         }
     }
 

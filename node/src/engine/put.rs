@@ -147,7 +147,8 @@ pub(crate) struct Put {
 impl Put {
     /// A write that has not begun, at one of the key's owners or fallbacks.
     pub(crate) fn new(write: Write, deadline_ns: u64, desk: &Desk<'_>, request: Relay) -> Put {
-        let owners = write.place.quorum(write.w, |node| desk.reaches(node));
+        let mut owners = write.place.quorum(write.w, |node| desk.reaches(node));
+        owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(desk.planted);
         let mut copies = match write.place.owners.contains(&desk.me) {
             true => Copies::new(owners, write.sloppy),
             false => Copies::at_fallback(owners, desk.me, desk.fallbacks(&write.place)),
@@ -307,7 +308,7 @@ impl Put {
         let (dot, replaced, context) = match minted {
             Some(MintedDot { dot, replaced }) => {
                 self.forget_replaced(&set);
-                (dot, replaced, exact_context(&self.write.replaces, dot, &set))
+                (dot, replaced, exact_context(&self.write.replaces, dot, &set, turn.planted))
             }
             None => {
                 // An earlier attempt minted it. What that replaced, and so what a context may cover, is not known any more.
@@ -861,7 +862,12 @@ fn refusal_of(reason: StoreRefusal) -> RequestError {
 /// there is no context, and the client has to read.
 ///
 /// An open upload has none, because a put with it would end the upload. Of one that has ended its client knows all events.
-fn exact_context(replaces: &Replaces, dot: Dot, set: &EncodedSet) -> Option<Clock> {
+fn exact_context(
+    replaces: &Replaces,
+    dot: Dot,
+    set: &EncodedSet,
+    planted: Option<Planted>,
+) -> Option<Clock> {
     let version = set.version(dot);
     if version.is_some_and(Version::is_open) {
         return None;
@@ -874,7 +880,8 @@ fn exact_context(replaces: &Replaces, dot: Dot, set: &EncodedSet) -> Option<Cloc
         Replaces::Context { context: clock } => clock,
         Replaces::Nothing => &Clock::EMPTY,
     };
-    if seen.get(dot.actor) + 1 != dot.counter && !is_large {
+    let skips_gap = Planted::ContextSkipsGap.is_armed(planted) && seen.get(dot.actor) == 0;
+    if seen.get(dot.actor) + 1 != dot.counter && !is_large && !skips_gap {
         return None;
     }
     let mut clock = seen.clone();
@@ -892,7 +899,7 @@ mod tests {
 
     fn context(seen: &[(Actor, u64)], counter: u64) -> Option<Clock> {
         let replaces = Replaces::Context { context: Clock::of(seen.iter().copied()) };
-        exact_context(&replaces, Dot::new(A, counter), &EncodedSet::new(&VersionSet::empty()))
+        exact_context(&replaces, Dot::new(A, counter), &EncodedSet::new(&VersionSet::empty()), None)
     }
 
     #[test]
@@ -905,6 +912,7 @@ mod tests {
             &Replaces::Nothing,
             Dot::new(A, 2),
             &EncodedSet::new(&VersionSet::empty()),
+            None,
         );
         assert_eq!(nothing, None);
     }

@@ -74,6 +74,8 @@ impl OwnerSet {
 pub(crate) struct Quorum {
     needed: usize,
     sets: SmallVec<[OwnerSet; 1]>,
+    /// A planted bug: a longer new row needs no more answers than the old one.
+    pub(crate) ignores_growth: bool,
 }
 
 impl Quorum {
@@ -83,7 +85,8 @@ impl Quorum {
         owners: &[NodeId],
         reachable: impl Fn(NodeId) -> bool,
     ) -> Quorum {
-        Quorum { needed, sets: SmallVec::from_buf([OwnerSet::new(owners, &[], reachable)]) }
+        let sets = SmallVec::from_buf([OwnerSet::new(owners, &[], reachable)]);
+        Quorum { needed, sets, ignores_growth: false }
     }
 
     /// The same of all rows of a partition.
@@ -94,7 +97,8 @@ impl Quorum {
     ) -> Quorum {
         let all =
             std::iter::once(&rows.serving).chain(Some(&rows.next).filter(|it| !it.is_empty()));
-        Quorum { needed, sets: all.map(|row| OwnerSet::new(row, &rows.gone, &reachable)).collect() }
+        let sets = all.map(|row| OwnerSet::new(row, &rows.gone, &reachable)).collect();
+        Quorum { needed, sets, ignores_growth: false }
     }
 
     /// Answers needed of each set.
@@ -232,7 +236,8 @@ impl Quorum {
     /// Nodes of some kind in the set that is furthest from having `needed` of them, as if that set needed exactly so many.
     fn least(&self, needed: usize, wanted: impl Fn(NodeId, Standing) -> bool) -> usize {
         let [old, new] = &self.sets[..] else { return self.sets[0].count(wanted) };
-        let longer = if needed > 0 { new.owners.len().saturating_sub(old.owners.len()) } else { 0 };
+        let grows = needed > 0 && !self.ignores_growth;
+        let longer = if grows { new.owners.len().saturating_sub(old.owners.len()) } else { 0 };
         let of_old = needed.min(old.count(|_, standing| standing != Standing::Gone));
         let of_new = (needed + longer).min(new.owners.len());
         let got = |set: &OwnerSet, its: usize| (set.count(&wanted) + needed).saturating_sub(its);

@@ -242,6 +242,8 @@ impl Machine for Proposal {
             return Progress::Waiting;
         };
         let (ballot, is_voter) = (self.ballot(turn), self.voters.all.contains(&from));
+        let has_taken = has_taken
+            || self.stage == Stage::Proposing && turn.has_planted(Planted::PromiseCountsAsAccept);
         match (self.stage, vote.promised) {
             (Stage::Yielding | Stage::Chosen, _) => Progress::Waiting,
             (_, Some(promised)) if promised > ballot => self.give_way(turn, promised),

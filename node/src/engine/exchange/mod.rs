@@ -30,6 +30,7 @@ use crate::engine::Engine;
 use crate::engine::machine::{Machine, Progress, Turn};
 use crate::engine::machines::Kind;
 use crate::engine::peers::stretched_ms;
+use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
 use crate::engine::view::{ClassPartition, ClusterView};
 use crate::limits;
@@ -614,7 +615,9 @@ impl PairRepair {
     }
 
     fn end(&self, turn: &mut Turn<'_>, response: Response) -> Progress {
-        if self.is_claimed {
+        let keeps_claim = turn.has_planted(Planted::FailedRepairKeepsClaim)
+            && matches!(response, Response::Error { .. });
+        if self.is_claimed && !keeps_claim {
             turn.exchanges.end_repair(&self.key);
         }
         turn.answer(response);

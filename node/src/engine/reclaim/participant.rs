@@ -54,7 +54,7 @@ impl Engine {
             }
             ReclaimStep::Fence { class, partition, settled } => {
                 let promises = &mut self.reclaims.promises;
-                promises.fence(settled);
+                promises.fence(settled, self.options.planted);
                 let is_quiet = promises.is_quiet((class, partition), round)
                     || Planted::MissingWatchIsQuiet.is_armed(self.options.planted)
                         && !promises.watches.contains_key(&((class, partition), round));
@@ -341,11 +341,12 @@ impl Promises {
     }
 
     /// From now on refuses records from the ended machines of these nodes.
-    pub(crate) fn fence(&mut self, settled: Vec<Settled>) {
+    pub(crate) fn fence(&mut self, settled: Vec<Settled>, planted: Option<Planted>) {
         for settled in settled {
             let lives = self.fences.entry(settled.node).or_default();
             let further = since(settled.first, settled.before);
             match lives.iter_mut().find(|life| life.first == settled.first) {
+                Some(_) if Planted::FenceNotAdvanced.is_armed(planted) => {}
                 Some(life) if since(life.first, life.before) < further => *life = settled,
                 Some(_) => {}
                 None => lives.push_back(settled),
@@ -508,13 +509,13 @@ mod tests {
         let node = NodeId(2);
         let last = u64::MAX >> 20;
         let mut promises = Promises::default();
-        promises.fence(vec![Settled { node, first: last - 1, before: 3 }]);
+        promises.fence(vec![Settled { node, first: last - 1, before: 3 }], None);
         for (number, is_refused) in [(last - 2, false), (last - 1, true), (2, true), (3, false)] {
             assert_eq!(promises.refuses(node, token(number)), is_refused, "{number}");
         }
-        promises.fence(vec![Settled { node, first: last - 1, before: last }]);
+        promises.fence(vec![Settled { node, first: last - 1, before: last }], None);
         assert!(promises.refuses(node, token(2)), "a late copy takes nothing back");
-        promises.fence(vec![Settled { node, first: 1_000, before: 1_010 }]);
+        promises.fence(vec![Settled { node, first: 1_000, before: 1_010 }], None);
         assert!(promises.refuses(node, token(2)) && promises.refuses(node, token(1_009)));
         assert!(!promises.refuses(node, token(1_010)) && !promises.refuses(NodeId(3), token(2)));
     }

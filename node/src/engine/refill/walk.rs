@@ -273,6 +273,9 @@ impl Machine for RefillRecord {
             StoreEvent::Durable { .. } => self.end(turn),
             // The merge would be too large. There is a record here, so the key does not count as absent.
             StoreEvent::Refused { reason: StoreRefusal::Oversized, .. } => self.end(turn),
+            StoreEvent::Refused { .. } if turn.has_planted(Planted::RefillSkipsRefused) => {
+                self.end(turn)
+            }
             StoreEvent::Refused { .. } => {
                 turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
                 Progress::Waiting

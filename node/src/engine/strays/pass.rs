@@ -260,7 +260,8 @@ impl Machine for Pass {
 
     fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         self.in_flight -= 1;
-        self.has_left_some |= matches!(response, Response::Error { .. });
+        self.has_left_some |= matches!(response, Response::Error { .. })
+            && !turn.has_planted(Planted::FailedHandoverForgotten);
         self.go_on(turn)
     }
 
