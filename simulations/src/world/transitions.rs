@@ -77,9 +77,12 @@ impl World {
         let old = self.row(&epoch.layout, key).0;
         let needed = usize::from(quorum).min(old.len());
         let Some(target) = epoch.target() else { return vec![Row { owners: old, needed }] };
+        let new = self.row(target, key).0;
+        // The quorum has to meet those that a longer row will ask for once it serves alone.
+        let of_new = needed + new.len().saturating_sub(old.len());
         // Old owners that are gone are done without, while new ones take their place.
-        let (old, new) = (self.left_of(epoch, &epoch.layout, key), self.row(target, key).0);
-        [old, new].map(|owners| Row { needed: needed.min(owners.len()), owners }).into()
+        let rows = [(self.left_of(epoch, &epoch.layout, key), needed), (new, of_new)];
+        rows.map(|(owners, needed)| Row { needed: needed.min(owners.len()), owners }).into()
     }
 
     /// The epochs from this one on that some node has acted by: a request that began in it is answered by one of them.
