@@ -42,6 +42,8 @@ pub struct CommitJob {
     pub(crate) bytes: usize,
     /// A vector for the result, reused.
     pub(crate) locations: Vec<Location>,
+    /// The active segments were sealed before they were full.
+    pub(crate) begins_segments: bool,
 }
 
 impl CommitJob {

@@ -135,6 +135,12 @@ pub const COMPACT_SEGMENTS: usize = 4;
 /// The same when the disk is full. Less would move much to free next to nothing.
 pub const COMPACT_DEAD_SHARE_FULL: u64 = 5;
 
+/// The whole log is compacted for the index's memory when less than one part in this many of its limit is free.
+pub const PURGE_HEADROOM_SHARE: u64 = 8;
+
+/// That also takes more than one removal marker in this many entries. Fewer are not worth writing all records again.
+pub const PURGE_MARKER_SHARE: u64 = 16;
+
 /// Segments less than a quarter full that are left alone. Each start leaves one; more of them are joined.
 pub const SHORT_SEGMENTS: usize = 8;
 

@@ -153,6 +153,8 @@ wire_struct! {
         pub(crate) index_bytes: u64 = 0,
         /// The index's [`Sentinel::batch`](crate::index::Sentinel::batch) then. An index with a lower one is outdated.
         pub(crate) index_batch: u64 = 0,
+        /// An estimate of the removal markers in the index. Where it is missing, any entry may be one.
+        pub(crate) markers: Option<u64> = None,
     }
 }
 
@@ -387,6 +389,7 @@ mod tests {
             index_hash: u64::MAX,
             index_bytes: 512,
             index_batch: 13,
+            markers: Some(2),
         }
     }
 
@@ -461,12 +464,12 @@ mod tests {
         assert_eq!(Manifest::MAGIC, b"kvorummf");
         let appended = [
             &[207, 0, 0, 1, 139, 207, 229, 104, 0, 5][..],
-            &[207, 255, 255, 255, 255, 255, 255, 255, 255, 205, 2, 0, 13],
+            &[207, 255, 255, 255, 255, 255, 255, 255, 255, 205, 2, 0, 13, 2],
         ];
         // A segment has a list since, too.
         let (mut first, listed) = (FIRST_FIELDS, [196, 5, 64, 100, 0, 0xac, 2]);
         first[28] += 1;
-        let body = [&[220, 0, 16][..], &first, &listed, appended[0], appended[1]].concat();
+        let body = [&[220, 0, 17][..], &first, &listed, appended[0], appended[1]].concat();
         assert_eq!(manifest(1).seal(), sealed(&body));
         assert_eq!(Manifest::unseal(&sealed(&body).into()), Some(manifest(1)));
     }
@@ -476,7 +479,7 @@ mod tests {
         let bytes = sealed(&[&[155][..], &FIRST_FIELDS].concat());
         let mut old = manifest(1);
         (old.scrubbed_at_ms, old.index_entries, old.index_hash) = (0, 0, 0);
-        (old.index_bytes, old.index_batch) = (0, 0);
+        (old.index_bytes, old.index_batch, old.markers) = (0, 0, None);
         old.segments[0].listed = Bytes::new();
         assert_eq!(Manifest::unseal(&bytes.into()), Some(old));
     }

@@ -247,6 +247,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
         scrubbed_at_ms: start.manifest.scrubbed_at_ms,
         sum: sentinel.sum,
         index_bytes: index.memory_bytes(),
+        markers: start.manifest.markers.unwrap_or(sentinel.sum.entries),
         lacks_index: is_lacking,
         trees,
     };
@@ -411,6 +412,7 @@ fn empty_manifest(store_id: u128, options: &ShardOptions) -> Manifest {
         index_hash: 0,
         index_bytes: 0,
         index_batch: 0,
+        markers: Some(0),
     }
 }
 
@@ -501,6 +503,7 @@ impl<F: Files> Log<F> {
             index_hash: index.sentinel.sum.hash,
             index_bytes: index.index.size_on_disk()?,
             index_batch: index.sentinel.batch + u64::from(is_lacking),
+            markers: start.manifest.markers,
         };
         manifest.save(handles.files())?;
         for SegmentExtent { id, kind, end, .. } in index.tail.cut() {

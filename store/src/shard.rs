@@ -6,7 +6,7 @@
 //! - `write.rs`: the way of a write, from admission to its sync.
 //! - `table.rs`: the newest records. `loads.rs`: reads of those that it lacks. `lists.rs`: reads of many.
 //! - `backlog.rs`: what the index lacks. `feed.rs`: what it is told, and checkpoints.
-//! - `space.rs`: segments, spare files and compaction.
+//! - `space.rs`: segments, spare files and compaction. `purge.rs`: compaction that frees the memory of the index.
 //! - `hints.rs`, `trees.rs`, `tombstones.rs`: lists and sums that are derived from the records.
 //! - `scrub.rs`, `damage.rs`: finding damage, and mending it.
 
@@ -17,6 +17,7 @@ mod hints;
 mod inspect;
 mod lists;
 mod loads;
+mod purge;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod table;
@@ -83,6 +84,8 @@ pub(crate) struct Recovered {
     pub(crate) scrubbed_at_ms: u64,
     pub(crate) sum: EntrySum,
     pub(crate) index_bytes: u64,
+    /// An estimate of the removal markers in the index.
+    pub(crate) markers: u64,
     /// The index is empty, and yet to be rebuilt.
     pub(crate) lacks_index: bool,
     pub(crate) trees: Trees,
@@ -117,6 +120,7 @@ pub struct Shard {
     sum: EntrySum,
     /// The memory that the index takes.
     index_bytes: u64,
+    purge: purge::Purge,
     refilling: bool,
     /// A request to end refilling, which waits for a sync.
     ending: Option<Ending>,
@@ -184,6 +188,7 @@ impl Shard {
             tombstones: Tombstones::default(),
             sum: recovered.sum,
             index_bytes: recovered.index_bytes,
+            purge: purge::Purge::new(recovered.markers),
             refilling: recovered.refilling,
             ending: None,
             life: Life::Open,

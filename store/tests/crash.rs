@@ -6,6 +6,7 @@
 
 mod support;
 
+use kvorum_store::limits::KEY_BYTES;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Recording, SimFiles};
 use kvorum_store::{ShardOptions, ShardStats};
@@ -22,8 +23,11 @@ struct Recorded {
 }
 
 fn record(seed: u64, mix: Mix) -> Recorded {
+    record_with(small_for(seed), seed, mix)
+}
+
+fn record_with(options: ShardOptions, seed: u64, mix: Mix) -> Recorded {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let options = small_for(seed);
     let recording = files.start_recording();
     let mut store = Store::open(&files, &disk, options.clone(), seed).unwrap();
     let mut history = History::new();
@@ -76,6 +80,21 @@ fn a_crash_after_every_operation_keeps_what_was_acknowledged() {
             run.check(n, &prefix.cut(u64::MAX), damage(n + 1), "all written");
             run.check(n, &prefix.killed(), damage(n + 2), "killed");
         }
+    }
+}
+
+#[test]
+fn a_crash_at_any_moment_of_a_purge_keeps_what_was_acknowledged() {
+    let (seed, mix) = (1, Mix { keys: 8, steps: 60, removals: 4, bulk: 0 });
+    let roomy = ShardOptions { segment_bytes: 64 << 10, ..ShardOptions::small() };
+    assert_eq!(record_with(roomy.clone(), seed, mix).stats.moved, 0, "only a purge compacts");
+    let run =
+        record_with(ShardOptions { index_limit_bytes: 8 * KEY_BYTES + 1, ..roomy }, seed, mix);
+    assert!(run.stats.moved > 0, "{:?}", run.stats);
+    for n in 0..=run.recording.len() {
+        let prefix = run.recording.prefix(n);
+        run.check(n, &prefix.cut(0), damage(n), "only the synced");
+        run.check(n, &prefix.killed(), damage(n + 1), "killed");
     }
 }
 

@@ -8,7 +8,7 @@ use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
     Index, IndexBatch, IndexEntry, IndexOpener, ReadError, ShardOptions, StoreRefusal,
-    StoreRequest, StoreWrite,
+    StoreRequest, StoreWrite, Upkeep,
 };
 use support::{Store, key, update};
 
@@ -145,4 +145,46 @@ fn without_memory_clients_get_no_new_keys_and_everything_else_goes_on() {
     store.settle();
     assert_eq!(others.map(|token| store.outcome(token).durable), [true; 3]);
     assert_eq!(store.opened.shard.stats().index_bytes, 7 * KEY_BYTES);
+}
+
+#[test]
+fn removed_keys_free_their_memory_also_across_a_restart_and_among_live_ones() {
+    // With the settings of production nothing else would compact so small a log.
+    let options = ShardOptions {
+        index_limit_bytes: 200 * KEY_BYTES,
+        segment_bytes: 16 << 10,
+        compact_segments: 1_000,
+        ..ShardOptions::small()
+    };
+    for (removed, restarts) in [(200, false), (40, false), (40, true), (5, false)] {
+        let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+        let mut store = Store::open(&files, &disk, options.clone(), 1).unwrap();
+        for number in 0..200 {
+            store.put(&format!("k{number}"), &"v".repeat(if number == 7 { 66_000 } else { 100 }));
+            store.settle();
+        }
+        let refused = store.put("new", "v");
+        store.settle();
+        assert_eq!(store.outcome(refused).refused, Some(StoreRefusal::MemoryFull));
+        let is_removed = |number: u64| number.is_multiple_of(200 / removed);
+        store.opened.shard.keep_up(store.now, Upkeep { compacts: false, ..Upkeep::default() });
+        for number in (0..200).filter(|number| is_removed(*number)) {
+            store.remove(&format!("k{number}"));
+            store.settle();
+        }
+        if restarts {
+            store.close();
+            store = Store::open(&files, &disk, options.clone(), 2).unwrap();
+        }
+        store.opened.shard.keep_up(store.now, Upkeep::default());
+        (0..20).for_each(|_| store.pass_ms(options.checkpoint_ms));
+        // A few markers are not worth the work.
+        let left = if removed == 5 { 200 } else { 200 - removed };
+        assert_eq!(store.opened.shard.stats().index_bytes, left * KEY_BYTES, "{removed}");
+        let mut rebuilt =
+            Store::open(&files.crash(1), &MemoryDisk::new(), options.clone(), 3).unwrap();
+        for number in 0..200 {
+            assert_eq!(rebuilt.get(&format!("k{number}")).is_empty(), is_removed(number));
+        }
+    }
 }

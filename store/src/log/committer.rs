@@ -108,12 +108,16 @@ impl<F: Files> Committer<F> {
             let refused = FileErrorKind::Io(std::io::ErrorKind::BrokenPipe);
             return Done(Finished::Committed(Err(FileError::new(FileOperation::Write, refused))));
         }
-        let CommitJob { entries, spares, locations, bytes } = job;
+        let CommitJob { entries, spares, locations, bytes, begins_segments } = job;
+        if begins_segments {
+            (self.main, self.bulk) = (None, None);
+        }
         Done(match self.commit(&entries, spares, locations) {
             Ok(written) => Finished::Committed(Ok(Committed { written, entries })),
             Err(error) if error.is_no_space() => {
-                let (spares, locations) = (Vec::new(), Vec::new());
-                Finished::Unwritten(CommitJob { entries, spares, locations, bytes }, error)
+                let (spares, locations, begins_segments) = (Vec::new(), Vec::new(), false);
+                let again = CommitJob { entries, spares, locations, bytes, begins_segments };
+                Finished::Unwritten(again, error)
             }
             Err(error) => {
                 self.failed = true;

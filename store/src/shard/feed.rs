@@ -386,6 +386,11 @@ impl Checkpointing {
     pub(super) fn note_written(&mut self, now: Now, bytes: u64) {
         self.clean = false;
         self.bytes += bytes;
+        self.note_change(now);
+    }
+
+    /// The index has something to be told, with the next regular checkpoint at the latest.
+    pub(super) fn note_change(&mut self, now: Now) {
         self.since.get_or_insert(now.mono_ns);
     }
 
@@ -455,6 +460,7 @@ impl Shard {
             scrubbed_at_ms: self.scrub.ended_at_ms(),
             index_entries: self.sum.entries,
             index_hash: self.sum.hash,
+            markers: Some(self.purge.markers()),
             // Filled in by the indexer.
             index_bytes: 0,
             index_batch: 0,

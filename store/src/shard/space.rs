@@ -132,6 +132,12 @@ impl Segments {
         }
     }
 
+    /// Nothing more is appended to the active segments.
+    pub(crate) fn seal_active(&mut self) {
+        let active = self.segments.values_mut().filter(|segment| segment.state == State::Active);
+        active.for_each(|segment| segment.state = State::Sealed);
+    }
+
     /// A frame holds the newest synced version of its key.
     pub(crate) fn occupy(&mut self, location: Location) {
         if let Some(segment) = self.segments.get_mut(&location.segment) {
@@ -535,6 +541,7 @@ impl Shard {
         if self.life != Life::Open || !quiet || !self.may_compact() {
             return None;
         }
+        self.advance_purge();
         if let Some(Victim { segment, offset, end, .. }) = self.compaction.victim
             && offset >= end
         {
@@ -547,7 +554,7 @@ impl Shard {
             return None;
         }
         if self.compaction.victim.is_none() {
-            let extent = self.segments.victim(&self.options, self.space.full)?;
+            let extent = self.next_victim()?;
             self.segments.forget_spent(extent.id);
             self.compaction.victim = Some(Victim {
                 segment: extent.id,
@@ -563,11 +570,15 @@ impl Shard {
         Some(CompactJob(Compacting::Step { segment, kind, offset, end, budget }))
     }
 
+    fn next_victim(&self) -> Option<SegmentExtent> {
+        self.purge_victim().or_else(|| self.segments.victim(&self.options, self.space.full))
+    }
+
     /// The kind of the segment in work, or else of the next one, and the bytes that its live entries take.
     pub(super) fn to_move(&self) -> Option<(SegmentKind, usize)> {
         let in_work = self.compaction.victim.map(|victim| (victim.segment, victim.kind));
         let (segment, kind) = in_work.or_else(|| {
-            let next = self.segments.victim(&self.options, self.space.full)?;
+            let next = self.next_victim()?;
             Some((next.id, next.kind))
         })?;
         // Moves get a quarter of each batch, and each batch has a header.
@@ -583,8 +594,8 @@ impl Shard {
         if let Some(segment) = self.segments.get_mut(segment) {
             segment.state = State::Emptied { after };
         }
-        // The next regular checkpoint frees its file. An early one is worth its cost only when space is short.
-        if self.space.full {
+        // The next regular checkpoint frees its file. An early one is worth its cost only when space or memory is short.
+        if self.space.full || self.purge.is_running() {
             self.checkpoint.demand();
         }
     }
@@ -823,6 +834,8 @@ impl Shard {
         if same {
             self.table.set_body(slot, Body::Gone, sequence);
             self.unindexed.note(&mut self.table, slot);
+            self.checkpoint.note_change(self.now);
+            self.purge.remove_marker();
         }
     }
 }

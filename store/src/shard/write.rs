@@ -369,6 +369,9 @@ impl Shard {
     pub(super) fn append(&mut self, slot: Option<Slot>, logged: EntryBody) -> Slot {
         let key = logged.key();
         let is_hinted = key.space == Space::Hinted;
+        if slot.is_some_and(|slot| matches!(self.table.entry(slot).body, Body::Removed { .. })) {
+            self.purge.remove_marker();
+        }
         let body = match &logged {
             EntryBody::Record(record) => {
                 match is_hinted {
@@ -382,6 +385,7 @@ impl Shard {
                     true => self.hints.forget(key),
                     false => drop(self.doubts.keys.remove(key)),
                 }
+                self.purge.add_marker();
                 // The commit decides which segments it covers.
                 Body::Removed { covers_through: None }
             }
@@ -550,7 +554,9 @@ pub(crate) struct Commits {
     began_with: usize,
     /// The batch in flight found no space and is being written again. No write is admitted meanwhile.
     pub(super) is_stuck: bool,
-    /// That batch, and when it goes to the committer again.
+    /// The next batch goes to new segments.
+    begins_segments: bool,
+    /// The batch that found no space, and when it goes to the committer again.
     unwritten: Option<(CommitJob, u64)>,
     /// Tokens by the sequence whose sync they wait for, ascending.
     waiting: VecDeque<(u64, Token)>,
@@ -569,6 +575,12 @@ impl Commits {
     /// Whether nothing waits for a sync.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty() && self.moves.is_empty() && !self.in_flight.is_out
+    }
+
+    /// Has the next batch go to new segments. False if a batch is still being appended to the present ones.
+    pub(super) fn begin_new_segments(&mut self) -> bool {
+        self.begins_segments |= !self.in_flight.is_out;
+        !self.in_flight.is_out
     }
 
     /// Whether compaction's moves are all synced.
@@ -649,7 +661,9 @@ impl Shard {
             let through = newest.map_or(0, |entry| entry.sequence);
             self.events.extend(self.commits.durable(through));
         }
-        Some(CommitJob { entries, spares: self.space.spares.clone(), bytes, locations })
+        let (spares, begins_segments) =
+            (self.space.spares.clone(), std::mem::take(&mut self.commits.begins_segments));
+        Some(CommitJob { entries, spares, bytes, locations, begins_segments })
     }
 
     /// There was no space for a batch. It is written again as it is, because its versions are visible and may have been replicated.

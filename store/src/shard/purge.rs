@@ -1,0 +1,77 @@
+//! Compaction that frees the memory of the index.
+//!
+//! A removed key stays in the index as a marker while any segment may hold an older record of it. Ordinary compaction goes by disk space, and
+//! may leave such a segment for ever. So when the index is nearly full and markers are a large enough part of it, a *purge* seals the active
+//! segments and compacts all segments once: the bulk ones first, then the main ones from the oldest on. The index names a marker's copy in a
+//! main segment, so nothing that the marker covers is left when that segment's turn comes.
+
+use super::Shard;
+use super::space::State;
+use crate::limits;
+use crate::log::committer::SegmentExtent;
+use crate::log::{SegmentId, SegmentKind};
+
+/// The markers that a purge would remove, and the purge that is running.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Purge {
+    /// An estimate of the markers that were written since the last purge began.
+    markers: u64,
+    /// The running purge compacts the segments below this one, and is to remove so many markers.
+    running: Option<(SegmentId, u64)>,
+}
+
+impl Purge {
+    pub(super) fn new(markers: u64) -> Purge {
+        Purge { markers, running: None }
+    }
+
+    /// The estimate for the manifest. A restart begins a purge again.
+    pub(super) fn markers(&self) -> u64 {
+        self.markers + self.running.map_or(0, |(_, markers)| markers)
+    }
+
+    pub(super) fn add_marker(&mut self) {
+        self.markers += 1;
+    }
+
+    /// A marker is replaced or dropped. During a purge it is taken for one that the purge has counted.
+    pub(super) fn remove_marker(&mut self) {
+        let markers = self.running.as_mut().map_or(&mut self.markers, |(_, markers)| markers);
+        *markers = markers.saturating_sub(1);
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+}
+
+impl Shard {
+    /// Begins a purge if one is due, or ends the one that is running.
+    pub(super) fn advance_purge(&mut self) {
+        if let Some((below, _)) = self.purge.running {
+            let mut left = self.segments.iter().filter(|segment| segment.extent.id < below);
+            if left.all(|segment| segment.state == State::Unreadable) {
+                self.purge.running = None;
+            }
+            return;
+        }
+        let limit = self.options.index_limit_bytes;
+        let is_tight = self.index_bytes() >= limit - limit / limits::PURGE_HEADROOM_SHARE;
+        let is_worth = self.purge.markers > self.sum.entries / limits::PURGE_MARKER_SHARE;
+        // New segments need room on the disk.
+        if is_tight && is_worth && !self.space.full && self.commits.begin_new_segments() {
+            self.segments.seal_active();
+            let markers = std::mem::take(&mut self.purge.markers);
+            self.purge.running = Some((self.segments.next(), markers));
+        }
+    }
+
+    /// The next segment of the running purge. Each waits until the one before it is gone, or its markers would only be moved.
+    pub(super) fn purge_victim(&self) -> Option<SegmentExtent> {
+        let (below, _) = self.purge.running.filter(|_| !self.space.full)?;
+        let left =
+            self.segments.iter().filter(|it| it.extent.id < below && it.state != State::Unreadable);
+        let next = left.min_by_key(|it| (it.extent.kind == SegmentKind::Main, it.extent.id))?;
+        (next.state == State::Sealed).then_some(next.extent)
+    }
+}
