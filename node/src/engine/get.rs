@@ -556,7 +556,7 @@ impl Get {
         let place = &self.read.place;
         let copies = place.quorum(needed, |node| turn.reaches(node));
         for node in copies.awaited() {
-            give(turn, node, &place.key, &merged, self.deadline_ns);
+            give(turn, node, &place.key, &merged, (Way::ReadRepair, self.deadline_ns));
         }
         (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
         self.judge_copies(turn);
@@ -566,7 +566,7 @@ impl Get {
     fn confirm_here(&mut self, turn: &mut Turn<'_>, merged: EncodedSet) {
         let (me, Place { key, owners, .. }) = (turn.me, &self.read.place);
         if owners.contains(&me) {
-            give(turn, me, key, &merged, self.deadline_ns);
+            give(turn, me, key, &merged, (Way::ReadRepair, self.deadline_ns));
         } else {
             let (token, key) = (turn.token, key.clone().in_space(Space::Hinted));
             let hint = Some(Hint { targets: self.owners.all().to_vec(), spare: false });

@@ -135,7 +135,7 @@ impl Holdings {
         for (node, holding) in &mut self.answers {
             if holding.is_behind(merged) && turn.reaches(*node) {
                 turn.stats.repairs += 1;
-                give(turn, *node, key, merged, deadline_ns);
+                give(turn, *node, key, merged, (Way::ReadRepair, deadline_ns));
                 *holding = Holding::Set(merged.clone());
             }
         }
@@ -148,13 +148,13 @@ pub(crate) fn give(
     node: NodeId,
     key: &RecordKey,
     set: &EncodedSet,
-    deadline_ns: u64,
+    (way, deadline_ns): (Way, u64),
 ) {
     let (key, set) = (key.clone(), set.clone());
     if node == turn.me {
         turn.merge(key, set);
     } else {
-        let (deadline_ms, way) = (remaining_ms(turn.now, deadline_ns), Way::ReadRepair);
+        let deadline_ms = remaining_ms(turn.now, deadline_ns);
         turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way });
     }
 }

@@ -1,11 +1,12 @@
 //! Why a key holds what it holds: whoever is asked collects what everybody knows, and the reasons that follow are what happened.
 
-use kvorum_node::engine::EngineOptions;
+use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_protocol::explain::{
     Behind, Explanation, Finding, Forgotten, Mending, Reason, Verdict, explain,
 };
 use kvorum_protocol::message::{
-    Happened, OwnerCause, Request, RequestError, RequestOptions, Response, Way, Why, WhyDone,
+    Happened, OwnerCause, Repair, RepairTarget, Request, RequestError, RequestOptions, Response,
+    TaskKind, Way, Why, WhyDone,
 };
 use kvorum_protocol::{Key, Replaces};
 use kvorum_store::ShardOptions;
@@ -195,6 +196,44 @@ fn siblings_are_told_with_their_writers_and_a_read_repair_with_its_way() {
     assert_eq!(writers, [Some(node_id(0)), Some(node_id(1))]);
     let repaired = Happened::Merged { from: node_id(2), way: Way::ReadRepair, live: 2 };
     assert!(events(&done, 0).contains(&repaired), "{:?}", events(&done, 0));
+}
+
+fn ways(cluster: &mut Cluster, node: usize, key: &Key) -> Vec<Way> {
+    let way = |event| if let Happened::Merged { way, .. } = event { Some(way) } else { None };
+    events(&why(cluster, node, key), node).into_iter().filter_map(way).collect()
+}
+
+#[test]
+fn a_repair_a_rebuild_streaming_and_a_hand_over_are_named_as_such() {
+    let (mut cluster, key) =
+        (Cluster::with(4, Settings { doors: 1, ..Settings::default() }), key("k"));
+    for asked in [0, 2] {
+        cluster.kill(2);
+        cluster.put(0, &key, "v", Replaces::Latest);
+        cluster.restart(2);
+        let target = RepairTarget::Key { bucket: bucket(), key: key.clone() };
+        let options = RequestOptions::new(cluster.new_operation());
+        cluster.call(asked, Request::Repair(Repair { target, options }));
+        assert_eq!(ways(&mut cluster, 2, &key), [Way::Repair], "ordered at node {asked}");
+    }
+    cluster.wipe(1);
+    cluster.pass_ms(1_000);
+    assert_eq!(ways(&mut cluster, 1, &key), [Way::Rebuild]);
+
+    // The former owner has a write that reached nobody else, after the new owner has read it.
+    cluster.tell(2, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
+    cluster.move_to(0, &[1, 2, 3]);
+    cluster.pass_until(|cluster| cluster.holders(&key).contains(&3));
+    cluster.pass_ms(2_000);
+    cluster.cuts = vec![(0, 1), (0, 2), (0, 3)];
+    let put = cluster.put_request(&key, "late", Replaces::Latest);
+    cluster.ask(0, Request::Put(put));
+    cluster.settle();
+    cluster.pass_ms(11_000);
+    cluster.cuts.clear();
+    cluster.tell(2, Input::TaskPaused { kind: TaskKind::Moves, paused: false });
+    cluster.pass_until(Cluster::rests);
+    assert_eq!(ways(&mut cluster, 3, &key), [Way::Streaming, Way::HandOver]);
 }
 
 #[test]

@@ -322,6 +322,16 @@ crate::wire_enum! {
         5 = Hold,
         /// A retry found the write at another node and replicated it again.
         6 = Retry,
+        /// Hand-over: a former owner gave it to this one.
+        7 = HandOver,
+        /// The node read it from another owner after it had lost records.
+        8 = Rebuild,
+        /// The node read it from an old owner, to become a new one.
+        9 = Streaming,
+        /// An operator ordered a repair.
+        10 = Repair,
+        /// Tombstone GC made the owners equal before it removes anything.
+        11 = TombstoneGc,
     } else {
         /// A way that a later version added, or one that the sender did not name.
         Other

@@ -493,6 +493,11 @@ pub(super) fn way(way: Way) -> &'static str {
         Way::Hint => "hint",
         Way::Hold => "hold",
         Way::Retry => "retry",
+        Way::HandOver => "hand-over",
+        Way::Rebuild => "rebuild",
+        Way::Streaming => "streaming",
+        Way::Repair => "ordered repair",
+        Way::TombstoneGc => "tombstone GC",
         Way::Other(_) => "unknown",
     }
 }

@@ -41,6 +41,11 @@ class Way(OpenEnum):
     HINT = 4
     HOLD = 5
     RETRY = 6
+    HAND_OVER = 7
+    REBUILD = 8
+    STREAMING = 9
+    REPAIR = 10
+    TOMBSTONE_GC = 11
 
 
 @dataclass(frozen=True)

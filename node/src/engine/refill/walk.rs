@@ -266,7 +266,8 @@ impl Machine for RefillRecord {
                 }
                 turn.epochs.count(set.encoded().len());
                 let live = set.live();
-                let (from, way) = (self.from, Way::Exchange);
+                let way = if turn.refill.is_refilling() { Way::Rebuild } else { Way::Streaming };
+                let from = self.from;
                 turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
                 Progress::Waiting
             }

@@ -23,7 +23,8 @@ pub(crate) mod heal;
 pub(crate) mod partition;
 
 use kvorum_protocol::message::{
-    OwnerCause, OwnerFailure, RepairDone, RepairHolding, RepairedOwner, RequestError, Response,
+    Happened, OwnerCause, OwnerFailure, RepairDone, RepairHolding, RepairedOwner, RequestError,
+    Response, Way,
 };
 use kvorum_protocol::{EncodedSet, Space};
 use kvorum_ring::NodeId;
@@ -77,6 +78,10 @@ impl RepairKey {
     /// The same for a reclaim round.
     pub(crate) fn confirming(place: Place, deadline_ns: u64, expired_by_ms: u64) -> RepairKey {
         RepairKey { confirms: Some(expired_by_ms), ..RepairKey::new(place, &[], deadline_ns) }
+    }
+
+    fn way(&self) -> Way {
+        if self.confirms.is_some() { Way::TombstoneGc } else { Way::Repair }
     }
 
     fn ask(&mut self, turn: &mut Turn<'_>, node: NodeId, space: Space) {
@@ -163,7 +168,7 @@ impl RepairKey {
                 Some(_) if gives_nothing => copies.count(node),
                 Some(_) if !turn.reaches(node) => copies.fail(node, OwnerCause::Unreachable),
                 Some(merged) if self.confirms.is_some() || needs(merged) => {
-                    give(turn, node, &self.place.key, merged, self.deadline_ns);
+                    give(turn, node, &self.place.key, merged, (self.way(), self.deadline_ns));
                 }
                 None if matches!(holding, Holding::Damaged) => {
                     copies.fail(node, OwnerCause::Damaged);
@@ -253,6 +258,10 @@ impl Machine for RepairKey {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
             StoreEvent::Read { result, .. } => self.hear(turn.me, fetch_outcome(result)),
+            StoreEvent::Applied { set, changed: true, .. } => {
+                let (from, way, live) = (turn.me, self.way(), set.live());
+                turn.note(self.place.hash, Happened::Merged { from, way, live });
+            }
             StoreEvent::Durable { .. } => self.count(turn.me),
             StoreEvent::Refused { reason, .. } => {
                 self.fail(turn.me, cause_of(refusal_of(reason)));

@@ -33,7 +33,8 @@ impl Handing {
         self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node))
             && !turn.has_planted(Planted::HandoverSkipsUnreachable);
         self.awaited.retain(|node| turn.reaches(*node));
-        let (deadline_ms, way) = (limits::DELIVERY_DEADLINE_MS, Way::Hint);
+        let way = if self.key.space == Space::Owned { Way::HandOver } else { Way::Hint };
+        let deadline_ms = limits::DELIVERY_DEADLINE_MS;
         for node in &self.awaited {
             let (key, set) = (self.key.clone().in_space(Space::Owned), set.clone());
             turn.charge(TaskKind::Moves, set.encoded().len());
@@ -55,7 +56,7 @@ impl Handing {
         }
         self.awaited.retain(|other| *other != node);
         self.has_failed |= !is_durable;
-        if is_durable && node != turn.me {
+        if is_durable && node != turn.me && self.key.space == Space::Hinted {
             turn.note(self.key.key_hash(), Happened::HintDelivered { to: node });
         }
         self.judge(turn)
