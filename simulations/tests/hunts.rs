@@ -73,6 +73,15 @@ const SEEDS: &[(&str, u64)] = &[
     ("137-handover-skips-unreachable", 239),
     ("138-missing-watch-is-quiet", 31),
     ("141-peer-read-assumed-synced", 366),
+    ("143-longer-row-same-quorum", 61),
+    ("144-late-get-unconfirmed", 101),
+    ("145-session-ignores-disagreement", 32),
+    ("146-delivery-removes-hint", 334),
+    ("147-failed-repair-keeps-claim", 32),
+    ("149-refill-skips-refused", 75),
+    ("151-failed-handover-forgotten", 807),
+    ("152-unreachable-knows-nothing", 14),
+    ("153-restart-unnoticed", 57),
 ];
 
 /// Bugs that hardly one seed of the budget shows. A plan in `regress` shows the first; the second needs a cluster of one member and a wipe

@@ -8,7 +8,7 @@ use kvorum_protocol::{Actor, RecordKey};
 use kvorum_ring::NodeId;
 
 use super::message::{BulkMessage, UploadName};
-use super::task::{Progress, Question, Task, Turn};
+use super::task::{Progress, Task, Turn};
 use crate::engine::Verdict;
 
 /// See the module's page.
@@ -19,9 +19,7 @@ pub(super) struct Discard {
 
 impl Task for Discard {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let (key, upload) = (self.key.clone(), self.upload);
-        turn.judge = Some(Question { key, upload, thoroughly: false, work: None });
-        Progress::Waiting
+        turn.judge_now(self.key.clone(), self.upload)
     }
 
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {

@@ -601,7 +601,10 @@ impl Bulk {
             BulkMessage::CannotWrite => return self.peers.note_refusal(from, now),
             BulkMessage::Tend(upload) => {
                 self.round.order(upload);
-                self.follow(now);
+                // Two holders that wait for each other must not reset each other's pauses.
+                if number != UNAWAITED {
+                    self.follow(now);
+                }
             }
             _ => {}
         }
@@ -701,7 +704,7 @@ impl Bulk {
             }
             Request::AtRisk(list) => (Box::new(ListValues::new(&list).ok_or(INVALID)?), 0),
             Request::GetRange(range) => {
-                let key = self.view.record_key(&range.bucket, &range.key)?.key_hash();
+                let key = self.view.record_key(&range.bucket, &range.key)?;
                 check_range(&range)?;
                 let bytes = 2 * range.length as usize;
                 (Box::new(ReadRange::new(key, range)), bytes)

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_protocol::RecordKey;
 use kvorum_protocol::large::Slice;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::message::{
@@ -23,7 +24,7 @@ use kvorum_store::FragmentName;
 
 use super::located::Places;
 use super::message::{BulkMessage, Refusal, UploadName};
-use super::task::{Progress, Question, Task, Turn};
+use super::task::{Progress, Task, Turn};
 use crate::engine::Verdict;
 
 /// The same cells of the fragments of one piece.
@@ -71,7 +72,8 @@ enum Phase {
 
 /// See the module's page.
 pub(super) struct ReadRange {
-    key: KeyHash,
+    key: RecordKey,
+    hash: KeyHash,
     range: GetRange,
     phase: Phase,
     gathered: BTreeMap<Cells, Gathering>,
@@ -95,8 +97,9 @@ pub(super) struct ReadRange {
 }
 
 impl ReadRange {
-    pub(super) fn new(key: KeyHash, range: GetRange) -> ReadRange {
+    pub(super) fn new(key: RecordKey, range: GetRange) -> ReadRange {
         ReadRange {
+            hash: key.key_hash(),
             key,
             gathered: cells_of(&range.part, range.offset, range.length),
             range,
@@ -115,7 +118,7 @@ impl ReadRange {
     }
 
     fn upload(&self) -> UploadName {
-        UploadName { key: self.key, upload: self.range.upload }
+        UploadName { key: self.hash, upload: self.range.upload }
     }
 
     fn ask(&mut self, turn: &mut Turn<'_>, node: NodeId, question: BulkMessage) -> u32 {
@@ -186,7 +189,7 @@ impl ReadRange {
         }
         for (cells, index, node) in questions {
             let Cells { piece, from, to } = cells;
-            let (key, part) = (self.key, self.range.part.id);
+            let (key, part) = (self.hash, self.range.part.id);
             let name = FragmentName { key, upload: self.range.upload, part, index };
             let question = BulkMessage::Read { name, piece, offset: from, length: to - from };
             let number = self.ask(turn, node, question);
@@ -236,18 +239,6 @@ impl ReadRange {
         let options = RequestOptions { strict: true, ..RequestOptions::new(options.operation) };
         turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
         Progress::Waiting
-    }
-
-    /// A majority does not show the value. It was replaced, or they have not heard of it yet.
-    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
-        let GetRange { bucket, key, upload, .. } = &self.range;
-        match turn.view.record_key(bucket, key) {
-            Ok(key) => {
-                turn.judge = Some(Question { key, upload: *upload, thoroughly: false, work: None });
-                Progress::Waiting
-            }
-            Err(error) => turn.fail(error),
-        }
     }
 
     /// The error when too few fragments are reachable. It counts fragments, and names the nodes that are down or did not deliver.
@@ -406,7 +397,8 @@ impl Task for ReadRange {
                     .any(|value| value.large.is_some() && value.dot.actor == upload);
                 let is_everybody_here = turn.reaches_all();
                 match holds {
-                    false => return self.judge(turn),
+                    // It was replaced, or this majority has not heard of it yet.
+                    false => return turn.judge_now(self.key.clone(), self.range.upload),
                     true if self.findings[0] != self.findings[1] => return self.find(turn),
                     true if is_everybody_here && !self.lacks_words => RequestError::Damaged,
                     true if is_everybody_here && !self.is_patient => {
@@ -422,10 +414,8 @@ impl Task for ReadRange {
             _ => RequestError::Damaged,
         };
         // If no fragment is left, no holder would notice the loss.
-        if error == RequestError::Damaged
-            && let Ok(key) = turn.view.record_key(&self.range.bucket, &self.range.key)
-        {
-            turn.doubt(self.upload(), Some(&key));
+        if error == RequestError::Damaged {
+            turn.doubt(self.upload(), Some(&self.key));
         }
         turn.fail(error)
     }

@@ -113,6 +113,12 @@ impl Turn<'_> {
         self.questions.push_back((node, number, question));
     }
 
+    /// Asks the engine for the state of an upload. A client waits, so the question is not paced.
+    pub(super) fn judge_now(&mut self, key: RecordKey, upload: Actor) -> Progress {
+        self.judge = Some(Question { key, upload, thoroughly: false, work: None });
+        Progress::Waiting
+    }
+
     /// Asks every member that can be asked.
     pub(super) fn ask_all(&mut self, question: &BulkMessage) {
         for (number, node) in (0..).zip(self.reachable()) {

@@ -208,6 +208,11 @@ impl World {
     /// Begins the next phase. False when the run is over.
     pub(super) fn next_phase(&mut self) -> bool {
         match std::mem::replace(&mut self.phase, Phase::Over) {
+            Phase::Faults if self.awaits_membership() => {
+                self.phase = Phase::Faults;
+                self.after(limits::LOOK_EVERY_US * 1_000, Happening::CheckAllPeers);
+                true
+            }
             Phase::Faults => {
                 self.check_all_up();
                 self.check_drained();
@@ -243,6 +248,14 @@ impl World {
             }
             Phase::Over => false,
         }
+    }
+
+    /// Whether gossip, for which no phase waits by itself, has yet to tell a node of a peer. Hints and rebuilds wait for that.
+    fn awaits_membership(&mut self) -> bool {
+        let (present, heal_ns) = (self.present(), self.plan.heal_at_us * 1_000);
+        self.plan.gossip.is_some()
+            && self.schedule.now_ns() < heal_ns + 10 * STRETCH_NS
+            && present.iter().any(|node| self.peers_of(*node).len() + 1 < present.len())
     }
 
     fn check_all_up(&mut self) {

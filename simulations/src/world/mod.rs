@@ -458,6 +458,10 @@ impl World {
         self.vain_ticks = match happening {
             // Reclaim rounds tick for ever. Their phase limits them.
             Happening::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
+            // A slow link may still deliver what they wait for.
+            Happening::Tick { .. } if self.network.free_ns() > self.schedule.now_ns() => {
+                self.vain_ticks
+            }
             // A request whose message was lost ticks until its deadline.
             Happening::Tick { .. } if self.healed && self.serving == 0 => self.vain_ticks + 1,
             other if other.is_background() => self.vain_ticks,
