@@ -223,7 +223,6 @@ fn a_repair_a_rebuild_streaming_and_a_hand_over_are_named_as_such() {
     // The former owner has a write that reached nobody else, after the new owner has read it.
     cluster.tell(2, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
     cluster.move_to(0, &[1, 2, 3]);
-    cluster.pass_until(|cluster| cluster.holders(&key).contains(&3));
     cluster.pass_ms(2_000);
     cluster.cuts = vec![(0, 1), (0, 2), (0, 3)];
     let put = cluster.put_request(&key, "late", Replaces::Latest);
