@@ -257,6 +257,11 @@ impl Holder {
         self.offered.remove(&name);
     }
 
+    /// Whether any offer is open.
+    pub(super) fn has_offers(&self) -> bool {
+        !self.offered.is_empty()
+    }
+
     /// Why this node does not vouch for a fragment.
     fn reservation(&self, name: &FragmentName) -> Option<Refusal> {
         let is_offered =

@@ -391,6 +391,11 @@ impl Bulk {
         self.holder.damaged()
     }
 
+    /// Whether a fragment is offered although no task is left to end the offer. It never is; the simulator checks that.
+    pub fn has_abandoned_offer(&self) -> bool {
+        self.running.is_empty() && self.holder.has_offers()
+    }
+
     /// The next thing to do, in order.
     pub fn poll_effect(&mut self) -> Option<BulkEffect> {
         self.effects.pop_front()

@@ -83,6 +83,22 @@ pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
     Err(Violation::new(Property::P17, what))
 }
 
+/// Judges a node that offers a spare fragment. `absent` is in the part's preference list, and was down whenever the node can have planned that.
+/// A plan without it may leave too many fragments with the others.
+pub fn check_offer(part: u64, absent: Option<u16>) -> Result<(), Violation> {
+    let Some(node) = absent else { return Ok(()) };
+    let what = format!("a spare fragment of part {part:x} is given up while node {node} is down");
+    Err(Violation::new(Property::P17, what))
+}
+
+/// Judges a node's offers. It neither removes an abandoned one's fragment nor vouches for it, so a layout change may wait for ever.
+pub fn check_offers_end(is_abandoned: bool) -> Result<(), Violation> {
+    match is_abandoned {
+        true => Err(Violation::new(Property::P17, "a fragment stays offered".to_owned())),
+        false => Ok(()),
+    }
+}
+
 /// Judges a start: `lost` is a fragment that was durable and is not there.
 pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
     match lost {

@@ -6,16 +6,17 @@
 //! Its rounds never end, and each keeps the engine busy for a while. So after healing the machines begin anew without rounds, until a phase of
 //! their own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions};
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{ClientId, ClusterView, Input, Verdict};
-use kvorum_protocol::Actor;
 use kvorum_protocol::codec::{Wire, Writer, decode};
 use kvorum_protocol::message::Request;
+use kvorum_protocol::{Actor, PartId};
+use kvorum_ring::{ClassId, NodeId, PartitionId};
 use kvorum_store::sim_files::{self, SimFiles};
 use kvorum_store::{
     FileError, FragmentDone, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
@@ -24,6 +25,7 @@ use kvorum_store::{
 
 use super::fragments::Unable;
 use super::{Happening, World};
+use crate::checkers::p17_dropping;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Plan};
 use crate::streams::Purpose;
@@ -56,6 +58,12 @@ pub(super) struct BulkLife {
     view: Arc<ClusterView>,
     /// The view by which it began to end an upload, by the id of the request.
     ending: BTreeMap<u64, Arc<ClusterView>>,
+    /// The peers that it was told are up.
+    up: BTreeSet<NodeId>,
+    /// For each upload, the peers that were up at some time since the machine first asked about it.
+    seen: BTreeMap<Actor, BTreeSet<NodeId>>,
+    /// The partitions of the parts of which it has sealed a fragment.
+    partitions: BTreeMap<PartId, PartitionId>,
 }
 
 impl BulkLife {
@@ -68,6 +76,13 @@ impl BulkLife {
     fn removes(&self, name: &FragmentName) -> bool {
         let mut jobs = self.jobs.values();
         jobs.any(|job| matches!(job, FragmentJob::Remove { names } if names.contains(name)))
+    }
+
+    /// A peer in a part's preference list that was down all the while since the machine first asked about its upload. Judged in the first layout only.
+    fn absent(&self, me: NodeId, name: &FragmentName) -> Option<NodeId> {
+        let seen = self.seen.get(&name.upload).filter(|_| self.view.epoch.number == 0)?;
+        let row = self.view.layout().preference(ClassId(0), *self.partitions.get(&name.part)?)?;
+        row.owners().chain(row.fallbacks()).find(|node| *node != me && !seen.contains(node))
     }
 
     /// Runs the next job up to one of its disk operations, which does not complete. The job, if there was one.
@@ -156,6 +171,9 @@ impl World {
             was_safe: false,
             view,
             ending: BTreeMap::new(),
+            up: BTreeSet::new(),
+            seen: BTreeMap::new(),
+            partitions: BTreeMap::new(),
         })))
     }
 
@@ -200,15 +218,25 @@ impl World {
                 bulk.ending.entry(*request_id).or_insert_with(|| Arc::clone(&bulk.view));
                 None
             }
+            BulkInput::PeerUp(node) => {
+                bulk.seen.values_mut().chain([&mut bulk.up]).for_each(|up| up.extend([*node]));
+                None
+            }
+            BulkInput::PeerDown(node) => {
+                bulk.up.remove(node);
+                None
+            }
             _ => None,
         };
         bulk.machine.handle(now, input);
+        let offers = p17_dropping::check_offers_end(bulk.machine.has_abandoned_offer());
         if let Some(earlier) = earlier {
             let (view, status) = (Arc::clone(&bulk.view), bulk.machine.status());
             if status.is_safe() && status.fragments > 0 {
                 self.judge_new_tolerance(number, &earlier.epoch, &view.epoch);
             }
         }
+        self.report(offers, Some(number), None);
     }
 
     /// A machine hears of no new epoch for a while, as when its thread lags behind the engine's.
@@ -284,6 +312,7 @@ impl World {
                 let unable = self.unable(number, upload);
                 if let Some(bulk) = self.bulk(number) {
                     bulk.asked.insert(task, (upload, unable));
+                    bulk.seen.entry(upload).or_insert_with(|| bulk.up.clone());
                 }
                 self.log(Some(number), None, || format!("task {task:x} asks about {upload}"));
                 self.hand(number, Input::Judge(judged));
@@ -292,6 +321,12 @@ impl World {
             BulkEffect::Send { to, frame } => {
                 if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
                     self.judge_confirmation(number, (upload.upload.0, part.0), holders);
+                }
+                if let BulkMessage::Vouch { name, .. } = &frame.message {
+                    let me = self.nodes[usize::from(number)].id;
+                    let absent = self.bulk(number).and_then(|bulk| bulk.absent(me, name));
+                    let absent = absent.map(|node| self.number_of(node));
+                    self.report(p17_dropping::check_offer(name.part.0, absent), Some(number), None);
                 }
                 self.send_fragment(number, self.number_of(to), &frame);
             }
@@ -373,6 +408,9 @@ impl World {
         self.note_fragment_job(number, &what);
         let Some(bulk) = self.bulk(number) else { return };
         let done = bulk.workers[worker_of(&what)].run(what);
+        if let FragmentDone::Sealed(sealed) = &done {
+            bulk.partitions.insert(sealed.head.name().part, sealed.head.partition);
+        }
         let is_given_up =
             matches!(&done, FragmentDone::Sealed(it) if bulk.removes(&it.head.name()));
         self.trace.hash.word(u64::from(number) << 48 | job);
