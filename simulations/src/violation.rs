@@ -21,7 +21,7 @@ pub enum Property {
     P7,
     /// Deleted and reclaimed values never come back.
     P8,
-    /// A hint ends only when its owner has it, and is dropped only when as many owners have it as the write needs.
+    /// A hint ends only when its owner has it, and is dropped only when the write has its W copies without it.
     P9,
     /// All nodes agree on each epoch, every change ends, and records follow their owners.
     P10,
@@ -82,6 +82,11 @@ impl FailureClass {
 }
 
 impl Property {
+    /// A violation of it, unless a condition holds.
+    pub fn check(self, holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
+        if holds { Ok(()) } else { Err(Violation::new(self, what())) }
+    }
+
     /// What it promises, in a few words.
     pub const fn promise(self) -> &'static str {
         match self {

@@ -16,7 +16,7 @@ use crate::oracle::KeyOracle;
 use crate::violation::{Property, Violation};
 
 fn check(holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation::new(Property::P10, what())) }
+    Property::P10.check(holds, what)
 }
 
 /// Judges an epoch that a node takes for chosen, by the first one that anybody took for chosen under its number.

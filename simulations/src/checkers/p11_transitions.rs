@@ -1,8 +1,8 @@
 //! P11: while owners change, quorums hold in the old row and in the new one.
 //!
 //! An acknowledged write has its w copies in each row of its coordinator's epoch, and one more for each owner by which the new row is longer.
-//! A fallback counts for one absent owner, in the rows
-//! that this owner belongs to. Owners of a layout that serves no more are not waited for. No node answers a question that was asked in an earlier epoch than its own.
+//! A fallback counts for one absent owner, in the rows that this owner belongs to. Owners of a layout that serves no more are not waited for.
+//! No node answers a question that was asked in an earlier epoch than its own.
 //!
 //! A node that saves a bookmark of its copy, or that it is done, durably holds what its sources held of those partitions.
 //!

@@ -48,21 +48,15 @@ pub fn check_quorum(
     quorum: u8,
     strict: bool,
 ) -> Result<(), Violation> {
-    if owners + if strict { 0 } else { fallbacks } >= quorum {
-        return Ok(());
-    }
-    let what =
-        format!("a request for {quorum} succeeds with {owners} owners and {fallbacks} fallbacks");
-    Err(Violation::new(Property::P14, what))
+    Property::P14.check(owners + if strict { 0 } else { fallbacks } >= quorum, || {
+        format!("a request for {quorum} succeeds with {owners} owners and {fallbacks} fallbacks")
+    })
 }
 
 /// Judges a replica's reply: one that is being rebuilt has to say so.
 pub fn check_rebuild_reported(denies_rebuild: bool) -> Result<(), Violation> {
-    if !denies_rebuild {
-        return Ok(());
-    }
     let what = "a replica that is being rebuilt reports its record as complete";
-    Err(Violation::new(Property::P14, what.to_owned()))
+    Property::P14.check(!denies_rebuild, || what.to_owned())
 }
 
 /// Judges a replica's reply that calls a record synced, by a write in it that is not.

@@ -74,13 +74,11 @@ pub fn check_unanimous(upload: u64, unable: Option<u16>) -> Result<(), Violation
 
 /// Judges the same node by its epoch.
 pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
-    if is_resting {
-        return Ok(());
-    }
-    let what = format!(
-        "all nodes are said to agree on upload {upload:x} while records change their owners"
-    );
-    Err(Violation::new(Property::P17, what))
+    Property::P17.check(is_resting, || {
+        format!(
+            "all nodes are said to agree on upload {upload:x} while records change their owners"
+        )
+    })
 }
 
 /// Judges a node that offers a spare fragment. `absent` is in the part's preference list, and was down whenever the node can have planned that.
@@ -93,10 +91,7 @@ pub fn check_offer(part: u64, absent: Option<u16>) -> Result<(), Violation> {
 
 /// Judges a node's offers. It neither removes an abandoned one's fragment nor vouches for it, so a layout change may wait for ever.
 pub fn check_offers_end(is_abandoned: bool) -> Result<(), Violation> {
-    match is_abandoned {
-        true => Err(Violation::new(Property::P17, "a fragment stays offered".to_owned())),
-        false => Ok(()),
-    }
+    Property::P17.check(!is_abandoned, || "a fragment stays offered".to_owned())
 }
 
 /// Judges a start: `lost` is a fragment that was durable and is not there.

@@ -116,11 +116,8 @@ pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
 
 /// Judges a source's first page for a rebuild: the source must have synced the writes that it had minted when it was asked.
 pub fn check_first_page(is_early: bool) -> Result<(), Violation> {
-    if !is_early {
-        return Ok(());
-    }
     let what = "a source first answers a rebuild before its own writes are synced";
-    Err(Violation::new(Property::P1, what.to_owned()))
+    Property::P1.check(!is_early, || what.to_owned())
 }
 
 /// Judges the end of a rebuild by one source. `later` is another one that first answered after this one was last read.

@@ -75,11 +75,8 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
 
 /// Judges a node that reports an undisturbed watch. The same process must have watched throughout, with no hint and no loss of records.
 pub fn check_quiet(is_undisturbed: bool) -> Result<(), Violation> {
-    if is_undisturbed {
-        return Ok(());
-    }
     let what = "a node reports an undisturbed watch to a reclaim round, though it has restarted, held a hint or lost records";
-    Err(Violation::new(Property::P8, what.to_owned()))
+    Property::P8.check(is_undisturbed, || what.to_owned())
 }
 
 /// What the leader of a reclaim round has heard of one participant.
@@ -101,21 +98,16 @@ pub fn check_step(
     drops: bool,
 ) -> Result<(), Violation> {
     let has_rested = answers.watching_ns.is_some_and(|since_ns| now_ns - since_ns >= rest_ns);
-    if has_rested && answers.is_settled && (answers.is_quiet || !drops) {
-        return Ok(());
-    }
-    let what = format!("a reclaim round takes a step too early for node {node}: {answers:?}");
-    Err(Violation::new(Property::P8, what))
+    Property::P8.check(has_rested && answers.is_settled && (answers.is_quiet || !drops), || {
+        format!("a reclaim round takes a step too early for node {node}: {answers:?}")
+    })
 }
 
 /// Judges the removal of a tombstone by the age of its last delete.
 pub fn check_rested(deleted_ms: u64, rest_ms: u64) -> Result<(), Violation> {
-    if deleted_ms >= rest_ms {
-        return Ok(());
-    }
-    let what =
-        format!("a tombstone is removed after {deleted_ms} ms, and has to stay for {rest_ms}");
-    Err(Violation::new(Property::P8, what))
+    Property::P8.check(deleted_ms >= rest_ms, || {
+        format!("a tombstone is removed after {deleted_ms} ms, and has to stay for {rest_ms}")
+    })
 }
 
 #[cfg(test)]

@@ -82,7 +82,7 @@ impl BulkLife {
     fn absent(&self, me: NodeId, name: &FragmentName) -> Option<NodeId> {
         let seen = self.seen.get(&name.upload).filter(|_| self.view.epoch.number == 0)?;
         let row = self.view.layout().preference(ClassId(0), *self.partitions.get(&name.part)?)?;
-        row.owners().chain(row.fallbacks()).find(|node| *node != me && !seen.contains(node))
+        row.nodes().find(|node| *node != me && !seen.contains(node))
     }
 
     /// Runs the next job up to one of its disk operations, which does not complete. The job, if there was one.

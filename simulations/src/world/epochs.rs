@@ -252,12 +252,13 @@ impl World {
         if !self.epochs.may_change {
             return;
         }
-        let epoch = self.epoch_of(number).clone();
-        let Some(life) = self.life(number).filter(|life| life.done != epoch.since) else { return };
+        let since = self.epoch_of(number).since;
+        let Some(life) = self.life(number).filter(|life| life.done != since) else { return };
         if life.engine.duty().done {
-            life.done = epoch.since;
-            self.epochs.done.insert((epoch.since, number));
-            self.judge_copy(number, &Kept { done: Some(epoch.since), ..Kept::new(0, epoch) });
+            life.done = since;
+            self.epochs.done.insert((since, number));
+            let epoch = self.epoch_of(number).clone();
+            self.judge_copy(number, &Kept { done: Some(since), ..Kept::new(0, epoch) });
         }
     }
 

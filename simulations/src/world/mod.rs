@@ -713,7 +713,7 @@ fn preference<'a>(view: &'a ClusterView, bucket: &BucketName, key: &Key) -> Opti
 pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
     let view = view(topology, 0, Rule::Siblings, None)?;
     let row = preference(&view, &bucket(), &key(0))?;
-    let row: Vec<NodeId> = row.owners().chain(row.fallbacks()).collect();
+    let row: Vec<NodeId> = row.nodes().collect();
     let place = |node: &u16| row.iter().position(|id| *id == view.members[usize::from(*node)].id);
     let mut nodes: Vec<u16> = (0..topology.nodes).collect();
     nodes.sort_by_key(|node| place(node).unwrap_or(usize::MAX));

@@ -95,7 +95,7 @@ impl World {
         let (epoch, now_ns) = (self.epoch_of(leader).clone(), self.schedule.now_ns());
         let Some(row) = epoch.layout.preference(of.0, of.1) else { return };
         let rest_ns = self.plan.reclaim.unwrap_or_default().rest_ms * 1_000_000;
-        for id in row.owners().chain(row.fallbacks()).filter(|id| !epoch.gone.contains(id)) {
+        for id in row.nodes().filter(|id| !epoch.gone.contains(id)) {
             let node = self.number_of(id);
             let Some(life) = self.life(leader).filter(|_| node != leader) else { continue };
             let answers = life.rounds.answers.get(&(token, node)).copied().unwrap_or_default();

@@ -97,7 +97,7 @@ impl World {
         }
         for ((upload, id), part) in &self.live {
             let row = self.view.layout().preference(kvorum_ring::ClassId(0), part.partition);
-            let row = row.into_iter().flat_map(|row| row.owners().chain(row.fallbacks()));
+            let row = row.into_iter().flat_map(|row| row.nodes());
             let row: BTreeSet<u16> = row.map(|node| self.number_of(node)).collect();
             let held = |node: u16| {
                 let held = self.fragments.of(node);
