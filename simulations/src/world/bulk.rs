@@ -100,10 +100,10 @@ pub(super) fn fragments_of(files: &SimFiles) -> SimFiles {
     files.directory(DIRECTORY)
 }
 
-/// The number of the worker that runs a job.
+/// The number of the worker that runs a job. As in a real node, the writer removes files, because it may have them open.
 const fn worker_of(job: &FragmentJob) -> usize {
     match job {
-        FragmentJob::Write { .. } | FragmentJob::Seal { .. } => 0,
+        FragmentJob::Write { .. } | FragmentJob::Seal { .. } | FragmentJob::Remove { .. } => 0,
         _ => 1,
     }
 }
@@ -328,7 +328,11 @@ impl World {
                     let absent = absent.map(|node| self.number_of(node));
                     self.report(p17_dropping::check_offer(name.part.0, absent), Some(number), None);
                 }
-                self.send_fragment(number, self.number_of(to), &frame);
+                let to = self.number_of(to);
+                self.log(Some(number), None, || {
+                    format!("tells node {to}: {:.200}", format!("{:?}", frame.message))
+                });
+                self.send_fragment(number, to, &frame);
             }
             BulkEffect::Disk { job, what } => self.begin_fragment_job(number, job, what),
         }

@@ -314,14 +314,16 @@ impl World {
         self.notice(node);
     }
 
-    /// Flips a bit of a node's record of a key, if other disks hold all its versions.
+    /// Flips a bit of a node's record of a key, if other disks hold all its versions and open uploads.
     fn rot(&mut self, number: u16, key: u16, bit: u32) {
         let nodes = self.plan.topology.nodes;
         let oracle = &self.oracle[usize::from(key)];
         // A former owner's copy may be about to go, so an only owner has no other.
+        let is_other = |owner: &u16| *owner != number && !self.harm.doomed.contains(owner);
         let is_borne = !self.epochs.may_change
-            || self.owners[usize::from(key)] != [number] && self.keeps_copies(number, key);
-        if !is_borne || !self.holders.may_rot(number, nodes, key, oracle) {
+            || self.owners[usize::from(key)].iter().any(is_other) && self.keeps_copies(number, key);
+        let is_last = self.has_last_upload(number, Some(key));
+        if !is_borne || is_last || !self.holders.may_rot(number, nodes, key, oracle) {
             return;
         }
         // Owners remove a tombstone each by itself, so any copy may become the last one. That would stay damaged until the key is written.
@@ -350,6 +352,7 @@ impl World {
         if flipped {
             self.excuse_rotted(number, key);
             self.holders.rot(number, key);
+            self.lose_uploads(number, Some(key));
             self.has_rotted = true;
             self.reached.mark(Rare::Rotted);
             self.log(Some(number), Some(key), || format!("rots at {place:?}"));

@@ -228,16 +228,20 @@ impl World {
         }
     }
 
-    /// Whether a disk may be lost, as far as large values are concerned.
-    pub(super) fn may_lose_fragments(&self, number: u16) -> bool {
-        let is_last = |(upload, known): (&Actor, &super::transfers::Known)| {
-            known.copies.contains(&number)
-                && known.copies.len() == 1
+    /// Whether a node has the only record of an open upload of a key, or of any key.
+    pub(super) fn has_last_upload(&self, number: u16, key: Option<u16>) -> bool {
+        self.transfers.known.iter().any(|(upload, known)| {
+            key.is_none_or(|key| known.key == key)
+                && known.copies.iter().eq([&number])
                 && !known.is_aborted
                 && self.value_of_upload(upload.0).is_none()
-        };
+        })
+    }
+
+    /// Whether a disk may be lost, as far as large values are concerned.
+    pub(super) fn may_lose_fragments(&self, number: u16) -> bool {
         self.fragments.of(number).all(|fragment| self.may_destroy(number, fragment))
-            && !self.transfers.known.iter().any(is_last)
+            && !self.has_last_upload(number, None)
     }
 
     fn may_destroy(&self, number: u16, fragment: Fragment) -> bool {

@@ -485,10 +485,12 @@ impl World {
         let counted = held.map(|version| {
             let write = oracle.versions()[version].write;
             let needed = self.history.row(write).map_or(0, |row| usize::from(row.quorum));
+            // A retry may have minted a second version of the write.
             let has_copy = |node: &u16| {
                 let hinted = self.holders.now_on(*node, key, Shelf::Hinted);
                 let is_counted = *node != number && self.holders.has_counted(*node, write);
-                ever[usize::from(*node)].contains(version) || is_counted && hinted.contains(version)
+                oracle.write_is_in(write, &ever[usize::from(*node)])
+                    || is_counted && oracle.write_is_in(write, &hinted)
             };
             (version, (0..self.plan.topology.nodes).filter(has_copy).count(), needed.min(shortest))
         });
