@@ -179,3 +179,20 @@ fn a_counter_keeps_little_of_each_life_of_its_coordinators() {
     let bytes = key.owners[0].set.value_bytes() as u64;
     assert!(bytes < 50 * lives, "{bytes} bytes");
 }
+
+#[test]
+fn ended_actors_take_no_share_of_the_ids_that_a_counter_remembers() {
+    let mut key = Key::default();
+    for _ in 0..40 {
+        key.add(0, None);
+        [Step::Restart { at: 0 }, Step::Round, Step::Drop { at: 0 }]
+            .iter()
+            .for_each(|step| key.play(step));
+    }
+    // Owner 1 has the first attempt of an increment, and is cut off. Owner 0 takes the retry and 100 others.
+    key.add(1, None);
+    key.add(0, Some(0));
+    (0..100).for_each(|_| key.add(0, None));
+    key.merge(0, 1);
+    assert_eq!(number(&key.owners[0].set), 141);
+}

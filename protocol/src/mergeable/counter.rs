@@ -141,7 +141,9 @@ impl Counter {
         let by = sign * i128::from(by);
         i64::try_from(by).map_err(|_| OperationRefusal::OutOfRange)?;
         self.add(event, by)?;
-        let share = limits::UNFOLDED_INCREMENTS / self.slots.len();
+        // An ended actor keeps one increment and needs no share.
+        let sharing = self.slots.iter().filter(|(_, slot)| slot.unfolded.len() > 1).count();
+        let share = limits::UNFOLDED_INCREMENTS / sharing.max(1);
         self.fold_before(event.dot, share.max(limits::REMEMBERED_EVENTS));
         Ok(())
     }
