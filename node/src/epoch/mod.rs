@@ -201,10 +201,14 @@ impl Epoch {
         next
     }
 
-    /// These nodes are gone. `anew` begins a lineage, whose epochs outrank all that those nodes may have chosen.
+    /// These nodes are gone. `anew` begins a lineage, whose epochs outrank all that those nodes may have chosen. The members then do their
+    /// duty again, because they may have copied or removed records in an epoch that is outranked.
     pub(crate) fn without(&self, nodes: &[NodeId], anew: bool) -> Epoch {
         let mut next = self.next();
-        next.number += u64::from(anew) << LINEAGE_SHIFT;
+        if anew {
+            next.number += 1 << LINEAGE_SHIFT;
+            next.since = next.number;
+        }
         next.gone.extend(nodes);
         next.leaving.retain(|node| !nodes.contains(node));
         next.stores.retain(|node, _| !nodes.contains(node));

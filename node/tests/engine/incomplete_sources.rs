@@ -118,8 +118,12 @@ fn two_rebuilds(planted: Option<Planted>) -> bool {
     link(&mut cluster, (0, 2), false);
     cluster.pass_until(|cluster| is_rebuilt(cluster, 1));
     assert_eq!(cluster.holders(&key), [1, 2]);
+    // Node 1 votes again when an epoch names its new store.
+    cluster.pass_until(|cluster| {
+        cluster.epoch(3).stores.get(&node_id(1)) == Some(&cluster.nodes[1].kept.store)
+    });
     cluster.kill(2);
-    cluster.order(3, losing(&[2], true));
+    cluster.order(3, losing(&[2], false));
     cluster.pass_until(|cluster| is_rebuilt(cluster, 0));
     cluster.holders(&key).contains(&0)
 }
