@@ -46,7 +46,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("94-absent-holder-counts", 53),
     ("95-ready-without-fragments", 57),
     ("96-finish-with-bare-k", 53),
-    ("97-vouches-for-what-it-offers", 636),
+    ("97-vouches-for-what-it-offers", 1813),
     ("99-zones-ignored", 98),
     ("100-read-old-epoch", 3),
     ("101-cancel-late", 24),
@@ -84,9 +84,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("153-restart-unnoticed", 57),
 ];
 
-/// Bugs that hardly one seed of the budget shows. A plan in `regress` shows the first; the second needs a cluster of one member and a wipe
+/// Bugs that hardly one seed of the budget shows. Plans in `regress` show 91 and 154. Bug 112 needs a cluster of one member and a wipe
 /// within milliseconds, and has scripts in `changes.rs`.
-const BY_HAND: &[&str] = &["91-old-row-drops", "112-refill-own-row"];
+const BY_HAND: &[&str] = &["91-old-row-drops", "112-refill-own-row", "154-asks-keeper-alone"];
 
 /// The most events of a readable plan.
 const READABLE: usize = 30;

@@ -8,12 +8,10 @@
 //!   removed, and nothing is copied from outside the preference list.
 //! - A node that cannot write is passed over at once. The others take what is missing, and what the minimum needs.
 
-use std::collections::BTreeMap;
-
 use kvorum_protocol::Part;
 use kvorum_ring::NodeId;
 
-use super::hand::Keeper;
+use super::hand::{Keeper, Spares};
 use super::place::row;
 use super::spread::{Holdings, Move, Spread};
 use super::task::Turn;
@@ -40,7 +38,7 @@ pub(super) struct Chores {
     /// Own fragments to copy.
     pub(super) copies: Vec<Move>,
     /// Own fragments to remove after that.
-    pub(super) spares: BTreeMap<u8, Keeper>,
+    pub(super) spares: Spares,
     /// Fragments that this node has still to hand over or to see reconstructed, whether that can be done now or not.
     pub(super) left: u64,
     /// Whether the part is below full redundancy. It is never [`Risk::Lost`]: that takes more than one look.
@@ -51,7 +49,7 @@ pub(super) struct Chores {
     pub(super) is_retry: bool,
     /// Other holders wait for this work.
     pub(super) is_awaited: bool,
-    /// The other holders that have to copy or remove a fragment before this node can remove its spares.
+    /// The other holders that have to copy a fragment before this node can remove its spares.
     pub(super) awaits: Vec<NodeId>,
 }
 
@@ -126,27 +124,16 @@ impl Chores {
         let is_last = is_planned && chores.copies == copies && !lacks_some;
         chores.is_awaited = chores.risk != Risk::None || !is_last || spread.has_duplicates();
         if is_last {
-            chores.remove_spares(&spread, held, (&spares, own.len()));
+            let keeper = |index: &u8| Some((*index, keeper(&spread, held, *index)?));
+            chores.spares = Spares {
+                keepers: spares.iter().filter_map(keeper).collect(),
+                staying: spread.places().filter(|(index, _)| found.contains(index)).collect(),
+            };
         } else if !spares.is_empty() && !is_blocked {
             let sources = copies.iter().filter_map(|(index, _)| source(&spread, held, *index));
             chores.awaits = sources.filter(|node| *node != turn.me).collect();
         }
         chores
-    }
-
-    /// Plans the removal of the spares of a node that has so many fragments.
-    ///
-    /// Holders that have seen different copies arrive follow different plans. Together they could leave too many last copies with a keeper that has
-    /// spares of its own. So such a keeper goes first if it has more fragments.
-    fn remove_spares(&mut self, spread: &Spread, held: &Holdings, (spares, load): (&[u8], usize)) {
-        for (index, keeper) in
-            spares.iter().filter_map(|it| Some((*it, keeper(spread, held, *it)?)))
-        {
-            match usize::from(keeper.most) > load.max(spread.share(keeper.node).len()) {
-                true => self.awaits.push(keeper.node),
-                false => drop(self.spares.insert(index, keeper)),
-            }
-        }
     }
 }
 

@@ -9,11 +9,15 @@
 //!   offer it: from now on this node vouches for it to nobody
 //!     │
 //!   the keeper checks its file, and vouches for it unless it has offered it itself, or leaves
+//!   every other holder vouches in the same way for each fragment that the plan leaves with it, without reading the file
 //!     │
 //!   drop it
 //! ```
 //!
-//! Whoever vouched last still has it. The task answers only if it has changed something, or has to wait for its turn.
+//! The holder that offers last therefore sees all earlier offers. If it drops its fragment, everything in its plan is still stored, and the part
+//! has that plan's tolerance.
+//!
+//! The task answers only if it has changed something, or has to wait for its turn.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +41,14 @@ pub(super) struct Keeper {
     pub(super) most: u8,
 }
 
+/// The fragments that a node removes after its copies are made.
+#[derive(Debug, Default)]
+pub(super) struct Spares {
+    pub(super) keepers: BTreeMap<u8, Keeper>,
+    /// The fragments that the plan keeps, each with its holder.
+    pub(super) staying: Vec<Move>,
+}
+
 /// What is waited for.
 #[derive(Clone, Copy)]
 enum Step {
@@ -53,8 +65,7 @@ pub(super) struct HandOver {
     upload: UploadName,
     part: Part,
     copies: Vec<Move>,
-    /// What is given up after that.
-    spares: BTreeMap<u8, Keeper>,
+    spares: Spares,
     step: Step,
     /// Questions so far. Each has a number of its own, so an answer that comes twice is not taken for the next one.
     asked: u32,
@@ -66,7 +77,7 @@ impl HandOver {
         (key, upload): (RecordKey, UploadName),
         part: Part,
         copies: Vec<Move>,
-        spares: BTreeMap<u8, Keeper>,
+        spares: Spares,
     ) -> HandOver {
         let step = Step::Judging;
         HandOver { key, upload, part, copies, spares, step, asked: 0, has_changed: false }
@@ -96,20 +107,33 @@ impl HandOver {
         self.ask(turn, Step::Reading(copy, piece), turn.me, BulkMessage::Export { name, piece })
     }
 
+    /// Asks for a promise for each fragment that stays.
+    fn ask_holders(&mut self, turn: &mut Turn<'_>, spare: u8, keeper: Keeper) -> Progress {
+        let kept = (spare, keeper.node);
+        let mut others = self.spares.staying.clone();
+        others.retain(|it| *it != kept && !Planted::AsksKeeperAlone.is_armed(turn.options.planted));
+        self.step = Step::Vouching(spare);
+        if !others.iter().all(|(_, node)| turn.reaches(*node)) {
+            return self.pass_over(turn);
+        }
+        for (index, node) in others {
+            let (name, most) = (self.name(index), u8::MAX);
+            self.asked += 1;
+            turn.ask(node, self.asked, BulkMessage::Vouch { name, most, unread: true });
+        }
+        let question =
+            BulkMessage::Vouch { name: self.name(spare), most: keeper.most, unread: false };
+        self.ask(turn, self.step, keeper.node, question)
+    }
+
     /// Begins with the next fragment, or ends.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some(copy) = self.copies.pop() {
             return self.copy(turn, copy, 0);
         }
-        while let Some((index, Keeper { node, most })) = self.spares.pop_first() {
-            let name = self.name(index);
-            if turn.holder.offer(name) {
-                return self.ask(
-                    turn,
-                    Step::Vouching(index),
-                    node,
-                    BulkMessage::Vouch { name, most },
-                );
+        while let Some((index, keeper)) = self.spares.keepers.pop_first() {
+            if turn.holder.offer(self.name(index)) {
+                return self.ask_holders(turn, index, keeper);
             }
         }
         if !self.has_changed {
@@ -121,10 +145,11 @@ impl HandOver {
 
     /// The step has failed. What it was about stays here until the next time.
     fn pass_over(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.open.clear();
         match self.step {
             Step::Judging => return Progress::Done,
             // The part may need its spares until every copy is made.
-            Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.clear(),
+            Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.keepers.clear(),
             Step::Vouching(_) if Planted::OfferNotWithdrawn.is_armed(turn.options.planted) => {}
             Step::Vouching(index) => turn.holder.take_back(self.name(index)),
         }
@@ -136,7 +161,7 @@ impl Task for HandOver {
     /// The question is how it gets its turn. Nothing is moved that nobody needs any more.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Part { length, coding, .. } = self.part;
-        let files = self.copies.len().max(self.spares.len());
+        let files = self.copies.len().max(self.spares.keepers.len());
         let work =
             Some((TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1))));
         let (key, upload) = (self.key.clone(), self.upload.upload);
@@ -176,6 +201,7 @@ impl Task for HandOver {
                 turn.hear(from, refused.refusal());
                 self.pass_over(turn)
             }
+            (Step::Vouching(_), BulkMessage::Vouched) if !turn.open.is_empty() => Progress::Waiting,
             (Step::Vouching(index), BulkMessage::Vouched) => {
                 let name = self.name(index);
                 turn.drop_fragments(self.upload, |other| *other == name);
@@ -188,7 +214,6 @@ impl Task for HandOver {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.open.clear();
         self.pass_over(turn)
     }
 }

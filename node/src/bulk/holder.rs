@@ -359,9 +359,10 @@ impl Holder {
             BulkMessage::Seal { .. } | BulkMessage::Read { .. } | BulkMessage::Export { .. } => {
                 refuse(Refusal::Missing)
             }
-            BulkMessage::Vouch { name, most } => match self.reservation(&name) {
+            BulkMessage::Vouch { name, most, unread } => match self.reservation(&name) {
                 Some(reason) => refuse(reason),
                 None if self.load(&name) > most.into() => refuse(Refusal::Mismatch),
+                None if unread => Reaction::Answer(BulkMessage::Vouched),
                 None => Reaction::Disk(FragmentJob::Scrub { name }),
             },
             BulkMessage::Find(upload) | BulkMessage::Tend(upload) => {

@@ -125,6 +125,8 @@ wire_enum! {
             name: FragmentName,
             /// Say no if you hold more than so many of its part.
             most: u8,
+            /// The file need not be read: the sender's plan counts on the fragment, but it is not the copy of the one that is dropped.
+            unread: bool = false,
         },
         /// A part was sealed by these holders. Not answered.
         10 = Confirm {
@@ -422,7 +424,7 @@ mod tests {
             BulkMessage::Read { name, piece: 0, offset: 0, length },
             BulkMessage::Find(UploadName::of(&name)),
             BulkMessage::Share { from: UploadName::of(&name), upload },
-            BulkMessage::Vouch { name, most: 1 },
+            BulkMessage::Vouch { name, most: 1, unread: true },
             BulkMessage::Confirm { upload: of, part, holders },
             BulkMessage::Abandon { upload: of, part, reason: Some(Refusal::Full) },
             BulkMessage::Doubt { upload: of, key: Some(key.clone()) },

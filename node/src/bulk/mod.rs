@@ -471,8 +471,10 @@ impl Bulk {
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
         let count = FragmentCount { since: self.view.epoch.since, to_move, held };
-        // Until then the other holders may not have counted what this node lacks.
-        if self.is_ready() && self.told.replace(count) != Some(count) {
+        // Until then the other holders may not have counted what this node lacks. They count again when a node has left, and some of
+        // their checks cannot end before that.
+        let is_known = self.is_ready() || is_leaving(&self.view, self.me);
+        if is_known && self.told.replace(count) != Some(count) {
             self.effects.push_back(BulkEffect::Fragments(count));
         }
     }

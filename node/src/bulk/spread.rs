@@ -75,9 +75,14 @@ impl Spread {
         self.shares.get(&node).cloned().unwrap_or_default()
     }
 
+    /// Each fragment with each node that has it in the end.
+    pub(super) fn places(&self) -> impl Iterator<Item = Move> + '_ {
+        pairs(&self.shares)
+    }
+
     /// A node that has a fragment in the end.
     pub(super) fn keeper(&self, index: u8) -> Option<NodeId> {
-        pairs(&self.shares).find(|(other, _)| *other == index).map(|(_, node)| node)
+        self.places().find(|(other, _)| *other == index).map(|(_, node)| node)
     }
 
     /// Whether some fragment is stored twice in the end.

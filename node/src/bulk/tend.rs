@@ -289,8 +289,8 @@ impl Tend {
                 let (margin, settles) = (Margin::Fragments(margin), 0);
                 findings.due.push(Due { margin, task: Box::new(mend), settles });
             }
-            if !copies.is_empty() || !spares.is_empty() {
-                let settles = spares.len() as u64;
+            if !copies.is_empty() || !spares.keepers.is_empty() {
+                let settles = spares.keepers.len() as u64;
                 let task = Box::new(HandOver::new((key.clone(), upload), *part, copies, spares));
                 findings.due.push(Due { margin: Margin::Whole, task, settles });
             }

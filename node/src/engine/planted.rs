@@ -264,11 +264,13 @@ pub enum Planted {
     UnreachableKnowsNothing,
     /// Bug 153: a holder checks its large values after the first start of a peer, and not after its restarts.
     RestartUnnoticed,
+    /// Bug 154: a spare fragment is removed when its own copy is vouched for, whatever other holders are removing.
+    AsksKeeperAlone,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 81] = [
+    pub const ALL: [Planted; 82] = [
         Planted::FallbacksUnasked,
         Planted::GivenUnseen,
         Planted::SilentPassedOver,
@@ -350,6 +352,7 @@ impl Planted {
         Planted::FailedHandoverForgotten,
         Planted::UnreachableKnowsNothing,
         Planted::RestartUnnoticed,
+        Planted::AsksKeeperAlone,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -437,6 +440,7 @@ impl Planted {
             Planted::FailedHandoverForgotten => "151-failed-handover-forgotten",
             Planted::UnreachableKnowsNothing => "152-unreachable-knows-nothing",
             Planted::RestartUnnoticed => "153-restart-unnoticed",
+            Planted::AsksKeeperAlone => "154-asks-keeper-alone",
         }
     }
 

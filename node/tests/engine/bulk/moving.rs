@@ -319,7 +319,7 @@ fn two_holders_that_go_by_different_layouts_do_not_both_give_a_fragment_up() {
         nodes.tick(1_000);
         nodes.step(usize::MAX, is_vouch);
     }
-    assert_eq!(nodes.in_flight.len(), 2, "each asks the other");
+    assert_eq!(nodes.in_flight.len(), 2 * 6, "each asks for all six fragments");
     while nodes.step(1, |_| false) {
         assert_eq!(nodes.bears(&part), 1, "{:?}", nodes.lying(&part));
     }
