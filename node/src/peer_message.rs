@@ -105,6 +105,8 @@ wire_enum! {
             handovers: u64 = 0,
             /// What it holds is on its disk. A release that does not tell is not believed to.
             synced: bool = false,
+            /// With [`FetchOutcome::Damaged`]: the record cannot be read now, and a later read may succeed.
+            transient: bool = false,
         },
         /// Coordinate this client's request for me.
         5 = Forward {

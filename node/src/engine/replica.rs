@@ -74,6 +74,7 @@ impl Reply {
                 refilling: false,
                 handovers: 0,
                 synced: false,
+                transient: false,
             },
             Reply::Scanned { scan } => {
                 PeerMessage::Scanned { scan, outcome: ScanOutcome::Refused { reason } }
@@ -339,17 +340,25 @@ impl Machine for Replica {
             }
             (Reply::Fetched { hinted }, StoreEvent::Read { result, refilling, synced, .. }) => {
                 self.synced &= synced;
+                let transient = result.as_ref().is_err_and(|error| *error != ReadError::Damaged);
                 let Some(outcome) = self.gather(turn, result) else { return Progress::Waiting };
                 let handovers = if hinted { turn.peers.own_handovers() } else { 0 };
-                PeerMessage::Fetched { outcome, refilling, handovers, synced: self.synced }
+                PeerMessage::Fetched {
+                    outcome,
+                    refilling,
+                    handovers,
+                    synced: self.synced,
+                    transient,
+                }
             }
             (Reply::Fetched { .. }, StoreEvent::Digest { result, refilling, synced, .. }) => {
+                let transient = result.is_err_and(|error| error != ReadError::Damaged);
                 let outcome = match result {
                     Ok(Some(digest)) => FetchOutcome::Digest { digest },
                     Ok(None) => FetchOutcome::Absent,
                     Err(_) => FetchOutcome::Damaged,
                 };
-                PeerMessage::Fetched { outcome, refilling, handovers: 0, synced }
+                PeerMessage::Fetched { outcome, refilling, handovers: 0, synced, transient }
             }
             (Reply::Scanned { scan }, StoreEvent::Scanned { result, refilling, .. }) => {
                 PeerMessage::Scanned { scan, outcome: scan_outcome(result, refilling) }

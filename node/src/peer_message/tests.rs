@@ -162,7 +162,7 @@ fn replicated(token: u64, outcome: ReplicateOutcome, held_for: u8) -> PeerFrame 
 }
 
 fn fetched(outcome: FetchOutcome, refilling: bool, handovers: u64) -> PeerFrame {
-    frame(4, PeerMessage::Fetched { outcome, refilling, handovers, synced: true })
+    frame(4, PeerMessage::Fetched { outcome, refilling, handovers, synced: true, transient: false })
 }
 
 fn range() -> PeerScan {
@@ -346,8 +346,10 @@ fn fields_of_a_later_version_are_skipped() {
     assert_eq!(decode::<PeerFrame>(earlier), Ok(message));
     let earlier = Bytes::from_static(&[0x94, 4, 9, 0x91, 2, 0xc2]);
     let (outcome, refilling) = (FetchOutcome::Absent, false);
-    let message =
-        frame(9, PeerMessage::Fetched { outcome, refilling, handovers: 0, synced: false });
+    let message = frame(
+        9,
+        PeerMessage::Fetched { outcome, refilling, handovers: 0, synced: false, transient: false },
+    );
     assert_eq!(decode::<PeerFrame>(earlier), Ok(message));
     let reason = Bytes::from_static(&[0x93, 2, 9, 0x92, 2, 0x92, 99, 1]);
     let message = frame(

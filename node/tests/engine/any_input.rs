@@ -403,7 +403,7 @@ impl World {
         let (absent, damaged) = (FetchOutcome::Absent, FetchOutcome::Damaged);
         let outcome = self.dice.pick(&[held, digest, refused, absent, damaged]);
         let (refilling, handovers) = (self.dice.one_in(3), self.dice.below(3));
-        PeerMessage::Fetched { outcome, refilling, handovers, synced: refilling }
+        PeerMessage::Fetched { outcome, refilling, handovers, synced: refilling, transient: false }
     }
 
     fn frame(&mut self) -> PeerFrame {

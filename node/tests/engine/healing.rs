@@ -59,6 +59,21 @@ fn bug_38_a_damaged_record_is_healed_from_the_others_though_nobody_reads_it() {
 }
 
 #[test]
+fn healing_waits_for_an_owner_that_cannot_read_its_record_at_the_moment() {
+    let key = key("key");
+    let mut cluster = rested(|cluster| drop(cluster.put(0, &key, "value", Replaces::Latest)));
+    rot(&mut cluster, 1, &key);
+    let record = cluster.record(&key);
+    cluster.nodes[2].disk.unreadable.push(record);
+    cluster.nodes[1].disk.scrub();
+    pass(&mut cluster, 2_000);
+    assert_eq!(cluster.nodes[1].engine.stats().healed, 0);
+    cluster.nodes[2].disk.unreadable.clear();
+    pass(&mut cluster, 10_000);
+    assert_eq!(cluster.nodes[1].engine.stats().healed, 1);
+}
+
+#[test]
 fn healing_can_be_told_to_wait_and_says_how_far_it_is() {
     let key = key("key");
     let mut cluster = rested(|cluster| drop(cluster.put(0, &key, "value", Replaces::Latest)));

@@ -196,7 +196,13 @@ fn a_replica_refuses_a_key_under_a_partition_that_is_not_its_own() {
     let outcome = FetchOutcome::Refused { reason };
     assert_eq!(
         answer,
-        PeerMessage::Fetched { outcome, refilling: false, handovers: 0, synced: false }
+        PeerMessage::Fetched {
+            outcome,
+            refilling: false,
+            handovers: 0,
+            synced: false,
+            transient: false
+        }
     );
 }
 
@@ -263,8 +269,13 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
         let PeerMessage::Fetch { .. } = flight.message else { panic!("{flight:?}") };
         let odd = (0..entries).map(|number| 2 * number + flight.to as u64 % 2);
         let outcome = FetchOutcome::Held { set: largest_clock(odd) };
-        let message =
-            PeerMessage::Fetched { outcome, refilling: false, handovers: 0, synced: true };
+        let message = PeerMessage::Fetched {
+            outcome,
+            refilling: false,
+            handovers: 0,
+            synced: true,
+            transient: false,
+        };
         cluster.in_flight.push(Flight {
             epoch: 0,
             from: flight.to,
@@ -381,8 +392,13 @@ fn a_retry_outlives_answers_that_do_not_fit_together() {
             EncodedSet::new(&set)
         };
         let outcome = FetchOutcome::Held { set };
-        let message =
-            PeerMessage::Fetched { outcome, refilling: false, handovers: 0, synced: true };
+        let message = PeerMessage::Fetched {
+            outcome,
+            refilling: false,
+            handovers: 0,
+            synced: true,
+            transient: false,
+        };
         cluster.in_flight.push(Flight {
             epoch: 0,
             from: flight.to,

@@ -3,8 +3,8 @@
 //!
 //! An acknowledged write may have been in the damaged record and at one other owner. So the record counts as damaged until *every*
 //! other owner has answered: the answer of a third one alone could hide that write. What some of them hold is merged at once all the
-//! same, as one more copy. An owner that cannot read its own record, or that lost its log, has answered. One that cannot be reached is
-//! asked again when it is back.
+//! same, as one more copy. An owner whose own record is damaged, or that lost its log, has answered. One that cannot be reached, or
+//! cannot read its record at the moment, is asked again.
 //!
 //! If no owner holds anything, the fallbacks are asked for hints, and then the owners again: what is handed over meanwhile is found there.
 //! A record that nobody holds stays damaged. Its writes were acknowledged here, perhaps by this owner alone, so it must not count as
@@ -183,11 +183,14 @@ impl Machine for HealRecord {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        if let (HealPhase::Asking { nodes, holdings, .. }, PeerMessage::Fetched { outcome, .. }) =
-            (&mut self.phase, message)
+        if let (
+            HealPhase::Asking { nodes, holdings, .. },
+            PeerMessage::Fetched { outcome, transient, .. },
+        ) = (&mut self.phase, message)
             && nodes.awaits(from)
         {
             match holdings.take(from, outcome) {
+                Ok(()) if transient => nodes.fail(from, OwnerCause::Damaged),
                 Ok(()) => nodes.count(from),
                 Err(cause) => nodes.fail(from, cause),
             }
