@@ -36,14 +36,18 @@ impl Totals {
     }
 
     /// `large values: 429.2 MiB in 360 fragments; 2 below full redundancy, 0 lost; kv repair ls lists them`.
-    pub(crate) fn line(&self) -> String {
+    ///
+    /// The nodes count the values at risk only after they have noticed that a node is down.
+    pub(crate) fn line(&self, have_all_answered: bool) -> String {
         let (bytes, fragments) =
             (units::bytes(self.bytes), units::plural(self.fragments, "fragment"));
         let (at_risk, lost) = (units::count(self.at_risk), units::count(self.lost));
         let advice = if self.at_risk + self.lost > 0 { "; kv repair ls lists them" } else { "" };
-        format!(
-            "large values: {bytes} in {fragments}; {at_risk} below full redundancy, {lost} lost{advice}"
-        )
+        let risk = match have_all_answered || self.at_risk > 0 {
+            true => format!("{at_risk} below full redundancy"),
+            false => "redundancy unknown while a node does not answer".to_owned(),
+        };
+        format!("large values: {bytes} in {fragments}; {risk}, {lost} lost{advice}")
     }
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     }
     let large = health.large_values();
     if large != Totals::default() {
-        output.line(&large.line())?;
+        output.line(&large.line(health.nodes.iter().all(|node| node.status.is_ok())))?;
         Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
     }
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {

@@ -215,6 +215,9 @@ fn a_repair_a_rebuild_streaming_and_a_hand_over_are_named_as_such() {
         let options = RequestOptions::new(cluster.new_operation());
         cluster.call(asked, Request::Repair(Repair { target, options }));
         assert_eq!(ways(&mut cluster, 2, &key), [Way::Repair], "ordered at node {asked}");
+        let is_from_itself =
+            |it: &Happened| matches!(it, Happened::Merged { from, .. } if *from == node_id(2));
+        assert!(!events(&why(&mut cluster, 2, &key), 2).iter().any(is_from_itself));
     }
     cluster.wipe(1);
     cluster.pass_ms(1_000);

@@ -155,6 +155,7 @@ fn known(told: &Told<'_>) -> String {
             "all {owners} owners agree on what is live: {what}; some do not know of everything that was replaced"
         ),
         Verdict::AgreeAsFarAsKnown => format!("the owners that can tell agree: {what}"),
+        Verdict::Behind { owners: 1 } if siblings == 1 => first_behind(told).unwrap_or_default(),
         Verdict::Behind { owners: 1 } => {
             format!("{}: {what}", first_behind(told).unwrap_or_default())
         }

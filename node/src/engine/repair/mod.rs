@@ -84,6 +84,14 @@ impl RepairKey {
         if self.confirms.is_some() { Way::TombstoneGc } else { Way::Repair }
     }
 
+    /// The node that `kv key why` names as the sender of what this node merges: another owner that had all of it, or else any that had a record.
+    fn source(&self, me: NodeId) -> NodeId {
+        let is_behind = |it: &Holding| self.holdings.merged().is_some_and(|all| it.is_behind(all));
+        let others = self.holdings.owners().filter(|(node, _)| *node != me);
+        let holders = others.filter(|(_, holding)| matches!(holding, Holding::Set(_)));
+        holders.min_by_key(|(_, holding)| is_behind(holding)).map_or(me, |(node, _)| node)
+    }
+
     fn ask(&mut self, turn: &mut Turn<'_>, node: NodeId, space: Space) {
         let (token, key) = (turn.token, self.place.key.clone().in_space(space));
         if node == turn.me {
@@ -259,7 +267,7 @@ impl Machine for RepairKey {
         match event {
             StoreEvent::Read { result, .. } => self.hear(turn.me, fetch_outcome(result)),
             StoreEvent::Applied { set, changed: true, .. } => {
-                let (from, way, live) = (turn.me, self.way(), set.live());
+                let (from, way, live) = (self.source(turn.me), self.way(), set.live());
                 turn.note(self.place.hash, Happened::Merged { from, way, live });
             }
             StoreEvent::Durable { .. } => self.count(turn.me),
