@@ -33,7 +33,9 @@ fn main() -> std::process::ExitCode {
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// The options of jemalloc, which reads them from this symbol: a pointer to a C string. The environment variable `_RJEM_MALLOC_CONF`
-/// overrides them: `thp:default` leaves the choice of pages to the kernel.
+/// overrides them: `thp:default` leaves the choice of pages to the kernel. Other systems have no such pages, and jemalloc would print
+/// an error.
+#[cfg(target_os = "linux")]
 #[allow(unsafe_code)] // The symbol belongs to jemalloc, and its type is a pointer to a C string.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static OPTIONS: Option<&'static u8> = b"thp:always\0".first();

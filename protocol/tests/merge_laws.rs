@@ -32,14 +32,14 @@ fn replicas(history: &[Step], retries: bool) -> [VersionSet; REPLICAS] {
         let value =
             Change::Value { bytes: Bytes::from(vec![operation.0 as u8; 3]), expires_at_ms: None };
         let open = sets[step.at].uploads().next().map(|open| open.id);
-        let (replaces, change) = match step.kind % 11 {
-            0 | 1 => (Replaces::Latest, value),
-            2 | 3 => (Replaces::Nothing, value),
-            4 => (Replaces::Context { context: read }, value),
-            5 => (Replaces::Context { context: read }, Change::Delete),
-            8 => (Replaces::Nothing, BEGIN),
-            9 if let Some(upload) = open => (Replaces::Latest, finish(upload)),
-            10 if let Some(upload) = open => (Replaces::Nothing, Change::Abort { upload }),
+        let (replaces, change) = match (step.kind % 11, open) {
+            (0 | 1, _) => (Replaces::Latest, value),
+            (2 | 3, _) => (Replaces::Nothing, value),
+            (4, _) => (Replaces::Context { context: read }, value),
+            (5, _) => (Replaces::Context { context: read }, Change::Delete),
+            (8, _) => (Replaces::Nothing, BEGIN),
+            (9, Some(upload)) => (Replaces::Latest, finish(upload)),
+            (10, Some(upload)) => (Replaces::Nothing, Change::Abort { upload }),
             _ => {
                 sets[step.at] = sets[step.at].merge(&sets[step.other]);
                 continue;

@@ -32,8 +32,9 @@ pub(crate) struct Pulse {
 }
 
 impl Pulse {
-    /// The calling thread is the worker's.
+    /// The calling thread is the worker's. Only Linux tells what a thread is doing.
     pub(crate) fn take_thread(&self) {
+        #[cfg(target_os = "linux")]
         self.thread.store(rustix::thread::gettid().as_raw_pid(), Ordering::Relaxed);
     }
 

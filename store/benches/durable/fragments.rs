@@ -3,7 +3,7 @@
 //! Two workers write fragments as large uploads do: a few parts at once, piece by piece. A bare log appends a small batch and syncs it, all
 //! the time. How often fragments are synced is tried in turns, so that all ways meet the same moods of the machine.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,6 @@ use kvorum_store::{
     DiskFiles, FragmentDone, FragmentHead, FragmentJob, FragmentName, FragmentOptions,
     FragmentWorker, limits,
 };
-use rustix::fs::{Advice, fadvise};
 
 use crate::bare_log::BareLog;
 
@@ -168,9 +167,12 @@ fn read_back(directory: &Path) {
     let mut worker = FragmentWorker::new(files, options(limits::UNSYNCED_FRAGMENT_BYTES));
     let names: Vec<FragmentName> =
         (0..8).flat_map(|round| store(&mut worker, 0, round).0).collect();
+    #[cfg(target_os = "linux")]
     for name in &names {
-        let file = File::open(directory.join(name.to_string())).expect("the fragment is there");
-        fadvise(&file, 0, None, Advice::DontNeed).expect("the system takes advice");
+        let file =
+            std::fs::File::open(directory.join(name.to_string())).expect("the fragment is there");
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)
+            .expect("the system takes advice");
     }
     for from in ["reading them from the disk", "reading them from memory"] {
         let (begin, mut bytes) = (Instant::now(), 0);

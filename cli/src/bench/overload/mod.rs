@@ -10,14 +10,11 @@
 //! cost of packets.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kvorum_client::limits::ANSWER_GRACE;
 use kvorum_client::{Client, Config};
-use rustix::process::Pid;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 use tokio::join;
 use tokio::task::JoinHandle;
@@ -33,6 +30,7 @@ use crate::output::{Output, Step, units};
 use crate::verb::bench::{OverloadArguments, PushArguments, RunArguments};
 
 #[cfg(target_os = "linux")]
+mod processors;
 mod verdict;
 
 pub(crate) use verdict::{OverloadReport, say};
@@ -62,7 +60,7 @@ pub(crate) async fn run(
         load(&bench, output).await?;
     }
     #[cfg(target_os = "linux")]
-    part(site.pids().into_values());
+    processors::part(site.pids().into_values());
     let watch = Watch::begin(bench.clients[0].clone(), site.pids());
 
     let peaks = peaks(&bench, push, output).await?;
@@ -129,35 +127,6 @@ async fn peaks(bench: &Arc<Bench>, push: &PushArguments, output: Output) -> Outc
         peaks.push(alone(&name, bench, load, warmup, time, output).await?);
     }
     Ok(peaks)
-}
-
-/// Divides the processors between this process and the nodes. Errors are ignored: if the generator is too slow, the verdict says so.
-pub(super) fn part(pids: impl IntoIterator<Item = u32>) {
-    let parts = sched_getaffinity(None).ok().and_then(|all| halves(&all));
-    let (Some((own, others)), mut pids) = (parts, pids.into_iter().peekable()) else { return };
-    if pids.peek().is_none() {
-        return;
-    }
-    pids.for_each(|pid| move_to(&pid.to_string(), &others));
-    move_to("self", &own);
-}
-
-/// The first processor, and all others, if there are any.
-fn halves(all: &CpuSet) -> Option<(CpuSet, CpuSet)> {
-    let first = (0..CpuSet::MAX_CPU).find(|processor| all.is_set(*processor))?;
-    let (mut own, mut others) = (CpuSet::new(), *all);
-    own.set(first);
-    others.unset(first);
-    (others.count() > 0).then_some((own, others))
-}
-
-/// Moves every thread of a process. New threads inherit the setting.
-fn move_to(process: &str, processors: &CpuSet) {
-    let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
-    let ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
-    for id in ids.filter_map(Pid::from_raw) {
-        let _ = sched_setaffinity(Some(id), processors);
-    }
 }
 
 /// The interval at which the nodes are asked.
@@ -293,20 +262,7 @@ fn high_water(pid: u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use rustix::thread::CpuSet;
-
-    use super::{Held, Most, halves};
-
-    #[test]
-    fn one_processor_is_the_generators_and_a_single_one_is_not_parted() {
-        let of = |processors: &[usize]| {
-            let mut set = CpuSet::new();
-            processors.iter().for_each(|processor| set.set(*processor));
-            set
-        };
-        assert_eq!(halves(&of(&[2, 5, 7])), Some((of(&[2]), of(&[5, 7]))));
-        assert_eq!(halves(&of(&[1])), None);
-    }
+    use super::{Held, Most};
 
     #[test]
     fn the_most_is_kept_for_each_node_and_compared_with_what_it_was() {
