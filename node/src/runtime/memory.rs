@@ -48,16 +48,18 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let of_groups = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        // Above `memory.high` the kernel throttles a process, above `memory.max` it kills it.
+        let (root, files): (_, &[&str]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|one| one == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
         // A container may see its own group as the root. No limit is `max`, or a huge number.
-        let limit = |group| read(&Path::new(root).join(group).join(file))?.trim().parse().ok();
-        Path::new(group.trim_start_matches('/')).ancestors().filter_map(limit).min()
+        let groups = Path::new(group.trim_start_matches('/')).ancestors();
+        let paths = groups.flat_map(|it| files.iter().map(move |file| it.join(file)));
+        paths.filter_map(|path| read(&Path::new(root).join(path))?.trim().parse().ok()).min()
     });
     of_groups.chain(machine).min()
 }
@@ -119,6 +121,8 @@ mod tests {
         assert_eq!((of(&[]), of(&[machine, second, own])), (None, Some(8_192)));
         let above = ("/sys/fs/cgroup/srv/memory.max", "4096\n");
         assert_eq!(of(&[machine, second, own, above]), Some(4_096));
+        let high = ("/sys/fs/cgroup/srv/b/memory.high", "1024\n");
+        assert_eq!(of(&[machine, second, own, above, high]), Some(1_024));
         let first = ("/proc/self/cgroup", "5:cpu:/\n4:memory:/unseen\n");
         let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(of(&[machine, first, (root, "2048\n")]), Some(2_048));
