@@ -83,7 +83,7 @@ groups:
           description: "It lost records. kv tasks says how far it is, and whom it waits for."
 
       - alert: KvorumDamagedRecords
-        expr: increase(kvorum_records_damaged_total[1h]) > 0 or increase(kvorum_scrub_findings_total[1h]) > 0
+        expr: increase(kvorum_records_damaged_total[1h]) > 0 or increase(kvorum_scrub_findings_total[1h]) > 0 or increase(kvorum_fragments_damaged_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} found damaged data"
@@ -127,11 +127,19 @@ groups:
           description: "Set it right, and keep it right with NTP."
 
       - alert: KvorumCertificateExpires
-        expr: kvorum_certificate_expires_timestamp_seconds > 0 and kvorum_certificate_expires_timestamp_seconds - time() < 14 * 86400
+        expr: (kvorum_certificate_expires_timestamp_seconds > 0) - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "kv cert renew"
+
+      - alert: KvorumCertificateUnusable
+        expr: kvorum_certificate_unusable == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has an unusable certificate ({{ $labels.what }})"
+          description: "kv status says why. Do not restart the node before it is fixed."
 
       - alert: KvorumSlowDisk
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(kvorum_sync_seconds_bucket{purpose="commit"}[5m]))) > 0.1

@@ -1,15 +1,17 @@
 //! Making the directories of a cluster: one for each node, be it a founder or invited, one for its clients, and the authority apart.
 //!
-//! Nothing here talks to a node. What is written can be copied to other machines; certificates, keys and the context keys
-//! are readable by their owner only.
+//! Nothing here talks to a node. What is written can be copied to other machines; directories, keys and settings
+//! are for their owner only. Certificates and revocation lists are public: when root copies or replaces one, a node that runs as its own
+//! user can still read it.
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use kvorum_protocol::ContextKeys;
+use bytes::Bytes;
+use kvorum_protocol::{ContextKeys, text};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
 
 use crate::config::{CONFIG_FILE, Config, PathsConfig};
@@ -51,6 +53,9 @@ pub enum ProvisionError {
     /// The key that is or is not in the directory is not the one that the invitation certifies. Nothing was written.
     #[error("the invitation is for another key than {}", .0.display())]
     OtherKey(PathBuf),
+    /// The authority's revocation list is damaged. Nothing was written.
+    #[error("{}: no revocation list in PEM", .0.display())]
+    NoList(PathBuf),
 }
 
 /// Writes what a node needs to start: its settings, its certificate and key, the authority's certificate, the context
@@ -229,7 +234,8 @@ pub fn renew_certificate(
     replace(&certificate, &renewed)
 }
 
-/// Adds a certificate to the authority's list of revoked ones, which is made where there is none.
+/// Adds a certificate to the authority's revocation list, which is made where there is none. So are the entries of those `known` lists,
+/// in DER, that this authority has signed. Returns the new list.
 ///
 /// # Errors
 /// [`ProvisionError`] names the file; the list is then as before.
@@ -237,18 +243,26 @@ pub fn revoke(
     directory: &Path,
     authority: &ClusterAuthority,
     certificate: &CertificateDer<'_>,
+    known: &[Bytes],
     now: SystemTime,
-) -> Result<(), ProvisionError> {
+) -> Result<Bytes, ProvisionError> {
     let path = directory.join(REVOKED_FILE);
-    let so_far = match fs::read(&path) {
-        Ok(pem) => Some(
-            CertificateRevocationListDer::from_pem_slice(&pem)
-                .map_err(|_| ProvisionError::Issue(IssueError::Certificate))?,
-        ),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(ProvisionError::Write { path, error }),
+    let parse = |pem: &[u8]| {
+        let list = CertificateRevocationListDer::from_pem_slice(&text::pem(pem));
+        list.map_err(|_| ProvisionError::NoList(path.clone()))
     };
-    replace(&path, &authority.revoke(certificate, so_far.as_ref(), now)?)
+    let known = known.iter().filter_map(|der| authority.own_list(der));
+    let mut so_far: Vec<_> = known.map(|list| list.der().clone()).collect();
+    match fs::read(&path) {
+        Ok(pem) => so_far.push(parse(&pem)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(ProvisionError::Write { path, error }),
+    }
+    let pem = authority.revoke(certificate, &so_far, now)?;
+    let der = Bytes::copy_from_slice(&parse(pem.as_bytes())?);
+    authority.own_list(&der).ok_or(IssueError::Mismatch)?;
+    replace(&path, &pem)?;
+    Ok(der)
 }
 
 /// Writes a file in one step, over the old one or where there is none.
@@ -257,7 +271,7 @@ fn replace(path: &Path, content: &str) -> Result<(), ProvisionError> {
     let fresh = path.with_extension("pem.new");
     // What an attempt that was cut off left behind.
     let _ = fs::remove_file(&fresh);
-    write(&fresh, content)?;
+    write_as(&fresh, content, is_public(path))?;
     fs::rename(&fresh, path).map_err(failed)?;
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
@@ -282,28 +296,48 @@ fn make(directory: &Path) -> Result<(), ProvisionError> {
     made.map_err(|error| ProvisionError::Write { path: directory.to_owned(), error })
 }
 
+/// Certificates and revocation lists end in `.pem`, and keys do not.
+fn is_public(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "pem")
+}
+
 fn write(path: &Path, content: &str) -> Result<(), ProvisionError> {
-    write_private(path, content.as_bytes())
-        .map_err(|error| ProvisionError::Write { path: path.to_owned(), error })
+    write_as(path, content, is_public(path))
+}
+
+fn write_as(path: &Path, content: &str, is_public: bool) -> Result<(), ProvisionError> {
+    let failed = |error| ProvisionError::Write { path: path.to_owned(), error };
+    write_private(path, content.as_bytes()).map_err(failed)?;
+    if is_public {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o644)).map_err(failed)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ProvisionError, write_authority, write_client};
+    use super::{ProvisionError, request, write_authority, write_client};
     use crate::identity::ClusterAuthority;
     use std::os::unix::fs::PermissionsExt;
     use std::time::{Duration, SystemTime};
 
     #[test]
-    fn secrets_are_readable_by_their_owner_only_and_never_overwritten() {
+    fn keys_are_private_certificates_are_public_and_neither_is_overwritten() {
         let directory = tempfile::tempdir().unwrap();
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let authority = ClusterAuthority::create("test", now).unwrap();
         write_authority(&directory.path().join("authority"), &authority).unwrap();
         write_client(&directory.path().join("client"), &authority, now).unwrap();
-        for file in ["authority/authority.key", "client/client.key", "client/client.pem"] {
+        request(&directory.path().join("new")).unwrap();
+        for (file, expected) in [
+            ("authority/authority.key", 0o600),
+            ("client/client.key", 0o600),
+            ("new/certificates/node.key", 0o600),
+            ("client/client.pem", 0o644),
+            ("client/authority.pem", 0o644),
+        ] {
             let mode = directory.path().join(file).metadata().unwrap().permissions().mode();
-            assert_eq!(mode & 0o777, 0o600, "{file}");
+            assert_eq!(mode & 0o777, expected, "{file}");
         }
         let again = write_authority(&directory.path().join("authority"), &authority);
         assert!(matches!(again, Err(ProvisionError::Write { .. })));

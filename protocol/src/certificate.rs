@@ -1,9 +1,38 @@
-//! What may be wrong with a certificate, in the words that clients and nodes share.
+//! What may be wrong with a certificate, in the words that clients and nodes share, and the messages that revoke one.
 //!
 //! The side that checks a certificate knows the exact fault. The other side receives a TLS alert, a number that covers several faults. Both
 //! are mapped to [`CertificateFault`], so that people read the same words on either side, and metrics use the same names.
 
 use std::fmt;
+
+use bytes::Bytes;
+
+crate::wire_struct! {
+    /// Gives a node a certificate revocation list, which it stores and spreads. Repeating it changes nothing.
+    pub struct CertificateRevoke {
+        /// An X.509 CRL in DER, signed by an authority of the cluster. Empty to ask only.
+        pub list: Bytes,
+    }
+}
+
+crate::wire_struct! {
+    /// The certificate revocation lists that a node enforces. A list that it was just given follows within moments.
+    pub struct RevocationLists {
+        /// X.509 CRLs in DER.
+        pub lists: Vec<Bytes>,
+    }
+}
+
+crate::wire_struct! {
+    /// What is wrong with a node's certificates, for people to read.
+    #[derive(Default)]
+    pub struct CertificateErrors {
+        /// Why others refuse the certificate in use. It completes "the certificate ..".
+        pub in_use: Option<String>,
+        /// Why the node cannot use the certificate files on its disk.
+        pub files: Option<String>,
+    }
+}
 
 /// Why a certificate is not accepted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -51,6 +51,7 @@ const REQUESTS: &[&str] = &[
     "token-create-request",
     "token-list-request",
     "token-revoke-request",
+    "certificate-revoke-request",
     "update-request",
     "update-map-request",
     "in-session-request",
@@ -130,6 +131,7 @@ const RESPONSES: &[&str] = &[
     "conflicts-response",
     "buckets-response",
     "tokens-response",
+    "revocation-lists-response",
     "update-response",
     "merged-response",
     "batch-merged-response",
@@ -152,7 +154,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 
 /// Messages that were appended to since a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
-    ("status-response", 5),
+    ("status-response", 6),
     ("why-response", 4),
     ("get-response", 3),
     ("batch-get-response", 3),
@@ -411,6 +413,8 @@ fn said_earlier<M: Tagged>(name: &str) -> M {
 #[test]
 fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     let mut status = samples::status();
+    status.node.certificate_errors = None;
+    assert_eq!(said_earlier::<Response>("status-response-5"), Response::Status(status.clone()));
     (status.node.disk_fault, status.large) = (None, None);
     assert_eq!(said_earlier::<Response>("status-response-4"), Response::Status(status.clone()));
     (status.node.index_bytes, status.node.index_limit_bytes) = (0, 0);

@@ -121,8 +121,14 @@ fn an_operators_certificate_is_made_and_revoked_while_the_node_runs() {
     let foreign = guarded_directories(cluster.home.path(), "other").join("client");
     let refused = cert("revoke", &foreign).expect(2);
     assert!(refused.stderr.contains("is not the authority of"), "{}", refused.stderr);
-    cert("revoke", &alice).expect(0);
-    let list = cluster.out.join("authority/revoked.pem");
+    // The authority is kept where nothing names the cluster.
+    let offline = cluster.home.path().join("offline");
+    std::fs::rename(cluster.out.join("authority"), &offline).expect("moved");
+    let mut revoke = kv::command(cluster.home.path());
+    revoke.args(["cert", "revoke"]).arg(&alice).arg("--ca").arg(&offline);
+    assert!(kv::run(revoke, b"").expect(0).text().contains("NOT ENFORCED"));
+    status("alice").expect(0);
+    let list = offline.join("revoked.pem");
     std::fs::copy(list, cluster.out.join("n1/certificates/revoked.pem")).expect("copied");
     let refused = until("the node refuses the certificate", || {
         Some(status("alice")).filter(|run| run.code == Some(5))

@@ -1,5 +1,6 @@
-//! Certificates renewed while everything runs.
+//! Certificates renewed and revoked while everything runs. `documents.rs` follows the manual's procedures.
 
+use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -8,6 +9,7 @@ use serde_json::Value;
 
 use crate::dev::directory;
 use crate::kv::{self, Run};
+use crate::metrics::{connect, request};
 use crate::three_machines::ThreeMachines;
 use crate::until::until;
 
@@ -117,4 +119,92 @@ fn certificates_are_renewed_under_load_and_nothing_fails() {
     machines.restart(1);
     machines.are_complete();
     all_answer(&machines);
+}
+
+/// Runs `kv cert VERB WHOSE --ca authority`, with both below the cluster's directory.
+fn cert(machines: &ThreeMachines, verb: &str, whose: &Path, more: &[&str]) -> Run {
+    let (whose, ca) = (machines.out().join(whose), machines.out().join("authority"));
+    let (whose, ca) = (whose.to_str().expect("UTF-8"), ca.to_str().expect("UTF-8"));
+    machines.kv(&[&["cert", verb, whose, "--ca", ca, "--json"], more].concat())
+}
+
+#[test]
+fn a_revocation_reaches_a_node_that_was_down_survives_restarts_and_is_never_undone() {
+    let home = directory();
+    let mut machines = ThreeMachines::start(home.path(), 41);
+    let (out, places) = (machines.out().to_owned(), machines.places());
+    for who in ["alice", "bob", "carol"] {
+        cert(&machines, "create", who.as_ref(), &[]).expect(0);
+        let config = home.path().join(".config/kvorum/config.toml");
+        fs::copy(config, out.join(who).join("config.toml")).expect("copied");
+    }
+    // Waits until the node answers, and tells whether it refuses the operator as revoked.
+    let is_refused = |who: &str, node: usize| {
+        until("the node answers", || {
+            let mut ask = kv::command(home.path());
+            ask.args(["bucket", "ls", "--endpoint", &places[node], "--config"]);
+            ask.arg(out.join(who).join("config.toml"));
+            let run = kv::run(ask, b"");
+            let is_revoked = run.code == Some(5) && run.stderr.contains("it is revoked");
+            (is_revoked || run.code == Some(0)).then_some(is_revoked)
+        })
+    };
+    assert!(!is_refused("alice", 2));
+    machines.stop(2);
+    until("the two nodes that are up confirm it", || {
+        let report = cert(&machines, "revoke", "alice".as_ref(), &["--require-all"]);
+        let report = report.expect(10).json();
+        let enforces = [0, 1, 2].map(|node| report["nodes"][node]["enforces"] == true);
+        (enforces == [true, true, false]).then_some(())
+    });
+    assert!(is_refused("alice", 0) && is_refused("alice", 1));
+    machines.restart(2);
+    until("gossip tells the third node", || is_refused("alice", 2).then_some(()));
+    machines.are_complete();
+    // As with a copy of the authority's directory from before the first revocation.
+    fs::remove_file(out.join("authority/revoked.pem")).expect("removed");
+    cert(&machines, "revoke", "bob".as_ref(), &["--require-all", "--timeout", "60s"]).expect(0);
+    (0..3).for_each(|node| machines.stop(node));
+    machines.restart(2);
+    assert!(is_refused("alice", 2) && is_refused("bob", 2) && !is_refused("carol", 2));
+}
+
+#[test]
+fn unusable_files_and_a_revoked_certificate_show_in_status_readiness_and_metrics() {
+    let home = directory();
+    let mut machines = ThreeMachines::start(home.path(), 42);
+    // On loopback the admin port speaks plain HTTP.
+    let settings = machines.out().join("n1/kvorum.toml");
+    let text = fs::read_to_string(&settings).expect("readable");
+    fs::write(settings, text.replace("admin = \"0.0.0.0", "admin = \"127.0.0.1")).expect("written");
+    machines.restart(0);
+    machines.are_complete();
+    let page = |path| request(connect(machines.bases()[0] + 2), path).expect("an answer");
+    let is_unusable =
+        |what| page("/metrics").2.contains(&format!("certificate_unusable{{what=\"{what}\"}} 1"));
+    let trouble = |kind: &str| {
+        until(kind, || {
+            let run = machines.kv(&["status", "--json"]);
+            let status: Value = serde_json::from_slice(&run.stdout).ok()?;
+            let troubles = status["nodes"][0]["troubles"].as_array()?;
+            let found = troubles.iter().find(|it| it["kind"] == kind)?;
+            assert_ne!(run.code, Some(0));
+            Some(found["says"].to_string())
+        })
+    };
+    let list = machines.out().join("n1/certificates/revoked.pem");
+    fs::write(&list, "nonsense").expect("written");
+    assert!(trouble("certificate_files").contains("revoked.pem"));
+    assert!(is_unusable("files") && !is_unusable("in_use"));
+    until("the node is ready, and warns", || {
+        let (status, _, body) = page("/readyz");
+        (status.contains("200") && body.contains("revoked.pem")).then_some(())
+    });
+    fs::remove_file(&list).expect("removed");
+    machines.are_complete();
+    assert!(!is_unusable("files"));
+    cert(&machines, "revoke", "n1".as_ref(), &["--require-all", "--timeout", "60s"]).expect(0);
+    assert!(trouble("certificate_refused").contains("is revoked"));
+    let (status, _, body) = page("/readyz");
+    assert!(status.contains("503") && body.contains("is revoked") && is_unusable("in_use"));
 }

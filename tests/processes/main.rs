@@ -13,6 +13,8 @@ mod certificates;
 mod changes;
 #[cfg(target_os = "linux")]
 mod clocks;
+#[cfg(target_os = "linux")]
+mod containers;
 mod crashes;
 mod damage;
 mod demo;

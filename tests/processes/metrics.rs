@@ -109,7 +109,10 @@ fn check_histograms(series: &Series) {
 }
 
 /// One request over a stream; the status line, the head and the body.
-fn request(mut stream: impl Read + Write, path: &str) -> io::Result<(String, String, String)> {
+pub(crate) fn request(
+    mut stream: impl Read + Write,
+    path: &str,
+) -> io::Result<(String, String, String)> {
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: node\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -118,7 +121,7 @@ fn request(mut stream: impl Read + Write, path: &str) -> io::Result<(String, Str
     Ok((status.to_owned(), head.to_owned(), body.to_owned()))
 }
 
-fn connect(port: u16) -> TcpStream {
+pub(crate) fn connect(port: u16) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", port)).expect("a listener");
     stream.set_read_timeout(Some(HANGS)).expect("a timeout");
     stream

@@ -10,7 +10,7 @@ use crate::until::until;
 use crate::values::random_bytes;
 
 /// A node started by hand; it ends with the test.
-pub(crate) struct Node(Child);
+pub(crate) struct Node(pub(crate) Child);
 
 impl Drop for Node {
     fn drop(&mut self) {
@@ -161,10 +161,18 @@ impl ThreeMachines {
 
     /// The same, and its new process is started as `change` makes it.
     pub(crate) fn restart_as(&mut self, node: usize, change: impl FnOnce(&mut Command)) {
+        self.stop(node);
         let name = format!("n{}", node + 1);
-        kv::signal(self.nodes[node].0.id(), "TERM");
-        self.nodes[node].0.wait().expect("it ends");
         self.nodes[node] = start_as(&self.home, &self.out.join(name), change);
+    }
+
+    /// Stops a node in good order, if it runs.
+    pub(crate) fn stop(&mut self, node: usize) {
+        let process = &mut self.nodes[node].0;
+        if process.try_wait().expect("a child").is_none() {
+            kv::signal(process.id(), "TERM");
+            process.wait().expect("it ends");
+        }
     }
 
     /// The directory that `cluster init` made.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kvorum_client::admin::Cluster;
-use kvorum_client::{Client, ErrorKind, OperationError, Topology};
+use kvorum_client::{Client, ConnectError, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{
     DiskFault, DiskRoom, LargeValueStatus, NodeStatus, PeerStatus, StatusDone,
@@ -412,6 +412,10 @@ pub(crate) enum Trouble {
     },
     /// Its disk does not accept fragments of large values.
     DiskFault(DiskFault),
+    /// Others refuse its certificate, for this reason.
+    CertificateRefused(String),
+    /// It cannot use its certificate files, for this reason.
+    CertificateFiles(String),
     /// Its index has no memory for new keys.
     MemoryFull,
     /// Its index will soon have none.
@@ -440,10 +444,12 @@ impl Trouble {
         (with, keys): (&[String], u64),
     ) -> Vec<Trouble> {
         let Ok(status) = status else {
-            return vec![match reached_by {
+            let silence = match reached_by {
                 [] => Trouble::Down { seen_by: doubted_by.to_vec() },
                 _ => Trouble::NoAnswer { reached_by: reached_by.to_vec() },
-            }];
+            };
+            let certificate = status.as_ref().err().and_then(Trouble::of_handshake);
+            return [silence].into_iter().chain(certificate).collect();
         };
         let figures = &status.node;
         let free_bytes = figures.disk_free_bytes;
@@ -463,6 +469,7 @@ impl Trouble {
         };
         let cut_off =
             (!doubted_by.is_empty()).then(|| Trouble::CutOff { from: doubted_by.to_vec() });
+        let certificates = *figures.certificate_errors.clone().unwrap_or_default();
         let refilling = figures.refilling.then_some(Trouble::Refilling);
         let catching_up = (!with.is_empty()).then(|| Trouble::CatchingUp { with: with.to_vec() });
         let not_handed_over = (keys > 0).then_some(Trouble::NotHandedOver { keys });
@@ -473,12 +480,25 @@ impl Trouble {
             not_handed_over,
             disk,
             fault,
+            certificates.in_use.map(Trouble::CertificateRefused),
+            certificates.files.map(Trouble::CertificateFiles),
             Trouble::of_memory(figures),
             clock,
         ]
         .into_iter()
         .flatten()
         .collect()
+    }
+
+    /// That this client has refused the node's certificate.
+    fn of_handshake(error: &OperationError) -> Option<Trouble> {
+        let ErrorKind::NoNode(causes) = &error.kind else { return None };
+        causes.iter().find_map(|(_, cause)| match cause {
+            ConnectError::NodeCertificate { fault, .. } => {
+                Some(Trouble::CertificateRefused(format!("{fault}: {}", fault.remedy())))
+            }
+            _ => None,
+        })
     }
 
     /// A node that has started lacks nothing if no node `has_fragments`.
@@ -526,6 +546,8 @@ impl Trouble {
             Trouble::DiskFault(DiskFault::NoInodes) => "no_inodes",
             Trouble::DiskFault(DiskFault::NoSpace) => "no_fragment_space",
             Trouble::DiskFault(_) => "disk_failing",
+            Trouble::CertificateRefused(_) => "certificate_refused",
+            Trouble::CertificateFiles(_) => "certificate_files",
             Trouble::MemoryFull => "memory_full",
             Trouble::MemoryLow { .. } => "memory_low",
             Trouble::ClockAhead { .. } => "clock_ahead",
@@ -552,6 +574,8 @@ impl Trouble {
             Trouble::DiskFault(DiskFault::NoInodes) => "out of inodes",
             Trouble::DiskFault(DiskFault::NoSpace) => "disk too full for large values",
             Trouble::DiskFault(_) => "disk writes fail",
+            Trouble::CertificateRefused(_) => "certificate refused",
+            Trouble::CertificateFiles(_) => "certificate files unusable",
             Trouble::MemoryFull => "memory full",
             Trouble::MemoryLow { .. } => "memory nearly full",
             Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } => "clock off",
@@ -588,6 +612,10 @@ impl Trouble {
                 format!("disk nearly full: {} left", units::bytes(*free_bytes))
             }
             Trouble::DiskFault(fault) => format!("cannot store large values: {fault}"),
+            Trouble::CertificateRefused(error) => format!("its certificate {error}"),
+            Trouble::CertificateFiles(error) => {
+                format!("cannot use its certificate files: {error}")
+            }
             Trouble::MemoryFull => "MEMORY FULL: new keys are refused".to_owned(),
             Trouble::MemoryLow { free_bytes } => {
                 format!("memory nearly full: {} left for the index", units::bytes(*free_bytes))
@@ -676,6 +704,7 @@ pub(crate) mod tests {
             index_bytes: 0,
             index_limit_bytes: 0,
             disk_fault: None,
+            certificate_errors: None,
         }
     }
 

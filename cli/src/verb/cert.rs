@@ -1,16 +1,19 @@
 //! `kv cert`: shows, creates, renews and revokes certificates.
 
+mod revoke;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Subcommand, ValueEnum};
+use kvorum_client::Identity;
 use kvorum_node::config::{CONFIG_FILE, Config};
 use kvorum_node::identity::{
-    AUTHORITY_FILE, CERTIFICATE_FILE, CERTIFICATE_VALID, ClusterAuthority, PeerName, REVOKED_FILE,
-    expires_at_ms, write_private,
+    AUTHORITY_FILE, CERTIFICATE_FILE, CERTIFICATE_VALID, ClusterAuthority, PeerName, expires_at_ms,
+    write_private,
 };
 use kvorum_node::provision::{
-    self, AUTHORITY_KEY_FILE, CLIENT_CERTIFICATE_FILE, renew_certificate, write_client,
+    AUTHORITY_KEY_FILE, CLIENT_CERTIFICATE_FILE, renew_certificate, write_authority, write_client,
     write_scraper,
 };
 use rustls::pki_types::CertificateDer;
@@ -31,9 +34,11 @@ pub(crate) enum Purpose {
     Operator,
     /// The figures at the admin ports of all nodes, and nothing else
     Metrics,
+    /// Nothing yet: a new authority, to replace the one of --ca
+    Authority,
 }
 
-/// The verbs of `kv cert`. They work on directories of this machine and talk to no cluster.
+/// The verbs of `kv cert`. They work on directories of this machine. Only `revoke` also talks to the cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CertVerb {
     /// Show for whom certificates are, and until when
@@ -43,7 +48,7 @@ pub(crate) enum CertVerb {
         #[arg(required = true, value_name = "DIR")]
         directories: Vec<PathBuf>,
     },
-    /// Make a certificate for one more operator, or for a scraper of metrics
+    /// Make a certificate for an operator, for a scraper of metrics, or for a new authority
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
         /// The directory to make
@@ -59,16 +64,9 @@ pub(crate) enum CertVerb {
         #[arg(long, value_name = "TIME", value_parser = long_duration)]
         expires: Option<Duration>,
     },
-    /// Revoke the certificate of a node or client
-    #[command(after_help = REVOKE_EXAMPLES)]
-    Revoke {
-        /// The directory of the node or client, or its certificate in PEM
-        #[arg(value_name = "DIR")]
-        whose: PathBuf,
-        /// The directory with the authority and its key
-        #[arg(long, value_name = "DIR")]
-        ca: PathBuf,
-    },
+    /// Revoke the certificate of a node or client, and report which nodes refuse it
+    #[command(after_help = revoke::EXAMPLES)]
+    Revoke(revoke::RevokeArguments),
     /// Replace the certificate of a node or client by a new one for the same key
     #[command(after_help = RENEW_EXAMPLES)]
     Renew {
@@ -94,16 +92,9 @@ const CREATE_EXAMPLES: &str = "\
 Examples:
   kv cert create cluster/alice --ca cluster/authority
   kv cert create cluster/prometheus --ca cluster/authority --for metrics
+  kv cert create cluster/next --ca cluster/authority --for authority
 
-The directory works like cluster/client: copied to ~/.config/kvorum, it lets every verb find the cluster.
-";
-
-const REVOKE_EXAMPLES: &str = "\
-Examples:
-  kv cert revoke cluster/alice --ca cluster/authority
-
-Copy revoked.pem from the authority's directory to certificates/ of every node. A node that runs takes it within seconds, and
-ends the connections of whoever is on it.
+An operator's directory works like cluster/client: copied to ~/.config/kvorum, it lets every verb find the cluster.
 ";
 
 const RENEW_EXAMPLES: &str = "\
@@ -116,14 +107,14 @@ within seconds, and its status then tells the new date.
 ";
 
 /// Runs one of the verbs.
-pub(super) fn run(verb: &CertVerb, output: Output) -> Outcome<ExitCode> {
+pub(super) async fn run(verb: &CertVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         CertVerb::Show { directories } => show(directories, output),
         CertVerb::Create { dir, ca, purpose, expires } => {
             create(dir, ca, *purpose, *expires)?;
             show(std::slice::from_ref(dir), output)
         }
-        CertVerb::Revoke { whose, ca } => revoke(whose, ca, output),
+        CertVerb::Revoke(options) => revoke::run(options, output).await,
         CertVerb::Renew { dir, ca, expires } => {
             renew(dir, ca, expires.unwrap_or(CERTIFICATE_VALID))?;
             show(std::slice::from_ref(dir), output)
@@ -205,7 +196,7 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
     // The new certificate keeps the names of the old one, whatever the settings are.
     let name = PeerName::of(&[held]).map_err(|error| {
         Failure::usage(format!("{}: {error}", directory.display()))
-            .advise("An authority is not renewed: it lives as long as its cluster.")
+            .advise("An authority is replaced, not renewed: kv cert create DIR --for authority.")
     })?;
     let trusted = read_text(&owner.certificates.join(AUTHORITY_FILE))?;
     let issuer = certificate(&ca.join(AUTHORITY_FILE))?;
@@ -225,6 +216,14 @@ pub(crate) fn authority(ca: &Path, now: SystemTime) -> Outcome<ClusterAuthority>
     ClusterAuthority::reopen(&root, &key, now).map_err(|error| refused(&error))
 }
 
+/// An operator's certificate for this one command.
+pub(crate) fn identity(authority: &ClusterAuthority, now: SystemTime) -> Outcome<Identity> {
+    let issued = authority.issue_client(now).map_err(|error| refused(&error))?;
+    let (certificate, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
+    Identity::from_pem(authority.certificate_pem().as_bytes(), certificate, key)
+        .map_err(|error| refused(&error))
+}
+
 pub(crate) fn refused(error: &dyn std::fmt::Display) -> Failure {
     Failure::new(ExitCode::Refused, error.to_string())
 }
@@ -240,12 +239,19 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
     let write = match purpose {
         Purpose::Operator => write_client,
         Purpose::Metrics => write_scraper,
+        Purpose::Authority if expires.is_some() => {
+            return Err(Failure::usage("an authority is valid for 20 years: leave out --expires"));
+        }
+        Purpose::Authority => {
+            let next = authority.successor(now).map_err(|error| refused(&error))?;
+            return write_authority(directory, &next).map_err(|error| refused(&error));
+        }
     };
     write(directory, &authority, now).map_err(|error| refused(&error))?;
     if let Some(valid) = expires {
         renew(directory, ca, valid)?;
     }
-    let settings = ca.join("..").join(CLIENT_DIRECTORY).join(CLIENT_CONFIG_FILE);
+    let settings = first_client_config(ca);
     if purpose == Purpose::Operator && settings.is_file() {
         let path = directory.join(CLIENT_CONFIG_FILE);
         write_private(&path, read_text(&settings)?.as_bytes())
@@ -254,30 +260,7 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
     Ok(())
 }
 
-/// Adds a certificate to the authority's revocation list, which must then be copied to the nodes.
-fn revoke(whose: &Path, ca: &Path, output: Output) -> Outcome<ExitCode> {
-    let path = match whose.is_dir() {
-        true => owner(whose).map(|owner| owner.certificates.join(owner.certificate))?,
-        false => whose.to_owned(),
-    };
-    let revoked = certificate(&path)?;
-    PeerName::of(std::slice::from_ref(&revoked))
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
-    let now = SystemTime::now();
-    let authority = authority(ca, now)?;
-    if !authority.has_issued(&revoked) {
-        let message = format!("{} is not the authority of {}", ca.display(), path.display());
-        return Err(Failure::usage(message));
-    }
-    provision::revoke(ca, &authority, &revoked, now).map_err(|error| refused(&error))?;
-    let list = ca.join(REVOKED_FILE).display().to_string();
-    if output.is_json() {
-        output.json(&json!({ "revoked": path.display().to_string(), "list": list }))?;
-    } else {
-        output.line(&format!("{} is revoked", path.display()))?;
-        output.line(&format!(
-            "Copy {list} to certificates/ of every node: each takes it within seconds."
-        ))?;
-    }
-    Ok(ExitCode::Success)
+/// Where `kv cluster init` has put the settings of the first client.
+fn first_client_config(ca: &Path) -> PathBuf {
+    ca.join("..").join(CLIENT_DIRECTORY).join(CLIENT_CONFIG_FILE)
 }

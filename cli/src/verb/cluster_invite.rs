@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Args;
-use kvorum_client::{Identity, Topology};
+use kvorum_client::Topology;
 use kvorum_gossip::facts::NodeAddresses;
 use kvorum_node::config::{ClusterConfig, MemberConfig};
-use kvorum_node::identity::{ClusterAuthority, PublicKey, REVOKED_FILE, write_private};
+use kvorum_node::identity::{PublicKey, REVOKED_FILE, write_private};
 use kvorum_node::invitation::{Guest, Invitation};
 use kvorum_protocol::message::TopologyNode;
 use kvorum_ring::{NodeId, Weight, Zone};
@@ -74,7 +74,7 @@ pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<Ex
     let key = options.request.as_deref().map(requested_key).transpose()?;
     let revoked = Some(options.ca.join(REVOKED_FILE)).filter(|list| list.exists());
     let revoked = revoked.as_deref().map(read_text).transpose()?;
-    let identity = identity(&authority, now)?;
+    let identity = cert::identity(&authority, now)?;
     let client =
         connect_with(&options.connection, output, |config| config.identity(identity.clone())).await;
     let client = client.map_err(|failure| match failure.code() {
@@ -100,13 +100,6 @@ fn requested_key(path: &Path) -> Outcome<PublicKey> {
     PublicKey::from_pem(&read_text(path)?).ok_or_else(|| {
         Failure::usage(format!("{}: no public key of kv node request", path.display()))
     })
-}
-
-fn identity(authority: &ClusterAuthority, now: SystemTime) -> Outcome<Identity> {
-    let issued = authority.issue_client(now).map_err(|error| cert::refused(&error))?;
-    let (certificate, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
-    Identity::from_pem(authority.certificate_pem().as_bytes(), certificate, key)
-        .map_err(|error| cert::refused(&error))
 }
 
 /// The cluster as it is now, if a node of this name fits in.

@@ -223,7 +223,7 @@ pub(crate) enum Verb {
     /// Make, list and revoke access tokens
     #[command(subcommand)]
     Auth(auth::AuthVerb),
-    /// Show and renew certificates
+    /// Show, create, renew and revoke certificates
     #[command(subcommand)]
     Cert(cert::CertVerb),
     /// Gather what a bug report needs, without secrets
@@ -311,7 +311,7 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Tombstones(options) => wait(tombstones::run(&options, output)),
         Verb::Repair(verb) => wait(repair::run(verb, output)),
         Verb::Bucket(verb) => wait(bucket::run(verb, output)),
-        Verb::Cert(verb) => cert::run(&verb, output),
+        Verb::Cert(verb) => wait(cert::run(&verb, output)),
         Verb::Auth(verb) => wait(auth::run(verb, output)),
         Verb::Bench(bench::BenchVerb::Run(options)) => wait(bench::run(&options, output)),
         Verb::Bench(bench::BenchVerb::Overload(options)) => wait(bench::overload(&options, output)),

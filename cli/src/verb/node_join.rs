@@ -160,6 +160,6 @@ fn not_written(error: ProvisionError) -> Failure {
         ProvisionError::OtherKey(_) => Failure::usage(error.to_string()).advise(
             "An invitation that was made with --request belongs in the directory of that kv node request, and no other one does.",
         ),
-        ProvisionError::Issue(_) => Failure::usage(error.to_string()),
+        ProvisionError::Issue(_) | ProvisionError::NoList(_) => Failure::usage(error.to_string()),
     }
 }

@@ -248,12 +248,9 @@ fn task_remark(task: &TaskStatus) -> String {
     }
 }
 
-/// That a node cannot be asked because of a certificate.
+/// That a node cannot be asked because it refuses our certificate.
 fn certificate_fault(cause: &ConnectError) -> Option<String> {
     match cause {
-        ConnectError::NodeCertificate { fault, .. } => {
-            Some(format!("its certificate {fault}: {}", fault.remedy()))
-        }
         ConnectError::OwnCertificate { fault } => {
             Some(format!("does not accept our certificate: it {fault}: {}", fault.remedy()))
         }
@@ -385,6 +382,7 @@ mod tests {
         let cause = ConnectError::NodeCertificate { fault: CertificateFault::Expired, detail };
         let kind = ErrorKind::NoNode(vec![(Endpoint::loopback(1), cause)]);
         node.status = node.status.map_err(|error| OperationError { kind, ..error });
+        node.troubles = Trouble::of(&node.status, (&[], &[]), (&[], 0));
         let remarks = crate::verb::status::remarks(&node, 0).join(", ");
         assert!(remarks.contains("its certificate has expired: kv cert renew"), "{remarks}");
     }

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
     AtRiskPage, Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets,
-    ChangeAsk, ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, Diag, Diagnosis,
-    HintsAsk, HintsDone, ListAtRisk, Nothing, Repair, RepairDone, RepairTarget, Request,
-    RequestOptions, Response, StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke,
-    TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
+    CertificateRevoke, ChangeAsk, ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember,
+    Diag, Diagnosis, HintsAsk, HintsDone, ListAtRisk, Nothing, Repair, RepairDone, RepairTarget,
+    Request, RequestOptions, Response, RevocationLists, StatusDone, TasksAsk, TasksDone,
+    TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -292,6 +292,21 @@ impl Client {
         now_ms: u64,
     ) -> Result<Reply<Tokens>, OperationError> {
         self.tokens(Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms }), true).await
+    }
+
+    /// Gives one node a certificate revocation list in DER, which it stores and spreads; an empty `list` asks only. The answer has the
+    /// lists that the node enforces. Repeat the call until the new one is among them. The operator's.
+    ///
+    /// # Errors
+    /// As for [`Client::hints_of`]; [`InvalidArgument`](kvorum_protocol::RequestError::InvalidArgument) when no authority of the cluster
+    /// has signed the list, or the node's release does not know the request.
+    pub async fn revoke_certificates_at(
+        &self,
+        node: NodeId,
+        list: Bytes,
+    ) -> Result<RevocationLists, OperationError> {
+        let request = Request::CertificateRevoke(CertificateRevoke { list });
+        self.ask_node(node, request, only!(Response::RevocationLists)).await
     }
 
     /// Repairs one key: afterwards all its owners hold the same, durably. Needs the right to write in the bucket.

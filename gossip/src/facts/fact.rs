@@ -31,6 +31,8 @@ impl FactKind {
     pub const STORE: FactKind = FactKind(7);
     /// That a node has an epoch file; name and body are empty. It stands in that node's facts file alone, and is never sent.
     pub const KEPT: FactKind = FactKind(8);
+    /// A certificate revocation list in DER. The name is the writer's node id and a digest of the first list under this name, 16 bytes each.
+    pub const REVOCATION_LIST: FactKind = FactKind(9);
 }
 
 /// The name of a fact.
@@ -65,6 +67,12 @@ impl FactKey {
     /// The fact that an access token is revoked.
     pub fn revocation(id: u64) -> FactKey {
         FactKey { kind: FactKind::REVOCATION, ..FactKey::token(id) }
+    }
+
+    /// The fact that `writer` begins with this certificate revocation list.
+    pub fn revocation_list(writer: NodeId, list: &[u8]) -> FactKey {
+        let name = [&writer.to_bytes()[..], &blake3::hash(list).as_bytes()[..16]].concat();
+        FactKey { kind: FactKind::REVOCATION_LIST, name: name.into() }
     }
 
     /// The fact about a member's store.

@@ -14,6 +14,7 @@ use webpki::{BorrowedCertRevocationList, EndEntityCert, anchor_from_trusted_cert
 use crate::identity::expiry::expires_at_ms;
 use crate::identity::name::{CLIENT_NAME, METRICS_NAME, PeerName};
 use crate::identity::public_key::PublicKey;
+use crate::identity::revoked::RevocationList;
 use crate::identity::verify::verify;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -76,7 +77,7 @@ impl ClusterAuthority {
     /// [`IssueError`] when no certificate could be made.
     pub fn create(cluster: &str, now: SystemTime) -> Result<ClusterAuthority, IssueError> {
         let key = KeyPair::generate()?;
-        let params = params(cluster, now, AUTHORITY_VALID)?;
+        let params = params(cluster, Some(key_name(&key)), now)?;
         let certificate = params.self_signed(&key)?;
         let certificate_pem = certificate.pem();
         Ok(ClusterAuthority {
@@ -100,7 +101,8 @@ impl ClusterAuthority {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|_| IssueError::Certificate)?;
         // What an issuer gives to a certificate (its name and the id of its key) follows from these alone.
-        let issuer = Issuer::new(params(cluster, now, AUTHORITY_VALID)?, key);
+        let unit = Some(key_name(&key)).filter(|name| find(&certificate, name).is_some());
+        let issuer = Issuer::new(params(cluster, unit, now)?, key);
         Ok(ClusterAuthority { issuer, certificate, certificate_pem: certificate_pem.to_owned() })
     }
 
@@ -117,6 +119,22 @@ impl ClusterAuthority {
         let cluster = certificate.ok().and_then(|certificate| cluster_of(&certificate));
         let cluster = cluster.ok_or(IssueError::Certificate)?;
         ClusterAuthority::open(&cluster, certificate_pem, key_pem, now)
+    }
+
+    /// A new authority with a fresh key for the same cluster, to replace this one.
+    ///
+    /// # Errors
+    /// As of [`ClusterAuthority::create`].
+    pub fn successor(&self, now: SystemTime) -> Result<ClusterAuthority, IssueError> {
+        ClusterAuthority::create(
+            &cluster_of(&self.certificate).ok_or(IssueError::Certificate)?,
+            now,
+        )
+    }
+
+    /// Reads a revocation list in DER; `None` unless this authority has signed it.
+    pub fn own_list(&self, der: &[u8]) -> Option<RevocationList> {
+        RevocationList::verified(der, &self.certificate)
     }
 
     /// The authority's certificate, which every node and client trusts.
@@ -204,21 +222,21 @@ impl ClusterAuthority {
         end.is_some_and(|end| self.check(certificate, end).is_ok())
     }
 
-    /// The list of revoked certificates, PEM, with one more. What counts is the certificate's serial number, which follows from its
+    /// A revocation list, PEM, with this certificate and all that the lists `so_far` name. What counts is the certificate's serial number, which follows from its
     /// key: a renewed certificate for the same key is revoked as well.
     ///
     /// # Errors
-    /// [`IssueError::Certificate`] when the certificate or the list so far does not parse.
+    /// [`IssueError::Certificate`] when the certificate or a list does not parse.
     pub fn revoke(
         &self,
         certificate: &CertificateDer<'_>,
-        so_far: Option<&CertificateRevocationListDer<'_>>,
+        so_far: &[CertificateRevocationListDer<'_>],
         now: SystemTime,
     ) -> Result<String, IssueError> {
         let revoked = EndEntityCert::try_from(certificate).map_err(|_| IssueError::Certificate)?;
         let now = date_time_ymd(1970, 1, 1) + since_1970(now)?;
         let mut list = vec![(revoked.serial().to_vec(), now)];
-        if let Some(so_far) = so_far {
+        for so_far in so_far {
             let so_far = BorrowedCertRevocationList::from_der(so_far);
             let so_far = so_far.map_err(|_| IssueError::Certificate)?;
             for earlier in &so_far {
@@ -296,7 +314,7 @@ impl ClusterAuthority {
     fn check(&self, issued: &CertificateDer<'_>, now: SystemTime) -> Result<(), IssueError> {
         let anchor =
             anchor_from_trusted_cert(&self.certificate).map_err(|_| IssueError::Certificate)?;
-        verify(issued, &[anchor], &[], now).map_err(|_| IssueError::Mismatch)
+        verify(issued, &[anchor], now).map_err(|_| IssueError::Mismatch)
     }
 }
 
@@ -306,20 +324,33 @@ const SUBJECT: &str = "Kvorum cluster ";
 /// The name of the cluster whose authority this is.
 fn cluster_of(certificate: &CertificateDer<'_>) -> Option<String> {
     let subject = anchor_from_trusted_cert(certificate).ok()?.subject.to_vec();
-    // The subject is one common name, whose text ends it.
-    let at = subject.windows(SUBJECT.len()).position(|window| window == SUBJECT.as_bytes())?;
+    // The common name ends the subject.
+    let at = find(&subject, SUBJECT)?;
     String::from_utf8(subject[at + SUBJECT.len()..].to_vec()).ok()
 }
 
-/// What the authority's own certificate says.
+fn find(bytes: &[u8], text: &str) -> Option<usize> {
+    bytes.windows(text.len()).position(|window| window == text.as_bytes())
+}
+
+/// A name for an authority's key. TLS finds an authority's revocation list by the subject alone, so two authorities of one cluster
+/// need different subjects.
+fn key_name(key: &KeyPair) -> String {
+    blake3::hash(key.der_bytes()).to_hex()[..16].to_owned()
+}
+
+/// What the authority's own certificate says. `unit` is the name of its key, which the authorities of earlier releases lack.
 fn params(
     cluster: &str,
+    unit: Option<String>,
     now: SystemTime,
-    valid: Duration,
 ) -> Result<CertificateParams, IssueError> {
     let mut params = CertificateParams::default();
-    validity(&mut params, now, valid)?;
+    validity(&mut params, now, AUTHORITY_VALID)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
+    if let Some(unit) = unit {
+        params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+    }
     params.distinguished_name.push(DnType::CommonName, format!("{SUBJECT}{cluster}"));
     // It signs nodes and clients, never another authority.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -340,6 +371,16 @@ fn validity(
 
 fn since_1970(now: SystemTime) -> Result<Duration, IssueError> {
     now.duration_since(SystemTime::UNIX_EPOCH).map_err(|_| IssueError::Clock)
+}
+
+#[cfg(test)]
+impl ClusterAuthority {
+    /// An authority as earlier releases made it, opened as `kv` opens it: its subject has only the cluster's name.
+    pub(crate) fn of_earlier_release(cluster: &str, now: SystemTime) -> ClusterAuthority {
+        let key = KeyPair::generate().unwrap();
+        let certificate = params(cluster, None, now).unwrap().self_signed(&key).unwrap();
+        ClusterAuthority::reopen(&certificate.pem(), &key.serialize_pem(), now).unwrap()
+    }
 }
 
 #[cfg(test)]
@@ -381,7 +422,7 @@ mod tests {
         let (first, second, third) = (issue(), issue(), issue());
         let mut list = None;
         for revoked in [&first, &second, &first] {
-            let pem = authority.revoke(revoked, list.as_ref(), now()).unwrap();
+            let pem = authority.revoke(revoked, list.as_slice(), now()).unwrap();
             list = CertificateRevocationListDer::from_pem_slice(pem.as_bytes()).ok();
         }
         let list = BorrowedCertRevocationList::from_der(list.as_ref().unwrap()).unwrap();

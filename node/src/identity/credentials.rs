@@ -17,9 +17,10 @@ use rustls::RootCertStore;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem::PemObject,
 };
-use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
+use webpki::BorrowedCertRevocationList;
 
 use crate::identity::expiry::expires_at_ms;
+use crate::identity::revoked::Revoked;
 use crate::identity::verify::verify;
 
 /// The authority's certificate.
@@ -38,7 +39,7 @@ pub const REVOKED_FILE: &str = "revoked.pem";
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     /// A file cannot be read.
-    #[error("{path}: {error}", path = path.display())]
+    #[error("{path}: {error}{}", read_remedy(error), path = path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -57,6 +58,16 @@ pub enum CredentialsError {
     /// The certificate is one that nobody would accept.
     #[error("the node's certificate {0}: {remedy}", remedy = .0.remedy())]
     Fault(CertificateFault),
+    /// The revocation list is of another cluster.
+    #[error("{path}: no authority in {AUTHORITY_FILE} has signed this list", path = .0.display())]
+    ForeignList(PathBuf),
+}
+
+fn read_remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => "; chown it to the user that runs the node",
+        _ => "",
+    }
 }
 
 /// The files as they are, so that they can be compared with what they were. The key is secret: nothing prints them.
@@ -97,36 +108,21 @@ impl CredentialFiles {
             revoked: read_any(REVOKED_FILE)?,
         })
     }
+
+    /// Whether there is a revocation list, and it differs from the one `before`.
+    pub(crate) fn has_other_list_than(&self, before: &CredentialFiles) -> bool {
+        self.revoked.is_some() && self.revoked != before.revoked
+    }
 }
 
 /// What a process shows and what it trusts.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Credentials {
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
+    key: Arc<PrivateKeyDer<'static>>,
     metrics: Option<CertificateDer<'static>>,
     revoked: Revoked,
-}
-
-/// The authority's lists of revoked certificates.
-#[derive(Clone, Debug, Default)]
-pub struct Revoked(Vec<CertificateRevocationListDer<'static>>);
-
-impl Revoked {
-    /// Whether a certificate is on one of them. One that cannot be read counts as revoked.
-    pub fn names(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Ok(certificate) = EndEntityCert::try_from(certificate) else { return true };
-        let names_it = |list: &CertificateRevocationListDer<'_>| {
-            parsed(list).and_then(|list| Ok(list.find_serial(certificate.serial())?.is_some()))
-        };
-        self.0.iter().any(|list| names_it(list).unwrap_or(true))
-    }
-
-    /// For a verifier.
-    pub(crate) fn lists(&self) -> Vec<CertificateRevocationListDer<'static>> {
-        self.0.clone()
-    }
 }
 
 impl Credentials {
@@ -162,35 +158,49 @@ impl Credentials {
                 Some(certificate.ok_or_else(wrong(METRICS_FILE, "certificate"))?)
             }
         };
-        let revoked = match &files.revoked {
-            None => Revoked::default(),
-            // An empty file is one that is being copied, or was not copied: it lets nobody in again.
-            Some(pem) => CertificateRevocationListDer::pem_slice_iter(pem)
-                .collect::<Result<Vec<_>, _>>()
-                .ok()
-                .filter(|lists| !lists.is_empty())
-                .map(Revoked)
-                .ok_or_else(wrong(REVOKED_FILE, "list of revoked certificates"))?,
-        };
-        Ok(Credentials { roots: Arc::new(roots), chain: vec![certificate], key, metrics, revoked })
+        let authorities = CertificateDer::pem_slice_iter(&files.authority).flatten();
+        let mut revoked = Revoked::new(authorities.collect());
+        if let Some(pem) = &files.revoked {
+            let lists =
+                lists(pem).ok_or_else(wrong(REVOKED_FILE, "list of revoked certificates"))?;
+            // The list of an authority that was replaced may still be there. It is ignored.
+            for list in lists {
+                revoked.add(&list);
+            }
+        }
+        let (roots, chain, key) = (Arc::new(roots), vec![certificate], Arc::new(key));
+        Ok(Credentials { roots, chain, key, metrics, revoked })
     }
 
-    /// Whether the others will accept the certificate now, as far as that can be known here: they check the same way. A list of revoked
-    /// certificates that is not this authority's would keep everybody out, so that its signature is checked as well.
+    /// Enforces these revocation lists in DER as well, as far as a trusted authority has signed them.
+    pub(crate) fn revoke(&mut self, lists: &[impl AsRef<[u8]>]) {
+        for list in lists {
+            self.revoked.add(list.as_ref());
+        }
+    }
+
+    /// Whether the others will accept both certificates now, as far as that can be known here: they check the same way.
     ///
     /// # Errors
     /// [`CredentialsError::Fault`].
     pub fn check(&self, now: SystemTime) -> Result<(), CredentialsError> {
-        let unfit = CredentialsError::Fault(CertificateFault::Unfit);
-        let revoked: Result<Vec<CertRevocationList<'_>>, _> =
-            self.revoked.0.iter().map(|list| parsed(list)).collect();
-        let Ok(revoked) = revoked else { return Err(unfit) };
-        let revoked: Vec<&CertRevocationList<'_>> = revoked.iter().collect();
-        let own = self.chain.first().ok_or(unfit)?;
-        let mut certificates = [own].into_iter().chain(&self.metrics);
-        certificates
-            .try_for_each(|certificate| verify(certificate, &self.roots.roots, &revoked, now))
-            .map_err(CredentialsError::Fault)
+        let fault = self.fault(now).or_else(|| self.metrics_fault(now));
+        fault.map_or(Ok(()), |fault| Err(CredentialsError::Fault(fault)))
+    }
+
+    /// Why nodes and clients refuse the node's certificate now, if they do.
+    pub(crate) fn fault(&self, now: SystemTime) -> Option<CertificateFault> {
+        self.fault_of(self.chain.first()?, now)
+    }
+
+    /// The same for scrapers, and the certificate of the admin port.
+    pub(crate) fn metrics_fault(&self, now: SystemTime) -> Option<CertificateFault> {
+        self.fault_of(self.metrics.as_ref()?, now)
+    }
+
+    fn fault_of(&self, own: &CertificateDer<'_>, now: SystemTime) -> Option<CertificateFault> {
+        let revoked = || self.revoked.names(own).then_some(CertificateFault::Revoked);
+        verify(own, &self.roots.roots, now).err().or_else(revoked)
     }
 
     /// The last moment at which the certificate is valid, in milliseconds since 1970.
@@ -210,8 +220,8 @@ impl Credentials {
         self.metrics.clone()
     }
 
-    pub(crate) fn revoked(&self) -> Revoked {
-        self.revoked.clone()
+    pub(crate) fn revoked(&self) -> &Revoked {
+        &self.revoked
     }
 
     pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
@@ -219,10 +229,13 @@ impl Credentials {
     }
 }
 
-fn parsed<'a>(
-    list: &'a CertificateRevocationListDer<'_>,
-) -> Result<CertRevocationList<'a>, webpki::Error> {
-    Ok(CertRevocationList::Borrowed(BorrowedCertRevocationList::from_der(list)?))
+/// Every revocation list of a file; `None` when there is none, or one that cannot be read. An empty file is one that is being copied:
+/// it must not undo a revocation.
+fn lists(pem: &[u8]) -> Option<Vec<CertificateRevocationListDer<'static>>> {
+    let lists = CertificateRevocationListDer::pem_slice_iter(pem);
+    let lists: Vec<_> = lists.collect::<Result<_, _>>().ok()?;
+    let parse = lists.iter().all(|list| BorrowedCertRevocationList::from_der(list).is_ok());
+    (parse && !lists.is_empty()).then_some(lists)
 }
 
 /// Every certificate of a file; `None` when there is none, or one that cannot be read.

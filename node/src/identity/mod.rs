@@ -11,7 +11,7 @@
 //! **Invariants.** TLS 1.3 only. No session is resumed and nothing is sent before the handshake ends, so a certificate is
 //! shown and checked every time.
 //!
-//! A certificate is revoked by the authority's list, which stands beside each node's own certificate. The stock verifiers read it.
+//! A certificate is revoked by a list that the authority has signed ([`Revoked`]). The stock verifiers read it.
 //!
 //! **Not here:** access tokens.
 
@@ -21,6 +21,7 @@ mod credentials;
 mod expiry;
 mod name;
 mod public_key;
+mod revoked;
 mod tls;
 mod verify;
 
@@ -28,11 +29,14 @@ pub use authority::{CERTIFICATE_VALID, Certified, ClusterAuthority, IssueError, 
 pub use context_keys::{ContextKeysError, parse_context_keys, render_context_keys};
 pub use credentials::{
     AUTHORITY_FILE, CERTIFICATE_FILE, CredentialFiles, Credentials, CredentialsError, KEY_FILE,
-    METRICS_FILE, REVOKED_FILE, Revoked, write_private,
+    METRICS_FILE, REVOKED_FILE, write_private,
 };
 pub use expiry::{ExpiryStage, expires_at_ms};
 pub use name::{CLIENT_NAME, METRICS_NAME, NameError, PeerName};
 pub use public_key::{PublicKey, make_key, public_half};
+pub use revoked::{RevocationList, Revoked};
+#[cfg(test)]
+pub(crate) use tls::verifier;
 pub use tls::{
     ALPN_CLIENT, ALPN_PEER, TlsError, accept_clients, accept_peers, accept_scrapers, dial,
 };

@@ -82,9 +82,9 @@ impl ResolvesServerCert for AdminPort {
 }
 
 /// The stock verifier with the cluster's authority, and with its list of revoked certificates where there is one.
-fn verifier(credentials: &Credentials) -> ClientCertVerifierBuilder {
+pub(crate) fn verifier(credentials: &Credentials) -> ClientCertVerifierBuilder {
     WebPkiClientVerifier::builder_with_provider(credentials.roots(), provider())
-        .with_crls(credentials.revoked().lists())
+        .with_crls(credentials.revoked().for_verifier())
         .only_check_end_entity_revocation()
         .allow_unknown_revocation_status()
 }
@@ -96,7 +96,7 @@ fn verifier(credentials: &Credentials) -> ClientCertVerifierBuilder {
 /// [`TlsError`] when the credentials cannot be used.
 pub fn dial(credentials: &Credentials, alpn: &[u8]) -> Result<ClientConfig, TlsError> {
     let verifier = WebPkiServerVerifier::builder_with_provider(credentials.roots(), provider())
-        .with_crls(credentials.revoked().lists())
+        .with_crls(credentials.revoked().for_verifier())
         .only_check_end_entity_revocation()
         .allow_unknown_revocation_status()
         .build()?;

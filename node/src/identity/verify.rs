@@ -7,36 +7,25 @@ use std::time::SystemTime;
 
 use kvorum_protocol::CertificateFault;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use webpki::{
-    CertRevocationList, EndEntityCert, Error, KeyUsage, RevocationCheckDepth,
-    RevocationOptionsBuilder, UnknownStatusPolicy,
-};
+use webpki::{EndEntityCert, Error, KeyUsage};
 
-/// Whether a certificate is one of these authorities', valid at `now`, and on none of the lists of revoked ones, which have to be signed
-/// by its authority. Every certificate of a cluster is good for the
-/// client's side of a connection, so that is what is asked for.
+/// Whether a certificate is one of these authorities', and valid at `now`. Every certificate of a cluster is good for the client's side
+/// of a connection, so that is what is asked for.
 ///
 /// # Errors
 /// What is wrong with it. A clock before 1970 makes every certificate not yet valid.
 pub(crate) fn verify(
     certificate: &CertificateDer<'_>,
     authorities: &[TrustAnchor<'_>],
-    revoked: &[&CertRevocationList<'_>],
     now: SystemTime,
 ) -> Result<(), CertificateFault> {
     let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH);
     let time = UnixTime::since_unix_epoch(since_1970.map_err(|_| CertificateFault::NotYetValid)?);
-    let revocation = RevocationOptionsBuilder::new(revoked).ok().map(|options| {
-        options
-            .with_depth(RevocationCheckDepth::EndEntity)
-            .with_status_policy(UnknownStatusPolicy::Allow)
-            .build()
-    });
     let (algorithms, usage) = (webpki::ALL_VERIFICATION_ALGS, KeyUsage::client_auth());
     EndEntityCert::try_from(certificate)
         .and_then(|certificate| {
             certificate
-                .verify_for_usage(algorithms, authorities, &[], time, usage, revocation, None)
+                .verify_for_usage(algorithms, authorities, &[], time, usage, None, None)
                 .map(drop)
         })
         .map_err(|error| match error {
@@ -46,7 +35,6 @@ pub(crate) fn verify(
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
                 CertificateFault::ForeignAuthority
             }
-            Error::CertRevoked => CertificateFault::Revoked,
             _ => CertificateFault::Unfit,
         })
 }

@@ -100,9 +100,14 @@ impl Port {
             AdminSecurity::Tls(current) => {
                 let acceptor = TlsAcceptor::from(current.borrow().admin.clone());
                 let handshake = async {
-                    acceptor.accept(stream).await.inspect_err(|error| {
+                    let stream = acceptor.accept(stream).await.inspect_err(|error| {
                         self.faults.in_io(Gate::Admin, Who::Somebody(address), error);
-                    })
+                    })?;
+                    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                    if current.borrow().revokes(shown) {
+                        return Err(io::ErrorKind::PermissionDenied.into());
+                    }
+                    Ok(stream)
                 };
                 self.answer(stranger, handshake).await;
             }
@@ -223,11 +228,16 @@ fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
 /// Whether clients should be sent to this node, and why, in a line.
 ///
 /// What all nodes see alike must not take all of them out of service: a few partitions without a quorum do not count, only
-/// that this node reaches none for most. Nor do buckets with one or two copies, which lose theirs with any node.
+/// that this node reaches none for most. Nor do buckets with one or two copies, which lose theirs with any node. Nor do
+/// unusable certificate files, while the certificate in use is good.
 fn readiness(figures: &Figures) -> Result<String, String> {
     let PartitionFigures { all, unserved, .. } = figures.partitions;
     if figures.is_stopping {
         return Err("stopping: it takes no new requests\n".to_owned());
+    }
+    let errors = figures.node.certificate_errors.clone().unwrap_or_default();
+    if let Some(error) = &errors.in_use {
+        return Err(format!("certificate refused: it {error}\n"));
     }
     if figures.node.refilling {
         return Err("refilling: it lost records, and the other owners give them back\n".to_owned());
@@ -242,7 +252,9 @@ fn readiness(figures: &Figures) -> Result<String, String> {
                 .to_owned(),
         );
     }
-    Ok(format!("ready: it reaches a quorum for {served} of {all} partitions\n"))
+    let files = errors.files.map(|error| format!("; certificate files cannot be used: {error}"));
+    let files = files.unwrap_or_default();
+    Ok(format!("ready: it reaches a quorum for {served} of {all} partitions{files}\n"))
 }
 
 #[cfg(test)]

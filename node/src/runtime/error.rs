@@ -153,6 +153,15 @@ pub enum RunError {
         /// The node's.
         name: String,
     },
+    /// The directory of the log or of the index is on a read-only mount.
+    #[error(
+        "{path} is on a read-only file system. Under systemd, add it to ReadWritePaths= in kvorum.service",
+        path = path.display()
+    )]
+    ReadOnly {
+        /// The directory.
+        path: PathBuf,
+    },
     /// The store cannot be opened.
     #[error("the store cannot be opened: {0}")]
     Store(#[from] OpenError),

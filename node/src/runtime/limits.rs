@@ -212,6 +212,9 @@ pub const FAULTS_TOLD: usize = 64;
 /// of small files.
 pub const CREDENTIALS_LOOKED_AT_EVERY: Duration = Duration::from_secs(1);
 
+/// Bytes of a certificate revocation list: about 25,000 certificates, and well within a fact.
+pub const REVOCATION_LIST_BYTES: usize = 1 << 20;
+
 /// After a failed accept on the admin port, so that the loop does not spin.
 pub const ADMIN_PAUSE: Duration = Duration::from_millis(100);
 

@@ -53,8 +53,9 @@ mod transport;
 mod watchdog;
 mod workers;
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::path::Path;
+use std::task::Poll;
 
 use tokio::runtime::{Builder, LocalOptions};
 
@@ -90,6 +91,13 @@ pub fn run_until(
         .map_err(RunError::Runtime)?;
     let ended = runtime.block_on(async {
         let outlived = Outlived::watch().map_err(RunError::Runtime)?;
+        let mut stop = Box::pin(stop);
+        // The kernel drops a signal for which process 1, as in a container, has no handler. The first poll installs the handlers.
+        if std::process::id() == 1
+            && poll_fn(|context| Poll::Ready(stop.as_mut().poll(context))).await.is_ready()
+        {
+            return Ok(());
+        }
         let stop = async {
             tokio::select! {
                 () = stop => {}

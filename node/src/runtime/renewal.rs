@@ -5,6 +5,8 @@
 //! files. Content that has changed is looked at twice before it counts, because several files are not replaced in one
 //! step. Then it is checked as at a start; what does not pass is logged once and leaves the old credentials in use.
 //!
+//! Revocation lists also come from the cluster metadata. They are enforced at once, whatever state the files are in.
+//!
 //! Handshakes that begin later use the new credentials, at every door and when dialling. Open connections live on, but for those of clients
 //! whose certificate has been revoked. A
 //! certificate that nobody renews is warned of, 30, 7 and 1 days ahead and when it is over.
@@ -15,15 +17,17 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
+use kvorum_protocol::message::CertificateErrors;
 use kvorum_ring::NodeId;
 use quinn::Endpoint;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::identity::{
-    CLIENT_NAME, CredentialFiles, Credentials, CredentialsError, ExpiryStage, METRICS_NAME,
-    PeerName,
+    CLIENT_NAME, CredentialFiles, Credentials, CredentialsError, ExpiryStage, METRICS_FILE,
+    METRICS_NAME, PeerName, REVOKED_FILE,
 };
 use crate::runtime::clock::Clock;
 use crate::runtime::error::RunError;
@@ -77,9 +81,11 @@ enum Look {
 struct Comparison {
     home: Home,
     used: CredentialFiles,
+    /// The revocation lists in the cluster metadata.
+    spread: Vec<Bytes>,
     /// What the last look found, when it was something else.
     last: Option<Result<CredentialFiles, String>>,
-    /// What has been said about it.
+    /// Why the files were refused last, until they are usable again.
     said: Option<String>,
 }
 
@@ -91,7 +97,7 @@ impl Comparison {
             return Look::Same;
         }
         if self.last.as_ref() != Some(&found) {
-            (self.last, self.said) = (Some(found), None);
+            self.last = Some(found);
             return Look::Same;
         }
         // Twice the same: nobody is writing any more.
@@ -114,7 +120,12 @@ impl Comparison {
     }
 
     fn check(&self, files: &CredentialFiles, now: SystemTime) -> Result<Security, RunError> {
-        let credentials = self.home.credentials(files)?;
+        let mut credentials = self.home.credentials(files)?;
+        if files.has_other_list_than(&self.used) && credentials.revoked().lists().is_empty() {
+            let path = self.home.directory.join(REVOKED_FILE);
+            return Err(CredentialsError::ForeignList(path).into());
+        }
+        credentials.revoke(&self.spread);
         credentials.check(now)?;
         Security::of(&credentials)
     }
@@ -152,44 +163,95 @@ impl Renewal {
             checked => checked?,
         }
         let (security, current) = watch::channel(Rc::new(Security::of(&credentials)?));
-        let comparison = Comparison { home, used, last: None, said: None };
+        let comparison = Comparison { home, used, spread: Vec::new(), last: None, said: None };
         Ok((Renewal { comparison, security, warned: ExpiryStage::Far }, current))
     }
 
-    /// Goes on for as long as the task runs.
-    pub(crate) async fn keep(mut self, clock: Clock, endpoints: Endpoints, meters: Rc<Meters>) {
-        loop {
-            let now_ms = clock.now().wall_ms;
-            self.warn(now_ms);
-            sleep(limits::CREDENTIALS_LOOKED_AT_EVERY).await;
-            let directory = self.comparison.home.directory.clone();
-            // A disk may hang, and then nothing else shall.
-            let read = spawn_blocking(move || CredentialFiles::read(&directory)).await;
-            let Ok(found) = read else { continue };
-            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now().wall_ms);
-            match self.comparison.look(found, now) {
-                Look::Same => {}
-                Look::Renewed(security) => {
-                    endpoints.peers.set_server_config(Some(security.peers.clone()));
-                    endpoints.clients.set_server_config(Some(security.clients_quic.clone()));
-                    meters.credentials.taken();
-                    tracing::info!(
-                        expires_in_days = days_left(security.expires_at_ms, now_ms),
-                        "renewed certificates are in use"
-                    );
-                    self.security.send_replace(Rc::new(*security));
-                    self.warned = ExpiryStage::Far;
-                }
-                Look::Refused(error) => {
-                    meters.credentials.refused();
-                    let directory = self.directory().display();
-                    tracing::error!(
-                        %directory, error,
-                        "the changed certificates cannot be used; those from before stay in use"
-                    );
+    /// Enforces the cluster's revocation lists before it returns, and starts the task that follows the files and the lists.
+    pub(crate) fn spawn(
+        mut self,
+        clock: Clock,
+        mut lists: watch::Receiver<Vec<Bytes>>,
+        endpoints: Endpoints,
+        meters: Rc<Meters>,
+    ) -> JoinHandle<()> {
+        let now = move || SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now().wall_ms);
+        if let Some(security) = self.enforce(lists.borrow_and_update().clone()) {
+            self.install(security, &endpoints);
+        }
+        spawn_local(async move {
+            let mut looks = interval(limits::CREDENTIALS_LOOKED_AT_EVERY);
+            looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                self.warn(clock.now().wall_ms);
+                meters.credentials.errors.replace(self.errors(now()));
+                let renewed = tokio::select! {
+                    Ok(()) = lists.changed() => self.enforce(lists.borrow_and_update().clone()),
+                    _ = looks.tick() => self.look(now(), &meters).await,
+                };
+                if let Some(security) = renewed {
+                    self.install(security, &endpoints);
                 }
             }
+        })
+    }
+
+    /// Notes the cluster's revocation lists. Returns new credentials if they revoke more than is enforced.
+    fn enforce(&mut self, lists: Vec<Bytes>) -> Option<Security> {
+        if lists == self.comparison.spread {
+            return None;
         }
+        let current = self.security.borrow().clone();
+        let mut credentials = current.credentials.clone();
+        credentials.revoke(&lists);
+        self.comparison.spread = lists;
+        if credentials.revoked() == current.credentials.revoked() {
+            return None;
+        }
+        Security::of(&credentials)
+            .inspect(|_| tracing::info!("the cluster's revocation lists are enforced"))
+            .inspect_err(|error| tracing::error!(%error, "a revocation list cannot be enforced"))
+            .ok()
+    }
+
+    /// Reads the files. Returns new credentials if they have changed and can be used.
+    async fn look(&mut self, now: SystemTime, meters: &Meters) -> Option<Security> {
+        let directory = self.comparison.home.directory.clone();
+        // A disk may hang, and then nothing else shall.
+        let found = spawn_blocking(move || CredentialFiles::read(&directory)).await.ok()?;
+        match self.comparison.look(found, now) {
+            Look::Same => None,
+            Look::Renewed(security) => {
+                meters.credentials.taken();
+                tracing::info!("renewed certificates are in use");
+                self.warned = ExpiryStage::Far;
+                Some(*security)
+            }
+            Look::Refused(error) => {
+                meters.credentials.refused();
+                let directory = self.directory().display();
+                tracing::error!(
+                    %directory, error,
+                    "the changed certificates cannot be used; those from before stay in use"
+                );
+                None
+            }
+        }
+    }
+
+    fn install(&self, security: Security, endpoints: &Endpoints) {
+        endpoints.peers.set_server_config(Some(security.peers.clone()));
+        endpoints.clients.set_server_config(Some(security.clients_quic.clone()));
+        self.security.send_replace(Rc::new(security));
+    }
+
+    /// What status, readiness and metrics report.
+    fn errors(&self, now: SystemTime) -> CertificateErrors {
+        let credentials = &self.security.borrow().credentials;
+        let in_use = credentials.fault(now).map(|fault| format!("{fault}: {}", fault.remedy()));
+        let metrics = credentials.metrics_fault(now).filter(|_| in_use.is_none());
+        let metrics = metrics.map(|fault| format!("{METRICS_FILE} {fault}: {}", fault.remedy()));
+        CertificateErrors { in_use, files: self.comparison.said.clone().or(metrics) }
     }
 
     fn directory(&self) -> &Path {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use crate::identity::{self, ALPN_PEER, Credentials, Revoked};
+use crate::identity::{self, ALPN_PEER, Credentials};
 use crate::runtime::error::RunError;
 use crate::runtime::transport;
 
@@ -32,8 +32,8 @@ pub(crate) struct Security {
     pub(crate) clients_tcp: Arc<rustls::ServerConfig>,
     /// The admin port, beyond loopback.
     pub(crate) admin: Arc<rustls::ServerConfig>,
-    /// Whose certificates the authority has revoked.
-    pub(crate) revoked: Revoked,
+    /// What all of these were made from.
+    pub(crate) credentials: Credentials,
     /// When the node's certificate expires, in milliseconds since 1970; 0 when that is not known.
     pub(crate) expires_at_ms: u64,
 }
@@ -57,17 +57,20 @@ impl Security {
             clients_quic: transport::server(clients.clone(), transport::client_transport())?,
             clients_tcp: Arc::new(clients),
             admin: Arc::new(admin),
-            revoked: credentials.revoked(),
+            credentials: credentials.clone(),
             expires_at_ms: credentials.expires_at_ms().unwrap_or(0),
         })
+    }
+
+    /// Whether a certificate that was shown in a handshake is revoked.
+    pub(crate) fn revokes(&self, shown: &[CertificateDer<'_>]) -> bool {
+        shown.first().is_some_and(|certificate| self.credentials.revoked().names(certificate))
     }
 }
 
 /// Completes when the authority has revoked the certificate that somebody has shown in a handshake; never for who has shown none.
 pub(crate) async fn until_revoked(mut current: Current, shown: Option<CertificateDer<'static>>) {
-    if let Some(certificate) = shown
-        && current.wait_for(|security| security.revoked.names(&certificate)).await.is_ok()
-    {
+    if shown.is_some() && current.wait_for(|it| it.revokes(shown.as_slice())).await.is_ok() {
         return;
     }
     pending().await

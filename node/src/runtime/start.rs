@@ -17,6 +17,8 @@ use kvorum_store::{
     give_up_spare, open_fragments, probe_fragments,
 };
 use quinn::Endpoint;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
@@ -141,6 +143,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let faults = meters.faults.clone();
     let process = Process::new(config, clock, known_members, (peer_events, door), faults);
     let (access, known_access) = watch::channel(cluster.access().clone());
+    let (revocation_lists, lists) = watch::channel(cluster.revocation_lists());
     let dialler = dialler(config, &security, &ports.peers, &process);
     let guard = Guard::new(known_access, clock, client_events, &meters);
     let (gate, clock_off) = (guard.gate.clone(), guard.clock_off.clone());
@@ -164,6 +167,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         members,
         access,
         security,
+        revocation_lists,
         meters: Rc::clone(&meters),
         gate,
         starts,
@@ -171,7 +175,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         seed: rand::random(),
     });
 
-    let renewing = spawn_local(renewal.keep(clock, ports.endpoints(), meters));
+    let renewing = renewal.spawn(clock, lists, ports.endpoints(), meters);
     let accepting = open_doors(ports, doors, driver_questions, &admitted);
     tracing::info!(
         node = %config.node.id, name = config.node.name, peers = %config.listen.peers, clients = %config.listen.clients,
@@ -260,6 +264,9 @@ fn open_store(
 ) -> Result<DiskShard, RunError> {
     let leaf_key = LeafKey::derived_from(&context_keys.current);
     let log = directory.path(&config.paths.log);
+    for path in [&log, &directory.path(&config.paths.index)] {
+        check_writable(path)?;
+    }
     set_aside::check_owner(&log, config)?;
     let opened = match open_log(directory, config, (leaf_key, syncs), false) {
         Err(OpenError::Unreadable { segments }) => {
@@ -277,6 +284,14 @@ fn open_store(
     let Opened { shard, committer, reader, indexer, compactor, report } = opened;
     tracing::info!(?report, "store open");
     Ok((shard, StoreWorkers { committer, reader, indexer, compactor }))
+}
+
+/// Fails if a directory, which need not exist yet, is on a read-only mount. The store's own error would not name it.
+fn check_writable(path: &Path) -> Result<(), RunError> {
+    match path.ancestors().find(|it| it.exists()).map(|it| access(it, Access::WRITE_OK)) {
+        Some(Err(Errno::ROFS)) => Err(RunError::ReadOnly { path: path.to_owned() }),
+        _ => Ok(()),
+    }
 }
 
 type OpenedLog = Opened<LogFiles, kvorum_store::SledIndex>;

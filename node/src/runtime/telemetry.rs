@@ -159,5 +159,6 @@ fn kind(request: &Request) -> &'static str {
         Request::TokenCreate(_) => "token create",
         Request::TokenList(_) => "token list",
         Request::TokenRevoke(_) => "token revoke",
+        Request::CertificateRevoke(_) => "certificate revoke",
     }
 }

@@ -12,6 +12,7 @@ use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use super::error::OwnerCause;
 use super::redundancy::LargeValueStatus;
 use super::request::RequestOptions;
+use crate::certificate::CertificateErrors;
 use crate::key::{BucketName, Key};
 use crate::version::{Dot, SetDigest};
 
@@ -205,6 +206,8 @@ crate::wire_struct! {
         pub index_limit_bytes: u64 = 0,
         /// Why it cannot store fragments of large values; `None` when it can or that is not known.
         pub disk_fault: Option<DiskFault> = None,
+        /// What is wrong with its certificates; `None` when nothing is, or that is not known.
+        pub certificate_errors: Option<Box<CertificateErrors>> = None,
     }
 }
 

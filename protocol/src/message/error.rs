@@ -487,6 +487,9 @@ crate::wire_enum! {
         /// An upload into a bucket that keeps fewer than [`limits::LARGE_VALUE_COPIES`] copies.
         #[error("a value over 1 MiB needs a bucket with 3 copies or more")]
         22 = Copies,
+        /// A certificate revocation list that the node cannot accept.
+        #[error("the revocation list is not signed by an authority that the node trusts, or is too large")]
+        23 = RevocationList,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

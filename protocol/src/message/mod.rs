@@ -19,6 +19,7 @@ use crate::version::Replaces;
 pub use crate::access::{
     AccessRefusal, ListedToken, Needed, Revocation, TokenCreate, TokenRevoke, TokenTerms, Tokens,
 };
+pub use crate::certificate::{CertificateErrors, CertificateRevoke, RevocationLists};
 pub use change::{
     ChangeAsk, ChangePhase, ChangeRefusal, ChangeStep, ClusterAsk, ClusterDone, ClusterMember,
     Duty, FragmentsLeft, MemberState,

@@ -16,6 +16,7 @@ use super::upload::{
 use super::why::Why;
 use crate::about::About;
 use crate::access::{TokenCreate, TokenRevoke};
+use crate::certificate::CertificateRevoke;
 use crate::codec::{self, DecodeError, Invalid, Reader, Surplus, Wire, Writer};
 use crate::context::Context;
 use crate::key::{BucketName, Key};
@@ -338,6 +339,8 @@ crate::wire_enum! {
         41 = TokenList(nothing: Nothing),
         /// End an access token for good. Answered by `Tokens` with it. The operator's.
         42 = TokenRevoke(revoke: TokenRevoke),
+        /// Give the cluster a certificate revocation list. Answered by `RevocationLists`. The operator's.
+        43 = CertificateRevoke(revoke: CertificateRevoke),
         /// Begin to store a large value. Answered by `Put`, whose dot names the upload.
         50 = BeginUpload(begin: BeginUpload),
         /// Ask where to store a part. Answered by `Placed`.
@@ -409,7 +412,7 @@ impl Request {
             Request::AtRisk(list) => Some(&list.options),
             Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
             Request::Hints(_) | Request::Tasks(_) => None,
-            Request::Tombstones(_) => None,
+            Request::Tombstones(_) | Request::CertificateRevoke(_) => None,
             Request::BucketCreate(_) | Request::BucketSet(_) => None,
             Request::BucketShow(_) | Request::BucketList(_) => None,
             Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => None,

@@ -12,6 +12,7 @@ use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedP
 use super::why::WhyDone;
 use crate::about::About;
 use crate::access::Tokens;
+use crate::certificate::RevocationLists;
 use crate::context::Context;
 use crate::key::Key;
 use crate::large::Manifest;
@@ -323,6 +324,8 @@ crate::wire_enum! {
         34 = Cluster(done: ClusterDone),
         /// One access token or all.
         40 = Tokens(done: Tokens),
+        /// The certificate revocation lists that the node enforces.
+        43 = RevocationLists(done: RevocationLists),
         /// Where to store a part of a large value.
         51 = Placed(done: Placed),
         /// A piece of it is stored.

@@ -12,18 +12,18 @@ use kvorum_protocol::mergeable::{
 };
 use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
-    BeginUpload, Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, ChangeRefusal, Delete,
-    Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get, GetDone,
-    GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone, LargeValueStatus,
-    LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem, ListedToken, LocatePart,
-    MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders,
-    PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome, PutPiece,
-    RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget, RepairedOwner,
-    RepairedValue, Request, RequestError, RequestOptions, Response, SealPart, Sealed, StatusDone,
-    TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone,
-    TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode,
-    Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk,
-    ValueCount, WaitingTombstones, Welcome, Why,
+    BeginUpload, Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, CertificateErrors,
+    CertificateRevoke, ChangeRefusal, Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom,
+    Features, FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello,
+    HintsAsk, HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone,
+    ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload,
+    OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone,
+    PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding,
+    RepairTarget, RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response,
+    RevocationLists, SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind,
+    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
+    TombstonesDone, TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart,
+    UploadedParts, Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -339,6 +339,7 @@ pub(crate) fn requests() -> Vec<Request> {
         Request::TokenCreate(TokenCreate { id: token().id(), terms: token_terms() }),
         Request::TokenList(Nothing {}),
         Request::TokenRevoke(TokenRevoke { id: token().id(), revoked_at_ms: 1_800_000_000_000 }),
+        Request::CertificateRevoke(CertificateRevoke { list: Bytes::from_static(b"a list") }),
         update(Operation::Increment { by: 300 }),
         update(every_change()),
         Request::InSession { session: session(), request: Box::new(get()) },
@@ -597,6 +598,10 @@ pub(crate) fn status() -> StatusDone {
         index_bytes: 60 << 20,
         index_limit_bytes: 5 << 30,
         disk_fault: Some(DiskFault::NoInodes),
+        certificate_errors: Some(Box::new(CertificateErrors {
+            in_use: Some("has expired".to_owned()),
+            files: Some("node.pem: no certificate".to_owned()),
+        })),
     };
     let peer = PeerStatus {
         node: NodeId(5),
@@ -821,6 +826,7 @@ pub(crate) fn responses() -> Vec<Response> {
         }),
         Response::Buckets(Buckets { buckets: vec![bucket_settings()] }),
         Response::Tokens(Tokens { tokens: vec![listed_token()] }),
+        Response::RevocationLists(RevocationLists { lists: vec![Bytes::from_static(b"a list")] }),
         Response::Update(update_done()),
         Response::Merged(merged_done()),
         Response::BatchGet(BatchGetDone {

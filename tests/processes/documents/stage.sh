@@ -24,7 +24,7 @@ kv() {
     "status "* | "repair "*) patiently "$KV" "${words[@]}" ;;
     # Or a node that was just started.
     "cluster status") "$KV" "${words[@]}" ;;
-    "cluster "*) "$KV" "${words[@]}" --timeout 30s ;;
+    "cluster "* | "cert revoke") "$KV" "${words[@]}" --timeout 30s ;;
     # News of a bucket or a token, and the third copy of a key that is listed or explained next, may be on their way.
     "bucket create") "$KV" "${words[@]}" && all_know_bucket "$3" ;;
     "put k" | "auth revoke") patiently "$KV" "${words[@]}" ;;
@@ -63,8 +63,21 @@ owners_agree() {
   [[ $code == [014] ]]
 }
 
+# Where the test runs as root, so does `scp`, and the service runs as the user 10001. Elsewhere there is only one user.
+is_root() { [ "$UID" = 0 ] && command -v setpriv >/dev/null; }
+
+service() {
+  if is_root; then
+    # That user may not reach the checkout.
+    [ -e "$STAGE/program" ] || ln "$KV" "$STAGE/program" 2>/dev/null || cp "$KV" "$STAGE/program"
+    chmod a+rx "$STAGE" "$machine" "$machine"/var{,/lib}
+    local KV=$STAGE/program as_user=(setpriv --reuid 10001 --regid 10001 --clear-groups)
+  fi
+  background node start "$machine/var/lib/kvorum"
+}
+
 background() {
-  "$KV" "$@" </dev/null >"$STAGE/out" 2>"$STAGE/log" &
+  "${as_user[@]}" "$KV" "$@" </dev/null >"$STAGE/out" 2>"$STAGE/log" &
   echo $! >>"$STAGE/pids"
 }
 
@@ -112,14 +125,17 @@ systemctl() {
       ;;
     "start kvorum" | "enable --now kvorum")
       grep -q '^ExecStart=/usr/local/bin/kv node start /var/lib/kvorum$' "$machine/etc/systemd/system/kvorum.service"
-      background node start "$machine/var/lib/kvorum"
+      service
       echo $! >"$pid"
       ;;
     "restart kvorum") systemctl stop kvorum && systemctl start kvorum ;;
     *) return 1 ;;
   esac
 }
-chown() { [ "$*" = "-R kvorum: $machine/var/lib/kvorum" ]; }
+chown() {
+  [ "$*" = "-R kvorum: $machine/var/lib/kvorum" ] || return
+  if is_root; then command chown -R 10001:10001 "$3"; fi
+}
 useradd() { [ "$*" = "--system --home-dir $machine/var/lib/kvorum kvorum" ]; }
 sudo() { [ "$*" = "chown -R 10001:10001 cluster/n1" ]; }
 docker() { [ "$1" = run ] || [ -f "$3" ]; }

@@ -98,6 +98,7 @@ class Argument(OpenEnum):
     PART = 20
     ABOUT = 21
     COPIES = 22
+    REVOCATION_LIST = 23
 
 
 class Limit(OpenEnum):

@@ -700,6 +700,13 @@ class RevokeToken:
     revoked_at_ms: int
 
 
+@dataclass(frozen=True)
+class RevokeCertificates:
+    """Gives a node a signed certificate revocation list in DER. An empty one asks only."""
+
+    list: bytes
+
+
 REQUEST = Choice(
     {
         10: Put,
@@ -729,6 +736,7 @@ REQUEST = Choice(
         40: CreateToken,
         41: ListTokens,
         42: RevokeToken,
+        43: RevokeCertificates,
         50: BeginUpload,
         51: PlacePart,
         52: PutPiece,
@@ -1045,6 +1053,14 @@ class DiskFault(OpenEnum):
 
 
 @dataclass(frozen=True)
+class CertificateErrors:
+    """Why others refuse a node's certificate, and why it cannot use its certificate files."""
+
+    in_use: str | None
+    files: str | None
+
+
+@dataclass(frozen=True)
 class NodeStatus:
     """One node's figures."""
 
@@ -1068,6 +1084,7 @@ class NodeStatus:
     index_bytes: int = 0
     index_limit_bytes: int = 0
     disk_fault: DiskFault | None = None
+    certificate_errors: CertificateErrors | None = None
 
 
 @dataclass(frozen=True)
@@ -1266,6 +1283,13 @@ class ListedToken:
 
 
 @dataclass(frozen=True)
+class RevocationLists:
+    """The certificate revocation lists that a node enforces, in DER."""
+
+    lists: tuple[bytes, ...]
+
+
+@dataclass(frozen=True)
 class Tokens:
     """One access token or all of them."""
 
@@ -1415,6 +1439,7 @@ RESPONSE = Choice(
         30: Buckets,
         34: ClusterDone,
         40: Tokens,
+        43: RevocationLists,
         51: Placed,
         52: PieceDone,
         53: Sealed,
@@ -1434,12 +1459,12 @@ DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Upda
 Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
-    | AskCluster | ChangeCluster | ListAtRisk
+    | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
-    | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage
+    | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists
 )  # fmt: skip
 
 

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use kvorum_gossip::{Fact, FactKey, FactSet, FactVersion};
 use kvorum_protocol::codec::{self, Tagged};
 use kvorum_protocol::message::{
-    AccessRefusal, BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, Delete, Diag, Get,
-    HintsAsk, List, Needed, Nothing, Put, Repair, RepairTarget, Revocation, TasksAsk, TokenCreate,
-    TokenRevoke, TokenTerms, Why,
+    AccessRefusal, BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, CertificateRevoke, Delete,
+    Diag, Get, HintsAsk, List, Needed, Nothing, Put, Repair, RepairTarget, Revocation, TasksAsk,
+    TokenCreate, TokenRevoke, TokenTerms, Why,
 };
 use kvorum_protocol::{
     AccessToken, BucketName, BucketSettings, Key, OperationId, Replaces, Request, RequestError,
@@ -120,6 +120,7 @@ fn requests(name: &str) -> Vec<Request> {
         Request::TokenCreate(TokenCreate { id: TokenId(9), terms: terms(9, &["*:read"], None) }),
         Request::TokenList(Nothing {}),
         Request::TokenRevoke(TokenRevoke { id: TokenId(9), revoked_at_ms: 1 }),
+        Request::CertificateRevoke(CertificateRevoke { list: Vec::new().into() }),
     ]
 }
 

@@ -146,6 +146,7 @@ impl Figures {
             index_bytes: 0,
             index_limit_bytes: 0,
             disk_fault: None,
+            certificate_errors: None,
         };
         Figures {
             node,

@@ -17,6 +17,7 @@ mod buckets;
 mod epochs;
 mod figures;
 mod founding;
+mod revocations;
 mod stores;
 mod view;
 mod welcome;

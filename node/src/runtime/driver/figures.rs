@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use kvorum_protocol::message::{NodeStatus, TaskKind, TaskState};
+use kvorum_protocol::message::{CertificateErrors, NodeStatus, TaskKind, TaskState};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
@@ -20,6 +20,7 @@ impl Driver {
         let disks = self.parts.disks.latest();
         let clock_off_ms = stats.clock_off_ms;
         let stepped = TaskKind::ALL.into_iter().filter(|kind| !kind.is_upkeep());
+        let errors = self.parts.meters.credentials.errors.borrow().clone();
         let node = NodeStatus {
             node: *me,
             name: String::new(),
@@ -42,6 +43,7 @@ impl Driver {
             index_bytes: store.index_bytes,
             index_limit_bytes: told_limit_bytes(&store),
             disk_fault: disks.fault(),
+            certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);

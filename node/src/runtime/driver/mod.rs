@@ -92,6 +92,8 @@ pub(crate) struct Parts {
     pub(crate) members: watch::Sender<Members>,
     pub(crate) access: watch::Sender<Arc<AccessTokens>>,
     pub(crate) security: Current,
+    /// The certificate revocation lists in the cluster metadata.
+    pub(crate) revocation_lists: watch::Sender<Vec<bytes::Bytes>>,
     pub(crate) meters: Rc<Meters>,
     pub(crate) gate: Rc<Gate>,
     /// How often this node has been started.
@@ -289,6 +291,10 @@ impl Driver {
             self.parts
                 .engine
                 .handle(now, Input::Client { client: ClientId(client.0), request_id, request });
+        } else if let Request::CertificateRevoke(revoke) = request {
+            let security = self.parts.security.borrow().clone();
+            let enforced = security.credentials.revoked();
+            self.parts.cluster.revoke_certificates((client, request_id), revoke.list, enforced);
         } else if let Request::Tombstones(_) = request {
             let response = Response::Tombstones(self.parts.engine.tombstones(now));
             self.clients.answer(now, client, request_id, &response);
@@ -658,6 +664,7 @@ impl Driver {
                 self.losses.look_again();
                 // Greetings ask the same tokens that every request is checked against.
                 self.parts.access.send_replace(self.parts.cluster.access().clone());
+                self.parts.revocation_lists.send_replace(self.parts.cluster.revocation_lists());
             }
             ClusterOutput::Save(content) => self.parts.saver.save(content),
             ClusterOutput::Kept => self.parts.engine.handle(now, Input::Kept),

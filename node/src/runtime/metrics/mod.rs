@@ -14,7 +14,7 @@ mod render;
 mod requests;
 mod timed_files;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fs;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,6 +24,8 @@ pub(crate) use large_values::{FragmentCounts, LargeValues};
 pub(crate) use render::expose;
 pub(crate) use requests::{Operation, RequestCounts};
 pub(crate) use timed_files::{SyncTimes, TimedFiles};
+
+use kvorum_protocol::message::CertificateErrors;
 
 use crate::runtime::faults::Faults;
 
@@ -49,11 +51,12 @@ impl Meters {
     }
 }
 
-/// How often changed files were taken into use, and how often not.
+/// How often changed files were taken into use, how often not, and what is wrong now.
 #[derive(Default)]
 pub(crate) struct CredentialCounts {
     taken: Cell<u64>,
     refused: Cell<u64>,
+    pub(crate) errors: RefCell<CertificateErrors>,
 }
 
 impl CredentialCounts {
@@ -76,6 +79,12 @@ impl CredentialCounts {
         out.family("kvorum_certificate_renewals_total", Kind::Counter, help);
         for (result, count) in [("taken", &self.taken), ("refused", &self.refused)] {
             out.sample(&[("result", result)], count.get() as f64);
+        }
+        let help = "1 while others refuse the certificate in use, or the node cannot use its certificate files.";
+        out.family("kvorum_certificate_unusable", Kind::Gauge, help);
+        let errors = self.errors.borrow();
+        for (what, error) in [("in_use", &errors.in_use), ("files", &errors.files)] {
+            out.sample(&[("what", what)], f64::from(error.is_some()));
         }
     }
 }

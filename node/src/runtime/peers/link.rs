@@ -148,6 +148,9 @@ pub(crate) async fn carry(
     bulk: BulkDoor,
 ) {
     let Greeted { peer, purpose, id, features, process, connection, main, facts } = greeted;
+    if security.borrow().revokes(&verified_chain(&connection)) {
+        return CloseCode::Revoked.close(&connection);
+    }
     let stream =
         |duplex, channel| open_stream((peer, channel), duplex, &connection, clock, &events);
     let main = match purpose {

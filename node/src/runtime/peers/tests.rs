@@ -64,7 +64,7 @@ fn credentials_with(
     write(CERTIFICATE_FILE, &issued.certificate_pem);
     write(KEY_FILE, &issued.key_pem);
     if let Some(revoked) = revoked {
-        let list = authority.revoke(&revoked.chain()[0], None, SystemTime::now());
+        let list = authority.revoke(&revoked.chain()[0], &[], SystemTime::now());
         write(REVOKED_FILE, &list.unwrap());
     }
     Credentials::load(directory.path()).unwrap()

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use kvorum_ring::NodeId;
-use rustls::pki_types::{CertificateDer, pem::PemObject};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject};
 use tempfile::TempDir;
 
 use super::{Comparison, Home, Look, Renewal};
 use crate::identity::{
     AUTHORITY_FILE, CERTIFICATE_FILE, CERTIFICATE_VALID, ClusterAuthority, CredentialFiles, Issued,
-    KEY_FILE, REVOKED_FILE,
+    KEY_FILE, REVOKED_FILE, verifier,
 };
-use crate::runtime::security::until_revoked;
+use crate::runtime::security::{Security, until_revoked};
 
 const ME: NodeId = NodeId(7);
 
@@ -149,34 +149,82 @@ fn a_certificate_that_is_valid_later_is_taken_then() {
     assert!(matches!(fixture.comparison.look(found, now() + days(3)), Look::Renewed(_)));
 }
 
+fn client_of(authority: &ClusterAuthority) -> CertificateDer<'static> {
+    let pem = authority.issue_client(now()).unwrap().certificate_pem;
+    CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
+}
+
+/// Whether the verifier of a handshake accepts a client's certificate.
+fn passes_handshake(security: &Security, shown: &CertificateDer<'_>) -> bool {
+    let at = UnixTime::since_unix_epoch(now().duration_since(SystemTime::UNIX_EPOCH).unwrap());
+    let verifier = verifier(&security.credentials).build().unwrap();
+    verifier.verify_client_cert(shown, &[], at).is_ok()
+}
+
 #[test]
-fn an_authority_can_be_replaced_by_way_of_both() {
+fn an_authority_of_any_release_is_replaced_after_a_revocation() {
+    let today = || ClusterAuthority::create("test", now()).unwrap();
+    let earlier = || ClusterAuthority::of_earlier_release("test", now());
+    let pairs =
+        [(today(), today(), false), (earlier(), today(), false), (earlier(), earlier(), true)];
+    for (old, next, share_a_name) in pairs {
+        let mut fixture = Fixture { authority: old, ..fixture() };
+        let (old, directory) = (&fixture.authority, fixture.directory.path().to_owned());
+        let (revoked, kept, renewed) = (client_of(old), client_of(old), client_of(&next));
+        fs::write(directory.join(REVOKED_FILE), old.revoke(&revoked, &[], now()).unwrap()).unwrap();
+        let both = format!("{}{}", old.certificate_pem(), next.certificate_pem());
+        for issued in [fixture.issue(ME, now()), next.issue_node(ME, now()).unwrap()] {
+            write(&directory, &both, &issued);
+            let Look::Renewed(security) = fixture.looks() else { panic!("not taken") };
+            assert!(passes_handshake(&security, &kept) && passes_handshake(&security, &renewed));
+            assert!(share_a_name || !passes_handshake(&security, &revoked));
+            assert!(security.revokes(std::slice::from_ref(&revoked)));
+        }
+        // The old authority's list is still there.
+        fs::write(directory.join(AUTHORITY_FILE), next.certificate_pem()).unwrap();
+        let Look::Renewed(security) = fixture.looks() else { panic!("not taken") };
+        assert!(passes_handshake(&security, &renewed) && !passes_handshake(&security, &kept));
+        assert!(Renewal::begin(Home { node: ME, directory }, now()).is_ok());
+    }
+}
+
+#[test]
+fn the_clusters_lists_add_up_outlast_a_renewal_and_count_only_with_a_trusted_signature() {
     let mut fixture = fixture();
-    let next = ClusterAuthority::create("test", now()).unwrap();
-    let issued = next.issue_node(ME, now()).unwrap();
-    let both = format!("{}{}", fixture.authority.certificate_pem(), next.certificate_pem());
-    let authority = fixture.directory.path().join(AUTHORITY_FILE);
-    fs::write(&authority, &both).unwrap();
-    assert!(matches!(fixture.looks(), Look::Renewed(_)), "the old certificate, both authorities");
-    write(fixture.directory.path(), &both, &issued);
-    assert!(matches!(fixture.looks(), Look::Renewed(_)), "the new certificate");
-    fs::write(&authority, next.certificate_pem()).unwrap();
-    assert!(matches!(fixture.looks(), Look::Renewed(_)), "the new authority alone");
+    let home = fixture.comparison.home.clone();
+    let (mut renewal, _current) = Renewal::begin(home, now()).unwrap();
+    let (own, foreign) = (&fixture.authority, &ClusterAuthority::create("test", now()).unwrap());
+    let clients = [(); 3].map(|()| client_of(own));
+    let lists = [own, own, foreign].into_iter().zip(&clients).map(|(signer, client)| {
+        let pem = signer.revoke(client, &[], now()).unwrap();
+        CertificateRevocationListDer::from_pem_slice(pem.as_bytes()).unwrap().to_vec().into()
+    });
+    let revoked = |security: &Security| clients.clone().map(|it| security.revokes(&[it]));
+    assert_eq!(revoked(&renewal.enforce(lists.collect()).unwrap()), [true, true, false]);
+    fixture.comparison = renewal.comparison;
+    fixture.write(&fixture.issue(ME, now()));
+    let Look::Renewed(security) = fixture.looks() else { panic!("not taken") };
+    assert_eq!(revoked(&security), [true, true, false]);
+}
+
+#[test]
+fn a_certificate_that_expires_while_it_is_in_use_is_reported() {
+    let fixture = fixture();
+    let (renewal, _current) = Renewal::begin(fixture.comparison.home.clone(), now()).unwrap();
+    assert_eq!(renewal.errors(now()), Default::default());
+    let errors = renewal.errors(now() + 2 * CERTIFICATE_VALID);
+    assert!(errors.in_use.is_some_and(|error| error.starts_with("has expired")));
 }
 
 #[tokio::test]
 async fn a_revoked_certificate_ends_what_was_opened_with_it_and_a_foreign_list_is_refused() {
     let mut fixture = fixture();
-    let client = || {
-        let pem = fixture.authority.issue_client(now()).unwrap().certificate_pem;
-        CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
-    };
-    let (revoked, other) = (client(), client());
+    let (revoked, other) = (client_of(&fixture.authority), client_of(&fixture.authority));
     let list = fixture.directory.path().join(REVOKED_FILE);
     let foreign = ClusterAuthority::create("test", now()).unwrap();
-    fs::write(&list, foreign.revoke(&other, None, now()).unwrap()).unwrap();
-    assert!(fixture.refusal().contains("cannot be used"));
-    fs::write(&list, fixture.authority.revoke(&revoked, None, now()).unwrap()).unwrap();
+    fs::write(&list, foreign.revoke(&other, &[], now()).unwrap()).unwrap();
+    assert!(fixture.refusal().contains("has signed this list"));
+    fs::write(&list, fixture.authority.revoke(&revoked, &[], now()).unwrap()).unwrap();
     let Look::Renewed(security) = fixture.looks() else { panic!("not taken") };
     fs::write(&list, "").unwrap();
     assert!(fixture.refusal().contains("no list of revoked certificates"), "cut short");
