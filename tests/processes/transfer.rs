@@ -273,3 +273,102 @@ fn an_export_has_the_keys_that_a_node_has_missed() {
         assert_eq!(exported.lines().last(), Some(r#"{"end":1000}"#));
     }
 }
+
+/// An export without the times of writing, which an import does not compare.
+fn contents(export: &str) -> Vec<Value> {
+    let lines = export.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    let untimed = |mut line: Value| {
+        line.as_object_mut().expect("an object").remove("written_ms");
+        line
+    };
+    lines.map(untimed).collect()
+}
+
+#[test]
+fn after_replace_every_key_holds_exactly_what_the_file_says() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let run = |commands: &[&str]| {
+        for command in commands {
+            dev.kv(&command.split(' ').collect::<Vec<_>>()).expect(0);
+        }
+    };
+    fill(&dev);
+    run(&["put two a", "put two b --sibling", "put ttl v --ttl 30d", "put plain v", "put tag v"]);
+    run(&["put same v"]);
+    dev.kv_with_input(&["put", "film", "-"], &random_bytes(1, 2 << 20)).expect(0);
+    let file = home.path().join("all.jsonl");
+    let wanted = contents(&export(&dev, &file));
+    let replace = |file: &Path| {
+        let path = file.to_str().expect("UTF-8");
+        dev.kv(&["import", path, "--existing", "replace", "--json"]).expect(0).json()
+    };
+    for _ in 0..2 {
+        run(&["put two b", "put ttl v", "put plain v --ttl 30d", "put tag v --tag a=b"]);
+        run(&["put film small --sibling", "put k newer -b l", "register set k other -b r"]);
+        run(&["counter add k 5 -b n", "set remove k a -b s", "set add k b -b s"]);
+        run(&["map count k logins -b m"]);
+        let done = replace(&file);
+        assert_eq!((&done["written"], &done["unchanged"]), (&json!(10), &json!(1)));
+        assert!(contents(&export(&dev, &home.path().join("after.jsonl"))) == wanted);
+        assert_eq!(replace(&file)["written"], 0);
+    }
+    run(&["counter add k 5 -b n", "put plain v --ttl 30d"]);
+    assert_eq!(dev.kv(&["counter", "get", "k", "-b", "n"]).expect(0).text(), "3");
+
+    let table = home.path().join("table.csv");
+    std::fs::write(&table, "key,value\nplain,v\n").expect("written");
+    assert_eq!(replace(&table)["written"], 1);
+    assert!(stat(&dev, "plain")[0]["expires_at_ms"].is_null());
+    assert!(stat(&dev, "ttl")[0]["expires_at_ms"].is_u64());
+
+    run(&["delete k -b n", "counter add k 100 -b n", "put same other"]);
+    dev.kv(&["import", file.to_str().expect("UTF-8"), "--existing", "keep"]).expect(0);
+    assert_eq!(dev.kv(&["get", "same"]).expect(0).text(), "other");
+    assert_eq!(dev.kv(&["counter", "get", "k", "-b", "n"]).expect(0).text(), "98", "merged");
+}
+
+#[test]
+fn an_export_has_the_latest_values_where_a_bucket_reads_one_replica() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    dev.kv(&["bucket", "create", "fast", "--r", "1"]).expect(0);
+    await_bucket(&dev, "fast");
+    let write = |value: &str| {
+        let rows: String = (0..60).map(|number| format!("k{number},{value}\n")).collect();
+        let import = ["import", "-b", "fast", "--existing", "replace"];
+        dev.kv_with_input(&import, format!("key,value\n{rows}").as_bytes()).expect(0);
+    };
+    write("old");
+    dev.kv(&["tasks", "pause", "exchanges"]).expect(0);
+    dev.kv(&["tasks", "pause", "hints"]).expect(0);
+    dev.kill_node(0);
+    write("new");
+    let behind = Dev::reopen(home.path(), Some(&dev.node_names()[0]));
+    let exported = held(&behind, "fast");
+    assert_eq!(exported.into_values().collect::<Vec<_>>(), vec![vec!["new"]; 60]);
+}
+
+#[test]
+fn an_import_warns_of_what_it_changes_and_refuses_a_value_beyond_the_limit() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    let file = home.path().join("table.csv.gz");
+    let path = file.to_str().expect("UTF-8");
+    let write = |text: &str| {
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        std::io::Write::write_all(&mut gzip, text.as_bytes()).expect("compressed");
+        std::fs::write(&file, gzip.finish().expect("compressed")).expect("written");
+    };
+    write("\u{1b}[2J, key, value\nRome, anna, tea\n");
+    let said = dev.kv(&["import", path]).expect(0).stderr;
+    assert!(said.contains("blanks are removed") && said.contains(r"\x1b[2J"), "{said}");
+    assert_eq!(import(&dev, &file)["warnings"].as_array().map(Vec::len), Some(2));
+    assert_eq!(dev.kv(&["get", "anna"]).expect(0).text(), "tea");
+
+    dev.kv(&["bucket", "create", "l", "--rule", "lossy-lww"]).expect(0);
+    write(&format!("key,value\na,1\nb,{}\n", "x".repeat(2 << 20)));
+    let said = dev.kv(&["import", path, "-b", "l"]).expect(2).stderr;
+    assert!(said.contains("line 3") && said.contains("limit of 1.0 MiB"), "{said}");
+    assert!(held(&dev, "l").is_empty());
+}

@@ -19,7 +19,8 @@ use crate::encoding::{base64, from_base64};
 use crate::metrics::{Interval, Metrics};
 use crate::transfer::fingerprint::Fingerprint;
 use crate::transfer::line::{self, Held, Said};
-use crate::transfer::source::{Item, Source, TableOptions};
+use crate::transfer::source::{Item, Source};
+use crate::transfer::table::TableOptions;
 use crate::verb::Arguments;
 
 #[path = "../../../tests/fuzz/driver.rs"]
@@ -98,7 +99,7 @@ fn shows(joined: &Joined) -> Map<String, Value> {
 /// The buckets and all items of an input; `None` if anything is wrong with it. It is read to its end either way, as an import does.
 fn imported(input: &[u8]) -> Option<(Vec<Bucket>, Vec<Item>)> {
     let bucket = "shop".parse().expect("a name");
-    let options = TableOptions { bucket, key: None, value: None, separator: None };
+    let options = TableOptions { bucket, key: None, value: None, separator: None, blanks: None };
     let source = Source::open(input, &options, shows).ok()?;
     let (buckets, most) = (source.buckets().to_vec(), input.len() + 2);
     let items: Vec<_> = source.take(most + 1).collect();
@@ -153,14 +154,15 @@ fn fuzz_tables() {
     let rows = |input: &[u8]| {
         let (_, items) = imported(input).filter(|(buckets, _)| buckets.is_empty())?;
         let row = |item: Item| match item {
-            Item::Holds(entry) => [entry.key.to_bytes(), entry.held.stored],
+            Item::Holds(entry) => Some([entry.key.to_bytes(), entry.held.stored]),
+            Item::Warning(_) => None,
             Item::Piece(_) => panic!("a table has no pieces"),
         };
-        Some(items.into_iter().map(row).collect::<Vec<_>>())
+        Some(items.into_iter().filter_map(row).collect::<Vec<_>>())
     };
     let samples = [
         "key,value\na,1\nb,\"two,\nlines\"\nc,\"\"\"ü\"\"\"\n",
-        "\u{feff}sep=;\r\nValue;note;ID\r\n1,5;;a\r\n;;\r\n",
+        "sep=;\r\nValue;note;ID\r\n1,5;;a\r\n;;\r\n",
         "id\tvalue\ra\t1",
     ];
     Target::new(samples).textual().rounds(1_000).run(|input| {

@@ -14,21 +14,25 @@
 //! The bytes of large values follow the last line of their key, in pieces, so that an import knows all siblings before it writes one.
 //! The last line counts the others, so that an incomplete export is noticed. Files of other programs may lack it, and `ends` with it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kvorum_protocol::limits::{BUCKETS, INLINE_VALUE_BYTES, KEY_BYTES};
 use kvorum_protocol::mergeable::{Joined, Operation, Stamped, State};
 use kvorum_protocol::message::{ArgumentKind, Bucket, BucketSettings};
 use kvorum_protocol::{About, BucketName, Key, MergeRule};
 use kvorum_ring::ClassId;
-use serde::{Deserialize, Serialize};
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use crate::encoding::{base64, from_base64};
+use crate::output::units;
 use crate::transfer::fingerprint::Fingerprint;
+use crate::transfer::lines::excerpt;
 
 /// The format in the first line.
-const FORMAT: &str = "kvorum-export";
+pub(crate) const FORMAT: &str = "kvorum-export";
 
 /// The version of the format. Files of later versions are refused. Version 2 tells about values, and has large ones.
 const VERSION: u32 = 2;
@@ -93,7 +97,7 @@ struct Line {
     written_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "distinct_tags")]
     tags: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     shows: Option<Map<String, Value>>,
@@ -101,6 +105,38 @@ struct Line {
     state: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     end: Option<u64>,
+}
+
+/// Reads tags. A plain map would silently drop one of two tags of the same name.
+fn distinct_tags<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<BTreeMap<String, String>, D::Error> {
+    struct Tags;
+    impl<'de> Visitor<'de> for Tags {
+        type Value = BTreeMap<String, String>;
+
+        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            formatter.write_str("an object of tags")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let mut tags = BTreeMap::new();
+            while let Some((name, value)) = map.next_entry()? {
+                if tags.insert(name, value).is_some() {
+                    return Err(A::Error::custom("the line has a tag twice"));
+                }
+            }
+            Ok(tags)
+        }
+    }
+    input.deserialize_map(Tags)
+}
+
+/// The members by which the first line of any version is recognised.
+#[derive(Deserialize)]
+struct Signature {
+    format: Option<Value>,
+    version: Option<Value>,
 }
 
 /// What stands for a large value in its line.
@@ -189,26 +225,40 @@ pub(crate) fn head(buckets: &[Bucket]) -> String {
 /// # Errors
 /// What is wrong with it.
 pub(crate) fn read_head(text: &str) -> Result<(Vec<Bucket>, bool), String> {
-    let value: Value = serde_json::from_str(text).map_err(|error| not_json(&error))?;
-    let version = value.get("version").and_then(Value::as_u64);
-    if value.get("format").and_then(Value::as_str) != Some(FORMAT) || version.is_none() {
+    let signature: Signature = serde_json::from_str(text).map_err(|error| not_json(&error))?;
+    if signature.format.is_none_or(|format| format != FORMAT) {
         return Err(format!(
-            "the first line does not name the format: {{\"format\":\"{FORMAT}\",\"version\":{VERSION},\"buckets\":[{{\"name\":\"default\",\"rule\":\"siblings\"}}]}}"
+            "this is JSON, but not an export. An export has one object per value, after this first line: {{\"format\":\"{FORMAT}\",\"version\":{VERSION},\"buckets\":[{{\"name\":\"default\",\"rule\":\"siblings\"}}]}}"
         ));
     }
-    if version > Some(VERSION.into()) {
+    let Some(version) = signature.version.as_ref().and_then(Value::as_u64) else {
+        return Err(format!(
+            "the export's version must be a whole number without quotation marks: \"version\":{VERSION}"
+        ));
+    };
+    if version > VERSION.into() {
         return Err("an export of a later version: import it with the kv that made it".to_owned());
     }
-    let head: Head = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    let buckets = head.buckets.into_iter().map(bucket).collect::<Result<_, _>>()?;
+    let head: Head = serde_json::from_str(text).map_err(|error| not_json(&error))?;
+    if head.buckets.len() > BUCKETS {
+        return Err(format!("the export has more than the limit of {BUCKETS} buckets"));
+    }
+    let buckets: Vec<Bucket> = head.buckets.into_iter().map(bucket).collect::<Result<_, _>>()?;
+    let mut names = BTreeSet::new();
+    if let Some(twice) = buckets.iter().find(|bucket| !names.insert(&bucket.name)) {
+        return Err(format!("bucket {} is listed twice. Remove one", twice.name));
+    }
     Ok((buckets, head.ends))
 }
 
 fn bucket(described: Described) -> Result<Bucket, String> {
-    let name =
-        described.name.parse().map_err(|invalid| format!("{:?}: {invalid}", described.name))?;
+    let name = described
+        .name
+        .parse()
+        .map_err(|invalid| format!("{}: {invalid}", excerpt(&described.name)))?;
     let rule = MergeRule::ALL.into_iter().find(|rule| rule.name() == described.rule);
-    let rule = rule.ok_or_else(|| format!("no merge rule is called {:?}", described.rule))?;
+    let rule =
+        rule.ok_or_else(|| format!("no merge rule is called {}", excerpt(&described.rule)))?;
     let Described { class, r, w, ttl_ms, .. } = described;
     let class = ClassId(class);
     Ok(Bucket {
@@ -271,9 +321,13 @@ pub(crate) fn end(lines: u64) -> String {
 /// # Errors
 /// What is wrong with it.
 pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said, String> {
-    let mut line: Line = serde_json::from_str(text).map_err(|error| not_json(&error))?;
-    if let Some(lines) = line.end {
-        return Ok(Said::End(lines));
+    let mut line: Line = serde_json::from_str(text).map_err(|error| match read_head(text) {
+        Ok(_) => "a second export begins here. Import one export at a time".to_owned(),
+        Err(_) => not_json(&error),
+    })?;
+    if let Some(lines) = line.end.take() {
+        let is_alone = line == Line::default();
+        return is_alone.then_some(Said::End(lines)).ok_or("end must be alone in its line".into());
     }
     if let Some(piece) = line.piece.take() {
         let piece = from_base64(piece.as_bytes()).filter(|_| line == Line::default());
@@ -282,51 +336,72 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said,
     let name = line.bucket.as_deref();
     let bucket = match (name, buckets) {
         (None, [only]) => only,
-        (None, _) => return Err("it names no bucket".to_owned()),
+        (None, _) => {
+            return Err(
+                "the line has no bucket, and the first line does not list exactly one".to_owned()
+            );
+        }
         (Some(name), _) => buckets
             .iter()
             .find(|bucket| bucket.name.as_str() == name)
-            .ok_or_else(|| format!("the first line does not tell of a bucket {name}"))?,
+            .ok_or_else(|| format!("the first line does not list bucket {}", excerpt(name)))?,
     };
     let rule = bucket.settings.rule;
     let large = line.large.as_ref().map(|large| large.checked(&line, rule)).transpose()?;
     let key = bytes("key", line.key, line.key_base64)?;
-    let key = Key::new(key.ok_or("it names no key")?).map_err(|invalid| invalid.to_string())?;
+    let key = self::key(key.ok_or("the line has no key. Add key or key_base64")?)?;
     let value = bytes("value", line.value, line.value_base64)?.or(large.map(|_| Vec::new()));
     let expires_at_ms = line.expires_at_ms;
     let about = about(line.written_ms, line.content_type, line.tags)?;
     let held = match (value, line.state) {
-        (Some(value), None) if !rule.is_mergeable() => match line.stamp_ms {
-            Some(at_ms) if rule == MergeRule::LossyLww => {
-                let stored = Stamped { at_ms, value: value.into() }.encode();
-                Held { stored, large, expires_at_ms, plain: false, about }
+        (Some(value), None) if rule == MergeRule::LossyLww && value.len() > INLINE_VALUE_BYTES => {
+            let limit = units::bytes(INLINE_VALUE_BYTES as u64);
+            return Err(format!("the value exceeds the limit of {limit} in a lossy-lww bucket"));
+        }
+        (Some(value), None) if line.shows.is_none() && !rule.is_mergeable() => {
+            match line.stamp_ms {
+                Some(at_ms) if rule == MergeRule::LossyLww => {
+                    let stored = Stamped { at_ms, value: value.into() }.encode();
+                    Held { stored, large, expires_at_ms, plain: false, about }
+                }
+                Some(_) => return Err("only values of a lossy-lww bucket have a stamp".to_owned()),
+                None => Held { large, expires_at_ms, about, ..Held::plain(value) },
             }
-            Some(_) => return Err("only values of a lossy-lww bucket have a stamp".to_owned()),
-            None => Held { large, expires_at_ms, about, ..Held::plain(value) },
-        },
+        }
         (None, Some(state)) if rule.is_mergeable() => {
-            if expires_at_ms.is_some() || line.stamp_ms.is_some() {
-                return Err(format!("a {} neither expires nor has a stamp", rule.name()));
+            if expires_at_ms.is_some() || line.stamp_ms.is_some() || about.description.is_some() {
+                return Err(format!(
+                    "a {} has no expiry, stamp, content type or tags",
+                    rule.name()
+                ));
             }
             let stored = state_of(rule, &state, line.shows.as_ref(), shows)?;
             Held { stored, large, expires_at_ms: None, plain: false, about }
         }
-        _ if rule.is_mergeable() => {
-            return Err(format!(
-                "{} is a {} bucket, and a line of it has a state",
-                bucket.name,
-                rule.name()
-            ));
+        (None, None) if !rule.is_mergeable() => {
+            return Err("the line has no value. Add value or value_base64".to_owned());
         }
         _ => {
-            return Err(format!(
-                "{} is a {} bucket, and a line of it has a value",
-                bucket.name,
-                rule.name()
-            ));
+            let members = match rule.is_mergeable() {
+                true => "need state, and cannot have value",
+                false => "need value, and cannot have state or shows",
+            };
+            return Err(format!("lines of the {} bucket {} {members}", rule.name(), bucket.name));
         }
     };
     Ok(Said::Holds(bucket.name.clone(), key, held))
+}
+
+/// The key of a line or row.
+///
+/// # Errors
+/// It is empty or too long.
+pub(crate) fn key(bytes: Vec<u8>) -> Result<Key, String> {
+    let length = bytes.len();
+    Key::new(bytes).map_err(|_| match length {
+        0 => "the key is empty".to_owned(),
+        _ => format!("the key exceeds the limit of {}", units::bytes(KEY_BYTES as u64)),
+    })
 }
 
 /// What a line tells about its value.
@@ -359,7 +434,7 @@ fn state_of(
         Some(said) if *said != shows(&state.shown()) => Err(
             "its state shows something else than the line says: the state is what would be imported; change values in the cluster, or leave out \"shows\"".to_owned(),
         ),
-        _ => Ok(stored),
+        _ => Ok(state.encode()),
     }
 }
 
@@ -390,17 +465,13 @@ fn bytes(
     }
 }
 
-/// The message of serde without its line number, which is always 1.
+/// The message of serde. Its line numbers count from the start of the object.
 fn not_json(error: &serde_json::Error) -> String {
     let message = error.to_string();
-    let cause = message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause);
-    match error.column() {
-        0 => cause.to_owned(),
-        column => format!("{cause}, at character {column}"),
+    let cause = excerpt(message.rsplit_once(" at line ").map_or(&message[..], |(cause, _)| cause));
+    match (error.line(), error.column()) {
+        (_, 0) => cause,
+        (1, column) => format!("{cause}, at character {column}"),
+        (line, column) => format!("{cause}, at character {column} of the object's line {line}"),
     }
-}
-
-/// Whether a text ends within an object, which may continue in the next line.
-pub(crate) fn goes_on(text: &str) -> bool {
-    serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof())
 }

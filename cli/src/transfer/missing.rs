@@ -8,12 +8,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_client::{Bucket, OperationError, PutError, Source};
+use kvorum_client::{Bucket, ErrorKind, OperationError, PutError, Source};
 use kvorum_protocol::codec::encode;
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::mergeable::{Operation, Stamped, State};
-use kvorum_protocol::message::{GetDone, GetValue};
-use kvorum_protocol::{About, Context, Description, Dot, Key, MergeRule, OperationId};
+use kvorum_protocol::message::{ArgumentKind, GetDone, GetValue};
+use kvorum_protocol::{
+    About, BucketSettings, Context, Description, Dot, Key, MergeRule, OperationId, RequestError,
+};
 use kvorum_ring::KeyHash;
 
 use crate::transfer::fingerprint::Fingerprint;
@@ -23,11 +25,11 @@ use crate::transfer::pieces::Incoming;
 /// What to do with a key that has other values than the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Existing {
-    /// Both stay, as siblings
+    /// Keep both: as siblings, or merged by the bucket's rule
     Beside,
-    /// What is there stays
+    /// Leave the key as it is; CRDTs and lossy-lww values of an export are still merged
     Keep,
-    /// What is there is replaced
+    /// Make the key hold exactly what the file says
     Replace,
 }
 
@@ -43,13 +45,83 @@ pub(crate) enum Done {
 }
 
 /// How keys are written.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Manner {
-    pub(crate) rule: MergeRule,
+    /// Of the bucket in the cluster.
+    pub(crate) settings: BucketSettings,
+    /// The R of a read that meets every acknowledged write.
+    pub(crate) read_quorum: u8,
     pub(crate) existing: Existing,
     /// Values without an expiry get the bucket's default time to live, as those of any put. Otherwise they never expire.
     pub(crate) bucket_ttl: bool,
     pub(crate) deadline: Duration,
+}
+
+impl Manner {
+    /// Reads a key. A stale answer is harmless only if values are merely added. `keep` makes do with the bucket's R while owners are down.
+    pub(super) async fn read(&self, bucket: &Bucket, key: &Key) -> Result<GetDone, OperationError> {
+        let request = || bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
+        if self.existing != Existing::Beside {
+            match request().strict().r(self.read_quorum).send().await {
+                Err(_) if self.existing == Existing::Keep => {}
+                read => return Ok(read?.answer),
+            }
+        }
+        Ok(request().send().await?.answer)
+    }
+
+    /// Joins a state, or a value with a stamp.
+    pub(super) async fn join(
+        &self,
+        bucket: &Bucket,
+        key: &Key,
+        held: &Held,
+    ) -> Result<(), OperationError> {
+        let (stored, expires_at_ms) = (held.stored.clone(), held.expires_at_ms);
+        let change = match self.settings.rule {
+            MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
+            _ => Operation::Join { state: stored },
+        };
+        let update = bucket.update(key.to_bytes(), change).about(held.about.clone());
+        update.deadline(self.deadline).send().await.map(drop)
+    }
+
+    /// Puts a plain value. Without a context it replaces nothing, and without an operation id it gets a random one.
+    pub(super) async fn put(
+        &self,
+        bucket: &Bucket,
+        key: &Key,
+        held: &Held,
+        pieces: Option<Incoming>,
+        context: Option<&Context>,
+        operation: Option<OperationId>,
+    ) -> Result<Dot, PutError> {
+        let source = pieces.map_or_else(|| held.stored.clone().into(), Source::stream);
+        let request = bucket.put_from(key.to_bytes(), source).about(held.about.clone());
+        let request = match context {
+            Some(context) => request.context(context.clone()),
+            None => request.sibling(),
+        };
+        let request = match held.expires_at_ms {
+            Some(at_ms) => request.expires_at_ms(at_ms),
+            None if self.bucket_ttl => request,
+            None => request.ttl(Duration::ZERO),
+        };
+        // Nodes check only for a retry whether another upload has had the same id.
+        let is_upload = held.large.is_some() || held.stored.len() > INLINE_VALUE_BYTES;
+        let request = match operation {
+            Some(operation) if is_upload => request.operation(operation).retry(),
+            Some(operation) => request.operation(operation),
+            None => request,
+        };
+        Ok(request.deadline(self.deadline).send().await?.dot)
+    }
+}
+
+/// Whether a value expired on its way.
+pub(crate) fn has_expired(error: &OperationError) -> bool {
+    let expired = RequestError::InvalidArgument { argument: ArgumentKind::Expired };
+    matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
 }
 
 /// Adds these values to a key. `incoming` has the bytes of each large one at its place.
@@ -61,13 +133,9 @@ pub(crate) async fn make_hold(
     key: &Key,
     wanted: &[Held],
     incoming: &mut [Option<Incoming>],
-    manner: Manner,
+    manner: &Manner,
 ) -> Result<Done, PutError> {
-    let read = async || {
-        let request = bucket.get_stored(key.to_bytes()).any_size().deadline(manner.deadline);
-        request.send().await.map(|reply| reply.answer)
-    };
-    let found = read().await?;
+    let found = manner.read(bucket, key).await?;
     if wanted.iter().any(|held| !held.plain) {
         return Ok(join(bucket, key, &found, wanted, manner).await?);
     }
@@ -81,40 +149,34 @@ pub(crate) async fn make_hold(
     }
     let done = write.missing(wanted, incoming).await?;
     // The key was deleted. If an earlier import had written it, the key remembers the ids, and took this write for a retry.
-    let manner = Manner { existing: Existing::Beside, ..manner };
-    let again = read().await?;
+    let again = manner.read(bucket, key).await?;
+    let manner = &Manner { existing: Existing::Beside, ..manner.clone() };
     Write { bucket, key, manner, found: &again, salt: context }.missing(wanted, incoming).await?;
     Ok(done)
 }
 
-/// Joins a state, or a value with a stamp.
+/// Joins the states or stamped values that the key has not seen.
 async fn join(
     bucket: &Bucket,
     key: &Key,
     found: &GetDone,
     wanted: &[Held],
-    manner: Manner,
+    manner: &Manner,
 ) -> Result<Done, OperationError> {
     let mut done = Done::Unchanged;
     for held in wanted {
-        let knows = |value: &GetValue| has_seen(manner.rule, &value.value, &held.stored);
+        let knows = |value: &GetValue| has_seen(manner.settings.rule, &value.value, &held.stored);
         if found.values.iter().any(knows) {
             continue;
         }
-        let (stored, expires_at_ms) = (held.stored.clone(), held.expires_at_ms);
-        let change = match manner.rule {
-            MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
-            _ => Operation::Join { state: stored },
-        };
-        let update = bucket.update(key.to_bytes(), change).about(held.about.clone());
-        update.deadline(manner.deadline).send().await?;
+        manner.join(bucket, key, held).await?;
         done = Done::Written;
     }
     Ok(done)
 }
 
 /// Whether the present state includes another one.
-fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
+pub(super) fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
     if rule == MergeRule::LossyLww {
         let at_ms = |stored: &Bytes| Stamped::decode(stored.clone()).map(|stamped| stamped.at_ms);
         return matches!((at_ms(there), at_ms(other)), (Ok(there), Ok(other)) if there >= other);
@@ -128,7 +190,7 @@ fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
 struct Write<'a> {
     bucket: &'a Bucket,
     key: &'a Key,
-    manner: Manner,
+    manner: &'a Manner,
     found: &'a GetDone,
     /// Makes the operation ids differ from those of other writes of the same values.
     salt: &'a [u8],
@@ -137,95 +199,38 @@ struct Write<'a> {
 impl Write<'_> {
     /// Writes what is missing.
     async fn missing(
-        mut self,
+        self,
         wanted: &[Held],
         incoming: &mut [Option<Incoming>],
     ) -> Result<Done, PutError> {
-        let is_lossy = self.manner.rule == MergeRule::LossyLww;
-        // Such a key has one value only.
-        let wanted = if is_lossy { &wanted[wanted.len() - 1..] } else { wanted };
+        let has_stamp = self.manner.settings.rule == MergeRule::LossyLww;
         let mut there = Vec::new();
         for value in &self.found.values {
-            there.push(self.plain(value).await?);
+            there.push(Content::read(self.bucket, self.key, value, has_stamp).await?);
         }
-        let Compared { mut missing, others } = compare(there, wanted, self.manner.bucket_ttl);
-        let is_replaced = others && self.manner.existing == Existing::Replace;
-        if missing.is_empty() && !is_replaced {
-            return Ok(Done::Unchanged);
-        }
-        if others && self.manner.existing == Existing::Keep {
+        let Compared { missing, others } = compare(there, wanted, self.manner.bucket_ttl);
+        if !missing.is_empty() && others && self.manner.existing == Existing::Keep {
             return Ok(Done::Kept);
         }
-        let context = self.found.context.as_ref();
-        // Each replaces what was read, and none replaces the others.
-        let context = context.filter(|_| is_replaced || self.found.values.is_empty());
-        if let Some(context) = context.filter(|_| is_replaced) {
-            missing = (0..wanted.len()).collect();
-            self.salt = context;
-        }
+        let context = self.found.context.as_ref().filter(|_| self.found.values.is_empty());
         let mut done = Done::Unchanged;
         for place in missing {
             // Pieces of the values before it have to be passed over.
             incoming[..place].fill_with(|| None);
-            let source = incoming[place]
-                .take()
-                .map_or_else(|| wanted[place].stored.clone().into(), Source::stream);
-            let dot = self.put(wanted, place, source, context).await?;
+            let (held, pieces) = (&wanted[place], incoming[place].take());
+            let content = |held: &Held| Held {
+                about: About { written_ms: None, ..held.about.clone() },
+                ..held.clone()
+            };
+            let twins = wanted[..place].iter().filter(|other| content(other) == content(held));
+            let id = Some(operation(self.bucket, self.key, held, twins.count(), self.salt));
+            let dot = self.manner.put(self.bucket, self.key, held, pieces, context, id).await?;
             // A node that knows the id returns the earlier write, and makes no new one.
             if !self.found.values.iter().any(|value| value.dot == dot) {
                 done = Done::Written;
             }
         }
         Ok(done)
-    }
-
-    /// A value as its client wrote it.
-    async fn plain(&self, value: &GetValue) -> Result<Content, OperationError> {
-        let stamped = match self.manner.rule {
-            MergeRule::LossyLww => Stamped::decode(value.value.clone()).ok(),
-            _ => None,
-        };
-        let bytes = match stamped {
-            Some(stamped) => Fingerprint::of(&stamped.value),
-            None => Fingerprint::of_value(self.bucket, self.key, value).await?,
-        };
-        Ok(Content {
-            bytes,
-            expires_at_ms: value.expires_at_ms,
-            description: value.about.description.clone(),
-        })
-    }
-
-    async fn put(
-        &self,
-        wanted: &[Held],
-        place: usize,
-        source: Source,
-        context: Option<&Context>,
-    ) -> Result<Dot, PutError> {
-        let held = &wanted[place];
-        let request = self.bucket.put_from(self.key.to_bytes(), source);
-        let request = request.about(held.about.clone());
-        let request = match context {
-            Some(context) => request.context(context.clone()),
-            None => request.sibling(),
-        };
-        let request = match held.expires_at_ms {
-            Some(at_ms) => request.expires_at_ms(at_ms),
-            None if self.manner.bucket_ttl => request,
-            None => request.ttl(Duration::ZERO),
-        };
-        let content = |held: &Held| Held {
-            about: About { written_ms: None, ..held.about.clone() },
-            ..held.clone()
-        };
-        let twins = wanted[..place].iter().filter(|other| content(other) == content(held)).count();
-        let operation = operation(self.bucket, self.key, held, twins, self.salt);
-        let request = request.operation(operation).deadline(self.manner.deadline);
-        // Only of a retry nodes look whether another upload has had the same id.
-        let is_upload = held.large.is_some() || held.stored.len() > INLINE_VALUE_BYTES;
-        let request = if is_upload { request.retry() } else { request };
-        Ok(request.send().await?.dot)
     }
 }
 
@@ -245,15 +250,31 @@ fn operation(bucket: &Bucket, key: &Key, held: &Held, twins: usize, salt: &[u8])
 }
 
 /// What makes two values the same. When they were written does not.
-#[derive(Debug, PartialEq)]
-struct Content {
-    bytes: Fingerprint,
-    expires_at_ms: Option<u64>,
-    description: Option<Box<Description>>,
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Content {
+    pub(super) bytes: Fingerprint,
+    pub(super) expires_at_ms: Option<u64>,
+    pub(super) description: Option<Box<Description>>,
 }
 
 impl Content {
-    fn of(held: &Held) -> Content {
+    /// Of a value in the cluster, optionally without the stamp of a `lossy-lww` bucket.
+    pub(super) async fn read(
+        bucket: &Bucket,
+        key: &Key,
+        value: &GetValue,
+        without_stamp: bool,
+    ) -> Result<Content, OperationError> {
+        let bytes = match without_stamp.then(|| Stamped::decode(value.value.clone())) {
+            Some(Ok(stamped)) => Fingerprint::of(&stamped.value),
+            _ => Fingerprint::of_value(bucket, key, value).await?,
+        };
+        let description = value.about.description.clone();
+        Ok(Content { bytes, expires_at_ms: value.expires_at_ms, description })
+    }
+
+    /// Of a value in the file.
+    pub(super) fn of(held: &Held) -> Content {
         let description = held.about.description.clone();
         Content { bytes: held.fingerprint(), expires_at_ms: held.expires_at_ms, description }
     }

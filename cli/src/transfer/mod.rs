@@ -1,8 +1,9 @@
 //! Copies keys and values between clusters as text, for `kv export` and `kv import`, and pages through many keys for other verbs.
 //!
 //! An export is lines of JSON ([`line`]) in a fixed order, so that equal clusters have equal exports: buckets by name, keys in order, siblings by
-//! their bytes. An import reads such lines or a table into entries ([`source`]), and writes only missing values ([`missing`]), so it can be
-//! repeated. A large value is known by its [`fingerprint`], and its bytes pass through in [`pieces`].
+//! their bytes. An import decodes its [`input`], splits it into [`lines`], reads these as an export ([`source`]) or a [`table`], and groups them by
+//! key ([`keys`]). It then writes the [`missing`] values, or makes the key [`equal`] to the file. Both can be repeated.
+//! A large value is known by its [`fingerprint`], and its bytes pass through in [`pieces`].
 //!
 //! Also carries single values of any size into files ([`partial`]), and shows how far they are.
 
@@ -12,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, OperationError};
-use kvorum_protocol::Key;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{ListDone, ListItem};
+use kvorum_protocol::{BucketSettings, Key};
 use tokio::task::JoinHandle;
 
 use crate::args::ConnectionArguments;
@@ -22,12 +23,19 @@ use crate::cluster::explain;
 use crate::failure::Failure;
 use crate::output::{Output, Step, units};
 
+mod csv;
+pub(crate) mod equal;
 pub(crate) mod fingerprint;
+pub(crate) mod input;
+pub(crate) mod keys;
 pub(crate) mod line;
+pub(crate) mod lines;
 pub(crate) mod missing;
 pub(crate) mod partial;
 pub(crate) mod pieces;
+mod seen;
 pub(crate) mod source;
+pub(crate) mod table;
 
 /// The most keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
 const KEYS_UNDER_WAY: usize = 128;
@@ -35,12 +43,19 @@ const KEYS_UNDER_WAY: usize = 128;
 /// The most bytes of values in flight, unless one key has more.
 const BYTES_UNDER_WAY: u64 = 32 * 1024 * 1024;
 
-/// The longest line or row: a value of 1 MiB takes 6 MiB of text when all of it is escaped.
-pub(crate) const LINE_BYTES: usize = 64 * 1024 * 1024;
-
 /// The deadline for one of many keys: several times that of a single one, because it waits for those before it.
 pub(crate) fn deadline(options: &ConnectionArguments) -> Duration {
     (options.timeout * 6).min(Duration::from_millis(DEADLINE_MAX_MS.into()))
+}
+
+/// The R of a strict read that meets every write that W owners have acknowledged: N - W + 1, whatever the bucket's own R is.
+///
+/// It is at least a majority, because a strict read also needs N - R + 1 owners to hold its result.
+pub(crate) fn read_quorum(client: &Client, settings: &BucketSettings) -> u8 {
+    let members = u8::try_from(client.topology().layout.members().len()).unwrap_or(u8::MAX);
+    let n = settings.n().map_or(members, |n| n.min(members));
+    let majority = n / 2 + 1;
+    (n.saturating_sub(settings.w.unwrap_or(majority).max(1)) + 1).max(majority)
 }
 
 /// Why a key could not be read or written. `doing` completes "cannot ..".

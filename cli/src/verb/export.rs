@@ -30,7 +30,7 @@ use crate::output::{Output, units};
 use crate::transfer::fingerprint::Fingerprint;
 use crate::transfer::line::{self, Held};
 use crate::transfer::partial::Target;
-use crate::transfer::{Course, Pages, UnderWay, deadline};
+use crate::transfer::{Course, Pages, UnderWay, deadline, read_quorum};
 use crate::verb::{get, merged};
 
 pub(crate) const EXPORT_EXAMPLES: &str = "\
@@ -195,7 +195,7 @@ impl Export {
             let page = page.map_err(|error| failed("list keys", &error, &self.client))?;
             let Some(page) = page else { break };
             for item in page {
-                let read = self.read(&bucket, item.key);
+                let read = self.read(described, item.key);
                 for read in reads.begin(item.value_bytes, read).await {
                     self.write_key(described, read).await?;
                 }
@@ -207,9 +207,11 @@ impl Export {
         Ok(())
     }
 
-    fn read(&self, bucket: &kvorum_client::Bucket, key: Key) -> impl Future<Output = Read> + use<> {
+    fn read(&self, described: &Bucket, key: Key) -> impl Future<Output = Read> + use<> {
         let client = self.client.clone();
-        let request = bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
+        let request = client.bucket_named(described.name.clone()).get_stored(key.to_bytes());
+        let request = request.strict().r(read_quorum(&client, &described.settings));
+        let request = request.any_size().deadline(self.deadline);
         async move {
             let values = request.send().await.map(|read| read.answer.values);
             let values = values.map_err(|error| unread(&key, &error, &client));
@@ -222,7 +224,7 @@ impl Export {
         let bucket = self.client.bucket_named(described.name.clone());
         // The keys before it may have taken long, and the bytes of a value do not outlast it.
         if values.iter().flatten().any(|value| value.large.is_some()) {
-            values = self.read(&bucket, key.clone()).await.1;
+            values = self.read(described, key.clone()).await.1;
         }
         let values = match values {
             Err(failure) if failure.code() == ExitCode::Damaged => {

@@ -3,39 +3,44 @@
 //! A file is read twice, so that nothing is written when a line is wrong. Standard input can be read only once: the lines before a wrong one are then
 //! imported. An import can always be repeated.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufReader, Seek, SeekFrom};
+use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use kvorum_client::{Client, ErrorKind, OperationError, PutError};
-use kvorum_protocol::limits::{PART_BYTES, PIECE_BYTES};
-use kvorum_protocol::message::{ArgumentKind, Bucket};
-use kvorum_protocol::{BucketName, Key, RequestError};
+use kvorum_client::{Client, PutError};
+use kvorum_protocol::limits::{INLINE_VALUE_BYTES, LARGE_VALUE_COPIES, PART_BYTES, PIECE_BYTES};
+use kvorum_protocol::message::Bucket;
+use kvorum_protocol::{BucketName, MergeRule};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::args::ConnectionArguments;
 use crate::cluster::connect::connect;
-use crate::encoding::key_text;
+use crate::encoding::{bytes_text, key_text};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, units};
+use crate::transfer::equal::Replacement;
+use crate::transfer::keys::{Keys, Wanted};
 use crate::transfer::line::Held;
-use crate::transfer::missing::{Done, Existing, Manner, make_hold};
+use crate::transfer::lines::Wrong;
+use crate::transfer::missing::{Done, Existing, Manner, has_expired, make_hold};
 use crate::transfer::pieces::Feed;
-use crate::transfer::source::{Entry, Item, Source, TableOptions, Wrong};
-use crate::transfer::{Course, UnderWay, deadline, failed};
+use crate::transfer::source::{Item, Source};
+use crate::transfer::table::{Blanks, TableOptions};
+use crate::transfer::{Course, UnderWay, deadline, failed, input, read_quorum};
 use crate::verb::merged;
 
 pub(crate) const IMPORT_EXAMPLES: &str = "\
 Examples:
   kv import all.jsonl                              may be repeated: what is there already stays as it is
-  zcat carts.gz | kv import
+  kv import carts.gz                               gzip, zstd, xz and bzip2 are recognised
   kv import prices.csv --bucket shop               a table with the columns key and value
   kv import products.csv --bucket shop --key-column sku --value-column name --existing replace
 ";
@@ -51,7 +56,7 @@ pub(crate) struct ImportArguments {
     /// Only keys that begin with this
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: OsString,
-    /// What becomes of a key that holds something else, where values do not merge by themselves
+    /// What to do with a key that holds something else
     #[arg(long, value_enum, default_value_t = Existing::Beside, value_name = "WHAT")]
     pub(crate) existing: Existing,
     /// The column of the keys [default: key or id]
@@ -60,9 +65,12 @@ pub(crate) struct ImportArguments {
     /// The column of the values [default: value]
     #[arg(long, value_name = "NAME", help_heading = "Tables")]
     value_column: Option<String>,
-    /// What separates the columns [default: what the header shows]
+    /// What separates the columns [default: the one that yields the two columns]
     #[arg(long, value_enum, value_name = "WHAT", help_heading = "Tables")]
     separator: Option<Separator>,
+    /// What to do with blanks around unquoted cells [default: trim if the header has blanks after its separators]
+    #[arg(long, value_enum, value_name = "WHAT", help_heading = "Tables")]
+    blanks: Option<Blanks>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
 }
@@ -72,6 +80,7 @@ enum Separator {
     Comma,
     Semicolon,
     Tab,
+    Pipe,
 }
 
 impl ImportArguments {
@@ -91,11 +100,12 @@ impl ImportArguments {
             Separator::Comma => ',',
             Separator::Semicolon => ';',
             Separator::Tab => '\t',
+            Separator::Pipe => '|',
         });
         let default = || "default".parse().expect("a name");
         let bucket = self.buckets.first().cloned().unwrap_or_else(default);
         let (key, value) = (self.key_column.clone(), self.value_column.clone());
-        TableOptions { bucket, key, value, separator }
+        TableOptions { bucket, key, value, separator, blanks: self.blanks }
     }
 
     /// Checks that the options fit the kind of file.
@@ -103,8 +113,10 @@ impl ImportArguments {
     /// # Errors
     /// Wrong usage.
     pub(crate) fn check(&self, is_table: bool) -> Outcome<()> {
-        let is_about_tables =
-            self.key_column.is_some() || self.value_column.is_some() || self.separator.is_some();
+        let is_about_tables = self.key_column.is_some()
+            || self.value_column.is_some()
+            || self.separator.is_some()
+            || self.blanks.is_some();
         match is_table {
             true if self.buckets.len() > 1 => {
                 Err(Failure::usage("a table belongs into one bucket: give --bucket once"))
@@ -120,13 +132,15 @@ impl ImportArguments {
 /// Keys or pieces that wait to be written.
 const KEYS_WAITING: usize = 16;
 
-/// The most wrong lines that are printed, and the most keys that may fail before the import ends.
+/// The most keys that may fail before the import ends.
 const FAULTS: usize = 10;
 
 /// Imports the file.
 pub(super) async fn run(options: &ImportArguments, output: Output) -> Outcome<ExitCode> {
     let path = options.file();
-    let name = path.as_ref().map_or("standard input".to_owned(), |path| path.display().to_string());
+    let name = path
+        .as_ref()
+        .map_or("standard input".to_owned(), |path| bytes_text(path.as_os_str().as_bytes()));
     let unread = |error: io::Error| Failure::usage(format!("cannot read {name}: {error}"));
     let mut file = match &path {
         Some(path) => File::open(path),
@@ -137,135 +151,55 @@ pub(super) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
         true => Some(file.stream_position().map_err(unread)?),
         false => None,
     };
-    let mut total = None;
+    let open = |file: &File| {
+        let text = file.try_clone().and_then(input::text).map_err(unread)?;
+        let source = Source::open(text, &options.table(), merged::shown);
+        let source = source.map_err(|wrong| Failure::usage(format!("{name}: {wrong}")))?;
+        options.check(source.is_table())?;
+        Outcome::Ok(Keys::new(source, options.buckets.clone(), options.prefix(), options.existing))
+    };
+    let (mut keys, mut checked) = (open(&file)?, None);
     if let Some(begins) = begins {
-        total = Some(check(Keys::open(&file, options, &name)?, &name)?);
+        checked = Some(keys.check(&name)?);
         file.seek(SeekFrom::Start(begins)).map_err(unread)?;
+        keys = open(&file)?.checked();
     }
-    let keys = Keys::open(&file, options, &name)?;
-    options.check(keys.source.is_table())?;
     let client = connect(&options.connection, output).await?;
     let buckets = prepare(&client, &keys, options, output).await?;
+    if let Some(line) = checked.as_ref().and_then(|checked| checked.large)
+        && keys.source.is_table()
+    {
+        takes_large_values(&buckets[0], &name, line)?;
+    }
     let manner = |bucket: &Bucket| Manner {
-        rule: bucket.settings.rule,
+        settings: bucket.settings.clone(),
+        read_quorum: read_quorum(&client, &bucket.settings),
         existing: options.existing,
         bucket_ttl: keys.source.is_table(),
         deadline: deadline(&options.connection),
     };
     let buckets = buckets.iter().map(|bucket| (bucket.name.clone(), manner(bucket))).collect();
-    let course = Course::begin(output, "Importing", total);
-    let mut import = Import { client, buckets, course, tally: Tally::default() };
+    let course = Course::begin(output, "Importing", checked.map(|checked| checked.keys));
+    let mut import = Import { client, buckets, course, output, tally: Tally::default() };
     let wrong = import.write(keys).await;
     let Import { course, tally, .. } = import;
     tally.told(wrong, &name, course, output)
 }
 
-/// Consecutive entries of one key.
-#[derive(Debug)]
-struct Wanted {
-    line: u64,
-    bucket: BucketName,
-    key: Key,
-    held: Vec<Held>,
+/// Checks that a bucket can store the large value in this line of a table.
+fn takes_large_values(bucket: &Bucket, name: &str, line: u64) -> Outcome<()> {
+    let has_copies = bucket.settings.n().is_none_or(|n| n >= LARGE_VALUE_COPIES);
+    if bucket.settings.rule == MergeRule::Siblings && has_copies {
+        return Ok(());
+    }
+    let (limit, bucket) = (units::bytes(INLINE_VALUE_BYTES as u64), &bucket.name);
+    Err(Failure::usage(format!(
+        "{name}: line {line}: the value exceeds the limit of {limit} in bucket {bucket}; nothing was written"
+    ))
+    .advise(format!("Larger values need a siblings bucket with at least {LARGE_VALUE_COPIES} replicas.")))
 }
 
-/// The keys of an input that are to be imported.
-struct Keys {
-    source: Source<BufReader<File>>,
-    buckets: Vec<BucketName>,
-    prefix: Bytes,
-    /// Read, and behind the key that was given last.
-    next: Option<Result<Item, Wrong>>,
-    /// The last key is not to be imported, nor are its pieces.
-    skips: bool,
-}
-
-impl Keys {
-    fn open(file: &File, options: &ImportArguments, name: &str) -> Outcome<Keys> {
-        let file = file.try_clone();
-        let file = file.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
-        let source = Source::open(BufReader::new(file), &options.table(), merged::shown);
-        let source = source.map_err(|wrong| Failure::usage(format!("{name}: {wrong}")))?;
-        Ok(Keys {
-            source,
-            buckets: options.buckets.clone(),
-            prefix: options.prefix(),
-            next: None,
-            skips: false,
-        })
-    }
-
-    fn is_chosen(&self, entry: &Entry) -> bool {
-        (self.buckets.is_empty() || self.buckets.contains(&entry.bucket))
-            && entry.key.as_bytes().starts_with(&self.prefix)
-    }
-}
-
-impl Iterator for Keys {
-    type Item = Result<Item<Wanted>, Wrong>;
-
-    fn next(&mut self) -> Option<Result<Item<Wanted>, Wrong>> {
-        let mut wanted: Option<Wanted> = None;
-        loop {
-            let entry = match self.next.take().or_else(|| self.source.next()) {
-                Some(Ok(Item::Holds(entry))) => entry,
-                Some(Ok(Item::Piece(_))) if self.skips => continue,
-                Some(Ok(Item::Piece(piece))) if wanted.is_none() => {
-                    return Some(Ok(Item::Piece(piece)));
-                }
-                Some(Err(wrong)) if wanted.is_none() => return Some(Err(wrong)),
-                other => {
-                    self.next = other;
-                    return wanted.map(Item::Holds).map(Ok);
-                }
-            };
-            self.skips = !self.is_chosen(&entry);
-            match &mut wanted {
-                _ if self.skips => {}
-                None => {
-                    let Entry { line, bucket, key, held } = entry;
-                    wanted = Some(Wanted { line, bucket, key, held: vec![held] });
-                }
-                Some(same)
-                    if same.key == entry.key
-                        && same.bucket == entry.bucket
-                        && same.held[0].plain == entry.held.plain =>
-                {
-                    same.held.push(entry.held);
-                }
-                Some(_) => {
-                    self.next = Some(Ok(Item::Holds(entry)));
-                    return wanted.map(Item::Holds).map(Ok);
-                }
-            }
-        }
-    }
-}
-
-/// Reads a file to its end, and returns the number of keys.
-///
-/// # Errors
-/// The wrong lines.
-fn check(keys: Keys, name: &str) -> Outcome<u64> {
-    let (mut good, mut wrong) = (0, Vec::new());
-    for read in keys {
-        match read {
-            Ok(Item::Holds(_)) => good += 1,
-            Ok(Item::Piece(_)) => {}
-            Err(line) => wrong.push(line),
-        }
-    }
-    if wrong.is_empty() {
-        return Ok(good);
-    }
-    let lines = units::plural(wrong.len() as u64, "wrong line");
-    let failure = Failure::usage(format!("{name} has {lines}; nothing was written"));
-    let numbers: Vec<u64> = wrong.iter().map(|wrong| wrong.line).collect();
-    let failure = failure.detail("lines", numbers);
-    Err(wrong.iter().take(FAULTS).fold(failure, |failure, line| failure.advise(line.to_string())))
-}
-
-/// The buckets of the import. Missing ones are created with the merge rule that the export names.
+/// The buckets of the import, with their settings in the cluster. Missing ones are created with the merge rule that the export names.
 async fn prepare(
     client: &Client,
     keys: &Keys,
@@ -306,7 +240,7 @@ async fn prepare(
             output.detail(|| format!("bucket {} was made", bucket.name));
         }
     }
-    Ok(chosen.into_iter().cloned().collect())
+    Ok(chosen.into_iter().map(|bucket| find(&bucket.name).unwrap_or(bucket).clone()).collect())
 }
 
 fn table_bucket<'a>(
@@ -329,13 +263,14 @@ fn table_bucket<'a>(
 /// An import under way.
 struct Import {
     client: Client,
-    buckets: Vec<(BucketName, Manner)>,
+    buckets: BTreeMap<BucketName, Manner>,
     course: Course,
+    output: Output,
     tally: Tally,
 }
 
-/// What became of a key.
-type Ended = (u64, Result<Option<Done>, Failure>);
+/// What became of a key; `None` if its values have expired.
+type Ended = Result<Option<Done>, Failure>;
 
 impl Import {
     /// Writes the keys. Ends at a wrong line, and returns it.
@@ -355,6 +290,12 @@ impl Import {
         while let Some(next) = wanted.recv().await {
             match next {
                 Err(line) => wrong = Some(line),
+                Ok(Item::Warning(warning)) => {
+                    if !self.output.is_json() {
+                        self.output.remark(&format!("kv: {warning}"));
+                    }
+                    self.tally.warnings.push(warning);
+                }
                 Ok(Item::Piece(piece)) => {
                     self.course.carry(piece.len());
                     feed.give(piece).await;
@@ -378,8 +319,7 @@ impl Import {
 
     fn key(&self, wanted: Wanted, feed: &mut Feed) -> impl Future<Output = Ended> + Send + use<> {
         let client = self.client.clone();
-        let named = self.buckets.iter().find(|(name, _)| *name == wanted.bucket);
-        let manner = named.expect("a line of another bucket is wrong, or not chosen").1;
+        let manner = self.buckets[&wanted.bucket].clone();
         let Wanted { line, bucket, key, held } = wanted;
         let now_ms = units::now_ms();
         let (mut incoming, held): (Vec<_>, Vec<_>) = held
@@ -389,26 +329,39 @@ impl Import {
             .unzip();
         async move {
             if held.is_empty() {
-                return (line, Ok(None));
+                return Ok(None);
             }
-            let done =
-                make_hold(&client.bucket_named(bucket), &key, &held, &mut incoming, manner).await;
-            let doing = || format!("import {} (line {line})", key_text(&key));
-            let done = match done {
-                Ok(done) => Ok(Some(done)),
-                Err(PutError::Operation(error)) if has_expired(&error) => Ok(None),
-                Err(PutError::Operation(error)) => Err(failed(&doing(), &error, &client)),
+            let (bucket, key, manner) = (&client.bucket_named(bucket), &key, &manner);
+            let mut replacement = Replacement { bucket, key, manner, has_written: false };
+            let done = match manner.existing {
+                Existing::Replace => replacement.make_equal(&held, &mut incoming).await,
+                _ => make_hold(bucket, key, &held, &mut incoming, manner).await.map(Some),
+            };
+            let doing = || format!("import {} (line {line})", key_text(key));
+            let failure = match done {
+                Ok(Some(done)) => return Ok(Some(done)),
+                Ok(None) => Failure::new(
+                    ExitCode::Unknown,
+                    format!("cannot {}: another client is writing the key", doing()),
+                ),
+                Err(PutError::Operation(error)) if has_expired(&error) => return Ok(None),
+                Err(PutError::Operation(error)) => failed(&doing(), &error, &client),
                 Err(error) => {
                     // Siblings of it may have been written.
                     let code = if held.len() > 1 { ExitCode::Unknown } else { ExitCode::Usage };
-                    Err(Failure::new(code, format!("cannot {}: {error}", doing())))
+                    Failure::new(code, format!("cannot {}: {error}", doing()))
                 }
             };
-            (line, done)
+            Err(match replacement.has_written {
+                true => Failure::new(ExitCode::Unknown, failure.message()).advise(
+                    "The key was changed, and may lack values until the import is repeated.",
+                ),
+                false => failure,
+            })
         }
     }
 
-    fn note(&mut self, (_, ended): Ended) {
+    fn note(&mut self, ended: Ended) {
         self.course.advance();
         let tally = &mut self.tally;
         match ended {
@@ -428,12 +381,6 @@ fn memory(held: &Held) -> u64 {
     })
 }
 
-/// Whether a value expired on its way.
-fn has_expired(error: &OperationError) -> bool {
-    let expired = RequestError::InvalidArgument { argument: ArgumentKind::Expired };
-    matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
-}
-
 /// What became of the keys.
 #[derive(Debug, Default)]
 struct Tally {
@@ -442,6 +389,7 @@ struct Tally {
     kept: u64,
     expired: u64,
     failures: Vec<Failure>,
+    warnings: Vec<String>,
 }
 
 impl Tally {
@@ -453,9 +401,8 @@ impl Tally {
         course: Course,
         output: Output,
     ) -> Outcome<ExitCode> {
-        let Tally { written, unchanged, kept, expired, failures } = self;
-        let counts =
-            json!({ "written": written, "unchanged": unchanged, "kept": kept, "expired": expired });
+        let Tally { written, unchanged, kept, expired, failures, warnings } = self;
+        let counts = json!({ "written": written, "unchanged": unchanged, "kept": kept, "expired": expired, "warnings": warnings });
         let mut words = vec![
             format!("{} written", units::plural(written, "key")),
             format!("{} held it already", units::count(unchanged)),
@@ -479,7 +426,7 @@ impl Tally {
             return Err(Failure::new(code, format!("{name}: {wrong}"))
                 .detail("done", counts)
                 .advise(format!(
-                    "Before it: {done}. Mend it and run this again: what is there stays."
+                    "Before it: {done}. Fix it and run this again: what is there stays."
                 )));
         };
         let is_untouched =
@@ -493,12 +440,17 @@ impl Tally {
         let failure = failure.detail("done", counts);
         let failure =
             wrong.iter().fold(failure, |failure, wrong| failure.advise(format!("{name}: {wrong}")));
-        let failure = failures.iter().fold(failure, |failure, one| {
+        // Keys that fail for the same cause have the same text after their line number.
+        let mut causes = BTreeSet::new();
+        let distinct = failures.iter().filter(|one| {
+            causes.insert(one.message().split_once("): ").map_or(one.message(), |(_, cause)| cause))
+        });
+        let failure = distinct.fold(failure, |failure, one| {
             one.advice().iter().fold(failure.advise(one.message()), |failure, advice| {
                 failure.advise(format!("  {advice}"))
             })
         });
-        let next = if wrong.is_some() { "Mend it and run" } else { "Run" };
+        let next = if wrong.is_some() { "Fix it and run" } else { "Run" };
         Err(failure.advise(format!("Done: {done}. {next} this again: what is there stays.")))
     }
 }

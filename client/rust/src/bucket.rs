@@ -302,7 +302,7 @@ settings! {
     BatchPutRequest: w strict deadline retry;
     BatchGetRequest: r strict deadline;
     ListRequest: strict deadline;
-    StoredRequest: deadline;
+    StoredRequest: r strict deadline;
 }
 
 /// On the wire a write that replaces nothing has no context, not the empty one.
