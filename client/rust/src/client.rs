@@ -233,6 +233,12 @@ impl Client {
         self.shared.known().topology
     }
 
+    /// The members of the newest known topology, as endpoints with which a later client can connect.
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let Known { newest, transport, .. } = self.shared.known();
+        newest.nodes.iter().filter_map(|node| endpoint_of(node, transport)).collect()
+    }
+
     /// Fetches the topology now.
     ///
     /// # Errors

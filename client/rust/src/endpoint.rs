@@ -1,8 +1,8 @@
 //! Where a node listens for clients, and how its certificate is named there.
 //!
-//! The name in a node's certificate is made from the node's id, not from its address. So an endpoint for TLS or QUIC includes the id:
-//! `ID@HOST:PORT`. One without an id can only be a plaintext port on loopback, as `kv dev` opens them. The topology gives the ids of all
-//! other nodes.
+//! The name in a node's certificate is made from the node's id, not from its address. With `ID@HOST:PORT` only that node is
+//! accepted. `HOST:PORT` alone is a plaintext port on loopback, as `kv dev` opens them, or any node of the client's CA. The topology gives the
+//! ids of all other nodes.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -35,14 +35,15 @@ impl Transport {
 
 /// The address of a node: `[quic://|tls://|plain://][ID@]HOST:PORT`.
 ///
-/// Without a scheme, an endpoint with an id is tried over QUIC, then TLS; one without an id is plain.
+/// Without a scheme, an endpoint with an id is tried over QUIC, then TLS; one without an id is tried in plaintext on loopback, then over TLS
+/// if the client has an [`Identity`](crate::Identity).
 ///
 /// Blanks, quotes and slashes around it are ignored, and so is the case of scheme and id.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Endpoint {
     /// The transport to use; `None` leaves the choice to the client.
     pub transport: Option<Transport>,
-    /// The node that must answer there; `None` accepts any node, over plaintext only.
+    /// The node that must answer there; `None` accepts any node.
     pub node: Option<NodeId>,
     /// A DNS name, an IPv4 address, or an IPv6 address without its brackets.
     pub host: String,
@@ -71,7 +72,12 @@ impl Endpoint {
         }
     }
 
-    /// The transports to try, in order.
+    /// Whether it is only `HOST:PORT`.
+    pub fn is_bare(&self) -> bool {
+        self.transport.is_none() && self.node.is_none()
+    }
+
+    /// The transports to try, in order. A client with an identity then tries TLS for a [bare](Endpoint::is_bare) endpoint.
     pub fn transports(&self) -> &'static [Transport] {
         match (self.transport, self.node) {
             (Some(Transport::Quic), _) => &[Transport::Quic],

@@ -58,7 +58,7 @@ pub enum ConnectError {
     TimedOut,
     /// Plaintext is for loopback addresses only.
     #[error(
-        "plaintext is allowed on loopback only: name the node's id (ID@HOST:PORT) and our certificate"
+        "plaintext is allowed on loopback only: name the cluster's CA certificate in the config"
     )]
     PlaintextBeyondLoopback,
     /// TLS and QUIC need an identity.
@@ -72,7 +72,7 @@ pub enum ConnectError {
     Greeting(io::ErrorKind),
     /// The answer is no frame: another program listens there, or the port expects TLS.
     #[error(
-        "what answers there does not speak our protocol this way (does it want TLS: ID@HOST:PORT?)"
+        "what answers there does not speak our protocol this way (if it wants TLS, name the cluster's CA certificate in the config)"
     )]
     NotFrames,
     /// The answer is a frame of another protocol.

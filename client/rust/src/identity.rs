@@ -7,9 +7,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use kvorum_protocol::text;
-use rustls::client::WantsClientCert;
+use rustls::client::{WantsClientCert, WebPkiServerVerifier};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use webpki::BorrowedCertRevocationList;
+
+use crate::verifier::Verifier;
 
 /// The protocol's name in the TLS handshake, for clients.
 pub const ALPN: &[u8] = b"kvorum-client/1";
@@ -18,6 +21,7 @@ pub const ALPN: &[u8] = b"kvorum-client/1";
 #[derive(Clone)]
 pub struct Identity {
     tls: Arc<rustls::ClientConfig>,
+    verifier: Verifier,
 }
 
 /// Never prints the key.
@@ -44,6 +48,11 @@ pub enum IdentityError {
     Tls(#[from] rustls::Error),
 }
 
+/// A file holds no readable revocation list.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no revocation list in it: PEM from BEGIN X509 CRL to END X509 CRL is expected")]
+pub struct RevocationListError;
+
 const CERTIFICATE: &str = "PEM from BEGIN CERTIFICATE to END CERTIFICATE";
 const KEY: &str = "PEM from BEGIN PRIVATE KEY to END PRIVATE KEY";
 
@@ -61,18 +70,20 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> 
     if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) }
 }
 
-/// TLS 1.3 with the cluster's CA as its only root.
-fn trusting(
-    ca: &[u8],
-) -> Result<rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>, IdentityError> {
+type Builder = rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>;
+
+/// TLS 1.3 with the cluster's CA as its only root, and its verifier.
+fn trusting(ca: &[u8]) -> Result<(Builder, Arc<WebPkiServerVerifier>), IdentityError> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in certificates(ca).map_err(IdentityError::Ca)? {
         roots.add(certificate)?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let verifier = verifier.build().map_err(|_| IdentityError::Ca(pem::Error::NoItemsFound))?;
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?;
-    Ok(builder.with_root_certificates(roots))
+    Ok((builder.with_webpki_verifier(Arc::clone(&verifier)), verifier))
 }
 
 impl Identity {
@@ -82,11 +93,11 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`] names the part that is wrong.
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Identity, IdentityError> {
-        let builder = trusting(ca)?;
+        let (builder, verifier) = trusting(ca)?;
         let chain = certificates(certificate).map_err(IdentityError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&text::pem(key))
             .map_err(|error| IdentityError::Key(discreet(error)))?;
-        Ok(Identity::of(builder.with_client_auth_cert(chain, key)?))
+        Ok(Identity::of(builder.with_client_auth_cert(chain, key)?, verifier))
     }
 
     /// Reads the cluster's CA alone, for a client with an access token ([`Config::token`](crate::Config::token)) in place of a certificate. Nodes
@@ -95,12 +106,50 @@ impl Identity {
     /// # Errors
     /// [`IdentityError::Ca`] when it cannot be read.
     pub fn authority_only(ca: &[u8]) -> Result<Identity, IdentityError> {
-        Ok(Identity::of(trusting(ca)?.with_no_client_auth()))
+        let (builder, verifier) = trusting(ca)?;
+        Ok(Identity::of(builder.with_no_client_auth(), verifier))
     }
 
-    fn of(mut tls: rustls::ClientConfig) -> Identity {
+    /// The same identity, which also refuses the nodes on these revocation lists: the contents of `revoked.pem` of the authority. The
+    /// lists are trusted like the CA file, so their signatures and dates are not checked.
+    ///
+    /// # Errors
+    /// The text holds no list, or one that cannot be read.
+    pub fn refusing(&self, lists: &[u8]) -> Result<Identity, RevocationListError> {
+        let text = text::pem(lists);
+        let lists = CertificateRevocationListDer::pem_slice_iter(&text).collect::<Result<_, _>>();
+        let lists: Vec<_> = lists.map_err(|_| RevocationListError)?;
+        if lists.is_empty() {
+            return Err(RevocationListError);
+        }
+        let mut verifier = self.verifier.clone();
+        for list in &lists {
+            let list =
+                BorrowedCertRevocationList::from_der(list).map_err(|_| RevocationListError)?;
+            for entry in &list {
+                let serial = entry.map_err(|_| RevocationListError)?.serial_number;
+                Arc::make_mut(&mut verifier.revoked).insert(serial.to_vec());
+            }
+        }
+        Ok(self.verified_by(verifier))
+    }
+
+    fn of(mut tls: rustls::ClientConfig, standard: Arc<WebPkiServerVerifier>) -> Identity {
         tls.alpn_protocols = vec![ALPN.to_vec()];
-        Identity { tls: Arc::new(tls) }
+        let verifier = Verifier { standard, revoked: Arc::default(), any_node: false };
+        Identity { tls: Arc::new(tls), verifier }
+    }
+
+    /// The same identity for an endpoint without an id: it accepts the certificate of any node of the CA.
+    pub(crate) fn for_any_node(&self) -> Identity {
+        self.verified_by(Verifier { any_node: true, ..self.verifier.clone() })
+    }
+
+    fn verified_by(&self, verifier: Verifier) -> Identity {
+        let mut tls = rustls::ClientConfig::clone(&self.tls);
+        // No check is lost: `Verifier` calls the standard one.
+        tls.dangerous().set_certificate_verifier(Arc::new(verifier.clone()));
+        Identity { tls: Arc::new(tls), verifier }
     }
 
     pub(crate) fn tls(&self) -> Arc<rustls::ClientConfig> {

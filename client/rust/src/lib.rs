@@ -48,12 +48,13 @@ pub mod merged;
 mod nodes;
 pub mod session;
 mod transport;
+mod verifier;
 
 pub use bucket::Bucket;
 pub use client::{Client, Config, Place, Topology};
 pub use endpoint::{Endpoint, Transport};
 pub use error::{ConnectError, ErrorKind, OpenError, OperationError, PutError, TopologyError};
-pub use identity::{ALPN, Identity, IdentityError};
+pub use identity::{ALPN, Identity, IdentityError, RevocationListError};
 pub use kvorum_protocol::SessionToken;
 pub use large::{Reader, Source};
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::call::Hedging;
 use crate::connection::{Connection, Expected};
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, Transport};
 use crate::error::ConnectError;
 use crate::limits;
 use crate::transport::Dialler;
@@ -245,7 +245,8 @@ async fn dial(
     let mut last = ConnectError::NoAddress;
     let transports = dialler.transports(&endpoint);
     for (position, transport) in transports.iter().copied().enumerate() {
-        let is_last = position + 1 == transports.len();
+        // A plaintext port that is slow does not speak TLS either.
+        let is_last = position + 1 == transports.len() || transport == Transport::Plain;
         let patience = if is_last { limits::CONNECT_PATIENCE } else { limits::OTHERWISE_PATIENCE };
         let open = |address: &SocketAddr| {
             let (dialler, endpoint, address) = (Arc::clone(&dialler), endpoint.clone(), *address);
@@ -263,6 +264,7 @@ async fn dial(
                 Some(error) if is_final(&error) => return Err(error),
                 error => last = error.unwrap_or(last),
             },
+            Err(_) if is_last => return Err(ConnectError::TimedOut),
             Err(_) => last = ConnectError::TimedOut,
         }
     }
@@ -274,6 +276,7 @@ fn is_final(error: &ConnectError) -> bool {
     matches!(
         error,
         ConnectError::Refused(_)
+            | ConnectError::WrongCluster(_)
             | ConnectError::NodeCertificate { .. }
             | ConnectError::OwnCertificate { .. }
     )

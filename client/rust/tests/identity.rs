@@ -64,7 +64,34 @@ impl Authority {
     }
 
     fn server(&self, node: NodeId, validity: Validity) -> rustls::ServerConfig {
-        let (certificate, key) = self.issue(&node.dns_name(), validity);
+        self.server_called(&node.dns_name(), validity)
+    }
+
+    fn server_called(&self, name: &str, validity: Validity) -> rustls::ServerConfig {
+        let (certificate, key) = self.issue(name, validity);
+        self.server_showing(&certificate, &key)
+    }
+
+    /// A revocation list of one certificate, PEM.
+    fn revoke(&self, serial: &[u8]) -> String {
+        let entry = rcgen::RevokedCertParams {
+            serial_number: rcgen::SerialNumber::from_slice(serial),
+            revocation_time: date_time_ymd(2020, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(2120, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![entry],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.0).expect("a list").pem().expect("PEM")
+    }
+
+    fn server_showing(&self, certificate: &str, key: &str) -> rustls::ServerConfig {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = rustls::RootCertStore::empty();
         roots
@@ -92,7 +119,11 @@ fn scripted_node(address: SocketAddr) -> (Arc<Node>, Arc<Shape>) {
 }
 
 async fn serve_tls(authority: &Authority, validity: Validity) -> SocketAddr {
-    let acceptor = TlsAcceptor::from(Arc::new(authority.server(NODE, validity)));
+    serve_tls_as(authority.server(NODE, validity)).await
+}
+
+async fn serve_tls_as(server: rustls::ServerConfig) -> SocketAddr {
+    let acceptor = TlsAcceptor::from(Arc::new(server));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("its address");
     let (node, shape) = scripted_node(address);
@@ -195,6 +226,52 @@ async fn where_quic_is_not_served_tls_is_used() {
     let client =
         connect(address, NODE, None, Some(authority.client())).await.expect("connected over TLS");
     read_and_write(&client).await;
+}
+
+#[tokio::test]
+async fn host_and_port_are_enough_for_a_node_of_our_authority_and_for_nobody_else() {
+    let (ours, foreign) = (Authority::new(), Authority::new());
+    let open = async |address: SocketAddr| {
+        let bare = Config::new([Endpoint::loopback(address.port())]);
+        Client::connect(bare.identity(ours.client())).await
+    };
+    let address = serve_tls(&ours, Validity::Now).await;
+    let client = open(address).await.expect("connected");
+    read_and_write(&client).await;
+    assert_eq!(client.endpoints(), [Endpoint::of_node(NODE, address)]);
+    let node = NODE.dns_name();
+    for (server, expected) in [
+        (foreign.server_called(&node, Validity::Now), CertificateFault::ForeignAuthority),
+        (ours.server_called(&node, Validity::Past), CertificateFault::Expired),
+        (ours.server_called("client.kvorum.internal", Validity::Now), CertificateFault::WrongName),
+    ] {
+        let refused = open(serve_tls_as(server).await).await;
+        let Err(OpenError::NoNode(causes)) = refused else { panic!("{expected:?}: {refused:?}") };
+        assert!(is_nodes(&causes[0].1, expected), "{expected:?}: {causes:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_on_the_revocation_list_is_refused_with_and_without_its_id() {
+    let ours = Authority::new();
+    let (certificate, key) = ours.issue(&NODE.dns_name(), Validity::Now);
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).expect("PEM");
+    let serial = webpki::EndEntityCert::try_from(&der).expect("DER").serial().to_vec();
+    let revoked = serve_tls_as(ours.server_showing(&certificate, &key)).await;
+    let other = serve_tls(&ours, Validity::Now).await;
+    let identity = ours.client().refusing(ours.revoke(&serial).as_bytes()).expect("a list");
+    for node in [None, Some(NODE)] {
+        let open = |address: SocketAddr| {
+            let transport = Some(Transport::Tls);
+            let endpoint = Endpoint { node, transport, ..Endpoint::loopback(address.port()) };
+            Client::connect(Config::new([endpoint]).identity(identity.clone()))
+        };
+        open(other).await.expect("connected");
+        let refused = open(revoked).await;
+        let Err(OpenError::NoNode(causes)) = refused else { panic!("{refused:?}") };
+        assert!(is_nodes(&causes[0].1, CertificateFault::Revoked), "{causes:?}");
+    }
+    assert!(identity.refusing(certificate.as_bytes()).is_err());
 }
 
 /// How a client with this identity fails at a node that shows a certificate of this authority, over both transports.

@@ -439,3 +439,13 @@ async fn what_a_request_is_told_reaches_the_node() {
     assert_eq!(of(|it| matches!(it, Request::BatchPut(_))), (None, Some(3), true, true));
     assert_eq!(of(|it| matches!(it, Request::BatchGet(_))), (Some(1), None, true, false));
 }
+
+#[tokio::test]
+async fn a_batch_beyond_the_limit_is_refused_with_the_limit_and_is_not_sent() {
+    let cluster = Cluster::start(1).await;
+    let bucket = cluster.client().await.bucket("default").expect("a name");
+    let keys = vec![Key::new("k").expect("a key"); 70_000];
+    let error = bucket.get_batch(keys).send().await.expect_err("too large");
+    assert!(error.is_not_applied() && error.to_string().contains("1024"), "{error}");
+    assert!(cluster.nodes[0].asked().is_empty());
+}

@@ -21,9 +21,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_protocol::codec::DecodeError;
 use kvorum_protocol::frame::{FrameDecoder, FrameError, read_message, write_message};
-use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
+use kvorum_protocol::limits::{BATCH_ITEMS, CLIENT_FRAME_BYTES, OPERATION_ITEMS};
+use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{
-    Features, Greeting, Hello, PROTOCOL_VERSION, Request, RequestError, Response, Welcome,
+    Features, Greeting, Hello, LimitKind, PROTOCOL_VERSION, Request, RequestError, Response,
+    Welcome,
 };
 use kvorum_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -137,6 +139,9 @@ impl Connection {
             let error = RequestError::OldNode { node: self.node.to_string() };
             return Ok(Response::Error { error });
         }
+        if let Some(error) = too_large(request) {
+            return Ok(Response::Error { error });
+        }
         let begun = Instant::now();
         let place = timeout(patience, self.places.acquire()).await;
         let _place = place.ok().and_then(Result::ok).ok_or(NoAnswer::NotSent)?;
@@ -170,6 +175,34 @@ impl Drop for Connection {
         for task in &self.tasks {
             task.abort();
         }
+    }
+}
+
+/// The node's error for a request with too many items. The node itself cannot give it for a list that is too long to be decoded.
+fn too_large(request: &Request) -> Option<RequestError> {
+    let (what, size, limit) = match request {
+        Request::InSession { request, .. } => return too_large(request),
+        Request::BatchPut(batch) => (LimitKind::Batch, batch.items.len(), BATCH_ITEMS),
+        Request::BatchGet(batch) => (LimitKind::Batch, batch.keys.len(), BATCH_ITEMS),
+        Request::Update(update) => {
+            (LimitKind::Items, longest_list(&update.change), OPERATION_ITEMS)
+        }
+        _ => return None,
+    };
+    (size > limit).then_some(RequestError::TooLarge {
+        what,
+        size: size as u64,
+        limit: limit as u64,
+    })
+}
+
+fn longest_list(change: &Operation) -> usize {
+    match change {
+        Operation::Add { elements } | Operation::Remove { elements } => elements.len(),
+        Operation::Fields { changes } => {
+            changes.iter().map(|field| longest_list(&field.change)).fold(changes.len(), usize::max)
+        }
+        _ => 0,
     }
 }
 

@@ -125,6 +125,11 @@ impl Source {
         }
     }
 
+    /// Whether it is known to have more than `bytes` before it is read.
+    pub(crate) fn exceeds(&self, bytes: u64) -> bool {
+        matches!(&self.0, Kind::File(_, (length, _)) if *length > bytes)
+    }
+
     /// Whether all of it can be read again.
     pub(crate) fn is_repeatable(&self) -> bool {
         !matches!(self.0, Kind::Stream(_))
@@ -158,16 +163,16 @@ impl Stream {
         }
         let file = match &self.kept {
             Some(file) => Arc::clone(file),
-            None => Arc::clone(self.kept.insert(Arc::new(nameless().await?))),
+            None => Arc::clone(self.kept.insert(Arc::new(nameless().await.map_err(not_kept)?))),
         };
         let again = usize::try_from(self.read - offset).unwrap_or(length).min(length);
-        let known = read_at(&file, offset, again).await?;
+        let known = read_at(&file, offset, again).await.map_err(not_kept)?;
         if again == length {
             return Ok(known);
         }
         let fresh = fill(&mut self.reader, length - again).await?;
         let (kept, at) = (fresh.clone(), self.read);
-        off_the_runtime(move || file.write_all_at(&kept, at)).await?;
+        off_the_runtime(move || file.write_all_at(&kept, at)).await.map_err(not_kept)?;
         self.read += fresh.len() as u64;
         Ok(if known.is_empty() { fresh } else { [known, fresh].concat().into() })
     }
@@ -234,6 +239,16 @@ async fn nameless() -> io::Result<File> {
         Ok(file)
     })
     .await
+}
+
+/// Names the temporary directory in its error, which would otherwise look like one of the stream.
+fn not_kept(error: io::Error) -> io::Error {
+    let directory = std::env::temp_dir();
+    let message = format!(
+        "a large value is buffered in the temporary directory {}, which failed: {error}. Set TMPDIR to a directory with 64 MiB free",
+        directory.display()
+    );
+    io::Error::new(error.kind(), message)
 }
 
 /// Disks block.

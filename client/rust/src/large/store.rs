@@ -140,7 +140,11 @@ impl PutFromRequest {
     }
 
     async fn run(mut self, session: Option<&mut SessionToken>) -> Result<Reply<PutDone>, PutError> {
-        let inline_bytes = self.bucket.client.shared.cut.inline_bytes;
+        let cut = &self.bucket.client.shared.cut;
+        if self.source.exceeds(kvorum_protocol::limits::PARTS as u64 * u64::from(cut.part_bytes)) {
+            return Err(PutError::TooLarge);
+        }
+        let inline_bytes = cut.inline_bytes;
         let head = self.source.head(inline_bytes + 1).await?;
         if head.len() <= inline_bytes {
             let ready = self.small(head).ready()?;

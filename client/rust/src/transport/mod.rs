@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 
 use kvorum_protocol::AccessToken;
 use kvorum_protocol::message::{Features, Hello};
+use kvorum_ring::NodeId;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -62,6 +63,10 @@ impl Dialler {
     /// The transports to try, in order. Megabytes cost both sides less processor time over TCP, whose packets the system cuts and joins.
     pub(crate) fn transports(&self, endpoint: &Endpoint) -> Vec<Transport> {
         let mut transports = endpoint.transports().to_vec();
+        // Plaintext is for loopback only. Anywhere else, and where the port wants TLS, the CA is enough to verify a node.
+        if endpoint.is_bare() && self.identity.is_some() {
+            transports.push(Transport::Tls);
+        }
         if self.purpose == Purpose::Bulk {
             transports.sort_by_key(|transport| *transport == Transport::Quic);
         }
@@ -112,10 +117,12 @@ impl Dialler {
             return Ok(Stream { reader: Box::new(reader), writer: Box::new(writer) });
         }
         let identity = self.identity.as_ref().ok_or(ConnectError::IdentityNeeded)?;
-        let node = endpoint.node.ok_or(ConnectError::NodeIdNeeded)?;
-        let name = node.dns_name();
+        let (identity, name) = match endpoint.node {
+            Some(node) => (identity.clone(), node.dns_name()),
+            None => (identity.for_any_node(), NodeId(0).dns_name()),
+        };
         if transport == Transport::Quic {
-            return self.quic.open(address, &name, identity).await;
+            return self.quic.open(address, &name, &identity).await;
         }
         let name = ServerName::try_from(name).map_err(|_| ConnectError::NodeIdNeeded)?;
         let tls = TlsConnector::from(identity.tls()).connect(name, connect(address).await?);
