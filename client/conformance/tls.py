@@ -5,12 +5,15 @@ Usage: ``tls.py KV DIRECTORY PROGRAM ARGUMENT...``. The line has one member more
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import kvorum
@@ -46,6 +49,60 @@ def await_cluster(endpoints: list[str], identity: Path) -> None:
                 time.sleep(0.1)
 
 
+def check_bare_address(kv: str, address: str, directory: Path) -> None:
+    """``HOST:PORT`` is enough with the cluster's authority. With another one the client says which certificate fails."""
+    ours, foreign = directory / "client", directory / "foreign" / "client"
+    with kvorum.connect(address, identity=kvorum.Identity.from_directory(ours)) as client:
+        client.bucket().put(b"ready", b"", w=3)
+    init = [kv, "cluster", "init", "--node", "n1=127.0.0.1:7400", "--out", str(foreign.parent)]
+    subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
+    assert "CERTIFICATE_VERIFY_FAILED" in refusal(address, kvorum.Identity.from_directory(foreign))
+    mixed = kvorum.Identity(ours / "authority.pem", foreign / "client.pem", foreign / "client.key")
+    assert "ALERT" in refusal(address, mixed)
+
+
+def check_impostors(kv: str, directory: Path) -> None:
+    """A server with a client's certificate, or with that of a revoked node, is refused. It gets no byte over TLS."""
+    init = [kv, "cluster", "init", "--node", "n1=127.0.0.1:7400", "--out", str(directory)]
+    subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
+    client, node = directory / "client" / "client", directory / "n1" / "certificates" / "node"
+    # Nothing listens there, so only the list is written.
+    revoke = [kv, "cert", "revoke", str(directory / "n1"), "--ca", str(directory / "authority")]
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        nowhere = ["--endpoint", f"127.0.0.1:{closed.getsockname()[1]}", "--timeout", "1s"]
+        subprocess.run([*revoke, *nowhere], check=True, stdout=subprocess.DEVNULL)
+    lists = directory / "authority" / "revoked.pem"
+    identity = kvorum.Identity(client.with_name("authority.pem"), revoked=lists)
+    # OpenSSL refuses a client's certificate by its key usage, if it has one, and the client by its name.
+    for files, reasons in ((client, ("not that of a node", "certificate purpose")), (node, ("is revoked",))):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(files.with_suffix(".pem"), files.with_suffix(".key"))
+        with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+            listener.settimeout(30)
+            received = pool.submit(receive, listener, context)
+            said = refusal(f"127.0.0.1:{listener.getsockname()[1]}", identity)
+            assert any(reason in said for reason in reasons), said
+            assert received.result() == b""
+
+
+def receive(listener: socket.socket, context: ssl.SSLContext) -> bytes:
+    """What a client sends over TLS. On loopback it tries plaintext first."""
+    listener.accept()[0].close()
+    with contextlib.suppress(OSError), context.wrap_socket(listener.accept()[0], server_side=True) as secured:
+        return secured.recv(1)
+    return b""
+
+
+def refusal(address: str, identity: kvorum.Identity) -> str:
+    """Why the client does not connect."""
+    try:
+        kvorum.connect(address, identity=identity).close()
+    except kvorum.KvorumError as error:
+        return str(error)
+    raise AssertionError(f"the client connected to {address}")
+
+
 def main(kv: str, directory: Path, program: list[str]) -> int:
     """Starts the nodes, runs the program, ends the nodes; its exit code."""
     bases = [free_base() for _ in range(3)]
@@ -60,6 +117,8 @@ def main(kv: str, directory: Path, program: list[str]) -> int:
         listed = next(line for line in settings.splitlines() if line.startswith("endpoints"))
         endpoints: list[str] = json.loads(listed.partition("=")[2])
         await_cluster(endpoints, directory / "client")
+        check_bare_address(kv, endpoints[0].partition("@")[2], directory)
+        check_impostors(kv, directory / "impostors")
         nodes = [
             {"id": endpoint.partition("@")[0], "pid": node.pid}
             for endpoint, node in zip(endpoints, running, strict=True)

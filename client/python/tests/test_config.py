@@ -143,3 +143,14 @@ def test_several_endpoints_in_one_text_are_several(home: Path, monkeypatch: pyte
 
     assert home.exists()
     asyncio.run(main())
+
+
+def test_the_members_that_kv_remembers_count_while_the_file_lists_the_same_endpoints(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(config, "Identity", lambda *files: files)
+    (home / "config.toml").write_text(f'endpoints = ["tls://{ID}@h:1"]\nca = "authority.pem"')
+    (home / "config.toml.members").write_text(f'configured = ["{ID}@h:1"]\nmembers = ["{ID}@h:1", "{ID}@h:2"]')
+    assert endpoints() == [f"{ID}@h:1", f"{ID}@h:2"]
+    (home / "config.toml").write_text('endpoints = ["other:1"]\nca = "authority.pem"')
+    assert endpoints() == ["other:1"]

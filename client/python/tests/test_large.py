@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gzip
 import io
+import itertools
+import os
+import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -16,6 +20,7 @@ from scripted import NODE, Drop, Node
 import kvorum
 from kvorum import aio, cluster, download, errors, messages, upload
 from kvorum.blake3 import hash16
+from kvorum.source import Source
 
 INLINE, PIECE, PART = 10, 16, 64
 MISFIT = errors.InvalidArgument(errors.Argument.PART)
@@ -23,11 +28,9 @@ MISFIT = errors.InvalidArgument(errors.Argument.PART)
 
 @pytest.fixture(autouse=True)
 def cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Large values begin early, and their parts are so short that they are hashed fast."""
+    """Large values begin early, and their parts are short."""
     monkeypatch.setattr(upload, "INLINE_BYTES", INLINE)
     monkeypatch.setattr(upload, "PART_BYTES", PART)
-    monkeypatch.setattr(upload, "is_fast", True)
-    monkeypatch.setattr(download, "is_fast", True)
 
 
 def content(length: int) -> bytes:
@@ -488,21 +491,92 @@ def test_a_file_that_broke_off_does_not_look_as_if_it_had_ended() -> None:
         file.read()
 
 
-def test_where_hashing_is_slow_the_content_is_not_hashed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def hash_of_hashes(hashed: bytes) -> bytes:
-        assert hashed not in value
-        return hash16(hashed)
+def test_a_file_that_only_claims_to_seek_is_read_as_a_stream() -> None:
+    value, archive = content(3 * PART + 5), io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as writing:
+        member = tarfile.TarInfo("film")
+        member.size = len(value)
+        writing.addfile(member, io.BytesIO(value))
 
-    value = content(3 * PART + 5)
-    for module in (upload, download):
-        monkeypatch.setattr(module, "is_fast", False)
-        monkeypatch.setattr(module, "hash16", hash_of_hashes)
+    async def work(bucket: aio.Bucket) -> None:
+        with tarfile.open(fileobj=Pipe(archive.getvalue()), mode="r|") as tar:
+            for file in (tar.extractfile(tar.next()), gzip.GzipFile(fileobj=Pipe(gzip.compress(value)))):
+                await bucket.put_from(b"k", file)
+                assert await read(bucket) == value
 
-    async def work(bucket: aio.Bucket) -> bytes:
-        await bucket.put(b"k", value)
-        return await read(bucket)
+    assert play(Store(), work) is None
 
-    assert play(Store(), work) == value
+
+def test_a_file_of_any_class_that_can_seek_can_be_resumed() -> None:
+    class Remote:
+        def __init__(self) -> None:
+            file = io.BytesIO(b"value")
+            self.read, self.seek, self.tell, self.seekable = file.read, file.seek, file.tell, file.seekable
+
+    for file in (Remote(), gzip.GzipFile(fileobj=io.BytesIO(gzip.compress(b"value")))):
+        assert Source(file).is_repeatable
+
+
+def test_an_opened_value_seeks_like_a_file() -> None:
+    value, store = content(3 * PART + 5), Store()
+
+    def use(endpoint: str) -> None:
+        with kvorum.connect(endpoint) as client:
+            bucket = client.bucket()
+            for stored, start, stop in ((value, 0, None), (value, 9, 2 * PART), (b"small", 1, 99)):
+                bucket.put(b"k", stored)
+                (version,) = bucket.get(b"k", any_size=True).versions
+                expected = io.BytesIO(stored[start:stop])
+                with bucket.open(b"k", version, start=start, stop=stop) as file:
+                    for move in ((-3, os.SEEK_END), (0, 0), (PART, 0), (-2, os.SEEK_CUR), (999, 0), (1, 0)):
+                        assert (file.seek(*move), file.read(20)) == (expected.seek(*move), expected.read(20))
+                    assert file.read() == expected.read()
+
+    async def main() -> None:
+        node = Node(store.answer)
+        node.features = messages.LARGE_VALUES | messages.REDUNDANCY
+        async with node.running():
+            await asyncio.to_thread(use, node.endpoint)
+
+    asyncio.run(main())
+
+
+def test_a_replaced_file_is_synced_first_and_stays_what_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    film, seen = tmp_path / ("n" * 255), []
+    film.write_bytes(b"old")
+    film.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(film, 12345, 12345)
+    before = film.stat()
+    monkeypatch.setattr(os, "fsync", lambda _: seen.append(film.read_bytes()))
+    with download.opened(film) as file:
+        file.write(b"new")
+    assert (seen, film.read_bytes()) == ([b"old"], b"new")
+    assert (film.stat().st_uid, film.stat().st_mode) == (before.st_uid, before.st_mode)
+    (tmp_path / "link").hardlink_to(film)
+    with download.opened(tmp_path / "link") as file:
+        file.write(b"both")
+    with film.open("ab") as log, download.opened(f"/dev/fd/{log.fileno()}") as file:
+        file.write(b" and more")
+    assert film.read_bytes() == b"both and more"
+    assert len([*tmp_path.iterdir()]) == 2
+    with pytest.raises(FileNotFoundError, match="missing/film"), download.opened(tmp_path / "missing/film"):
+        pass
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        lambda bucket: bucket.put_batch([kvorum.put_item(b"k", b"v")] * 70_000),
+        lambda bucket: bucket.get_batch(itertools.repeat(b"k")),
+        lambda bucket: bucket.update(b"k", kvorum.Fields((kvorum.FieldChange(b"f", kvorum.Add((b"e",) * 70_000)),))),
+        lambda bucket: bucket.put_from(b"k", bytes(upload.PARTS * PART + 1)),
+    ],
+)
+def test_what_is_beyond_a_limit_is_refused_before_anything_is_sent(work: Any) -> None:
+    store = Store()
+    assert isinstance(play(store, work), errors.TooLarge)
+    assert store.asked == []
 
 
 def test_what_a_small_put_can_be_told_a_large_one_can_too() -> None:

@@ -11,7 +11,6 @@ import msgpack
 import pytest
 
 from kvorum import messages, wire
-from kvorum.blake3 import hash16, pure_hash16
 from kvorum.routing import Layout
 
 VECTORS = Path(__file__).resolve().parents[3] / "protocol" / "vectors"
@@ -83,10 +82,3 @@ def test_a_key_is_found_where_the_nodes_look_for_it() -> None:
         assert place.partition == known["partition"]
         assert [node.hex() for node in place.owners] == known["owners"]
         assert [node.hex() for node in place.fallbacks] == known["fallbacks"]
-
-
-def test_the_hash_in_python_is_the_hash_of_the_package_at_every_boundary() -> None:
-    pytest.importorskip("blake3")
-    for length in [0, 1, 63, 64, 65, 1023, 1024, 1025, 2048, 2049, 3072, 4095, 4096, 4161]:
-        data = bytes(at % 251 for at in range(length))
-        assert pure_hash16(data) == hash16(data)

@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence, Sized
 from types import TracebackType
 from typing import Any, Generic, Literal, TypeVar, cast, overload
 
@@ -30,7 +31,7 @@ from kvorum.blake3 import derived
 from kvorum.cluster import Cluster
 from kvorum.data import Data, returned, sent
 from kvorum.endpoint import Endpoint, Identity, bare
-from kvorum.errors import ConnectError, LargeValue, RequestError
+from kvorum.errors import ConnectError, LargeValue, Limit, RequestError, TooLarge
 from kvorum.messages import draw_operation
 from kvorum.routing import Topology
 from kvorum.session import Session
@@ -39,6 +40,7 @@ from kvorum.source import Given
 KEY_BYTES = 4096
 PAGE_ITEMS = 1000
 BATCH_ITEMS = 1024
+OPERATION_ITEMS = 1024
 
 T = TypeVar("T")
 
@@ -256,6 +258,30 @@ class Client:
         return (await self._core.call(messages.RevokeToken(number, _now_ms()), messages.Tokens)).tokens[0]
 
 
+def _batch(items: Iterable[T]) -> list[T]:
+    """The items of a batch. An iterator is read no further than the limit.
+
+    :raises TooLarge: when there are too many. Nothing was sent.
+    """
+    taken = list(itertools.islice(items, BATCH_ITEMS + 1))
+    if len(taken) > BATCH_ITEMS:
+        raise TooLarge(Limit.BATCH, len(items) if isinstance(items, Sized) else len(taken), BATCH_ITEMS)
+    return taken
+
+
+def _check_items(change: messages.Operation[Any]) -> None:
+    """Refuses too many elements or fields. A node cannot name the limit for a list that is too long to be decoded."""
+    count = 0
+    if isinstance(change, messages.Add | messages.Remove) and isinstance(change.elements, tuple | list):
+        count = len(change.elements)
+    elif isinstance(change, messages.Fields):
+        count = len(change.changes)
+        for field in change.changes:
+            _check_items(field.change)
+    if count > OPERATION_ITEMS:
+        raise TooLarge(Limit.ITEMS, count, OPERATION_ITEMS)
+
+
 def _holds_large(found: Any) -> bool:
     """Whether a read found a value that would look empty."""
     return isinstance(found, messages.GetDone) and any(version.large for version in found.versions)
@@ -340,7 +366,7 @@ class Bucket(Generic[Data]):
 
         :param source: a path, a binary file from where it stands on, bytes, or an iterator of bytes. It is read in another thread.
         :param resume: goes on with what interrupted puts of the same have stored under the key, and when it fails, leaves what it has stored to
-            the next one. Without effect for what can be read only once, and without ``kvorum[fast]``.
+            the next one. Without effect for what can be read only once.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
         options = self._options(None, w, strict, operation, retry)
@@ -425,10 +451,13 @@ class Bucket(Generic[Data]):
         :param target: a binary file, which is written in another thread, or a path. A file that is there stays as it was until the new one is whole.
         """
         written = 0
-        with download.opened(target) as file:
+        with contextlib.ExitStack() as stack:
+            file = stack.enter_context(download.opened(target))
             async for piece in self.pieces(key, version, start=start, stop=stop, deadline=deadline):
                 await asyncio.to_thread(file.write, piece)
                 written += len(piece)
+            # Closing waits for the disk.
+            await asyncio.to_thread(stack.pop_all().close)
         return written
 
     async def uploads(
@@ -495,6 +524,7 @@ class Bucket(Generic[Data]):
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
         options = self._options(None, w, strict, operation, retry)
+        _check_items(change)
         request = messages.Update(self.name, check_key(key, self.text), sent(change, self.text), options)
         return await self._call(request, messages.UpdateDone, deadline, session)
 
@@ -585,7 +615,7 @@ class Bucket(Generic[Data]):
         :raises KvorumError: when the whole batch failed.
         """
         options = self._options(None, w, strict, None, retry)
-        request = messages.BatchPut(self.name, tuple(self._item(item) for item in items), options)
+        request = messages.BatchPut(self.name, tuple(self._item(item) for item in _batch(items)), options)
         done = await self._call(request, messages.BatchPutDone, deadline, session)
         return [item.error if isinstance(item, messages.Failed) else item for item in done.outcomes]
 
@@ -600,7 +630,7 @@ class Bucket(Generic[Data]):
     ) -> list[messages.GetDone[Data] | messages.MergedDone[Data] | RequestError]:
         """Reads several keys, at most 1,024. The outcomes are in the order of the keys; of a value over 1 MiB it is :class:`LargeValue`."""
         options = self._options(r, None, strict, None, False)
-        request = messages.BatchGet(self.name, tuple(check_key(key, self.text) for key in keys), options)
+        request = messages.BatchGet(self.name, tuple(check_key(key, self.text) for key in _batch(keys)), options)
         done = await self._call(request, messages.BatchGetDone, deadline, session)
         outcomes = [item.error if isinstance(item, messages.Failed) else item for item in done.outcomes]
         return [LargeValue() if _holds_large(item) else item for item in outcomes]

@@ -258,8 +258,13 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
         stop: int | None = None,
         deadline: float | None = None,
     ) -> io.BufferedReader:
-        """What :meth:`pieces` yields, as a file that can be read."""
-        return io.BufferedReader(File(self.pieces(key, version, start=start, stop=stop, deadline=deadline)))
+        """What :meth:`pieces` yields, as a file that can be read and can seek. Its position 0 is the byte ``start``."""
+
+        def pieces_from(at: int) -> Iterator[bytes]:
+            return self.pieces(key, version, start=start + at, stop=stop, deadline=deadline)
+
+        size = max(min(version.size, version.size if stop is None else stop) - start, 0)
+        return io.BufferedReader(File(pieces_from(0), pieces_from, size))
 
     def keys(
         self,

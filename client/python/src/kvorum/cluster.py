@@ -243,7 +243,7 @@ class Cluster:
                 connection.give_up()
                 continue
             self._cluster = connection.cluster
-            self._plain = seed.is_plain
+            self._plain = connection.is_plain
             link = self._link(connection.node)
             # Requests may be waiting for answers on an open one.
             is_wanted = link.connection is None or not link.connection.is_open
@@ -253,7 +253,7 @@ class Cluster:
             try:
                 return self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
-                failures.append(f"{seed}: its topology cannot be had: {error or type(error).__name__}")
+                failures.append(f"{seed}: its topology cannot be had: {str(error) or type(error).__name__}")
             finally:
                 if not is_wanted:
                     connection.give_up()

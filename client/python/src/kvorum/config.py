@@ -24,7 +24,8 @@ TOKEN = "KVORUM_TOKEN"  # noqa: S105 - the name of a variable
 
 _DEV_PORTS = range(7401, 7501, 10)
 _DEV_ORIGIN = "the ports of kv dev"
-_SETTINGS = ("cluster", "endpoints", "ca", "certificate", "key", "token_file")
+_TEXT_BYTES = 16 * 1024 * 1024
+_SETTINGS = ("cluster", "endpoints", "ca", "certificate", "key", "revoked", "token_file")
 
 
 @dataclass(frozen=True)
@@ -51,11 +52,14 @@ def find() -> Found:
         with _errors_name(ENDPOINTS):
             endpoints, origin = Endpoint.parse_all(named), ENDPOINTS
     elif config.endpoints:
-        endpoints, origin = config.endpoints, str(path)
+        endpoints, origin = config.endpoints + config.remembered(), str(path)
     else:
         endpoints, origin = [Endpoint("127.0.0.1", port) for port in _DEV_PORTS], _DEV_ORIGIN
     endpoints = [config.complete(endpoint) for endpoint in endpoints]
-    is_for_these = all(endpoint.node or endpoint in config.endpoints for endpoint in endpoints)
+    # Beyond loopback nothing is sent before the node's certificate is verified.
+    is_for_these = all(
+        each.node or each in config.endpoints or (config.identity and not each.is_loopback) for each in endpoints
+    )
     if token := bare(os.environ.get(TOKEN, "")):
         with _errors_name(TOKEN):
             check_token(token)
@@ -105,7 +109,9 @@ class _Config:
         authority, certificate, key = (files.get(name) for name in ("ca", "certificate", "key"))
         if (certificate is None) != (key is None) or (certificate and not authority):
             raise ValueError("ca, certificate and key belong together: give all three, ca alone, or none")
-        identity = Identity(authority, certificate, key) if authority else None
+        if "revoked" in files and not authority:
+            raise ValueError("revoked needs ca")
+        identity = Identity(authority, certificate, key, files.get("revoked")) if authority else None
         endpoints = [Endpoint.parse(str(text)) for text in raw.get("endpoints", [])]
         return cls(path, endpoints, identity, files.get("token_file"), raw.get("cluster"))
 
@@ -115,6 +121,21 @@ class _Config:
             return endpoint
         same = (known for known in self.endpoints if (known.host, known.port) == (endpoint.host, endpoint.port))
         return next(same, endpoint)
+
+    def remembered(self) -> list[Endpoint]:
+        """The other members that ``kv`` has seen through this file while it listed the same endpoints."""
+        if self.path is None or self.identity is None:
+            return []
+        try:
+            saved = tomllib.loads(_read(Path(f"{self.path.resolve()}.members")))
+            configured, members = (
+                [Endpoint.parse(str(text)) for text in saved[name]] for name in ("configured", "members")
+            )
+        except (ValueError, KeyError, TypeError):
+            return []
+        if configured != self.endpoints:
+            return []
+        return [member for member in members if member.node and not member.plain and member not in configured]
 
     def token(self) -> str:
         """The access token whose file is named."""
@@ -139,7 +160,10 @@ def _config_path() -> Path | None:
 def _read(path: Path) -> str:
     """The text of a file, however an editor saved it: UTF-8, or UTF-16 with a byte order mark."""
     try:
-        raw = path.read_bytes()
+        with path.open("rb") as file:
+            raw = file.read(_TEXT_BYTES + 1)
+        if len(raw) > _TEXT_BYTES:
+            raise ValueError(f"{path} is too large: the limit is 16 MiB")
         return raw.decode("utf-16" if raw[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error

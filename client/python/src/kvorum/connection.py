@@ -7,11 +7,13 @@ answers are dropped.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 from collections.abc import Iterable
 from typing import Any, cast
 
 from kvorum import messages, wire
-from kvorum.endpoint import Endpoint, Identity, server_name
+from kvorum.endpoint import Endpoint, Identity, certified_node, server_name
 from kvorum.errors import ConnectError, OldNode, UnknownError
 from kvorum.processes import Inherited, leave_to_parent
 from kvorum.wire import DecodeError
@@ -51,6 +53,7 @@ class Connection(asyncio.Protocol, Inherited):
     def __init__(self) -> None:
         self.node = b""
         self.cluster = ""
+        self.is_plain = True
         self._features = 0
         self.heard = 0
         """How often bytes have come: any bytes, even parts of an answer."""
@@ -73,11 +76,17 @@ class Connection(asyncio.Protocol, Inherited):
         """
         try:
             async with asyncio.timeout(CONNECT_PATIENCE_S):
+                if identity is None or endpoint.node is not None or endpoint.plain:
+                    return await cls._open(endpoint, None if endpoint.is_plain else identity, token)
+                if endpoint.is_loopback:
+                    # A port that wants TLS ends the connection.
+                    with contextlib.suppress(Lost, DecodeError):
+                        return await cls._open(endpoint, None, token)
                 return await cls._open(endpoint, identity, token)
         except TimeoutError as error:
             raise ConnectError(f"{endpoint}: no answer within {CONNECT_PATIENCE_S:g} s") from error
         except (OSError, Lost, DecodeError) as error:
-            raise ConnectError(f"{endpoint}: {error or 'the connection ended before the greeting'}") from error
+            raise ConnectError(f"{endpoint}: {str(error) or 'the connection ended before the greeting'}") from error
 
     @classmethod
     async def _open(cls, endpoint: Endpoint, identity: Identity | None, token: str) -> Connection:
@@ -86,15 +95,28 @@ class Connection(asyncio.Protocol, Inherited):
         if endpoint.is_name and isinstance(loop, asyncio.BaseEventLoop):
             # Tries the next address when one does not answer. Some loops, uvloop's for one, do not support it.
             options["happy_eyeballs_delay"] = NEXT_ADDRESS_S
-        if endpoint.plain or endpoint.node is None:
-            if not endpoint.is_loopback:
-                raise ConnectError(f"{endpoint}: plaintext is for loopback only; name the node's id: ID@HOST:PORT")
-        elif identity is None:
-            raise ConnectError(f"{endpoint}: TLS needs an identity, such as Identity.from_directory('client')")
-        else:
+        if identity is not None and endpoint.node is not None:
             options |= {"ssl": identity.context, "server_hostname": server_name(endpoint.node)}
-        _, connection = await loop.create_connection(cls, endpoint.host, endpoint.port, **options)
+        elif identity is not None:
+            options |= {"ssl": identity.context_for_any_node}
+        elif not endpoint.is_plain:
+            raise ConnectError(f"{endpoint}: TLS needs an identity, such as Identity.from_directory('client')")
+        elif not endpoint.is_loopback:
+            raise ConnectError(
+                f"{endpoint}: plaintext is for loopback only; give an identity with the cluster's authority"
+            )
+        transport, connection = await loop.create_connection(cls, endpoint.host, endpoint.port, **options)
+        connection.is_plain = identity is None
         try:
+            if identity is not None:
+                # The chain is verified. The rest is checked here, before anything is sent.
+                certificate = transport.get_extra_info("peercert")
+                if identity.refuses(certificate):
+                    raise ConnectError(f"{endpoint}: its certificate is revoked")
+                node = endpoint.node or certified_node(certificate)
+                if node is None:
+                    raise ConnectError(f"{endpoint}: its certificate is not that of a node")
+                endpoint = dataclasses.replace(endpoint, node=node)
             await connection._greet(endpoint, token)
         except BaseException:
             connection.give_up()
@@ -205,9 +227,9 @@ class Connection(asyncio.Protocol, Inherited):
             self.give_up()
         del self._unread[:start]
 
-    def connection_lost(self, _error: Exception | None) -> None:
-        """Called by the event loop."""
-        self._end()
+    def connection_lost(self, error: Exception | None) -> None:
+        """Called by the event loop. The error may be the node's TLS alert, which says why it refuses our certificate."""
+        self._end(str(error or ""))
 
     async def _end_with_loop(self) -> None:
         """Closes the connection: ``asyncio.run`` cancels all tasks at its end."""
@@ -241,13 +263,13 @@ class Connection(asyncio.Protocol, Inherited):
             message = messages.Failed(UnknownError(0))
         answer.set_result(message)
 
-    def _end(self) -> None:
+    def _end(self, reason: str = "") -> None:
         if not self._ended.done():
             self._ended.set_result(None)
         unanswered: list[asyncio.Future[Any]] = [self._greeting, *self._waiting.values()]
         for answer in unanswered:
             if not answer.done():
-                answer.set_exception(Lost())
+                answer.set_exception(Lost(reason))
                 # The request may just have been cancelled. Then the error needs no reader.
                 answer.exception()
         self._waiting.clear()

@@ -7,25 +7,21 @@ end has read what was stored.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import errno
 import io
 import os
-import secrets
-import shutil
 from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Iterator
-from pathlib import Path
-from typing import IO, Any
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from typing import Any
 
 from kvorum import messages
-from kvorum.blake3 import hash16, is_fast
+from kvorum.blake3 import hash16
 from kvorum.cluster import Cluster
 from kvorum.errors import Damaged, OwnerCause, Unavailable
 from kvorum.routing import Topology
+from kvorum.target import Target as Target
+from kvorum.target import opened as opened
 from kvorum.upload import PIECES_UNDER_WAY, cancel
-
-Target = str | os.PathLike[str] | IO[bytes]
-"""Where a value is written: a path, or a binary file."""
 
 
 async def pieces(
@@ -73,7 +69,7 @@ async def pieces(
             if offset == 0:
                 hashes = []
             is_same = len(content) == length
-            if hashes is not None and is_fast:
+            if hashes is not None:
                 hashes.append(hash16(content))
                 is_same &= offset + length < part.length or hash16(b"".join(hashes)) == part.hash
             if offset + length == part.length:
@@ -120,52 +116,53 @@ def _ranges(parts: Iterable[messages.Part], start: int, stop: int | None) -> Ite
         begin += part.length
 
 
-@contextlib.contextmanager
-def opened(target: Target) -> Iterator[IO[bytes]]:
-    """The file to be written. One that a path names is written beside it, and takes its place when it is whole."""
-    if not isinstance(target, str | os.PathLike):
-        yield target
-        return
-    path = Path(target)
-    if path.exists() and not path.is_file():
-        # A device or a pipe. A link to one may resolve to no path.
-        with path.open("wb") as file:
-            yield file
-        return
-    path = path.resolve()
-    beside = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
-    try:
-        with beside.open("xb") as file:
-            if path.exists():
-                shutil.copymode(path, beside)
-            yield file
-        beside.replace(path)
-    finally:
-        beside.unlink(missing_ok=True)
-
-
 class File(io.RawIOBase):
-    """What is read in pieces, as a file."""
+    """What is read in pieces, as a file. It can seek if it has ``pieces_from``, which yields its ``size`` bytes from a position on."""
 
-    def __init__(self, left: Iterator[bytes]) -> None:
+    def __init__(
+        self, left: Iterator[bytes], pieces_from: Callable[[int], Iterator[bytes]] | None = None, size: int = 0
+    ) -> None:
         self._left = left
-        self._rest = memoryview(b"")
+        self._pieces_from = pieces_from
+        self._size = size
+        self._piece = memoryview(b"")
+        self._piece_at = self._at = 0
 
     def readable(self) -> bool:
         return True
 
+    def seekable(self) -> bool:
+        return self._pieces_from is not None
+
+    def tell(self) -> int:
+        return self._at
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        if self._pieces_from is None:
+            raise io.UnsupportedOperation("seek")
+        at = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self._size}[whence]
+        if at < 0:
+            # As a file does: zipfile relies on it.
+            raise OSError(errno.EINVAL, f"position {at} is before the start of the value")
+        if not 0 <= at - self._piece_at <= len(self._piece):
+            self._left, self._piece, self._piece_at = self._pieces_from(at), memoryview(b""), at
+        self._at = at
+        return at
+
     def readinto(self, buffer: Any) -> int:
-        if not self._rest:
+        if self._at == self._piece_at + len(self._piece):
             try:
-                self._rest = memoryview(next(self._left, b""))
+                piece = next(self._left, b"")
             except BaseException:
                 # What came before is not the whole value, and must not look as if it were.
                 self.close()
                 raise
-        length = min(len(buffer), len(self._rest))
-        buffer[:length] = self._rest[:length]
-        self._rest = self._rest[length:]
-        return length
+            if piece:
+                self._piece, self._piece_at = memoryview(piece), self._at
+        rest = self._piece[self._at - self._piece_at :][: len(buffer)]
+        buffer[: len(rest)] = rest
+        self._at += len(rest)
+        return len(rest)
 
     def close(self) -> None:
         self._left = iter(())

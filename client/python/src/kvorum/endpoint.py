@@ -8,15 +8,20 @@ Endpoint(host='127.0.0.1', port=7401, node=None, plain=False)
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import functools
 import ipaddress
 import re
 import ssl
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 ALPN = "kvorum-client/1"
+
+_SEQUENCE = 0x30
 
 _BLANKS = " \t\r\n\v\f\ufeff"
 _SCHEMES = ("plain", "tls", "quic")
@@ -38,8 +43,9 @@ def bare(text: str) -> str:
 class Endpoint:
     """A node's client port: ``[tls://|plain://][ID@]HOST:PORT``.
 
-    With an id the node is reached over TLS and must prove that it is that node. Without one it is reached in plaintext, on
-    loopback alone, as ``kv dev`` opens its ports. ``quic://``, for clients that speak it, means TLS over the same port here.
+    With an id the node is reached over TLS and must prove that it is that node. Without one it is reached in plaintext on
+    loopback, as ``kv dev`` opens its ports, or else over TLS, where it must prove that it is a node of the client's authority. ``quic://``, for
+    clients that speak it, means TLS over the same port here.
     """
 
     host: str
@@ -88,7 +94,7 @@ class Endpoint:
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is reached in plaintext."""
+        """Whether it may be reached in plaintext."""
         return self.plain or self.node is None
 
     @property
@@ -124,12 +130,33 @@ class Identity:
 
     ``kv cluster init`` writes the three files into the directory ``client``: ``Identity.from_directory("cluster/client")``.
     A client with an access token needs the authority alone: ``Identity("authority.pem")``.
+    ``revoked`` is a copy of the authority's ``revoked.pem``: nodes on that list are refused.
     """
 
     def __init__(
-        self, authority: str | Path, certificate: str | Path | None = None, key: str | Path | None = None
+        self,
+        authority: str | Path,
+        certificate: str | Path | None = None,
+        key: str | Path | None = None,
+        revoked: str | Path | None = None,
     ) -> None:
-        self._files = (authority, certificate, key)
+        self._files = (authority, certificate, key, revoked)
+        self.context = self._load()
+        self._revoked = set() if revoked is None else _revoked_serials(Path(revoked))
+
+    def refuses(self, certificate: dict[str, Any]) -> bool:
+        """Whether a verified certificate is on the revocation list."""
+        return int(certificate["serialNumber"], 16) in self._revoked
+
+    @functools.cached_property
+    def context_for_any_node(self) -> ssl.SSLContext:
+        """For an endpoint without an id. It verifies the chain; the caller must check the name with :func:`certified_node`."""
+        context = self._load()
+        context.check_hostname = False
+        return context
+
+    def _load(self) -> ssl.SSLContext:
+        authority, certificate, key, _ = self._files
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         with _errors_name(authority):
@@ -138,7 +165,7 @@ class Identity:
             with _errors_name(certificate, key):
                 context.load_cert_chain(str(certificate), None if key is None else str(key))
         context.set_alpn_protocols([ALPN])
-        self.context = context
+        return context
 
     def __reduce__(self) -> tuple[type[Identity], tuple[str | Path | None, ...]]:
         """Another process reads the files itself."""
@@ -164,6 +191,51 @@ def _errors_name(*files: str | Path | None) -> Iterator[None]:
         raise type(error)(error.errno, error.strerror, named) from None
 
 
+def _revoked_serials(path: Path) -> set[int]:
+    """The serial numbers in a file of revocation lists. OpenSSL's own check would refuse every node of an authority that has no list."""
+    lists = re.findall(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", path.read_bytes(), re.DOTALL)
+    if not lists:
+        raise ValueError(f"{path}: there is no revocation list in it: PEM from BEGIN X509 CRL is expected")
+    serials: set[int] = set()
+    try:
+        for text in lists:
+            signed = _elements(_elements(base64.b64decode(text))[0][1])[0][1]
+            # The third sequence lists the certificates, after the algorithm and the issuer (RFC 5280, 5.1).
+            for entries in [content for tag, content in _elements(signed) if tag == _SEQUENCE][2:]:
+                serials.update(int.from_bytes(_elements(entry)[0][1]) for _, entry in _elements(entries))
+    except (IndexError, ValueError):
+        raise ValueError(f"{path}: the revocation list is damaged") from None
+    return serials
+
+
+def _elements(der: bytes) -> list[tuple[int, bytes]]:
+    """The tag and the content of each DER element."""
+    elements, at = [], 0
+    while at < len(der):
+        tag, length, at = der[at], der[at + 1], at + 2
+        if length > 0x80:
+            length, at = int.from_bytes(der[at : at + length - 0x80]), at + length - 0x80
+        if at + length > len(der):
+            raise ValueError("an element is cut short")
+        elements.append((tag, der[at : at + length]))
+        at += length
+    return elements
+
+
 def server_name(node: bytes) -> str:
     """The one DNS name in a node's certificate."""
     return f"{node.hex()}.node.kvorum.internal"
+
+
+def certified_node(certificate: dict[str, Any]) -> bytes | None:
+    """The id of the node that a verified certificate names.
+
+    >>> certified_node({"subjectAltName": [("DNS", server_name(bytes(16)))]}) == bytes(16)
+    True
+    >>> certified_node({"subjectAltName": [("DNS", "client.kvorum.internal")]}) is None
+    True
+    """
+    for kind, name in certificate.get("subjectAltName", ()):
+        if kind == "DNS" and (found := re.fullmatch(r"([0-9a-f]{32})\.node\.kvorum\.internal", name)):
+            return bytes.fromhex(found[1])
+    return None

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
 import io
 import os
+import tarfile
 import tempfile
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from pathlib import Path
@@ -38,9 +40,9 @@ class Source:
         self._begin = self._end = 0
         """What is kept of the stream."""
         file = self._opened(given)
-        is_named_file = isinstance(given, str | os.PathLike) and file.seekable()
-        self._stamp = _stamp(file) if is_named_file else None
-        if hasattr(file, "seekable") and file.seekable():
+        can_rewind = _can_rewind(file)
+        self._stamp = _stamp(file) if can_rewind and isinstance(given, str | os.PathLike) else None
+        if can_rewind:
             self._file: IO[bytes] = file
             self._offset: int = file.tell()
         else:
@@ -52,6 +54,13 @@ class Source:
     def is_repeatable(self) -> bool:
         """Whether all of it can be read again."""
         return self._stream is None
+
+    async def size(self) -> int | None:
+        """Its length, if that is known without reading it."""
+        # To find its end, a compressed file would be read whole.
+        if self._stream is not None or not isinstance(getattr(self._file, "raw", self._file), io.FileIO | io.BytesIO):
+            return None
+        return await asyncio.to_thread(self._file.seek, 0, os.SEEK_END) - self._offset
 
     async def read(self, at: int, length: int) -> bytes:
         """Bytes from a place in the value on, fewer only at its end."""
@@ -116,8 +125,13 @@ class Source:
             self._rest = self._rest[len(more) :]
 
     def _write(self, more: memoryview) -> None:
-        self._file.seek(self._end - self._begin)
-        self._file.write(more)
+        try:
+            self._file.seek(self._end - self._begin)
+            self._file.write(more)
+            self._file.flush()
+        except OSError as error:
+            message = f"{error.strerror} in the temporary directory (TMPDIR), where a large value is buffered"
+            raise OSError(error.errno, message, tempfile.gettempdir()) from error
 
     async def _next(self) -> memoryview:
         """What comes next in the stream; nothing at its end."""
@@ -125,6 +139,21 @@ class Source:
         while not self._rest and (piece := await anext(self._stream, None)) is not None:
             self._rest = memoryview(piece)
         return self._rest
+
+
+def _can_rewind(file: Any) -> bool:
+    """Whether a file can be read again. The files below it are asked, too: ``gzip`` says yes on top of a pipe, and ``tarfile`` raises."""
+    try:
+        if not file.seekable():
+            return False
+    except AttributeError:
+        return False
+    if isinstance(file, gzip.GzipFile):
+        below = file.fileobj
+        return _can_rewind(below) if hasattr(below, "seekable") else hasattr(below, "seek")
+    if isinstance(file, tarfile.ExFileObject):
+        return _can_rewind(getattr(file.raw, "fileobj", file.raw))
+    return not isinstance(file, io.BufferedReader) or _can_rewind(file.raw)
 
 
 def _stamp(file: IO[bytes]) -> tuple[int, int]:

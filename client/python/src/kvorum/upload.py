@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 from kvorum import messages
-from kvorum.blake3 import hash16, is_fast
+from kvorum.blake3 import hash16
 from kvorum.cluster import Cluster, extended, of_retry
 from kvorum.errors import (
     Damaged,
@@ -79,7 +79,9 @@ async def store(
             put = dataclasses.replace(put, value=value)
             return await core.call(put, messages.PutDone, deadline, session)
         del value
-        done = await _Upload(core, put, source, deadline, resume and source.is_repeatable and is_fast).run()
+        if (size := await source.size()) is not None and size > PARTS * PART_BYTES:
+            raise TooLarge(Limit.VALUE, size, PARTS * PART_BYTES)
+        done = await _Upload(core, put, source, deadline, resume and source.is_repeatable).run()
     finally:
         source.close()
     if session is not None:
@@ -239,7 +241,7 @@ class _Upload:
     async def _piece(self, place: messages.PartPlace, number: int, content: bytes) -> bytes:
         """Sends a piece. Returns its hash."""
         done = await self._ask(messages.PutPiece, messages.PieceDone, self._id, place, number, content)
-        if is_fast and done.hash != hash16(content):
+        if done.hash != hash16(content):
             raise Damaged
         return done.hash
 
