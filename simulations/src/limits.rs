@@ -75,6 +75,9 @@ pub const MAX_WRITTEN_MIB: u64 = 256;
 /// Times that one step of a scenario happens.
 pub const MAX_REPETITIONS: u64 = 1_000;
 
+/// Times that all steps of a scenario happen together. Each is checked against all earlier ones.
+pub const MAX_INCIDENTS: usize = 4_000;
+
 /// Microseconds by which a step may delay a packet or a sync. More is a cut, or a disk that hangs.
 pub const MAX_DELAY_US: u64 = 10_000_000;
 

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use kvorum_protocol::limits::{DEADLINE_MAX_MS, INLINE_VALUE_BYTES};
+use kvorum_ring::limits::MAX_PARTITIONS;
 use kvorum_ring::{PartitionCount, Weight};
 use serde::Deserialize;
 use toml::Spanned;
@@ -44,14 +45,14 @@ pub enum ScenarioError {
 struct ScenarioText {
     #[serde(default)]
     about: String,
-    nodes: Option<u16>,
-    zones: Option<u16>,
+    nodes: Option<i64>,
+    zones: Option<i64>,
     #[serde(default)]
     node: Vec<Node>,
-    partitions: Option<u32>,
-    n: Option<u8>,
-    r: Option<u8>,
-    w: Option<u8>,
+    partitions: Option<i64>,
+    n: Option<i64>,
+    r: Option<i64>,
+    w: Option<i64>,
     #[serde(default)]
     strict: bool,
     time: Option<Time>,
@@ -69,10 +70,10 @@ struct ScenarioText {
 #[serde(default, deny_unknown_fields)]
 struct WorkloadText {
     kind: Kind,
-    rate: Option<u32>,
-    read_percent: Option<u8>,
-    keys: Option<u32>,
-    value_bytes: Option<u32>,
+    rate: Option<i64>,
+    read_percent: Option<i64>,
+    keys: Option<i64>,
+    value_bytes: Option<i64>,
     ttl: Option<Time>,
     resume: Option<Time>,
     timeout: Option<Time>,
@@ -96,7 +97,7 @@ struct StepText {
     #[serde(rename = "for")]
     lasts: Option<Time>,
     every: Option<Time>,
-    times: Option<u16>,
+    times: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -155,14 +156,15 @@ fn wrong<T>(setting: &'static str, problem: impl Into<String>) -> Result<T, Scen
     Err(ScenarioError::Setting { setting, problem: problem.into() })
 }
 
-fn within<T: PartialOrd + std::fmt::Display>(
+/// A number in its range. Numbers are read at full width, so that a huge one is refused with the limit, too.
+fn within<T: PartialOrd + std::fmt::Display + TryFrom<i64>>(
     setting: &'static str,
-    value: T,
+    value: i64,
     range: RangeInclusive<T>,
 ) -> Result<T, ScenarioError> {
-    match range.contains(&value) {
-        true => Ok(value),
-        false => wrong(setting, format!("must be from {} to {}", range.start(), range.end())),
+    match T::try_from(value).ok().filter(|value| range.contains(value)) {
+        Some(value) => Ok(value),
+        None => wrong(setting, format!("must be from {} to {}", range.start(), range.end())),
     }
 }
 
@@ -189,30 +191,37 @@ impl Scenario {
         let mut file: ScenarioText = toml::from_str(text)?;
         let nodes = nodes(&mut file)?;
         let founders = nodes.iter().filter(|node| !node.door).count().min(5) as u8;
-        let n = within("n", file.n.unwrap_or(founders.min(3)), 1..=5)?;
+        let n = within("n", file.n.unwrap_or(founders.min(3).into()), 1..=5_u8)?;
         if n > founders {
             return wrong("n", format!("{n} copies need as many nodes, and there are {founders}"));
         }
-        let quorum = |name, quorum: Option<u8>| match quorum.unwrap_or(n / 2 + 1) {
-            quorum if (1..=n).contains(&quorum) => Ok(quorum),
+        let quorum = |name, quorum: Option<i64>| match quorum.map_or(Ok(n / 2 + 1), u8::try_from) {
+            Ok(quorum) if (1..=n).contains(&quorum) => Ok(quorum),
             _ => wrong(name, format!("must be from 1 to n, which is {n}")),
         };
         let time_us = at_most("time", file.time, limits::MAX_TIME_US)?.unwrap_or(20 * SECOND_US);
-        let partitions = file.partitions.unwrap_or(256);
+        let partitions = within("partitions", file.partitions.unwrap_or(256), 1..=MAX_PARTITIONS)?;
         if let Err(error) = PartitionCount::new(partitions) {
             return wrong("partitions", error.to_string());
         }
         let mut roster = Roster::new(nodes, n);
         file.step.sort_by_key(|step| step.at.0);
-        let steps = file.step.iter().map(|step| {
-            step.read(&mut roster, time_us).map_err(|problem| ScenarioError::Step {
-                line: text[..step.words.span().start].matches('\n').count() + 1,
-                words: step.words.get_ref().clone(),
-                problem,
-            })
-        });
-        let steps = steps.collect::<Result<_, _>>()?;
-        within("nodes", roster.nodes.len(), 1..=limits::MAX_NODES.into())?;
+        let (mut steps, mut incidents) = (Vec::new(), 0);
+        for written in &file.step {
+            let step =
+                written.read(&mut roster, time_us).map_err(|problem| ScenarioError::Step {
+                    line: text[..written.words.span().start].matches('\n').count() + 1,
+                    words: written.words.get_ref().clone(),
+                    problem,
+                })?;
+            within("nodes", roster.nodes.len() as i64, 1..=limits::MAX_NODES)?;
+            incidents += step.at_us.len();
+            if incidents > limits::MAX_INCIDENTS {
+                let most = limits::MAX_INCIDENTS;
+                return wrong("step", format!("all steps together happen {most} times at most"));
+            }
+            steps.push(step);
+        }
         let MachinesText { network, disk, cpu } = file.machines;
         let ExpectText { failed, late, stale, lost, gap, copies, complete } = file.expect;
         let (lost, gap_us, complete_us) = (lost.unwrap_or(0), us(gap), us(complete));
@@ -288,7 +297,7 @@ fn nodes(file: &mut ScenarioText) -> Result<Vec<Node>, ScenarioError> {
     if file.nodes.or(file.zones).is_some() {
         return wrong("node", "give either `nodes` and `zones`, or a [[node]] for each");
     }
-    within("node", nodes.len(), 1..=limits::MAX_NODES.into())?;
+    within("node", nodes.len() as i64, 1..=limits::MAX_NODES)?;
     nodes.sort_by_key(|node| node.door);
     if nodes[0].door {
         return wrong("node", "not all can be doors");
@@ -330,8 +339,8 @@ impl WorkloadText {
         if self.resume.is_some() && self.kind != Kind::Large {
             return wrong("workload.resume", "only puts of large values can be resumed");
         }
-        let keys = within("workload.keys", self.keys.unwrap_or(keys), 1..=limits::MAX_KEYS.into());
-        let value_bytes = self.value_bytes.unwrap_or(value_bytes);
+        let keys = within("workload.keys", self.keys.unwrap_or(keys), 1..=limits::MAX_KEYS);
+        let value_bytes = self.value_bytes.unwrap_or(value_bytes.into());
         let timeout = at_most("workload.timeout", self.timeout, u64::from(DEADLINE_MAX_MS) * 1_000);
         let late_us = if self.kind == Kind::Large { SECOND_US } else { SECOND_US / 10 };
         Ok(Workload {
@@ -342,7 +351,7 @@ impl WorkloadText {
                 self.read_percent.unwrap_or(50),
                 0..=100,
             )?,
-            keys: keys? as u16,
+            keys: keys?,
             value_bytes: within("workload.value_bytes", value_bytes, sizes)?,
             ttl_us: us(self.ttl),
             resume_us: at_most("workload.resume", self.resume, 60 * SECOND_US)?,
@@ -374,7 +383,7 @@ impl StepText {
             (Some(every_us), _) if for_us.is_none_or(|for_us| for_us >= every_us) => {
                 Err("a step that is repeated needs a `for` that is shorter than `every`")
             }
-            (Some(_), Some(times)) => Ok(times.into()),
+            (Some(_), Some(times)) => Ok(times),
             (Some(_), None) if is_each => Ok(founders),
             (Some(every_us), None) => {
                 Ok(time_us.saturating_sub(self.at.0).div_ceil(every_us).max(1))
