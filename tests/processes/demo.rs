@@ -1,7 +1,10 @@
 //! `kv demo` on a small tree of real files: it ends by itself, with 0, and leaves nothing.
 
+use std::io::{BufRead, BufReader};
+
 use crate::dev::directory;
 use crate::kv;
+use crate::until::until;
 use crate::values::random_bytes;
 
 #[test]
@@ -22,4 +25,21 @@ fn the_demo_ends_by_itself_with_everything_accounted_for() {
     let summary = run.json();
     assert_eq!(summary["files"]["stored"], 4, "{summary}");
     assert_eq!(std::fs::read_dir(&temporary).expect("readable").count(), 0, "nothing is left");
+}
+
+#[test]
+fn the_demo_names_its_directory_and_stops_on_a_signal() {
+    let (home, tree, temporary) = (directory(), directory(), directory());
+    std::fs::write(tree.path().join("a"), b"a").expect("written");
+    let mut command = kv::command(home.path());
+    command.env("TMPDIR", temporary.path()).arg("demo").current_dir(tree.path());
+    let mut child = command.spawn().expect("kv starts");
+    let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    let first = lines.next().expect("a line").expect("text");
+    kv::signal(child.id(), "TERM");
+    let status = until("the demo ends", || child.try_wait().expect("a child"));
+    let name = tree.path().file_name().expect("a name").to_string_lossy();
+    assert!(first.contains(&*name), "{first}");
+    assert_eq!(status.code(), Some(3));
+    assert_eq!(std::fs::read_dir(temporary.path()).expect("readable").count(), 0);
 }

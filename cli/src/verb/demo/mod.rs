@@ -4,7 +4,6 @@
 //! siblings. A node is killed during a write load, and every write is accounted for. The node returns and gets what it missed. Each stage ends with a
 //! check. A failed check gives a non-zero exit code and keeps the nodes' logs.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use kvorum_client::{Bucket, Client, Config, OperationError};
 use kvorum_protocol::Context;
 use serde::Serialize;
 use serde_json::json;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::cluster::explain;
@@ -23,11 +23,11 @@ use crate::local::process::{Signals, wait_until_ready};
 use crate::local::{Access, LocalCluster, Plan, Sizing};
 use crate::output::{Output, Step, units};
 use crate::verb::demo::crash::{Account, Crash, RepairReport, each};
-use crate::verb::demo::tree::{Skipped, Tree};
+use crate::verb::demo::tree::{Sample, Skipped, Tree};
 
 pub(crate) const DEMO_EXAMPLES: &str = "\
 Examples:
-  kv demo                  store the files of this directory in five nodes, kill one, account for all
+  kv demo                  store a sample of this directory in five nodes, kill one, account for all
   kv demo ~/photos         the same with another directory
   kv demo --json           the summary as JSON
 ";
@@ -35,7 +35,7 @@ Examples:
 /// Arguments of `kv demo`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DemoArguments {
-    /// The directory tree to store
+    /// The directory to take files from: at most 5,000 files and 64 MiB. It is only read
     #[arg(default_value = ".")]
     pub(crate) path: PathBuf,
     /// How many nodes
@@ -66,8 +66,11 @@ struct Demo {
 /// Runs the demo and cleans up behind it.
 pub(super) async fn run(options: &DemoArguments, output: Output) -> Outcome<ExitCode> {
     let begun = Instant::now();
-    let tree = Tree::walk(&options.path)?;
     let mut signals = Signals::watch()?;
+    let sample = tokio::select! {
+        () = signals.first() => return Err(interrupted()),
+        sample = take_sample(&options.path, output) => sample?,
+    };
     let plan = Plan {
         nodes: Some(options.nodes),
         directory: None,
@@ -78,8 +81,8 @@ pub(super) async fn run(options: &DemoArguments, output: Output) -> Outcome<Exit
     };
     let mut cluster = LocalCluster::open(&plan)?;
     let outcome = tokio::select! {
-        () = signals.first() => Err(Failure::unavailable("interrupted; nothing is left behind")),
-        played = timeout(PATIENCE, play(&mut cluster, tree, options, output)) => match played {
+        () = signals.first() => Err(interrupted()),
+        played = timeout(PATIENCE, play(&mut cluster, sample, options, output)) => match played {
             Ok(outcome) => outcome,
             Err(_) => Err(Failure::unavailable(format!("the demo did not end within {} s", PATIENCE.as_secs()))),
         },
@@ -102,9 +105,30 @@ pub(super) async fn run(options: &DemoArguments, output: Output) -> Outcome<Exit
     }
 }
 
+fn interrupted() -> Failure {
+    Failure::unavailable("interrupted; nothing is left behind")
+}
+
+/// Reads the files on another thread, so that a slow file system does not hold up a signal.
+async fn take_sample(root: &Path, output: Output) -> Outcome<Sample> {
+    let shown = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
+    if !output.is_json() {
+        output.remark(&format!("Reading a sample of the files in {}", shown.display()));
+    }
+    let root = root.to_owned();
+    match timeout(PATIENCE, spawn_blocking(move || Tree::walk(&root).map(Tree::read))).await {
+        Ok(sample) => sample.expect("reading does not panic"),
+        Err(_) => {
+            let message =
+                format!("{} was not read within {} s", shown.display(), PATIENCE.as_secs());
+            Err(Failure::unavailable(message).advise("Name another directory: kv demo PATH"))
+        }
+    }
+}
+
 async fn play(
     cluster: &mut LocalCluster,
-    tree: Tree,
+    sample: Sample,
     options: &DemoArguments,
     output: Output,
 ) -> Outcome<Summary> {
@@ -118,7 +142,7 @@ async fn play(
     step.end(&format!("{count} processes, each sees all others"));
 
     let demo = Demo::open(cluster, output).await?;
-    let files = store_and_compare(&demo, &options.path, tree).await?;
+    let files = store_and_compare(&demo, &options.path, sample).await?;
     let siblings = make_and_resolve(&demo).await?;
     let mut crash = Crash::under_load(&demo, cluster).await?;
     let account = crash.account(&demo).await?;
@@ -180,20 +204,9 @@ struct FilesReport {
     pub(super) skipped: Skipped,
 }
 
-/// Stores the tree, reads it back, compares.
-async fn store_and_compare(demo: &Demo, root: &Path, tree: Tree) -> Outcome<Files> {
-    let Tree { files: found, mut skipped, .. } = tree;
-    let mut files: Vec<(Bytes, Bytes)> = Vec::with_capacity(found.len());
-    for file in found {
-        // A file that was removed or has grown since the walk is skipped.
-        match fs::read(&file.path) {
-            Ok(value) if value.len() <= kvorum_protocol::limits::INLINE_VALUE_BYTES => {
-                files.push((Bytes::from(format!("files/{}", file.key)), value.into()));
-            }
-            Ok(_) => skipped.too_large += 1,
-            Err(_) => skipped.unreadable += 1,
-        }
-    }
+/// Stores the sample, reads it back, compares.
+async fn store_and_compare(demo: &Demo, root: &Path, sample: Sample) -> Outcome<Files> {
+    let Sample { files, skipped } = sample;
     let bytes = files.iter().map(|(_, value)| value.len() as u64).sum();
     store(demo, &files, bytes).await?;
     demo.say(&skipped.in_words());
