@@ -1,5 +1,9 @@
 //! Keys and values as text. They may be any bytes: commands print them quoted for a shell, `--json` as base64 (RFC 4648, section 4, with padding).
 
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use kvorum_protocol::{BucketName, Key};
 use serde_json::{Value, json};
 
@@ -63,8 +67,25 @@ fn is_unseen(character: char) -> bool {
     character.is_control()
         || matches!(
             character,
-            '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+            '\u{ad}' | '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
         )
+}
+
+/// Text that cannot control a terminal: other control characters than line feed and tab, and invisible ones, are written as `\u001b`.
+/// JSON keeps its meaning, because that is its own escape.
+pub(crate) fn inert(text: &str) -> Cow<'_, str> {
+    let is_active = |character| is_unseen(character) && !matches!(character, '\n' | '\t');
+    if !text.contains(is_active) {
+        return text.into();
+    }
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        match is_active(character) {
+            true => shown.push_str(&format!(r"\u{:04x}", u32::from(character))),
+            false => shown.push(character),
+        }
+    }
+    shown.into()
 }
 
 /// Bytes as `$'...'`. Exclamation marks are escaped, too, because interactive shells expand them from the history.
@@ -97,55 +118,15 @@ fn hex(word: &mut String, byte: u8) {
     word.push_str(&format!(r"\x{byte:02x}"));
 }
 
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-
-/// The place of each byte in the alphabet. To search it would limit the speed of an import.
-static PLACES: [Option<u8>; 256] = {
-    let (mut places, mut place) = ([None; 256], 0);
-    while place < ALPHABET.len() {
-        places[ALPHABET[place] as usize] = Some(place as u8);
-        place += 1;
-    }
-    places
-};
-
 /// Bytes as base64.
 pub(crate) fn base64(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let group = chunk.iter().fold(0u32, |group, byte| group << 8 | u32::from(*byte));
-        let group = group << (8 * (3 - chunk.len()));
-        for position in 0..4 {
-            let is_padding = position > chunk.len();
-            let letter = ALPHABET[(group >> (18 - 6 * position)) as usize & 63];
-            text.push(if is_padding { '=' } else { char::from(letter) });
-        }
-    }
-    text
+    STANDARD.encode(bytes)
 }
 
 /// Decodes base64; `None` for anything else. The padding may be missing.
 pub(crate) fn from_base64(text: &[u8]) -> Option<Vec<u8>> {
-    let padding = text.iter().rev().take_while(|letter| **letter == b'=').count();
-    if padding > 0 && (padding > 2 || !text.len().is_multiple_of(4)) {
-        return None;
-    }
-    let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
-    for chunk in text[..text.len() - padding].chunks(4) {
-        let value = |letter: &u8| PLACES[usize::from(*letter)];
-        let group = chunk
-            .iter()
-            .try_fold(0u32, |group, letter| Some(group << 6 | u32::from(value(letter)?)))?;
-        let group = group << (6 * (4 - chunk.len()));
-        let group = group.to_be_bytes();
-        let (whole, rest) = group[1..].split_at(chunk.len() - 1);
-        // A single letter encodes no byte, and the unused bits of the last letter are zero.
-        if chunk.len() == 1 || rest.iter().any(|byte| *byte != 0) {
-            return None;
-        }
-        bytes.extend_from_slice(whole);
-    }
-    Some(bytes)
+    let engine = if text.ends_with(b"=") { &STANDARD } else { &STANDARD_NO_PAD };
+    engine.decode(text).ok()
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ mod cluster;
 mod encoding;
 mod exit_code;
 mod failure;
+mod files;
 mod local;
 mod metrics;
 mod output;

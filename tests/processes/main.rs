@@ -21,6 +21,7 @@ mod demo;
 mod dev;
 mod documents;
 mod failures;
+mod files;
 mod five;
 mod hints;
 #[cfg(target_os = "linux")]

@@ -20,8 +20,10 @@ use kvorum_simulations::violation::Property;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::encoding::inert;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::{is_standard, write_text};
 use crate::output::{Align, Output, Table, units};
 use grids::{Agreement, Grid};
 use story::Broken;
@@ -231,7 +233,10 @@ impl Answer {
         let stage = if self.stage == Stage::Simulator { "simulated" } else { "real processes" };
         let mut lines = vec![format!("{}  {stage}, seed {}", style.bold(&self.name), self.seed)];
         lines.extend(
-            [&self.scenario.about, &self.setting].into_iter().filter(|it| !it.is_empty()).cloned(),
+            [&self.scenario.about, &self.setting]
+                .into_iter()
+                .filter(|it| !it.is_empty())
+                .map(|it| inert(it).into_owned()),
         );
         let parts = [
             ("What happened", &sentences::happenings(&self.incidents)),
@@ -295,8 +300,8 @@ fn spans(run: &Run) -> Vec<Span> {
 
 /// Finds out before a run that its page could not be written. What is in the file stays.
 pub(crate) fn check_writable(path: Option<&Path>) -> Outcome<()> {
-    let Some(path) = path else { return Ok(()) };
-    let was_there = path.exists();
+    let Some(path) = path.filter(|path| !is_standard(path)) else { return Ok(()) };
+    let was_there = path.symlink_metadata().is_ok();
     let opened = OpenOptions::new().append(true).create(true).open(path);
     let tried = opened.and_then(|_| if was_there { Ok(()) } else { fs::remove_file(path) });
     tried.map_err(|error| Failure::file("write", path, &error))
@@ -318,7 +323,7 @@ pub(crate) fn conclude(
     });
     if let Some(path) = html {
         let page = crate::page::page(include_str!("page.js"), &document);
-        fs::write(path, page).map_err(|error| Failure::file("write", path, &error))?;
+        write_text(path, &page)?;
         output.remark(&format!("the page is in {}", path.display()));
     }
     if output.is_json() {

@@ -6,6 +6,7 @@
 mod fuzzed;
 
 use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -183,8 +184,8 @@ pub(crate) struct WriteArguments {
 pub(crate) struct ConnectionArguments {
     /// A node to ask; may be given several times [default: KVORUM_ENDPOINTS, then the config file, then the ports of kv dev]
     ///
-    /// Written [quic://|tls://|plain://][ID@]HOST:PORT. Over TLS and QUIC the node's id says whose certificate must be
-    /// shown there; the config file can supply it. Any node that answers tells of all others.
+    /// Written [quic://|tls://|plain://][ID@]HOST:PORT. With an id only that node is accepted; without one, any node of the
+    /// authority in the config file. Any node that answers tells of all others.
     #[arg(long = "endpoint", value_name = "ENDPOINT", value_delimiter = ',')]
     pub(crate) endpoints: Vec<Endpoint>,
     /// The client's config file [default: ~/.config/kvorum/config.toml]
@@ -228,46 +229,42 @@ pub(crate) struct SessionArguments {
     pub(crate) session: Option<PathBuf>,
 }
 
-/// Parses a duration. A number without a unit is refused, because it is ambiguous.
+const DAY_MS: u64 = 86_400_000;
+
+/// The units of a duration with their milliseconds, the largest first.
+pub(crate) const TIME_UNITS: [(u64, &str); 5] =
+    [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
+
+/// Parses a duration within `range_ms`, which `in_words` describes. A number without a unit is refused, because it is ambiguous.
+fn duration_in(
+    text: &str,
+    range_ms: RangeInclusive<u64>,
+    in_words: &str,
+) -> Result<Duration, String> {
+    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let unit = TIME_UNITS.iter().find(|(_, name)| *name == unit);
+    let ms =
+        unit.zip(number.parse::<u64>().ok()).and_then(|((ms, _), count)| count.checked_mul(*ms));
+    ms.filter(|ms| range_ms.contains(ms))
+        .map(Duration::from_millis)
+        .ok_or_else(|| format!("write a whole number and a unit (ms, s, m, h or d), {in_words}"))
+}
+
+/// Parses a timeout or the length of a run: `250ms`, `1h`.
 ///
 /// # Errors
 /// The number or its unit is missing, or the duration is zero or over a day.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 =
-        number.parse().map_err(|_| "write a number and a unit: 250ms, 5s, 2m".to_owned())?;
-    let milliseconds = match unit {
-        "ms" => Some(number),
-        "s" => number.checked_mul(1_000),
-        "m" => number.checked_mul(60_000),
-        _ => return Err("the unit must be ms, s or m: 250ms, 5s, 2m".to_owned()),
-    };
-    match milliseconds {
-        Some(ms @ 1..=86_400_000) => Ok(Duration::from_millis(ms)),
-        _ => Err("it must be from 1ms to a day".to_owned()),
-    }
+    duration_in(text, 1..=DAY_MS, "from 1ms to 1d")
 }
 
-/// Parses a long duration: `12h`, `30d`.
+/// Parses the lifetime of a token or certificate: `90s`, `30d`.
 ///
 /// # Errors
 /// As for [`duration`], from a minute to ten years.
 pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 =
-        number.parse().map_err(|_| "write a number and a unit: 30m, 12h, 30d".to_owned())?;
-    let seconds = match unit {
-        "m" => number.checked_mul(60),
-        "h" => number.checked_mul(3_600),
-        "d" => number.checked_mul(86_400),
-        _ => return Err("the unit must be m, h or d: 30m, 12h, 30d".to_owned()),
-    };
-    match seconds {
-        Some(seconds @ 60..=315_360_000) => Ok(Duration::from_secs(seconds)),
-        _ => Err("it must be from a minute to 3650 days".to_owned()),
-    }
+    duration_in(text, 60_000..=3_650 * DAY_MS, "from 1m to 3650d")
 }
 
 /// Parses a time to live: `90s`, `12h`, `30d`, or `never`, which is zero.
@@ -277,9 +274,7 @@ pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     match text {
         "never" => Ok(Duration::ZERO),
-        _ => duration(text).or_else(|_| long_duration(text)).map_err(|_| {
-            "write a number and a unit, from 1ms to 3650 days: 90s, 12h, 30d; or never".to_owned()
-        }),
+        _ => duration_in(text, 1..=3_650 * DAY_MS, "from 1ms to 3650d; or never"),
     }
 }
 
@@ -382,7 +377,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_time_is_in_minutes_hours_or_days() {
+    fn a_lifetime_is_from_a_minute_to_ten_years_in_any_unit() {
+        assert_eq!(long_duration("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(long_duration("30d"), Ok(Duration::from_secs(30 * 86_400)));
         assert_eq!(long_duration("12h"), Ok(Duration::from_secs(12 * 3_600)));
         for text in ["", "30", "30s", "0d", "3651d", "18446744073709551615d"] {
@@ -395,12 +391,13 @@ mod tests {
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(duration("5s"), Ok(Duration::from_secs(5)));
         assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("1h"), Ok(Duration::from_secs(3_600)));
         for text in [
             "",
             "5",
             "ms",
             "-1s",
-            "1h",
+            "25h",
             "0s",
             "1.5s",
             "99999999999999999999s",

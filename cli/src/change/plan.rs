@@ -119,11 +119,20 @@ impl<'a> Draft<'a> {
             let joiner = self.comes(name)?;
             self.members.entry(joiner.id).or_insert_with(|| invited(joiner));
         }
+        let (mut weights, mut zones) = (BTreeMap::new(), BTreeMap::new());
         for (name, weight) in &wishes.weights {
-            self.stays(name)?.weight = *weight;
+            let member = self.stays(name)?;
+            member.weight = *weight;
+            if weights.insert(member.id, weight).is_some_and(|earlier| earlier != weight) {
+                return Err(Refusal::Twice { name: name.clone() });
+            }
         }
         for (name, zone) in &wishes.zones {
-            self.stays(name)?.zone = zone.clone();
+            let member = self.stays(name)?;
+            member.zone = zone.clone();
+            if zones.insert(member.id, zone).is_some_and(|earlier| earlier != zone) {
+                return Err(Refusal::Twice { name: name.clone() });
+            }
         }
         Ok(())
     }
@@ -423,6 +432,15 @@ mod tests {
         assert_eq!(refused(&survey, &leave(&["n4"])), Refusal::Door { name: name("n4") });
         assert_eq!(refused(&survey, &replace("n1", "n2")), Refusal::Placed { name: name("n2") });
         assert_eq!(refused(&survey, &replace("n1", "n1")), Refusal::Twice { name: name("n1") });
+        let weights =
+            [1, 2].map(|it| (name("n1"), kvorum_ring::Weight::new(it).expect("a weight")));
+        let zones = ["a", "b"].map(|it| (name("n1"), it.parse().expect("a zone")));
+        for twice in [
+            Wishes { weights: weights.into(), ..Wishes::default() },
+            Wishes { zones: zones.into(), ..Wishes::default() },
+        ] {
+            assert_eq!(refused(&survey, &twice), Refusal::Twice { name: name("n1") });
+        }
         assert_eq!(refused(&survey, &leave(&["n1", "n2", "n3"])), Refusal::NobodyLeft);
         member(&mut survey, 5).name = name("n4");
         assert!(matches!(refused(&survey, &join(&["n4"])), Refusal::Ambiguous { .. }));

@@ -17,6 +17,7 @@ use crate::cluster::health;
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome, without_secrets};
+use crate::output::units;
 
 /// The advice when a node rejects the client's credentials.
 pub(crate) const CREDENTIALS_ADVICE: &str = "Show a valid access token (--token-file, KVORUM_TOKEN) or the operator's certificate (--config).";
@@ -79,7 +80,22 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
     // A holder of several fragments fails once for each.
     causes.sort();
     causes.dedup();
+    causes.extend(too_few_members(error, topology));
     with_details(causes.into_iter().fold(Failure::new(code, message), Failure::advise), error)
+}
+
+/// The advice when a quorum is larger than the cluster. No node is at fault then, and waiting does not help.
+fn too_few_members(error: &OperationError, topology: &Topology) -> Option<String> {
+    let ErrorKind::Answered { error: RequestError::Unavailable { needed, causes, .. }, .. } =
+        &error.kind
+    else {
+        return None;
+    };
+    let members = topology.layout.members().len();
+    (causes.is_empty() && usize::from(*needed) > members).then(|| {
+        let nodes = units::plural(members as u64, "node");
+        format!("The quorum is {needed}, but the cluster has {nodes}. Add nodes, or lower -r or -w, here or with kv bucket set.")
+    })
 }
 
 /// Adds the fields of `--json`, the endpoints that could not be reached, and advice.

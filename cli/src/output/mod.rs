@@ -3,7 +3,10 @@
 //! With `--json`, standard output is exactly one JSON document (or a line for each event of a verb that runs on), and errors are JSON on standard
 //! error. Without it, tables and sentences. A verb that prints raw bytes
 //! (`kv get`) writes them and nothing else.
+//!
+//! All other output is escaped here, so text from files, tags and nodes cannot control the terminal.
 
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -12,6 +15,7 @@ use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
+use crate::encoding::inert;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) mod units;
@@ -87,7 +91,7 @@ impl Output {
     /// Prints a line on standard output.
     pub(crate) fn line(&self, text: &str) -> Outcome<()> {
         let mut stdout = io::stdout().lock();
-        stdout.write_all(text.as_bytes())?;
+        stdout.write_all(self.stdout_style.escape(text).as_bytes())?;
         stdout.write_all(b"\n")?;
         Ok(stdout.flush()?)
     }
@@ -113,7 +117,7 @@ impl Output {
 
     /// Prints a remark on standard error. Errors are ignored: standard error may be closed.
     pub(crate) fn remark(&self, text: &str) {
-        let _ = writeln!(io::stderr().lock(), "{text}");
+        let _ = writeln!(io::stderr().lock(), "{}", self.stderr_style.escape(text));
     }
 
     /// Prints a remark, which is composed only with `-v`.
@@ -135,7 +139,8 @@ impl Output {
                 self.remark(&text.unwrap_or_else(|_| document.to_string()));
             }
             Format::Text => {
-                self.remark(&format!("{} {}", self.stderr_style.bad("kv:"), failure.message()));
+                let message = inert(failure.message());
+                self.remark(&format!("{} {message}", self.stderr_style.bad("kv:")));
                 for advice in failure.advice() {
                     self.remark(&format!("    {advice}"));
                 }
@@ -162,6 +167,9 @@ pub(crate) enum ColorChoice {
     /// Never.
     Never,
 }
+
+/// What follows the escape character in the sequences that [`Style`] writes.
+const COLOURS: [&str; 7] = ["[0m", "[1m", "[2m", "[31m", "[32m", "[33m", "[36m"];
 
 /// Wraps text in terminal escapes, or leaves it alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -194,6 +202,21 @@ impl Style {
     #[cfg(test)]
     pub(crate) fn plain() -> Style {
         Style { on: false }
+    }
+
+    /// Escapes all that could control a terminal, except the colours of this style.
+    fn escape(self, text: &str) -> Cow<'_, str> {
+        if !self.on {
+            return inert(text);
+        }
+        let mut pieces = text.split('\x1b');
+        let mut shown = inert(pieces.next().unwrap_or_default()).into_owned();
+        for piece in pieces {
+            let is_ours = COLOURS.iter().any(|colour| piece.starts_with(colour));
+            shown.push_str(if is_ours { "\x1b" } else { r"\u001b" });
+            shown.push_str(&inert(piece));
+        }
+        shown.into()
     }
 
     fn wrap(self, code: &str, text: &str) -> String {
@@ -231,39 +254,14 @@ impl Style {
     }
 }
 
-/// The width of `text` on a terminal, escapes not counted. One column for each character: enough for what we print.
+/// The columns that `text` takes on a terminal: two for a wide character, none for an escape sequence.
 pub(crate) fn visible_width(text: &str) -> usize {
-    let mut width = 0;
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        if character == '\x1b' {
-            for escape in characters.by_ref() {
-                if escape == 'm' {
-                    break;
-                }
-            }
-        } else {
-            width += 1;
-        }
-    }
-    width
+    console::measure_text_width(text)
 }
 
 /// The first `width` columns of `text`. Escapes behind them are kept, so that no colour runs on.
 pub(crate) fn clip(text: &str, width: usize) -> String {
-    let mut out = String::with_capacity(text.len());
-    let (mut left, mut escaped) = (width, false);
-    for character in text.chars() {
-        escaped |= character == '\x1b';
-        if escaped {
-            out.push(character);
-            escaped = character != 'm';
-        } else if left > 0 {
-            out.push(character);
-            left -= 1;
-        }
-    }
-    out
+    console::truncate_str(text, width, "").into_owned()
 }
 
 /// The alignment of a column.
@@ -360,7 +358,7 @@ impl Step {
             if let Ok(style) = ProgressStyle::with_template(template) {
                 bar.set_style(style.progress_chars("█▉▊▋▌▍▎▏ "));
             }
-            bar.set_message(title.to_owned());
+            bar.set_message(inert(title).into_owned());
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
@@ -459,6 +457,30 @@ mod tests {
             table.lines(Style::plain()),
             ["node     keys  state", "n1          7  up", "longer  1,234"]
         );
+    }
+
+    #[test]
+    fn wide_characters_take_two_columns_and_combining_ones_none() {
+        let mut table = Table::new(&[("key", Align::Left), ("size", Align::Left)]);
+        table.row(vec!["日本語".into(), "1".into()]);
+        table.row(vec!["e\u{301}".into(), "2".into()]);
+        assert_eq!(table.lines(Style::plain()), ["key     size", "日本語  1", "e\u{301}       2"]);
+        assert_eq!(clip("日本語", 5), "日本");
+    }
+
+    #[test]
+    fn only_our_own_colours_reach_the_terminal() {
+        let style = Style { on: true };
+        for paint in [Style::bold, Style::dim, Style::good, Style::warn, Style::bad, Style::name] {
+            let painted = paint(style, "a\tb\n");
+            assert_eq!(style.escape(&painted), painted);
+        }
+        let hostile = "\x1b[2J\x1b]0;a\x07\r\u{9b}\u{202e}\x1b[8m";
+        assert_eq!(style.escape(hostile), r"\u001b[2J\u001b]0;a\u0007\u000d\u009b\u202e\u001b[8m");
+        assert_eq!(Style::plain().escape("\x1b[31m"), r"\u001b[31m");
+        let document = json!({ "tag": hostile });
+        let text = json_text(&document, true).expect("JSON");
+        assert_eq!(serde_json::from_str(&style.escape(&text)).ok(), Some(document));
     }
 
     #[test]

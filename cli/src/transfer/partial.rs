@@ -2,73 +2,48 @@
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{ContentHash, Part};
+use rustix::fs::OFlags;
 
-/// What a path names that is to be written.
-pub(crate) enum Target {
-    /// A device or pipe, open. It is written as it is.
-    Stream(File),
-    /// A file that may be there, with links resolved. Another one can take its place.
-    File(PathBuf),
-}
-
-impl Target {
-    /// Looks what is there.
-    ///
-    /// # Errors
-    /// It is no file, and cannot be opened.
-    pub(crate) fn of(path: &Path) -> io::Result<Target> {
-        // A link to a pipe, such as /dev/stdout, resolves to no path.
-        match fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-            true => File::options().write(true).open(path).map(Target::Stream),
-            false => Ok(Target::File(fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()))),
-        }
-    }
-}
+use crate::files::{Target, beside, is_forbidden, replace};
 
 /// The file under way.
 pub(crate) struct Partial {
     file: File,
     written: u64,
-    /// Where it is, and where it belongs. Nothing for a device or pipe, which is written as it is.
-    paths: Option<(PathBuf, PathBuf)>,
+    /// Where it belongs. Nothing for a device or pipe, which is written as it is.
+    path: Option<PathBuf>,
+    /// Where it is. Nothing for a temporary file without a name.
+    part: Option<PathBuf>,
 }
 
 impl Partial {
-    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole, and gives it its permissions.
+    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole, and keeps its owner and permissions.
     ///
     /// # Errors
     /// It cannot be written, or another command writes it now.
     pub(crate) fn open(path: &Path) -> io::Result<Partial> {
         let path = match Target::of(path)? {
-            Target::Stream(file) => return Ok(Partial { file, written: 0, paths: None }),
+            Target::Stream(file) => {
+                return Ok(Partial { file, written: 0, path: None, part: None });
+            }
             Target::File(path) => path,
         };
-        let Some(name) = path.file_name() else { return Err(io::ErrorKind::IsADirectory.into()) };
-        let beside = path.with_file_name(format!(".{}.part", name.to_string_lossy()));
-        loop {
-            let mut options = File::options();
-            let file = options.read(true).write(true).create(true).truncate(false).open(&beside)?;
-            match file.try_lock() {
-                Ok(()) => {}
-                Err(TryLockError::WouldBlock) => {
-                    return Err(io::Error::other("another command writes it now"));
-                }
-                Err(TryLockError::Error(error)) => return Err(error),
-            }
-            // The other command may have moved it into its place a moment ago.
-            if fs::metadata(&beside).is_ok_and(|there| Some(there.ino()) == inode(&file)) {
-                if let Ok(old) = fs::metadata(&path) {
-                    // Writable, or an interrupted command could not go on.
-                    file.set_permissions(Permissions::from_mode(old.mode() & 0o777 | 0o600))?;
-                }
-                return Ok(Partial { file, written: 0, paths: Some((beside, path)) });
-            }
+        let (old, part) = (fs::metadata(&path).ok(), beside(&path, "part"));
+        let (file, part) = match lock(&part) {
+            // The file may be written, but not its directory.
+            Err(error) if old.is_some() && is_forbidden(&error) => (tempfile::tempfile()?, None),
+            locked => (locked?, Some(part)),
+        };
+        if old.is_some() {
+            // The old file may be secret.
+            file.set_permissions(Permissions::from_mode(0o600))?;
         }
+        Ok(Partial { file, written: 0, path: Some(path), part })
     }
 
     /// Keeps the parts of a value that are there already, and says how many bytes these have.
@@ -77,7 +52,7 @@ impl Partial {
     /// The file cannot be read.
     pub(crate) fn keep(&mut self, value: &GetValue) -> io::Result<u64> {
         self.written = 0;
-        if self.paths.is_none() {
+        if self.path.is_none() {
             return Ok(0);
         }
         for part in value.large.iter().flat_map(|manifest| &manifest.parts) {
@@ -117,7 +92,7 @@ impl Partial {
     /// # Errors
     /// It cannot be written.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self.paths {
+        match self.path {
             Some(_) => self.file.write_all_at(bytes, self.written)?,
             None => io::Write::write_all(&mut self.file, bytes)?,
         }
@@ -129,15 +104,41 @@ impl Partial {
     ///
     /// # Errors
     /// It cannot be written or moved.
-    pub(crate) fn end(self) -> io::Result<()> {
-        let Some((beside, path)) = self.paths else { return Ok(()) };
-        self.file.sync_all()?;
-        fs::rename(beside, path)
+    pub(crate) fn end(mut self) -> io::Result<()> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let is_renamed = replace(&self.file, self.part.as_deref(), path)?;
+        self.part.take().filter(|_| !is_renamed).map_or(Ok(()), fs::remove_file)
     }
 }
 
-fn inode(file: &File) -> Option<u64> {
-    file.metadata().ok().map(|there| there.ino())
+/// Removes a file that has nothing to resume from.
+impl Drop for Partial {
+    fn drop(&mut self) {
+        if let Some(part) = &self.part
+            && self.file.metadata().is_ok_and(|file| file.len() == 0)
+        {
+            let _ = fs::remove_file(part);
+        }
+    }
+}
+
+/// Opens or creates the file under way, for this command alone. A link in its place is refused: the file is given away at the end.
+fn lock(part: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false);
+    options.custom_flags(OFlags::NOFOLLOW.bits() as i32);
+    loop {
+        let file = options.open(part)?;
+        file.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => io::Error::other("another command writes it now"),
+            TryLockError::Error(error) => error,
+        })?;
+        // The other command may have moved it into its place a moment ago.
+        let inode = file.metadata()?.ino();
+        if fs::metadata(part).is_ok_and(|there| there.ino() == inode) {
+            return Ok(file);
+        }
+    }
 }
 
 #[cfg(test)]

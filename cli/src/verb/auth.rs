@@ -39,7 +39,7 @@ pub(crate) enum AuthVerb {
         connection: ConnectionArguments,
     },
     /// List the access tokens and what they allow
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls {
         #[command(flatten)]
         connection: ConnectionArguments,
@@ -146,6 +146,9 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         // Several tokens may have had this name. Those that were revoked before are left out.
         token.revoked_at_ms.is_none() || token.id.to_string() == wanted
     }) {
+        if token.revoked_at_ms.is_some() && !output.is_json() {
+            output.remark(&format!("kv: nothing to change: token {wanted} was revoked before"));
+        }
         let done = client.revoke_token(token.id, units::now_ms()).await;
         let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
         revoked.extend(done.answer.tokens);

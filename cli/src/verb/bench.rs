@@ -1,6 +1,5 @@
 //! `kv bench`: measures a cluster, or one that is started for it.
 
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use crate::bench::workload::{Distribution, Workload};
 use crate::bench::{self, Bench, Check, failover, overload};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::write_text;
 use crate::output::{Align, Output, Table, units};
 
 pub(crate) mod beside;
@@ -450,7 +450,7 @@ pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
     });
     let report = report.await?;
     if let Some(path) = &options.html {
-        fs::write(path, report.page()).map_err(|error| Failure::file("write", path, &error))?;
+        write_text(path, &report.page())?;
         output.remark(&format!("the page is in {}", path.display()));
     }
     say(&report, output)?;

@@ -49,7 +49,7 @@ pub(crate) enum BucketVerb {
         connection: ConnectionArguments,
     },
     /// List the buckets
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls {
         #[command(flatten)]
         connection: ConnectionArguments,
@@ -192,6 +192,9 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     check_ttl(known.settings.rule, options)?;
     known.settings.n().map_or(Ok(()), |n| check_quorums(n, options))?;
     let settings = changed(known.settings.clone(), options);
+    if settings == known.settings && !output.is_json() {
+        output.remark(&format!("kv: nothing to change: {} has these settings", options.name));
+    }
     let changed = client.set_bucket(options.name.clone(), settings).await;
     let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
     one(&client, &changed.buckets, output)
@@ -231,14 +234,29 @@ fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
             "the cluster has {nodes}: each keeps a copy, and there will be {n} when it has grown"
         ));
     }
-    for (requests, quorum) in [("reads", settings.r), ("writes", settings.w)] {
-        if let Some(quorum) = quorum.filter(|quorum| *quorum > members) {
-            remarks.push(format!(
-                "{requests} wait for {quorum} nodes, and fail until the cluster has as many"
-            ));
-        }
-    }
     remarks
+}
+
+/// A warning for each quorum of a bucket that so many members cannot meet.
+fn unmet_quorums(Bucket { name, settings }: &Bucket, members: u8) -> Vec<String> {
+    let nodes = units::plural(members.into(), "node");
+    let warning = |(requests, option, quorum): (&str, char, Option<u8>)| {
+        let quorum = quorum.filter(|quorum| *quorum > members)?;
+        Some(format!(
+            "warning: all {requests} of bucket {name} fail: they need {quorum} nodes, and the cluster has {nodes}. \
+             Add nodes, or run: kv bucket set {name} -{option} {members}"
+        ))
+    };
+    [("reads", 'r', settings.r), ("writes", 'w', settings.w)]
+        .into_iter()
+        .filter_map(warning)
+        .collect()
+}
+
+fn warn(topology: &Topology, buckets: &[Bucket], output: Output) {
+    for warning in buckets.iter().flat_map(|bucket| unmet_quorums(bucket, members(topology))) {
+        output.remark(&warning);
+    }
 }
 
 fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
@@ -259,6 +277,7 @@ fn one(client: &Client, buckets: &[Bucket], output: Output) -> Outcome<ExitCode>
         let Some(bucket) = buckets.first() else {
             return Err(Failure::unavailable("an empty answer"));
         };
+        warn(&client.topology(), buckets, output);
         output.json(&bucket_json(bucket, &client.topology()))?;
         return Ok(ExitCode::Success);
     }
@@ -266,6 +285,7 @@ fn one(client: &Client, buckets: &[Bucket], output: Output) -> Outcome<ExitCode>
 }
 
 fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitCode> {
+    warn(topology, buckets, output);
     if output.is_json() {
         let list: Vec<Value> = buckets.iter().map(|bucket| bucket_json(bucket, topology)).collect();
         output.json(&json!({ "buckets": list }))?;
@@ -302,8 +322,7 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
 
 /// A time to live in its largest unit.
 fn ttl(ttl_ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
-    let whole = units.into_iter().find(|(ms, _)| ttl_ms.is_multiple_of(*ms));
+    let whole = args::TIME_UNITS.into_iter().find(|(ms, _)| ttl_ms.is_multiple_of(*ms));
     whole.map_or_else(String::new, |(ms, unit)| format!("{}{unit}", ttl_ms / ms))
 }
 
@@ -371,11 +390,8 @@ mod tests {
         let five = BucketSettings::default().with_n(5).expect("in range");
         assert_eq!(remarks(&five, 5), [""; 0]);
         assert_eq!(
-            remarks(&BucketSettings { w: Some(4), ..five }, 3),
-            [
-                "the cluster has 3 nodes: each keeps a copy, and there will be 5 when it has grown",
-                "writes wait for 4 nodes, and fail until the cluster has as many"
-            ]
+            remarks(&five, 3),
+            ["the cluster has 3 nodes: each keeps a copy, and there will be 5 when it has grown"]
         );
     }
 }

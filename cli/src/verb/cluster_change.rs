@@ -45,7 +45,7 @@ pub(crate) enum ChangeVerb {
         connection: ConnectionArguments,
     },
     /// Give partitions to new nodes, which run already
-    #[command(after_help = JOIN_EXAMPLES)]
+    #[command(visible_alias = "add", after_help = JOIN_EXAMPLES)]
     Join {
         /// Their names or ids
         #[arg(value_name = "NODE", required = true)]
@@ -56,7 +56,7 @@ pub(crate) enum ChangeVerb {
         consent: ConsentArguments,
     },
     /// Move all data off nodes, and remove them
-    #[command(after_help = LEAVE_EXAMPLES)]
+    #[command(visible_alias = "remove", aliases = ["rm", "decommission"], after_help = LEAVE_EXAMPLES)]
     Leave {
         /// Their names or ids
         #[arg(value_name = "NODE", required = true)]
@@ -399,7 +399,9 @@ impl Operator {
             if self.output.is_json() {
                 self.output.json(document)?;
             }
-            return Err(Failure::usage("nobody can be asked, so nothing was changed: give --yes"));
+            return Err(Failure::usage(
+                "nothing was changed: there is no terminal to confirm on. Add --yes",
+            ));
         }
         let mut stderr = io::stderr().lock();
         write!(stderr, "{question} [y/N] ")?;

@@ -137,7 +137,12 @@ impl FromStr for NodeSpec {
             zone: Zone::default(),
             weight: Weight::default(),
         };
+        let mut names = BTreeSet::new();
         for field in fields {
+            let name = field.split('=').next().unwrap_or_default();
+            if !names.insert(name) {
+                return Err(format!("{name} is given twice"));
+            }
             match field.split_once('=') {
                 Some(("zone", zone)) => {
                     spec.zone = zone.parse().map_err(|error| format!("{error}"))?

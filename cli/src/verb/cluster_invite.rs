@@ -20,10 +20,10 @@ use kvorum_ring::{NodeId, Weight, Zone};
 use serde_json::json;
 
 use crate::args::ConnectionArguments;
-use crate::cluster::config_file::read_text;
 use crate::cluster::connect::connect_with;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::{is_standard, read_text};
 use crate::output::Output;
 use crate::verb::cert;
 use crate::verb::cluster_init::node_name;
@@ -92,7 +92,8 @@ pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<Ex
     };
     let cluster = cluster(&client.topology(), &guest.name)?;
     let invitation = Invitation::new(cluster, (guest, key), (&authority, revoked), now);
-    hand_out(&invitation.map_err(|error| cert::refused(&error))?, options.out.as_deref(), output)?;
+    let out = options.out.as_deref().filter(|path| !is_standard(path));
+    hand_out(&invitation.map_err(|error| cert::refused(&error))?, out, output)?;
     Ok(ExitCode::Success)
 }
 

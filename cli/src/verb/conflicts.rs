@@ -57,7 +57,7 @@ Exit 0: resolved, or there was nothing to resolve; 1: the key holds nothing, 4: 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ConflictsVerb {
     /// List the keys that hold siblings
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(ConflictsArguments),
     /// Show the siblings of a key side by side
     #[command(after_help = SHOW_EXAMPLES)]
@@ -135,7 +135,7 @@ impl ResolveArguments {
         match (&self.pick, &self.value, &self.file) {
             (Some(pick), ..) => Resolution::Pick(pick.clone()),
             (None, Some(value), _) => Resolution::Value(Source::Argument(value.clone())),
-            (None, None, Some(file)) => Resolution::Value(Source::File(file.clone())),
+            (None, None, Some(file)) => Resolution::Value(Source::of_file(file)),
             (None, None, None) if self.newest => Resolution::Newest,
             (None, None, None) => Resolution::Value(Source::Stdin),
         }

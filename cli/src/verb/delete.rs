@@ -10,7 +10,7 @@ use kvorum_client::{Client, OperationError};
 use kvorum_protocol::{BucketName, Context, Key, OperationId};
 use kvorum_ring::KeyHash;
 
-use crate::args::{ConnectionArguments, KeysArguments, ReplacesArguments, WriteArguments};
+use crate::args::{KeysArguments, ReplacesArguments, WriteArguments};
 use crate::cluster::connect::{SessionFile, Write, connect};
 use crate::cluster::explain;
 use crate::encoding::{key_json, key_text};
@@ -36,7 +36,7 @@ pub(crate) struct PrefixArguments {
     pub(crate) prefix: Bytes,
     /// Without a confirmation.
     pub(crate) yes: bool,
-    pub(crate) connection: ConnectionArguments,
+    pub(crate) write: WriteArguments,
 }
 
 /// The options that are only for `--prefix`.
@@ -44,7 +44,7 @@ pub(crate) struct PrefixArguments {
 #[command(next_help_heading = "Many keys")]
 struct PrefixOptions {
     /// Delete all keys that begin with this: they are counted, and you are asked
-    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["context", "operation"])]
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["context", "operation", "base64_key"])]
     prefix: Option<OsString>,
     /// Do not ask: needed where nobody sits at a terminal
     #[arg(long, requires = "prefix")]
@@ -58,9 +58,9 @@ impl FromArgMatches for DeleteVerb {
             return DeleteArguments::from_arg_matches(matches).map(DeleteVerb::Keys);
         };
         let bucket = matches.get_one::<BucketName>("bucket").expect("it has a default").clone();
-        let connection = ConnectionArguments::from_arg_matches(matches)?;
+        let write = WriteArguments::from_arg_matches(matches)?;
         let prefix = prefix.into_vec().into();
-        Ok(DeleteVerb::Prefix(PrefixArguments { bucket, prefix, yes, connection }))
+        Ok(DeleteVerb::Prefix(PrefixArguments { bucket, prefix, yes, write }))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -189,9 +189,13 @@ mod tests {
             }
             other => panic!("{other:?}"),
         }
-        for wrong in
-            [&[][..], &["k", "--prefix", "a"], &["--yes"], &["--prefix", "a", "--context", "00"]]
-        {
+        for wrong in [
+            &[][..],
+            &["k", "--prefix", "a"],
+            &["--yes"],
+            &["--prefix", "a", "--context", "00"],
+            &["--prefix", "YQ==", "--base64-key"],
+        ] {
             assert!(parse(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -7,7 +7,7 @@ use kvorum_protocol::message::ArgumentKind;
 use kvorum_protocol::{Key, RequestError};
 use serde_json::json;
 
-use crate::cluster::connect::connect;
+use crate::cluster::connect::{SessionFile, Write as _, connect};
 use crate::encoding::key_text;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
@@ -27,10 +27,13 @@ pub(super) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
     }
     let can_ask = io::stdin().is_terminal() && output.is_watched();
     if !options.yes && !can_ask {
-        return Err(Failure::usage("nobody can be asked whether to delete them: give --yes")
-            .advise("kv ls PREFIX shows the keys."));
+        return Err(Failure::usage(
+            "nothing was deleted: there is no terminal to confirm on. Add --yes",
+        )
+        .advise("kv ls PREFIX shows the keys."));
     }
-    let client = connect(&options.connection, output).await?;
+    let mut session = SessionFile::open(&options.write.session)?;
+    let client = connect(&options.write.connection, output).await?;
     let keys = list(&client, options).await?;
     let (bucket, found) = (&options.bucket, keys.len() as u64);
     let what =
@@ -47,7 +50,8 @@ pub(super) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
         return Err(Failure::new(ExitCode::Refused, "nothing was deleted"));
     }
     let course = Course::begin(output, "Deleting", Some(found));
-    let deleted = delete(&client, options, keys, course).await;
+    let deleted = delete(&client, options, keys, &mut session, course).await;
+    session.save()?;
     let Deleted { deleted, gone, failures, course } = deleted;
     let counts =
         json!({ "bucket": bucket.as_str(), "found": found, "deleted": deleted, "gone": gone });
@@ -73,7 +77,7 @@ pub(super) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
 
 async fn list(client: &Client, options: &PrefixArguments) -> Outcome<Vec<Key>> {
     let bucket = client.bucket_named(options.bucket.clone());
-    let mut pages = Pages::new(&bucket, &options.prefix, deadline(&options.connection));
+    let mut pages = Pages::new(&bucket, &options.prefix, deadline(&options.write.connection));
     let mut keys = Vec::new();
     loop {
         match pages.next().await {
@@ -107,14 +111,19 @@ async fn delete(
     client: &Client,
     options: &PrefixArguments,
     keys: Vec<Key>,
+    session: &mut SessionFile,
     course: Course,
 ) -> Deleted {
     let mut done = Deleted { deleted: 0, gone: 0, failures: Vec::new(), course };
     let mut deletes = UnderWay::new();
     for key in keys {
         let request = client.bucket_named(options.bucket.clone()).delete(key.to_bytes());
-        let request = request.deadline(deadline(&options.connection));
-        let ended = deletes.begin(0, async move { (key, request.send().await.map(drop)) }).await;
+        let request = request.with(&options.write).deadline(deadline(&options.write.connection));
+        let ended = match options.write.session.session {
+            // The requests of a session are sent one after the other.
+            Some(_) => vec![(key, session.send(request).await.map(drop))],
+            None => deletes.begin(0, async move { (key, request.send().await.map(drop)) }).await,
+        };
         ended.into_iter().for_each(|ended| done.note(client, ended));
         if done.failures.len() >= FAULTS {
             break;

@@ -3,7 +3,6 @@
 //! It has no values, keys of users, private keys or context keys. It has addresses and names of nodes, which are needed to understand it.
 
 use std::fmt::Write;
-use std::fs;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -14,6 +13,7 @@ use crate::cluster::connect::{Environment, connect, find};
 use crate::cluster::health::Health;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::{is_standard, write_text};
 use crate::output::Output;
 use crate::verb::{Version, cluster_change, status};
 
@@ -42,10 +42,10 @@ pub(super) async fn run(options: &DiagArguments, output: Output) -> Outcome<Exit
         report.push(("cluster", failure.to_json()));
     }
     let text = if output.is_json() { as_json(&report).to_string() } else { as_text(&report) };
-    match &options.out {
+    match options.out.as_deref().filter(|path| !is_standard(path)) {
         None => output.line(text.trim_end())?,
         Some(path) => {
-            fs::write(path, text + "\n").map_err(|error| Failure::file("write", path, &error))?;
+            write_text(path, &(text + "\n"))?;
             output.remark(&format!("the report is in {}", path.display()));
         }
     }

@@ -26,10 +26,10 @@ use crate::cluster::explain;
 use crate::encoding::key_text;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::{Target, inherit, is_forbidden, replace};
 use crate::output::{Output, units};
 use crate::transfer::fingerprint::Fingerprint;
 use crate::transfer::line::{self, Held};
-use crate::transfer::partial::Target;
 use crate::transfer::{Course, Pages, UnderWay, deadline, read_quorum};
 use crate::verb::{get, merged};
 
@@ -443,7 +443,14 @@ impl Destination {
             Target::File(path) => path,
         };
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+        let folder = folder.unwrap_or(Path::new("."));
+        // An error of the temporary file would name a path that the user has never seen.
+        fs::metadata(folder)?;
+        let file = match NamedTempFile::new_in(folder) {
+            // The file may be written, but not its directory.
+            Err(error) if is_forbidden(&error) && path.exists() => NamedTempFile::new()?,
+            file => file.map_err(|error| error.kind())?,
+        };
         Ok(Destination::File(file, path))
     }
 
@@ -458,8 +465,7 @@ impl Destination {
     /// Gives a new file its name. If it `lacks_values`, an older file of that name may be their last copy: it is renamed, and its new name
     /// is returned.
     fn persist(self, lacks_values: bool) -> io::Result<Option<PathBuf>> {
-        let Destination::File(file, path) = self else { return Ok(None) };
-        file.as_file().sync_all()?;
+        let Destination::File(mut file, path) = self else { return Ok(None) };
         let mut names = (1_u64..).map(|number| {
             let mut name = path.clone().into_os_string();
             name.push(format!(".older-{number}"));
@@ -468,9 +474,13 @@ impl Destination {
         let older =
             (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
         if let Some(older) = &older {
+            // Only root may give a file away.
+            let _ = inherit(file.as_file(), &fs::metadata(&path)?);
+            file.as_file().sync_all()?;
             fs::rename(&path, older)?;
         }
-        file.persist(&path)?;
+        let is_renamed = replace(file.as_file(), Some(file.path()), &path)?;
+        file.disable_cleanup(is_renamed);
         Ok(older)
     }
 }

@@ -20,6 +20,7 @@ use crate::cluster::explain;
 use crate::encoding::{base64, key_arguments, key_json, key_text};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::is_standard;
 use crate::output::{Align, Output, Style, Table, units};
 use crate::transfer::Flow;
 use crate::transfer::partial::Partial;
@@ -30,7 +31,7 @@ Examples:
   kv get greeting                 the value and nothing else; exit 1: not found, 4: siblings
   kv get photo > cat.jpg
   kv get film --file film.mkv     takes its place when it is whole; when it is interrupted, the same command goes on
-  kv get film --range 0-999       the first thousand bytes; 1000- is the rest
+  kv get film --range 0-999       the first thousand bytes; 1000- is the rest, -100 the last hundred
   kv get host port                a line for each in this order, empty for what is not there; then exit 1
   kv get host port --json         an array with a document for each
   kv get cart --sibling 2         one of several siblings
@@ -48,11 +49,11 @@ pub(crate) struct GetArguments {
     /// Every sibling; needs --json
     #[arg(long)]
     all: bool,
-    /// Write the value to a file
+    /// Write the value to a file; - is standard output
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Only the bytes from FROM to TO, both included and counted from 0; without TO to the end
-    #[arg(long, value_name = "FROM-TO", value_parser = range, conflicts_with = "file")]
+    /// Only the bytes from FROM to TO, both included and counted from 0; without TO to the end; -COUNT is the last COUNT bytes
+    #[arg(long, value_name = "FROM-TO", value_parser = range, allow_hyphen_values = true, conflicts_with = "file")]
     range: Option<ByteRange>,
     #[command(flatten)]
     route: RouteArguments,
@@ -60,26 +61,33 @@ pub(crate) struct GetArguments {
     pub(crate) read: ReadArguments,
 }
 
-/// A part of a value: the first byte, and the last one if it is not that of the value.
+/// A part of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ByteRange {
-    first: u64,
-    last: Option<u64>,
+pub(crate) enum ByteRange {
+    /// The first byte, and the last one if it is not that of the value.
+    Span { first: u64, last: Option<u64> },
+    /// So many bytes at the end.
+    Suffix(u64),
 }
 
 impl ByteRange {
-    const ALL: ByteRange = ByteRange { first: 0, last: None };
+    const ALL: ByteRange = ByteRange::Span { first: 0, last: None };
 }
 
 /// Parses a range as `curl --range` does.
 fn range(text: &str) -> Result<ByteRange, &'static str> {
-    let (first, last) = text.split_once('-').ok_or("write FROM-TO or FROM-: 0-999, 1000-")?;
-    let number = |text: &str| text.parse::<u64>().map_err(|_| "write numbers: 0-999, 1000-");
-    let last = if last.is_empty() { None } else { Some(number(last)?) };
-    let range = ByteRange { first: number(first)?, last };
-    match range.last {
-        Some(last) if last < range.first => Err("the last byte comes before the first"),
-        _ => Ok(range),
+    const FORM: &str = "write FROM-TO, FROM- or -COUNT: 0-999, 1000-, -100";
+    let number = |text: &str| text.parse::<u64>().map_err(|_| FORM);
+    match text.split_once('-').ok_or(FORM)? {
+        ("", count) => match number(count)? {
+            0 => Err("the last 0 bytes are nothing: write -1 or more"),
+            count => Ok(ByteRange::Suffix(count)),
+        },
+        (first, "") => Ok(ByteRange::Span { first: number(first)?, last: None }),
+        (first, last) => match (number(first)?, number(last)?) {
+            (first, last) if last < first => Err("the last byte comes before the first"),
+            (first, last) => Ok(ByteRange::Span { first, last: Some(last) }),
+        },
     }
 }
 
@@ -107,6 +115,9 @@ impl GetArguments {
             }
             _ if self.range.is_some() && is_json => {
                 Err(Failure::usage("--range writes bytes: leave out --json"))
+            }
+            _ if self.file.as_deref().is_some_and(is_standard) && is_json => {
+                Err(Failure::usage("--file - writes bytes to standard output: leave out --json"))
             }
             (Some(_), _) if self.keys.keys.len() > 1 => {
                 Err(Failure::usage("--sibling is for one key: each numbers its own"))
@@ -146,7 +157,7 @@ pub(super) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
         session.save()?;
         if let Chosen::One(value) = choose(&found.read.values, selection) {
             let delivery = Delivery { client: &client, bucket: &bucket, key, output };
-            match &options.file {
+            match options.file.as_deref().filter(|path| !is_standard(path)) {
                 Some(path) => delivery.to_file(value, path).await?,
                 None if output.is_json() => {}
                 None => delivery.to_stdout(value, options.range).await?,
@@ -233,12 +244,21 @@ impl Delivery<'_> {
     }
 
     async fn open(&self, value: &GetValue, range: ByteRange) -> Outcome<Reader> {
-        let open = self.bucket.open(self.key.to_bytes(), value);
-        let open = match range.last {
-            Some(last) => open.range(range.first..=last),
-            None => open.range(range.first..),
-        };
-        open.send().await.map_err(|error| self.failed(&error))
+        let mut value = value.clone();
+        loop {
+            let open = self.bucket.open(self.key.to_bytes(), &value);
+            let open = match range {
+                ByteRange::Span { first, last: Some(last) } => open.range(first..=last),
+                ByteRange::Span { first, last: None } => open.range(first..),
+                ByteRange::Suffix(count) => open.range(value.size().saturating_sub(count)..),
+            };
+            let reader = open.send().await.map_err(|error| self.failed(&error))?;
+            // A value that has replaced it meanwhile may end elsewhere.
+            if matches!(range, ByteRange::Span { .. }) || reader.value().size() == value.size() {
+                return Ok(reader);
+            }
+            value = reader.value().clone();
+        }
     }
 
     async fn to_stdout(&self, value: &GetValue, range: Option<ByteRange>) -> Outcome<()> {
@@ -266,7 +286,7 @@ impl Delivery<'_> {
         let mut value = value.clone();
         let mut reader = loop {
             let first = partial.keep(&value).map_err(unwritable)?;
-            let reader = self.open(&value, ByteRange { first, last: None }).await?;
+            let reader = self.open(&value, ByteRange::Span { first, last: None }).await?;
             if reader.value().dot == value.dot {
                 break reader;
             }
@@ -544,9 +564,10 @@ mod tests {
 
     #[test]
     fn a_range_is_that_of_curl() {
-        assert_eq!(range("0-999"), Ok(ByteRange { first: 0, last: Some(999) }));
-        assert_eq!(range("1000-"), Ok(ByteRange { first: 1000, last: None }));
-        for wrong in ["", "5", "-5", "5-4", "a-b", "0-9-"] {
+        assert_eq!(range("0-999"), Ok(ByteRange::Span { first: 0, last: Some(999) }));
+        assert_eq!(range("1000-"), Ok(ByteRange::Span { first: 1000, last: None }));
+        assert_eq!(range("-100"), Ok(ByteRange::Suffix(100)));
+        for wrong in ["", "5", "-", "-0", "--5", "5-4", "a-b", "0-9-"] {
             assert!(range(wrong).is_err(), "{wrong:?}");
         }
     }

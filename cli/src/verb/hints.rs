@@ -20,7 +20,7 @@ use crate::output::{Align, Output, Step, Table, units};
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum HintsVerb {
     /// Show what each node holds for owners that were away
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(NodeArguments),
     /// Have everything handed over now, and wait until it is
     #[command(after_help = DRAIN_EXAMPLES)]

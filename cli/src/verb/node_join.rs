@@ -2,7 +2,6 @@
 //!
 //! Both only write files. It is the first start that asks a member to be let in, so a service can do that as well as a terminal.
 
-use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 
@@ -11,13 +10,12 @@ use kvorum_gossip::facts::NodeAddresses;
 use kvorum_node::config::{Config, ListenConfig, LogConfig};
 use kvorum_node::invitation::Invitation;
 use kvorum_node::provision::{self, ProvisionError};
-use kvorum_protocol::text;
 use serde_json::json;
 
-use crate::cluster::config_file::read_text;
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::read_text;
 use crate::output::Output;
 use crate::verb::cluster_init::NodeSpec;
 use crate::verb::node_start::{LogFormat, StartArguments, run_node};
@@ -124,13 +122,7 @@ pub(crate) fn request(options: &RequestArguments, output: Output) -> Outcome<Exi
 }
 
 fn read(path: &Path) -> Outcome<Invitation> {
-    let text = if path == Path::new("-") {
-        let mut bytes = Vec::new();
-        io::stdin().read_to_end(&mut bytes).map_err(|error| Failure::file("read", path, &error))?;
-        text::decode(&bytes).unwrap_or_default().into_owned()
-    } else {
-        read_text(path)?
-    };
+    let text = read_text(path)?;
     Invitation::parse(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 

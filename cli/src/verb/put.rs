@@ -1,9 +1,10 @@
 //! `kv put`: stores a value of any size.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -18,9 +19,10 @@ use serde_json::{Value, json};
 use crate::args::{KeyArguments, ReplacesArguments, RouteArguments, WriteArguments, ttl};
 use crate::cluster::connect::{Access, SessionFile, Write, check_rule, connect_with};
 use crate::cluster::explain;
-use crate::encoding::key_text;
+use crate::encoding::{key_text, quoted};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::is_standard;
 use crate::output::{Output, units};
 use crate::transfer::Flow;
 
@@ -47,7 +49,7 @@ pub(crate) struct PutArguments {
     /// The value; - or nothing reads standard input
     #[arg(allow_hyphen_values = true, conflicts_with = "file")]
     value: Option<OsString>,
-    /// Read the value from a file
+    /// Read the value from a file; - is standard input
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -92,6 +94,11 @@ impl AboutArguments {
     /// No value can be described like that.
     fn about(&self) -> Outcome<About> {
         let AboutArguments { content_type, tags } = self.clone();
+        let mut names = BTreeSet::new();
+        if let Some((name, _)) = tags.iter().find(|(name, _)| !names.insert(name)) {
+            let failure = Failure::usage(format!("the tag {} is given twice", quoted(name)));
+            return Err(failure.advise("A tag has one value: join the values, or use two names."));
+        }
         let about = About::described(content_type, tags);
         match about.is_valid() {
             true => Ok(about),
@@ -128,7 +135,7 @@ impl PutArguments {
     /// Where the value comes from.
     pub(crate) fn source(&self) -> Source {
         match (&self.file, &self.value) {
-            (Some(file), _) => Source::File(file.clone()),
+            (Some(file), _) => Source::of_file(file),
             (None, Some(value)) if value != "-" => Source::Argument(value.clone()),
             (None, _) => Source::Stdin,
         }
@@ -257,6 +264,11 @@ pub(super) fn remark(client: &Client, reply: &Reply<PutDone>, verb: &str, output
 }
 
 impl Source {
+    /// What `--file` names.
+    pub(super) fn of_file(path: &Path) -> Source {
+        if is_standard(path) { Source::Stdin } else { Source::File(path.to_owned()) }
+    }
+
     /// What the client library reads.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ pub(crate) enum RepairVerb {
     #[command(after_help = NODE_EXAMPLES)]
     Node(NodeArguments),
     /// List the large values that are below full redundancy or lost
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls {
         #[command(flatten)]
         connection: ConnectionArguments,

@@ -11,8 +11,8 @@ pub(super) mod scenario;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use clap::{Args, Subcommand};
 use kvorum_node::engine::planted::Planted;
@@ -27,6 +27,7 @@ use kvorum_simulations::violation::{FailureClass, Violation};
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::read_text_up_to;
 use crate::output::{Align, Output, Step, Table, units};
 
 const RUN_EXAMPLES: &str = "\
@@ -230,8 +231,11 @@ fn one(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
     Ok(code_of(report.class))
 }
 
+/// The longest plan file: room for all requests of the largest scenario.
+const PLAN_BYTES: u64 = 256 << 20;
+
 fn read_plan(path: &Path) -> Outcome<Plan> {
-    let text = fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
+    let text = read_text_up_to(path, PLAN_BYTES)?;
     Plan::from_json(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::args::{KeysArguments, ReadArguments};
 use crate::cluster::connect::{Read, SessionFile, connect};
 use crate::cluster::explain;
-use crate::encoding::{key_json, key_text};
+use crate::encoding::{bytes_text, key_json, key_text};
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Align, Output, Table, units};
@@ -144,12 +144,14 @@ fn date(written_ms: Option<u64>) -> String {
 fn row(key: &str, value: &GetValue) -> Vec<String> {
     let Description { content_type, tags } =
         value.about.description.as_deref().cloned().unwrap_or_default();
-    let tags: Vec<String> = tags.iter().map(|tag| format!("{}={}", tag.name, tag.value)).collect();
+    let shown = |text: String| bytes_text(text.as_bytes());
+    let tags: Vec<String> =
+        tags.iter().map(|tag| shown(format!("{}={}", tag.name, tag.value))).collect();
     vec![
         key.to_owned(),
         units::bytes(value.size()),
         date(value.about.written_ms),
-        content_type.unwrap_or_default(),
+        content_type.map(shown).unwrap_or_default(),
         tags.join(" "),
     ]
 }

@@ -27,7 +27,7 @@ pub(crate) struct TasksArguments {
 #[derive(Debug, Clone, Subcommand)]
 enum TasksVerb {
     /// Show what each node does in the background, as kv tasks alone does
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(NodeArguments),
     /// Have background work wait, until resumed or until the node starts again
     #[command(after_help = PAUSE_EXAMPLES)]

@@ -42,7 +42,7 @@ Exit 0: what it had stored is being deleted, 1: there is no such upload.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum UploadsVerb {
     /// List open uploads
-    #[command(after_help = LIST_EXAMPLES)]
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(UploadsArguments),
     /// End open uploads of a key without a value
     #[command(after_help = ABORT_EXAMPLES)]

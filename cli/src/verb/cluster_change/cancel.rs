@@ -15,8 +15,8 @@ pub(super) async fn run(operator: &Operator) -> Outcome<ExitCode> {
     let mut document = json!({ "layout": cluster.layout.name().to_string(), "cancelled": null, "committed": false });
     match cluster.phase {
         ChangePhase::Copying => {}
-        // It was cancelled already.
         ChangePhase::HandingOver if to.version < from.version => {
+            operator.say(["nothing to change: the change was cancelled before".to_owned()])?;
             return operator.end(document, false).await;
         }
         ChangePhase::Resting => {
@@ -36,7 +36,7 @@ pub(super) async fn run(operator: &Operator) -> Outcome<ExitCode> {
     }
     document["cancelled"] = to.to_string().into();
     operator.say([format!(
-        "layout {} -> {} is given up: nodes hand back what they have copied",
+        "cancelling would give up layout {} -> {}: nodes hand back what they have copied",
         from.version, to.version
     )])?;
     operator.confirm("Cancel the change?", &document)?;

@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::{on_all_cores, refused};
 use crate::answer::time;
-use crate::cluster::config_file::read_text;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::read_text;
 use crate::output::{Align, Output, Table, units};
 
 pub(super) const EXAMPLES: &str = "\

@@ -17,6 +17,7 @@ use super::{BugArguments, code_of, describe, on_all_cores, read_plan, refused};
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::write_text;
 use crate::output::{Output, Step, units};
 
 pub(super) const SHRINK_EXAMPLES: &str = "\
@@ -103,7 +104,7 @@ pub(super) fn write_shrunk(options: &RunOptions, runs: u32, path: &Path) -> Outc
     let RunReport { mut plan, violation, .. } = play(source)?;
     plan.expect = violation.as_ref().map(|violation| violation.property);
     plan.note = plan.note.or(violation.map(|violation| violation.what));
-    fs::write(path, plan.to_json() + "\n").map_err(|error| Failure::file("write", path, &error))?;
+    write_text(path, &(plan.to_json() + "\n"))?;
     Ok(Some(plan))
 }
 

@@ -2,7 +2,6 @@
 //!
 //! The cluster is only asked. What it tells becomes the text of a scenario, which can be saved, changed, and played like any other.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use crate::change::survey::{Survey, is_gone};
 use crate::cluster::connect::connect;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::write_text;
 use crate::metrics::figures::Figures;
 use crate::metrics::{Interval, Moment};
 use crate::output::{Output, units};
@@ -296,7 +296,7 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
         faults.map(|fault| likeness.named(change, fault, keys)).collect::<Outcome<Vec<_>>>()?;
     if let Some(path) = &options.save {
         let text = likeness.text(change, options.fault.first().map(String::as_str), keys);
-        fs::write(path, text).map_err(|error| Failure::file("write", path, &error))?;
+        write_text(path, &text)?;
     }
     let seeds: Vec<u64> = (FIRST_SEED..).take(options.seeds as usize).collect();
     let mut answers = Vec::new();

@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::{RunArguments, on_all_cores, refused};
 use crate::answer::{Answer, Named, Run, Stage, Variation, check_writable, conclude};
-use crate::cluster::config_file::read_text;
 use crate::encoding::quoted;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::{is_standard, read_text_up_to};
 use crate::output::{Align, Output, Table};
 
 pub(super) const LIST_EXAMPLES: &str = "\
@@ -21,6 +21,9 @@ Examples:
 
 /// The seed of a scenario when none is given.
 pub(crate) const FIRST_SEED: u64 = 1;
+
+/// The longest scenario file: room for as many steps as a scenario may have.
+const SCENARIO_BYTES: u64 = 1 << 20;
 
 fn parsed(name: &str, argument: String, text: &str) -> Outcome<Named> {
     let scenario = Scenario::parse(text).map_err(|error| {
@@ -44,12 +47,12 @@ pub(crate) fn find(word: &str) -> Outcome<Vec<Named>> {
     let built_in = BUILT_IN.iter().filter(|(name, _)| word == *name || word == "all");
     let found = built_in.map(|(name, text)| parsed(name, (*name).to_owned(), text));
     let (found, path) = (found.collect::<Outcome<Vec<Named>>>()?, Path::new(word));
-    match (found.is_empty(), path.exists()) {
+    match (found.is_empty(), path.exists() || is_standard(path)) {
         (false, _) => Ok(found),
         (true, false) => Err(unknown(word)),
         (true, true) => {
             let name = path.file_stem().unwrap_or_default().to_string_lossy();
-            Ok(vec![parsed(&name, quoted(word), &read_text(path)?)?])
+            Ok(vec![parsed(&name, quoted(word), &read_text_up_to(path, SCENARIO_BYTES)?)?])
         }
     }
 }
