@@ -22,6 +22,7 @@ mod dev;
 mod documents;
 mod failures;
 mod files;
+mod finding;
 mod five;
 mod hints;
 #[cfg(target_os = "linux")]

@@ -1,6 +1,6 @@
 //! How far a change is: what each node is to the cluster and has still to do, who is waited for, and whether all is over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kvorum_client::admin::Cluster;
@@ -200,6 +200,18 @@ impl Progress {
         those.map(|node| node.member.name.as_str()).collect()
     }
 
+    /// The names of the removed nodes, each once. A name that a present node has taken over is left out.
+    pub(crate) fn removed(&self) -> Vec<&str> {
+        let names = self.names(Role::Removed).into_iter();
+        let names: BTreeSet<&str> = names.filter(|name| !self.is_in_use(name)).collect();
+        names.into_iter().collect()
+    }
+
+    /// Whether a node that is not removed has this name.
+    pub(crate) fn is_in_use(&self, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.role != Role::Removed && node.member.name == name)
+    }
+
     /// The part of this phase's partitions that is done, from 0 to 1.
     pub(crate) fn part_done(&self) -> f64 {
         let duties = self.nodes.iter().filter_map(|node| node.member.duty.as_ref());
@@ -368,5 +380,16 @@ mod tests {
         member(&mut survey, 2).state = MemberState::Gone;
         assert!(progress(&survey).is_settled());
         assert!(progress(&survey).advice()[0].contains("kv cluster replace n2 NEW"));
+    }
+
+    #[test]
+    fn a_name_that_is_used_again_is_not_listed_as_removed() {
+        let mut survey = survey(3, 2);
+        for node in [4, 5] {
+            member(&mut survey, node).state = MemberState::Gone;
+        }
+        assert_eq!(progress(&survey).removed(), ["n4", "n5"]);
+        member(&mut survey, 4).name = "n3".to_owned();
+        assert_eq!(progress(&survey).removed(), ["n5"]);
     }
 }

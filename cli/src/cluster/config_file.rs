@@ -3,9 +3,7 @@
 //! `kv cluster init` writes one into the client directory, next to the certificates it names; copied to
 //! `~/.config/kvorum/`, it makes every verb work without options.
 
-use std::borrow::Cow;
 use std::fmt::Display;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use kvorum_client::{Endpoint, Identity, IdentityError};
@@ -13,6 +11,7 @@ use kvorum_protocol::{AccessToken, text};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, Outcome};
+pub(crate) use crate::files::read_text;
 
 /// The file's name.
 pub(crate) const CLIENT_CONFIG_FILE: &str = "config.toml";
@@ -35,6 +34,9 @@ pub(crate) struct ConfigText {
     /// Its private key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<PathBuf>,
+    /// The authority's revocation list. Nodes on it are refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) revoked: Option<PathBuf>,
     /// A file with an access token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token_file: Option<PathBuf>,
@@ -55,7 +57,7 @@ const HEADER: &str = "\
 # Settings of a Kvorum client. Copied to ~/.config/kvorum/config.toml they make every kv verb find the cluster.
 #
 # cluster      the cluster's name: nodes of another cluster are refused
-# endpoints    nodes to ask first, NODE-ID@HOST:PORT; any one that answers tells of all others
+# endpoints    nodes to ask first, [NODE-ID@]HOST:PORT; any one that answers tells of all others, and kv remembers them
 # ca           the cluster's authority; paths are relative to this file
 # certificate  the client's certificate
 # key          its private key: keep it secret
@@ -78,17 +80,6 @@ pub(crate) struct ClientConfig {
     pub(crate) identity: Option<Identity>,
     /// The file with the access token.
     pub(crate) token_file: Option<PathBuf>,
-}
-
-/// Reads a text file in any Unicode encoding.
-///
-/// # Errors
-/// A usage failure that names the file.
-pub(crate) fn read_text(path: &Path) -> Outcome<String> {
-    let bytes = fs::read(path).map_err(|error| Failure::file("read", path, &error))?;
-    let text = text::decode(&bytes);
-    text.map(Cow::into_owned)
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
 /// Reads a file that holds nothing but an access token. No message repeats its content.
@@ -152,6 +143,14 @@ impl ClientConfig {
                 .map_or("the certificates that it names".into(), |file| file.to_string_lossy());
             wrong(format!("{file}: {error}"))
         })?;
+        let identity = match (identity, &raw.revoked) {
+            (identity, None) => identity,
+            (None, Some(_)) => return Err(wrong("revoked needs ca".to_owned())),
+            (Some(identity), Some(file)) => {
+                let refusing = identity.refusing(&named(path, "revoked", file)?);
+                Some(refusing.map_err(|error| wrong(format!("{}: {error}", file.display())))?)
+            }
+        };
         let directory = path.parent().unwrap_or(Path::new("."));
         let token_file = raw.token_file.map(|file| directory.join(file));
         let (path, cluster) = (path.to_owned(), raw.cluster);

@@ -1,7 +1,8 @@
 //! From the options of a verb to a connected client, and the requests and the session of one command.
 //!
 //! The cluster is found by options, then the environment, then the config file, then the ports of `kv dev`. The first source that names an
-//! endpoint is used alone: with a mixture, a forgotten config file could send the writes of a test to production.
+//! endpoint is used alone: with a mixture, a forgotten config file could send the writes of a test to production. The
+//! endpoints of the config file include the members that were seen through it.
 //!
 //! The config file always gives certificates, and the ids of the nodes that it lists. Its cluster name and access token are used only for the
 //! nodes that it lists and for nodes whose certificate is checked, because `kv dev` on this machine is another cluster. With `--config` they are
@@ -17,7 +18,7 @@ use kvorum_client::large::PutFromRequest;
 use kvorum_client::merged::{ReadRequest, UpdateRequest};
 use kvorum_client::{
     Client, Config, ConnectError, Endpoint, Identity, OpenError, OperationError, PutError,
-    SessionToken, Topology,
+    SessionToken, Topology, Transport,
 };
 use kvorum_protocol::limits::SESSION_BYTES;
 use kvorum_protocol::message::{BatchGetDone, GetDone, MergedDone, PutDone, UpdateDone};
@@ -28,8 +29,10 @@ use tokio::time::timeout;
 use crate::args::{ConnectionArguments, ReadArguments, SessionArguments, WriteArguments};
 use crate::cluster::config_file::{ClientConfig, parse_token, read_token};
 use crate::cluster::explain;
+use crate::cluster::members_file::MembersFile;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome};
+use crate::files::{beside, inherit};
 use crate::output::Output;
 
 /// Finds the cluster and connects to it.
@@ -49,9 +52,22 @@ pub(crate) async fn connect_with(
     output: Output,
     adjust: impl Fn(Config) -> Config,
 ) -> Outcome<Client> {
-    let found = find(options, &Environment::read())?;
-    let config = adjust(config(&found, options));
-    let client = match timeout(options.timeout, Client::connect(config)).await {
+    let environment = Environment::read();
+    let mut found = find(options, &environment)?;
+    let open =
+        |found: &Found| timeout(options.timeout, Client::connect(adjust(config(found, options))));
+    let mut opened = open(&found).await;
+    if let Ok(Err(OpenError::NoNode(causes))) = &opened
+        && let Some(secured) = found.secured(causes)
+    {
+        let again =
+            find(&ConnectionArguments { endpoints: secured, ..options.clone() }, &environment)?;
+        if again.token.is_some() {
+            found = Found { origin: found.origin, ..again };
+            opened = open(&found).await;
+        }
+    }
+    let client = match opened {
         Ok(Ok(client)) => client,
         Ok(Err(OpenError::NoNode(causes))) => {
             if let Some(refused) = rejected(&causes) {
@@ -69,6 +85,12 @@ pub(crate) async fn connect_with(
         }
     };
     let topology = client.topology();
+    let is_by_config = matches!(found.origin, Origin::ConfigFile(_));
+    if let Some(Err(error)) =
+        found.members.as_ref().map(|file| file.save(&client.endpoints(), is_by_config))
+    {
+        output.detail(|| format!("cannot save the members beside the config file: {error}"));
+    }
     output.detail(|| {
         format!(
             "cluster {} (from {}), told by {}",
@@ -180,7 +202,11 @@ impl std::fmt::Display for Origin {
 /// The endpoints, and the credentials for them.
 #[derive(Debug, Clone)]
 pub(crate) struct Found {
+    /// All that are tried.
     pub(crate) endpoints: Vec<Endpoint>,
+    /// Those that the origin names.
+    pub(crate) named: Vec<Endpoint>,
+    pub(crate) members: Option<MembersFile>,
     pub(crate) origin: Origin,
     pub(crate) identity: Option<Identity>,
     pub(crate) token: Option<AccessToken>,
@@ -190,6 +216,17 @@ pub(crate) struct Found {
 }
 
 impl Found {
+    /// The bare endpoints that want a token, restricted to TLS. The token of the config file is sent only where a certificate is checked.
+    fn secured(&self, causes: &[(Endpoint, ConnectError)]) -> Option<Vec<Endpoint>> {
+        let wants_token = |(endpoint, cause): &&(Endpoint, ConnectError)| {
+            endpoint.is_bare()
+                && matches!(cause, ConnectError::Refused(RequestError::Unauthenticated { .. }))
+        };
+        let secured: Vec<_> =
+            causes.iter().filter(wants_token).map(|(bare, _)| over_tls(bare)).collect();
+        (self.identity.is_some() && self.token.is_none() && !secured.is_empty()).then_some(secured)
+    }
+
     /// Names the config file in a failure that may be caused by its certificates, token or cluster name.
     pub(crate) fn blame(&self, failure: Failure) -> Failure {
         match &self.config {
@@ -223,13 +260,16 @@ pub(crate) fn find(options: &ConnectionArguments, environment: &Environment) -> 
     } else {
         (dev_ports(), Origin::DevPorts)
     };
-    let endpoints: Vec<Endpoint> = match &config {
-        Some(config) => named.into_iter().map(|endpoint| config.complete(endpoint)).collect(),
-        None => named,
+    let given = named;
+    let named: Vec<Endpoint> = match &config {
+        Some(config) => given.iter().map(|endpoint| config.complete(endpoint.clone())).collect(),
+        None => given.clone(),
     };
     let is_of_file = |config: &&ClientConfig| {
-        let is_known = |node: &Endpoint| node.node.is_some() || config.lists(node);
-        options.config.is_some() || endpoints.iter().all(is_known)
+        let is_known = |node: &Endpoint| {
+            node.transport == Some(Transport::Tls) || node.node.is_some() || config.lists(node)
+        };
+        options.config.is_some() || named.iter().all(is_known)
     };
     let settings = config.as_ref().filter(is_of_file);
     // The ports of kv dev do not belong to the cluster in the file.
@@ -239,11 +279,25 @@ pub(crate) fn find(options: &ConnectionArguments, environment: &Environment) -> 
     if token.is_some() && origin == Origin::DevPorts {
         return Err(guessed());
     }
+    let members = config.as_ref().filter(|_| origin != Origin::DevPorts).and_then(MembersFile::of);
+    let mut endpoints = match (&members, &origin) {
+        (Some(members), Origin::ConfigFile(_)) => members.endpoints(),
+        _ => named.clone(),
+    };
+    if config.as_ref().is_some_and(|config| config.identity.is_some()) {
+        // Another member may have taken the address for which the config file has an id.
+        let completed = given.iter().zip(&named).filter(|(given, named)| given != named);
+        endpoints.extend(completed.map(|(bare, _)| over_tls(bare)));
+    }
     let (config, identity) = match config {
         Some(config) => (Some(config.path), config.identity),
         None => (None, None),
     };
-    Ok(Found { endpoints, origin, identity, token, cluster, config })
+    Ok(Found { endpoints, named, members, origin, identity, token, cluster, config })
+}
+
+fn over_tls(endpoint: &Endpoint) -> Endpoint {
+    Endpoint { transport: Some(Transport::Tls), ..endpoint.clone() }
 }
 
 /// Refuses to send a token to the ports of `kv dev`: any program may listen there.
@@ -305,7 +359,7 @@ fn nobody_answers(found: &Found, causes: &[(Endpoint, String)]) -> Failure {
         }
         _ => {
             "Check that a node runs there (`kv node start DIR`) and that this machine reaches its client port. \
-             If these nodes were replaced, `kv cluster status --endpoint ID@HOST:PORT` at a new one prints the endpoints."
+             If these nodes were replaced, name a new one: `kv status --endpoint HOST:PORT`."
         }
     };
     failure.advise(advice)
@@ -463,10 +517,16 @@ impl SessionFile {
     pub(crate) fn open(arguments: &SessionArguments) -> Outcome<SessionFile> {
         let Some(path) = &arguments.session else { return Ok(SessionFile(None)) };
         let token = read_session(path)?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let next = path.with_file_name(format!(".{name}.{}", std::process::id()));
-        let writer = File::create(&next).map_err(|error| Failure::file("write", path, &error))?;
-        Ok(SessionFile(Some(Opened { path: path.clone(), token, next, writer })))
+        let place = fs::canonicalize(path).unwrap_or_else(|_| path.clone());
+        let next = beside(&place, &std::process::id().to_string());
+        let _ = fs::remove_file(&next);
+        let writer =
+            File::create_new(&next).map_err(|error| Failure::file("write", path, &error))?;
+        if let Ok(old) = fs::metadata(&place) {
+            // Only root may give a file away.
+            let _ = inherit(&writer, &old);
+        }
+        Ok(SessionFile(Some(Opened { path: place, token, next, writer })))
     }
 
     /// Sends a request, in the session if there is one.

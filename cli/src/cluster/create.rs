@@ -180,6 +180,7 @@ fn write_client_config(
         ca: Some(AUTHORITY_FILE.into()),
         certificate: Some(CLIENT_CERTIFICATE_FILE.into()),
         key: Some(CLIENT_KEY_FILE.into()),
+        revoked: None,
         token_file: None,
     };
     let path = directory.join("config.toml");

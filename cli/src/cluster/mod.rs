@@ -6,3 +6,4 @@ pub(crate) mod create;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod large_values;
+pub(crate) mod members_file;

@@ -177,7 +177,7 @@ pub(super) fn lines(
     )];
     lines.extend(table(progress, style).lines(style));
     lines.extend(progress.advice().iter().map(|advice| style.warn(advice)));
-    let removed = progress.names(Role::Removed);
+    let removed = progress.removed();
     if !removed.is_empty() {
         lines.push(format!("removed, and may be switched off: {}", removed.join(", ")));
     }
@@ -186,7 +186,7 @@ pub(super) fn lines(
     lines
 }
 
-/// That this `kv` finds the cluster by nodes that go or have gone. One day none of them would be left.
+/// A remark if the configured endpoints name nodes that go or have gone.
 fn stale_endpoints(progress: &Progress, connection: &ConnectionArguments) -> Option<String> {
     let found = find(connection, &Environment::read())
         .ok()
@@ -194,15 +194,22 @@ fn stale_endpoints(progress: &Progress, connection: &ConnectionArguments) -> Opt
     let goes = |node: &NodeId| {
         matches!(progress.role(*node), Some(Role::Leaving | Role::Lost | Role::Removed))
     };
-    let stale = found.endpoints.iter().filter_map(|endpoint| endpoint.node).filter(goes);
-    let names: Vec<String> = stale.map(|node| progress.cluster.name_of(node)).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "{} still names {}; give it, and other clients, these:",
-            found.origin,
-            names.join(", ")
-        )
-    })
+    let stale = found.named.iter().filter_map(|endpoint| endpoint.node).filter(goes);
+    let name = |node: NodeId| {
+        let name = progress.cluster.name_of(node);
+        let is_reused = progress.role(node) == Some(Role::Removed) && progress.is_in_use(&name);
+        if is_reused { format!("the former {name}") } else { name }
+    };
+    let mut names: Vec<String> = stale.map(name).collect();
+    names.sort();
+    let advice = match found.origin {
+        Origin::ConfigFile(_) if found.members.as_ref().is_some_and(|file| file.is_saved()) => {
+            "kv remembers the other members. Give new clients these:"
+        }
+        _ => "give it, and other clients, these:",
+    };
+    (!names.is_empty())
+        .then(|| format!("{} still names {}; {advice}", found.origin, names.join(", ")))
 }
 
 fn table(progress: &Progress, style: Style) -> Table {
@@ -266,6 +273,6 @@ pub(in crate::verb) fn document(client: &Client, progress: &Progress) -> Value {
         "phase": progress.phase(), "settled": progress.is_settled(), "layout": cluster.layout.name().to_string(),
         "target": cluster.target().map(|target| target.name().to_string()),
         "nodes": progress.nodes.iter().map(node).collect::<Vec<_>>(), "advice": progress.advice(),
-        "removed": progress.names(Role::Removed), "endpoints": endpoints(progress),
+        "removed": progress.removed(), "endpoints": endpoints(progress),
     })
 }

@@ -1,0 +1,36 @@
+//! `kv` finds its cluster by the address of any member, and after all nodes of its config file have gone.
+
+use std::fs;
+
+use crate::dev::directory;
+use crate::site::Site;
+
+#[test]
+fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
+    let home = directory();
+    let mut site = Site::start(home.path(), 71);
+    let settings = home.path().join(".config/kvorum");
+    let token = site.patiently(&["auth", "create", "app", "--bucket", "default:read,write"]).stdout;
+    fs::write(settings.join("token"), token).expect("written");
+    let config = |name: &str, endpoint: &str| {
+        let path = settings.join(name);
+        let text =
+            format!("endpoints = [{endpoint:?}]\nca = \"authority.pem\"\ntoken_file = \"token\"");
+        fs::write(&path, text).expect("written");
+        path.to_str().expect("text").to_owned()
+    };
+    let address = |name| site.endpoint(name).split_once('@').expect("an id").1.to_owned();
+    let (first, second) = (address("n1"), address("n2"));
+
+    let app = config("app.toml", &first);
+    site.patiently(&["put", "k", "v", "-w", "3", "--config", &app]);
+    // The default file lists neither this address nor its id, and its token is sent all the same.
+    config("config.toml", &site.endpoint("n1"));
+    assert_eq!(site.patiently(&["get", "k", "--endpoint", &second]).text(), "v");
+
+    site.kill("n1");
+    assert_eq!(site.patiently(&["get", "k", "--config", &app]).text(), "v");
+    assert_eq!(site.patiently(&["get", "k"]).text(), "v");
+    fs::remove_file(settings.join("app.toml.members")).expect("it was saved");
+    site.kv(&["get", "k", "--config", &app]).expect(3);
+}
