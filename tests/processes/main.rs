@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod access;
+mod answers;
 mod bench;
 mod certificates;
 mod changes;

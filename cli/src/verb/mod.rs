@@ -3,10 +3,12 @@
 use std::future::Future;
 
 use clap::builder::styling::{AnsiColor, Styles};
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::{Shell, generate};
 use serde::Serialize;
 
+use crate::encoding::inert;
 use crate::exit_code::ExitCode;
 use crate::failure::{Failure, Outcome, without_secrets};
 use crate::output::{ColorChoice, Format, Output};
@@ -27,6 +29,7 @@ mod dev;
 mod diag;
 mod export;
 mod get;
+mod help;
 mod hints;
 mod import;
 mod key_why;
@@ -48,7 +51,8 @@ mod uploads;
 
 /// Runs the verb of the command line.
 pub(crate) fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let matches = help::grouped(Arguments::command()).try_get_matches();
+    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => arguments,
         Err(answer) => return explain(&answer),
     };
@@ -71,9 +75,17 @@ fn explain(answer: &clap::Error) -> ExitCode {
     }
     let said = answer.render().to_string();
     let output = |format| Output::new(format, ColorChoice::Never, false);
-    if std::env::args_os().any(|argument| argument == "--json") {
-        output(Format::Json).failure(&Failure::usage(said.trim_end()));
-    } else if without_secrets(said.clone()) != said {
+    let words: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let advice = help::advice(&words).filter(|_| answer.kind() == ErrorKind::InvalidSubcommand);
+    if words.iter().any(|word| word == "--json") {
+        let failure = advice.into_iter().fold(Failure::usage(said.trim_end()), Failure::advise);
+        output(Format::Json).failure(&failure);
+    } else if let Some(advice) = advice {
+        let first = said.lines().next().unwrap_or_default().trim_start_matches("error: ");
+        output(Format::Text).failure(&Failure::usage(first).advise(advice));
+    } else if without_secrets(said.clone()) != said || words.iter().any(|word| inert(word) != *word)
+    {
         output(Format::Text).remark(without_secrets(said).trim_end());
     } else {
         let _ = answer.print();
@@ -139,7 +151,7 @@ impl GlobalArguments {
 /// What `kv` can be told to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Show the whole system at work on a directory of yours, then clean up
+    /// Show the whole system at work on a sample of your files, then clean up
     #[command(after_help = demo::DEMO_EXAMPLES)]
     Demo(demo::DemoArguments),
     /// Run a cluster on this machine until Ctrl-C
@@ -160,19 +172,19 @@ pub(crate) enum Verb {
     /// Show what is known about values: size, time, type, tags
     #[command(after_help = stat::STAT_EXAMPLES)]
     Stat(stat::StatArguments),
-    /// Delete a key
-    #[command(after_help = delete::DELETE_EXAMPLES)]
+    /// Delete keys (also: rm, del)
+    #[command(aliases = ["rm", "del", "remove"], after_help = delete::DELETE_EXAMPLES)]
     Delete(delete::DeleteVerb),
-    /// List keys in order
-    #[command(after_help = ls::LIST_EXAMPLES)]
+    /// List keys in order (also: list)
+    #[command(alias = "list", after_help = ls::LIST_EXAMPLES)]
     Ls(ls::ListArguments),
-    /// List and end what an interrupted put of a large value has left
+    /// List and abort interrupted uploads of large values
     #[command(subcommand)]
     Uploads(uploads::UploadsVerb),
-    /// Write keys with all that they hold to a file, as lines of JSON
+    /// Export keys and their values as lines of JSON
     #[command(after_help = export::EXPORT_EXAMPLES)]
     Export(export::ExportArguments),
-    /// Have a cluster hold what an export says, or a table with a header
+    /// Import keys from an export file or CSV
     #[command(after_help = import::IMPORT_EXAMPLES)]
     Import(import::ImportArguments),
     /// Read and add to counters, in a bucket of that rule
@@ -196,7 +208,7 @@ pub(crate) enum Verb {
     /// Watch the nodes at work in a live view
     #[command(after_help = top::TOP_EXAMPLES)]
     Top(top::TopArguments),
-    /// Show who owns what
+    /// Show which nodes own which partitions
     #[command(subcommand)]
     Ring(ring::RingVerb),
     /// Look into one key: what each owner holds, and why
@@ -205,16 +217,16 @@ pub(crate) enum Verb {
     /// List, show and resolve siblings
     #[command(subcommand)]
     Conflicts(conflicts::ConflictsVerb),
-    /// Show, hand over and keep back what nodes hold for owners that were away
+    /// Show, drain and pause hinted handoff
     #[command(subcommand)]
     Hints(hints::HintsVerb),
-    /// Show what nodes do in the background, have it wait, let it go on
+    /// Show, pause and resume background tasks
     #[command(after_help = tasks::LIST_EXAMPLES)]
     Tasks(tasks::TasksArguments),
-    /// Show deletes that have left a trace, and what holds its reclaim up
+    /// List tombstones and what blocks their removal
     #[command(after_help = tombstones::TOMBSTONES_EXAMPLES)]
     Tombstones(tombstones::TombstonesArguments),
-    /// Have the owners of a key, a partition, or all that a node owns hold the same, and show which do not
+    /// Synchronise the replicas of a key, partition or node
     #[command(subcommand)]
     Repair(repair::RepairVerb),
     /// Create, change and show buckets
@@ -235,7 +247,7 @@ pub(crate) enum Verb {
     /// Play faults and changes on a simulated cluster
     #[command(subcommand)]
     Sim(sim::SimVerb),
-    /// Play them on real processes, in a cluster of its own on this machine
+    /// Play faults and changes on real processes, in a cluster of its own on this machine
     #[command(subcommand)]
     Chaos(chaos::ChaosVerb),
     /// Print a completion script for a shell
