@@ -280,6 +280,7 @@ pub const FRAGMENT_WRITERS: usize = 2;
 
 /// Added to the nice value of the threads of large values. At 5 such a thread gets a third of the processor time of a competing thread. The
 /// competitors include other programs, so a much higher value starves transfers on a busy machine: at 15 the share is a thirtieth.
+#[cfg(target_os = "linux")]
 pub(crate) const BULK_NICENESS: i32 = 5;
 
 /// A shorter message about fragments is queued for a peer even when fragments fill [`PEER_PENDING_BYTES`], up to twice that limit.
