@@ -54,11 +54,14 @@ const ADVICE: [(&[&str], &str); 8] = [
 ];
 
 /// The command with its verbs listed under headings. clap itself has only one heading for them.
+///
+/// Programs that read help texts take the lines from "Commands:" to the next empty line, so the groups have none between them.
 pub(super) fn grouped(command: Command) -> Command {
     let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    let _ = writeln!(template, "\n{header}Commands:{header:#}");
     for (heading, names) in GROUPS {
-        let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+        let _ = writeln!(template, " {header}{heading}:{header:#}");
         for verb in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let (name, about) = (verb.get_name(), verb.get_about().cloned().unwrap_or_default());
             let _ = writeln!(template, "  {literal}{name:<11}{literal:#}  {about}");
@@ -96,6 +99,8 @@ mod tests {
         for part in ["Keys and values:\n  put ", "--json", "--help", "Examples:"] {
             assert!(help.contains(part), "{part}: {help}");
         }
+        let section = help.split("\n\n").find(|section| section.starts_with("Commands:\n"));
+        assert_eq!(section.expect("a section").matches("\n  ").count(), verbs.len(), "{help}");
     }
 
     #[test]
