@@ -247,22 +247,63 @@ pub fn revoke(
     now: SystemTime,
 ) -> Result<Bytes, ProvisionError> {
     let path = directory.join(REVOKED_FILE);
-    let parse = |pem: &[u8]| {
-        let list = CertificateRevocationListDer::from_pem_slice(&text::pem(pem));
-        list.map_err(|_| ProvisionError::NoList(path.clone()))
-    };
     let known = known.iter().filter_map(|der| authority.own_list(der));
     let mut so_far: Vec<_> = known.map(|list| list.der().clone()).collect();
-    match fs::read(&path) {
-        Ok(pem) => so_far.push(parse(&pem)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(ProvisionError::Write { path, error }),
-    }
+    so_far.extend(read_list(directory)?);
     let pem = authority.revoke(certificate, &so_far, now)?;
-    let der = Bytes::copy_from_slice(&parse(pem.as_bytes())?);
+    let der = Bytes::copy_from_slice(&parse_list(&path, pem.as_bytes())?);
     authority.own_list(&der).ok_or(IssueError::Mismatch)?;
     replace(&path, &pem)?;
     Ok(der)
+}
+
+/// Whether the revocation list in an authority's directory names a certificate's key.
+///
+/// # Errors
+/// The list cannot be read.
+pub fn is_revoked(
+    directory: &Path,
+    authority: &ClusterAuthority,
+    certificate: &CertificateDer<'_>,
+) -> Result<bool, ProvisionError> {
+    let list = read_list(directory)?.and_then(|der| authority.own_list(&der));
+    Ok(list.is_some_and(|list| list.names(certificate)))
+}
+
+/// Writes the directory of an authority that replaces the one in `former`. It revokes the same keys.
+///
+/// # Errors
+/// As of [`write_node`], or the former list cannot be read.
+pub fn write_successor(
+    directory: &Path,
+    authority: &ClusterAuthority,
+    former: &Path,
+    now: SystemTime,
+) -> Result<(), ProvisionError> {
+    let list =
+        read_list(former)?.map(|list| authority.sign_list(None, &[list], now)).transpose()?;
+    write_authority(directory, authority)?;
+    list.map_or(Ok(()), |pem| replace(&directory.join(REVOKED_FILE), &pem))
+}
+
+/// The revocation list in an authority's directory, if it has one.
+fn read_list(
+    directory: &Path,
+) -> Result<Option<CertificateRevocationListDer<'static>>, ProvisionError> {
+    let path = directory.join(REVOKED_FILE);
+    match fs::read(&path) {
+        Ok(pem) => parse_list(&path, &pem).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(ProvisionError::Write { path, error }),
+    }
+}
+
+fn parse_list(
+    path: &Path,
+    pem: &[u8],
+) -> Result<CertificateRevocationListDer<'static>, ProvisionError> {
+    let list = CertificateRevocationListDer::from_pem_slice(&text::pem(pem));
+    list.map_err(|_| ProvisionError::NoList(path.to_owned()))
 }
 
 /// Writes a file in one step, over the old one or where there is none.

@@ -98,6 +98,16 @@ fn a_renewed_certificate_is_for_the_same_key_and_valid_for_longer() {
     let other = other.to_str().expect("UTF-8");
     cert(&["renew", "--dir", client, "--ca", other]).expect(2);
     cert(&["renew", "--dir", authority, "--ca", authority]).expect(2);
+    // A revoked key is renewed neither by its authority nor by the next one.
+    let [alice, next] = ["alice", "next"].map(|name| cluster.out.join(name));
+    let [alice, next] = [&alice, &next].map(|path| path.to_str().expect("UTF-8"));
+    cert(&["create", alice, "--ca", authority]).expect(0);
+    cert(&["revoke", alice, "--ca", authority]).expect(0);
+    cert(&["create", next, "--ca", authority, "--for", "authority"]).expect(0);
+    cert(&["renew", "--dir", alice, "--ca", authority]).expect(5);
+    std::fs::copy(format!("{next}/authority.pem"), format!("{alice}/authority.pem"))
+        .expect("copied");
+    assert!(cert(&["renew", "--dir", alice, "--ca", next]).expect(5).stderr.contains("revoked"));
 }
 
 #[test]

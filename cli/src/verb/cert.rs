@@ -13,8 +13,8 @@ use kvorum_node::identity::{
     write_private,
 };
 use kvorum_node::provision::{
-    AUTHORITY_KEY_FILE, CLIENT_CERTIFICATE_FILE, renew_certificate, write_authority, write_client,
-    write_scraper,
+    AUTHORITY_KEY_FILE, CLIENT_CERTIFICATE_FILE, is_revoked, renew_certificate, write_client,
+    write_scraper, write_successor,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -194,7 +194,7 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
     let owner = owner(directory)?;
     let held = certificate(&owner.certificates.join(owner.certificate))?;
     // The new certificate keeps the names of the old one, whatever the settings are.
-    let name = PeerName::of(&[held]).map_err(|error| {
+    let name = PeerName::of(std::slice::from_ref(&held)).map_err(|error| {
         Failure::usage(format!("{}: {error}", directory.display()))
             .advise("An authority is replaced, not renewed: kv cert create DIR --for authority.")
     })?;
@@ -205,7 +205,13 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
         return Err(Failure::usage(message));
     }
     let now = SystemTime::now();
-    renew_certificate(&owner.certificates, name, &authority(ca, now)?, valid, now)
+    let authority = authority(ca, now)?;
+    if is_revoked(ca, &authority, &held).map_err(|error| refused(&error))? {
+        let message = format!("{} was not renewed: its key is revoked", directory.display());
+        return Err(Failure::new(ExitCode::Refused, message)
+            .advise("To give access again, make a new key: kv cert create, or kv cluster invite for a node."));
+    }
+    renew_certificate(&owner.certificates, name, &authority, valid, now)
         .map_err(|error| refused(&error))
 }
 
@@ -244,7 +250,7 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
         }
         Purpose::Authority => {
             let next = authority.successor(now).map_err(|error| refused(&error))?;
-            return write_authority(directory, &next).map_err(|error| refused(&error));
+            return write_successor(directory, &next, ca, now).map_err(|error| refused(&error));
         }
     };
     write(directory, &authority, now).map_err(|error| refused(&error))?;

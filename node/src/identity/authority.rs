@@ -234,8 +234,18 @@ impl ClusterAuthority {
         now: SystemTime,
     ) -> Result<String, IssueError> {
         let revoked = EndEntityCert::try_from(certificate).map_err(|_| IssueError::Certificate)?;
+        self.sign_list(Some(revoked.serial()), so_far, now)
+    }
+
+    /// A revocation list, PEM, with a serial number and all that the lists `so_far` name.
+    pub(crate) fn sign_list(
+        &self,
+        serial: Option<&[u8]>,
+        so_far: &[CertificateRevocationListDer<'_>],
+        now: SystemTime,
+    ) -> Result<String, IssueError> {
         let now = date_time_ymd(1970, 1, 1) + since_1970(now)?;
-        let mut list = vec![(revoked.serial().to_vec(), now)];
+        let mut list = Vec::from_iter(serial.map(|serial| (serial.to_vec(), now)));
         for so_far in so_far {
             let so_far = BorrowedCertRevocationList::from_der(so_far);
             let so_far = so_far.map_err(|_| IssueError::Certificate)?;
