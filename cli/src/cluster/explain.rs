@@ -181,7 +181,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
             Some("kv bucket ls shows the buckets; kv bucket create NAME makes one.")
         }
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
-        RequestError::Uncovered { .. } => Some("--partial lists what can be reached."),
+        RequestError::Uncovered { .. } => {
+            Some("kv status shows what is up. kv ls --partial lists what can be reached.")
+        }
         RequestError::Unavailable { .. } => Some("kv status shows what is up."),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(

@@ -184,6 +184,8 @@ pub(crate) struct Table<R> {
     blanks: Option<Blanks>,
     /// Warnings that have not been returned yet.
     warnings: Vec<String>,
+    /// False after the first such warning, or if the user has chosen the column.
+    warns_of_unnamed: bool,
 }
 
 impl<R: BufRead> Table<R> {
@@ -209,6 +211,7 @@ impl<R: BufRead> Table<R> {
             header,
             blanks: options.blanks,
             warnings,
+            warns_of_unnamed: options.value.is_none(),
         })
     }
 
@@ -247,6 +250,14 @@ impl<R: BufRead> Table<R> {
             };
             let cells = units::plural(cells.len() as u64, "cell");
             return Err(format!("the row has {cells}, the header {columns}. {advice}"));
+        }
+        let is_unnamed =
+            |(cell, name): (&Cell, &Cell)| name.trimmed().is_empty() && !cell.trimmed().is_empty();
+        if self.warns_of_unnamed && cells.iter().zip(&self.header.names).any(is_unnamed) {
+            self.warns_of_unnamed = false;
+            self.warnings.push(format!(
+                "Cells in columns without a name are not imported, first in line {line}. Put a value that contains the separator in quotation marks."
+            ));
         }
         let [key, value] =
             [self.header.key, self.header.value].map(|at| self.text(line, &cells[at]));
@@ -296,6 +307,13 @@ mod tests {
             titled,
             ["The header is in line 4. The text above it is skipped.", "5 shop a=1"]
         );
+    }
+
+    #[test]
+    fn cells_in_a_column_without_a_name_are_reported_once() {
+        let items = read(b"key,value,\na,1,\nb,12,50\nc,3,4\n");
+        let warnings: Vec<_> = items.iter().filter(|it| it.contains("without a name")).collect();
+        assert!(matches!(warnings[..], [one] if one.contains("line 3")), "{items:?}");
     }
 
     #[test]

@@ -104,7 +104,7 @@ pub(super) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     let older = destination.persist(!left_out.is_empty()).map_err(unwritable)?;
     course.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if let Some(path) = file.filter(|_| output.is_json()) {
-        let counts = json!({ "file": path, "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
+        let counts = json!({ "file": path.to_string_lossy(), "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
         output.json(&counts)?;
     }
     if left_out.is_empty() {

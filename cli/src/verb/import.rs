@@ -450,7 +450,8 @@ impl Tally {
                 failure.advise(format!("  {advice}"))
             })
         });
-        let next = if wrong.is_some() { "Fix it and run" } else { "Run" };
+        let next =
+            if wrong.is_some() || code == ExitCode::Refused { "Fix it and run" } else { "Run" };
         Err(failure.advise(format!("Done: {done}. {next} this again: what is there stays.")))
     }
 }

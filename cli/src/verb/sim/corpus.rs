@@ -90,7 +90,7 @@ pub(super) fn shrink(options: &ShrinkArguments, output: Output) -> Outcome<ExitC
     })?;
     match output.is_json() {
         true => output.json(
-            &json!({ "file": options.out, "property": plan.expect, "events": plan.events.len() }),
+            &json!({ "file": options.out.to_string_lossy(), "property": plan.expect, "events": plan.events.len() }),
         )?,
         false => output.line(&told(&plan, &options.out))?,
     }
