@@ -293,7 +293,10 @@ fn messages_have_the_bytes_of_the_first_release() {
                 | PeerMessage::Scan { .. }
                 | PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. }
         );
-        if !has_grown {
+        if let PeerMessage::Fetched { .. } = frame.message {
+            // `transient` was appended: the array is longer by one `false`.
+            assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
+        } else if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");
         }
     }
