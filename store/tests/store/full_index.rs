@@ -1,11 +1,10 @@
 //! An index without space: the store goes on, keeps its backlog in memory, and feeds the index again when there is space.
 
-mod support;
-
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{DamageNotice, Files, ShardOptions, StoreRefusal, StoreRequest};
-use support::{Store, key};
+
+use crate::support::{Store, key};
 
 fn check(store: &mut Store, keys: usize, round: usize) {
     for number in 0..keys {

@@ -2,9 +2,6 @@
 //!
 //! Random cases print the smallest failure found and how proptest repeats it.
 
-#[path = "../../tests/fuzz/mod.rs"]
-mod fuzz;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -3,8 +3,6 @@
 //!
 //! Every run is a function of the numbers that a failure prints.
 
-mod support;
-
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +12,8 @@ use kvorum_store::{
     FileError, FileErrorKind, FileOperation, Files, FragmentDone, FragmentError, FragmentJob,
     FragmentOptions, open_fragments,
 };
-use support::fragments::{Holder, NARROW, Part, SMALL};
+
+use crate::support::fragments::{Holder, NARROW, Part, SMALL};
 
 /// Often synced, and synced only when it is closed or sealed.
 const WAYS: [FragmentOptions; 2] =

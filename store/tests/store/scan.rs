@@ -1,7 +1,5 @@
 //! A scan lists every key once and in order, wherever its record is.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,8 +8,9 @@ use kvorum_ring::{ClassId, PartitionId};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{ScanRange, ShardOptions, StoreRefusal, StoreRequest, Wanted};
-use support::history::{Rng, text};
-use support::{Store, bucket, update};
+
+use crate::support::history::{Rng, text};
+use crate::support::{self, Store, bucket, update};
 
 fn range(partitions: &[u32], prefix: &str, after: Option<Key>, limit: u32) -> ScanRange {
     ScanRange {

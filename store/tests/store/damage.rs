@@ -1,7 +1,5 @@
 //! Damage is noticed, counted and never served: in the log, in the index, in whole files.
 
-mod support;
-
 use kvorum_protocol::Run;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
@@ -9,7 +7,8 @@ use kvorum_store::{
     DamageNotice, File, Files, IndexFate, IndexFault, ReadError, ShardOptions, StoreRequest,
     StoreWrite,
 };
-use support::{Store, key};
+
+use crate::support::{Store, key};
 
 fn options() -> ShardOptions {
     // Makes no checkpoint before the close, so that a start replays all of the log.

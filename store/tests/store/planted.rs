@@ -1,14 +1,12 @@
 //! Every planted bug is found by the checks that the store passes without it.
-#![cfg(feature = "planted")]
-
-mod support;
 
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Planted, ShardOptions};
-use support::Store;
-use support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
-use support::trees::{live_and_die, lose_the_log};
+
+use crate::support::Store;
+use crate::support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
+use crate::support::trees::{live_and_die, lose_the_log};
 
 fn options(planted: Option<Planted>) -> ShardOptions {
     ShardOptions { planted, ..ShardOptions::small() }

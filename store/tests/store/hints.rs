@@ -1,8 +1,6 @@
 //! Hints are listed for their owners, survive whatever a record survives, end only when an owner has the whole record, and are
 //! bounded.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use kvorum_protocol::{EncodedSet, RecordKey, Replaces, Space};
@@ -13,8 +11,9 @@ use kvorum_store::{
     DamageNotice, File, Files, Hint, HintStats, ReadError, ShardOptions, StoreRefusal,
     StoreRequest, StoreWrite, TargetHints, Token,
 };
-use support::history::Rng;
-use support::{Store, key, texts, update, value};
+
+use crate::support::history::Rng;
+use crate::support::{Store, key, texts, update, value};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

@@ -1,7 +1,5 @@
 //! Tombstones are listed, and are removed only if they have not changed.
 
-mod support;
-
 use std::collections::BTreeSet;
 
 use kvorum_protocol::{Actor, Change, EncodedSet, OperationId, Replaces, Space};
@@ -12,7 +10,8 @@ use kvorum_store::{
     Hint, Obsolete, ScanRange, ShardOptions, StoreRefusal, StoreRequest, StoreWrite, TombstonePage,
     TombstoneRange, Wanted,
 };
-use support::{Store, key, update, value};
+
+use crate::support::{Store, key, update, value};
 
 const PARTITIONS: u32 = 4;
 

@@ -1,8 +1,6 @@
 //! A start after a kill: records that the index lacks are in the backlog as before, are served from there, and survive the next
 //! kill, however far the index has come by then.
 
-mod support;
-
 use bytes::Bytes;
 use kvorum_protocol::Space;
 use kvorum_ring::{ClassId, PartitionId};
@@ -11,8 +9,9 @@ use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
     File, Files, IndexFate, IndexFault, ScanRange, ShardOptions, StoreRequest, Wanted,
 };
-use support::history::{History, Mix, Rng};
-use support::{Store, bucket};
+
+use crate::support::history::{History, Mix, Rng};
+use crate::support::{Store, bucket};
 
 /// Makes no checkpoint by itself, has room for everything, and feeds in small portions.
 fn patient() -> ShardOptions {

@@ -3,15 +3,14 @@
 //!
 //! Every run is a function of its seed, which a failure prints; to run one again, name it in the loop.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{DamageNotice, Done, Job, ShardOptions, StoreRequest, Token};
-use support::history::Rng;
-use support::{Store, key, small_for, texts};
+
+use crate::support::history::Rng;
+use crate::support::{Store, key, small_for, texts};
 
 /// A store whose jobs and results are delayed at random.
 struct Scattered {

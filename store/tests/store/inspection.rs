@@ -1,13 +1,12 @@
 //! A key can be inspected wherever its record is, and inspecting changes nothing.
 
-mod support;
-
 use kvorum_protocol::{Change, RecordKey, Replaces, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Hint, Inspected, Inspection, ShardOptions, StoreRequest};
-use support::{Store, key, update, value};
+
+use crate::support::{Store, key, update, value};
 
 fn opened(files: &SimFiles, disk: &MemoryDisk, seed: u64) -> Store {
     Store::open(files, disk, ShardOptions::small(), seed).expect("opens")

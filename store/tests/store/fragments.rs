@@ -1,7 +1,5 @@
 //! Fragments of large values: what was sealed is read as it was written, what is damaged is never read, and the log keeps its room.
 
-mod support;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,9 +11,10 @@ use kvorum_store::{
     DiskFiles, File, Files, FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName,
     FragmentOptions, FragmentWorker, ShardOptions, StoreRefusal, open_fragments, probe_fragments,
 };
-use support::Store;
-use support::fragments::{Holder, NARROW, Part, SMALL};
-use support::history::Rng;
+
+use crate::support::Store;
+use crate::support::fragments::{Holder, NARROW, Part, SMALL};
+use crate::support::history::Rng;
 
 /// Pieces whose fragments have three cells, the last of which is short.
 const LARGE: Coding = Coding { data: 2, parity: 2, piece_bytes: 300_000 };

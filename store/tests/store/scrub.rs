@@ -1,14 +1,13 @@
 //! A scrub finds damage, says which records it concerns, and finds nothing in an undamaged store.
 
-mod support;
-
 use kvorum_protocol::RecordKey;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
     DamageNotice, Files, Location, ReadError, ScrubPhase, ShardOptions, StoreRequest, Upkeep,
 };
-use support::{Store, key};
+
+use crate::support::{Store, key};
 
 /// Runs a scrub to its end and returns how long it took.
 fn scrub(store: &mut Store) -> u64 {

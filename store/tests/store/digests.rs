@@ -1,7 +1,5 @@
 //! Digests that the index tells without a read, and the memory that it may take.
 
-mod support;
-
 use kvorum_protocol::{Change, Replaces};
 use kvorum_store::limits::KEY_BYTES;
 use kvorum_store::memory_index::MemoryDisk;
@@ -10,7 +8,8 @@ use kvorum_store::{
     Index, IndexBatch, IndexEntry, IndexOpener, ReadError, ShardOptions, StoreRefusal,
     StoreRequest, StoreWrite, Upkeep,
 };
-use support::{Store, key, update};
+
+use crate::support::{Store, key, update};
 
 /// A store that was closed with five keys, so that they are in the index alone.
 fn closed() -> (SimFiles, MemoryDisk) {

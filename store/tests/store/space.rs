@@ -1,14 +1,13 @@
 //! Space: compaction keeps what is alive and nothing else, markers last as long as they must, and a full disk stops clients
 //! before it stops the store.
 
-mod support;
-
 use kvorum_protocol::{Change, Replaces};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Job, ShardOptions, StoreRefusal, StoreWrite, Upkeep};
-use support::history::{History, Mix, Rng};
-use support::{Store, update};
+
+use crate::support::history::{History, Mix, Rng};
+use crate::support::{Store, update};
 
 fn churn(store: &mut Store, rounds: usize) {
     for round in 0..rounds {

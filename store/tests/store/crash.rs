@@ -4,14 +4,13 @@
 //! Every run is a function of its seed; a failure prints the seed, the operation after which the power failed and which
 //! writes survived. To run one case again, name them in the loops below.
 
-mod support;
-
 use kvorum_store::limits::KEY_BYTES;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Recording, SimFiles};
 use kvorum_store::{ShardOptions, ShardStats};
-use support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
-use support::{Store, small_for};
+
+use crate::support::history::{History, Mix, Rng, check_reopened, crash_while_rebuilding};
+use crate::support::{Store, small_for};
 
 /// A recorded workload.
 struct Recorded {

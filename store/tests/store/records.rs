@@ -1,7 +1,5 @@
 //! Pages of whole records: everything that a partition holds, tombstones included, once.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use kvorum_protocol::{Change, EncodedSet, RecordKey, Replaces};
@@ -9,7 +7,8 @@ use kvorum_ring::{ClassId, PartitionId};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Named, RecordsPage, RecordsRange, ShardOptions, StoreRequest, limits};
-use support::{Store, key, update};
+
+use crate::support::{self, Store, key, update};
 
 fn page(store: &mut Store, partition: u32, after: Option<Named>) -> RecordsPage {
     let (class, partition, through) = (ClassId(0), PartitionId(partition), None);

@@ -1,7 +1,5 @@
 //! Uploads of large values as a store sees them: entries of their keys' records.
 
-mod support;
-
 use bytes::Bytes;
 use kvorum_protocol::{
     Actor, Change, Coding, ContentHash, Dot, Finish, Manifest, Part, PartId, Replaces, Space,
@@ -11,7 +9,8 @@ use kvorum_ring::{ClassId, KeyHash, PartitionId};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{ScanRange, ShardOptions, StoreRefusal, StoreRequest, TombstoneRange, Wanted};
-use support::{Store, bucket, update, value};
+
+use crate::support::{Store, bucket, update, value};
 
 const PARTITIONS: u32 = 4;
 

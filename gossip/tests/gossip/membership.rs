@@ -1,8 +1,5 @@
 //! Membership over a virtual clock and a network that loses what the test says.
 
-#[path = "../../tests/fuzz/mod.rs"]
-mod fuzz;
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

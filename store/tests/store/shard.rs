@@ -1,14 +1,13 @@
 //! What a shard promises while nothing fails.
 
-mod support;
-
 use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::limits::CLOCK_ENTRIES;
 use kvorum_protocol::{Actor, Change, Clock, EncodedSet, Replaces, VersionSet};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Files, IndexFate, Job, ShardOptions, StoreRefusal, StoreRequest, StoreWrite};
-use support::{Store, key, texts, update, value};
+
+use crate::support::{Store, key, texts, update, value};
 
 fn fresh() -> (SimFiles, MemoryDisk, Store) {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());

@@ -1,13 +1,12 @@
 //! What fails is never hidden: every failing operation either does no harm or stops the store, and the next start finds
 //! everything that was acknowledged.
 
-mod support;
-
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Fault, SimFiles};
 use kvorum_store::{ShardOptions, StoreRefusal, StoreRequest};
-use support::history::{History, Mix, Rng};
-use support::{Store, key};
+
+use crate::support::history::{History, Mix, Rng};
+use crate::support::{self, Store, key};
 
 const MIX: Mix = Mix { keys: 5, steps: 28, removals: 9, bulk: 30 };
 const SEED: u64 = 5;

@@ -1,5 +1,4 @@
 //! A shard with its workers called inline, over a simulated disk and index.
-#![allow(dead_code, reason = "each test file uses a part of it")]
 
 pub(crate) mod fragments;
 pub(crate) mod history;

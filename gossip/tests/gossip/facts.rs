@@ -1,8 +1,5 @@
 //! The merge is a CRDT's, and exchanges make nodes alike.
 
-#[path = "../../tests/fuzz/mod.rs"]
-mod fuzz;
-
 use std::collections::{BTreeMap, VecDeque};
 
 use kvorum_gossip::facts::{

@@ -2,17 +2,16 @@
 //!
 //! Every run is a function of its seed, which a failure prints.
 
-mod support;
-
 use kvorum_antientropy::{LeafKey, Leaves, leaf_of};
 use kvorum_protocol::Space;
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{ContentsRange, Job, ShardOptions, StoreRequest};
-use support::history::Rng;
-use support::trees::{PARTITIONS, live_and_die, lose_the_log, whole};
-use support::{Store, key};
+
+use crate::support::history::Rng;
+use crate::support::trees::{PARTITIONS, live_and_die, lose_the_log, whole};
+use crate::support::{self, Store, key};
 
 fn open(files: &SimFiles, disk: &MemoryDisk, seed: u64) -> Store {
     Store::open(files, disk, ShardOptions::small(), seed).unwrap()

@@ -1,0 +1,6 @@
+//! Integration tests of SWIM membership and of the gossip of cluster metadata.
+
+mod facts;
+#[path = "../../../tests/fuzz/mod.rs"]
+mod fuzz;
+mod membership;
