@@ -1,6 +1,6 @@
-//! Hash trees over real version sets: replicas that hold the same versions must not differ, however they came by them.
+//! Merkle trees over real version sets: replicas with the same versions have equal trees, whatever their histories.
 //!
-//! Trees know only digests and version sets know nothing of trees; that the two fit together shows only here.
+//! Trees and version sets are in separate crates, and only this test checks them together.
 
 use kvorum_antientropy::{Digest, LeafKey, Tree};
 use kvorum_protocol::{Actor, Change, OperationId, Replaces, VersionSet};

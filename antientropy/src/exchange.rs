@@ -1,19 +1,18 @@
-//! An exchange: two owners find out which keys they hold differently, and each gets what it lacks.
+//! The anti-entropy exchange: two replicas compare Merkle trees and repair the keys that differ.
 //!
-//! One owner asks ([`Exchange`]). The other answers each question by itself ([`answer_range`], [`answer_leaves`],
-//! [`answer_contents`]) and keeps nothing between two questions.
+//! The initiator ([`Exchange`]) sends questions. The peer answers each one statelessly ([`answer_range`], [`answer_leaves`],
+//! [`answer_contents`]).
 //!
-//! 1. The asker compares the sum of all partitions that both own, and divides only ranges whose sums differ. It reads its own sum of
-//!    a range just before it asks, so that a write in between rarely makes two equal owners differ. A range whose sum either side does
-//!    not know is divided too.
-//! 2. A partition that differs is a *suspect*: a write on its way makes two owners differ for a moment. After a pause the asker
+//! 1. The initiator compares the sum of all shared partitions, and splits the ranges whose sums differ or are unknown to either side. It
+//!    reads its own sum just before each question, so that a concurrent write rarely makes equal replicas look different.
+//! 2. A differing partition is only a *suspect*, because a write in flight makes replicas differ briefly. After a pause, the initiator
 //!    compares the suspect's leaves.
-//! 3. Of the leaves that still differ it lists the keys, and the keys that differ are repaired, one partition after the other.
+//! 3. It lists the keys of the leaves that still differ and repairs the differing keys, one partition at a time.
 //!
-//! The asker has one question open at a time; only the repairs of one page of keys run at once, paced by the engine. Nothing is
-//! remembered from one exchange to the next: repaired keys are equal then, and an exchange that broke off is done again.
+//! One question is outstanding at a time. Only the repairs for one page of keys run concurrently, throttled by the engine. No state is kept
+//! between exchanges: an interrupted exchange starts over and finds the repaired keys equal.
 //!
-//! Pure: every call returns the next step.
+//! This is a pure state machine: every call returns the next step.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;

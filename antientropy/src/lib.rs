@@ -1,15 +1,15 @@
-//! Anti-entropy: which keys do two owners of a partition hold differently, without comparing them all?
+//! Anti-entropy with Merkle trees: finds the keys on which two replicas differ without comparing every key.
 //!
-//! Each owner keeps a [`Tree`] per partition and replication class. Every key with a live version adds one term to one leaf, and
-//! everything above is a sum; equal sums mean equal contents. The idea is from the Dynamo paper (DeCandia et al., 2007, section
-//! 4.7). Its trees hash; with sums, an update costs one subtraction and one addition, and the order of updates does not matter.
+//! Each owner (replica) keeps a [`Tree`] per partition and replication class. Every key with a live version adds one term to one leaf. The
+//! idea is from the Dynamo paper (DeCandia et al., 2007, section 4.7), but our inner nodes are sums rather than hashes. Equal sums mean
+//! equal contents, an update costs one subtraction and one addition, and the order of updates does not matter.
 //!
-//! Two owners compare their trees in an [`exchange`]: from the sum of all partitions that they share down to single keys, of which
-//! only what the other lacks is sent. The cost follows from the difference: two equal owners exchange one question and one answer.
+//! In an [`exchange`], two replicas descend from the sum of all shared partitions to single keys, and send only the records that differ.
+//! The cost grows with the difference: equal replicas need one round trip.
 //!
-//! An owner that has lost records, and cannot know which, instead goes through everything that the others hold ([`walk`]).
+//! A replica that has lost an unknown set of records is rebuilt by a [`walk`] over all records of the other replicas.
 //!
-//! This crate is pure: no clock, no socket, no random number, no storage. The engine decides who compares with whom, and when.
+//! This crate is pure: it uses no clock, socket, randomness or storage. The engine decides which replicas compare, and when.
 
 pub mod exchange;
 pub mod limits;

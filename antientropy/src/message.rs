@@ -1,7 +1,6 @@
-//! The questions and answers of an exchange and of a walk.
+//! Wire messages of anti-entropy exchanges and rebuild walks.
 //!
-//! A question contains everything that its answer depends on, so the owner that answers keeps no state between two questions. Tags are
-//! never reused, and fields are only appended.
+//! Each question is self-contained, so the responder is stateless. Tags are never reused, and fields are only appended.
 
 use bytes::Bytes;
 use kvorum_protocol::{BucketName, Clock, EncodedSet, Key, RecordKey, wire_enum, wire_newtype};

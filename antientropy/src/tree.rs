@@ -1,23 +1,21 @@
-//! The hash tree of one partition and class: sixteen leaves, and their sum.
+//! The Merkle tree of one partition and replication class: sixteen leaves and their sum.
 //!
-//! **Leaves.** A key belongs to the leaf of the low four bits of its hash. (The top bits name the partition.) A leaf is the sum mod
-//! 2^128 of one term per key with a live version. Addition commutes and can be undone, so an updated leaf and one that is
-//! computed anew are equal, in whatever order the updates came.
+//! **Leaves.** The low four bits of a key's hash select its leaf (the top bits select the partition). A leaf is the sum mod 2^128 of one
+//! term per key with a live version. Addition is commutative and reversible, so incremental updates in any order give the same leaf as
+//! recomputing it.
 //!
-//! **Terms** are keyed hashes. Without a secret, a client could search for keys and values whose terms sum up to the same number
-//! (Wagner's generalised birthday attack) and so hide a difference between replicas for good. All owners use the same key; owners with
-//! different keys do not compare.
+//! **Terms** are keyed hashes. Without a secret, a client could search for keys and values whose terms have the same sum (Wagner's
+//! generalised birthday attack), and so hide a difference between replicas permanently. Replicas compare trees only if they share the
+//! secret.
 //!
-//! **Above the leaves** stand sums as well, not hashes. They are as safe: the difference of two replicas is a sum of terms that nobody
-//! without the key can predict, so it is zero with a probability of 2^-128. And they cost no hashing, any range of partitions can be
-//! compared by adding up, and two trees can be added.
+//! **Inner nodes** are also sums, not hashes. This is equally safe: two replicas differ by a sum of terms that is unpredictable without the
+//! secret, and so is zero with probability 2^-128. Sums need no hashing, work for any range of partitions, and let two trees be added.
 //!
-//! **Why sixteen leaves.** An idle partition must cost nothing, a full one little, and a difference must be found with little reading
-//! and sending. The default of 4,096 partitions has 65,536 leaves of 16 bytes: 1 MiB on a node that owns them all, and none for a
-//! partition without keys. With 1,000,000 keys a leaf has 15 keys, whose hashes and tags take 366 bytes; with 20,000,000, more than
-//! one node's index holds, 305 keys and 7 KiB. So one differing key among a million is found with about 1.5 KiB: three steps of
-//! 256 bytes over the partitions' roots, 256 bytes of leaves, and the keys of one leaf. With 256 leaves the last would be 24 bytes
-//! and the memory 16 MiB.
+//! **Why sixteen leaves.** The number trades memory against the cost of locating a difference. The default 4,096 partitions have 65,536
+//! leaves of 16 bytes: 1 MiB on a node that owns them all. Empty partitions take no memory. With 1,000,000 keys, a leaf has 15 keys, whose
+//! hashes and tags take 366 bytes. With 20,000,000 (more than one node's index holds) it has 305 keys and 7 KiB. Finding one differing key
+//! in a million therefore transfers about 1.5 KiB: three steps of 256 bytes over the partitions' roots, 256 bytes of leaves, and one leaf's
+//! keys. With 256 leaves, those keys would take 24 bytes, but the trees 16 MiB.
 
 use std::fmt;
 use std::num::NonZeroU128;

@@ -1,13 +1,13 @@
-//! The walk of an owner that has lost records through everything that another owner holds.
+//! The ordered walk that rebuilds a replica by streaming a peer's records.
 //!
-//! An exchange compares trees, which cover live versions only. An owner that does not know what it has lost needs every record of the
-//! other, tombstones included, before its own "not found" may count again. So the two go through all partitions that they share,
-//! page by page, in the order of the index. The asker lists the digests of the records that it holds, and receives all others.
+//! Merkle trees cover only live versions. A replica that has lost an unknown set of records needs all of the peer's records, including
+//! tombstones, before its "not found" can count towards a quorum again. It therefore pages through all shared partitions in index order.
+//! For each page it sends the digests of its own records and receives all other records.
 //!
-//! The goal is *containment*: at the end of a page the asker has merged all that the other held when it was asked. Later writes reach
-//! both. Equality would never be reached while clients write.
+//! The goal is *containment*: after a page, the initiator has merged everything that the peer held at the time of the request. Later writes
+//! reach both replicas. Equality would never be reached while clients write.
 //!
-//! A walk that was interrupted continues with the same page, and records that it has received are not sent again. Pure: every call
+//! An interrupted walk resumes at the same page, and records already received are not sent again. This is a pure state machine: every call
 //! returns the next step.
 
 use std::sync::Arc;

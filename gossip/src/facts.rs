@@ -1,13 +1,13 @@
-//! Cluster facts, which all nodes come to share.
+//! Cluster metadata, replicated to every node by gossip.
 //!
-//! A fact is a small named document: a member with its addresses, a bucket with its settings, a layout. Each node holds all facts,
-//! durably. They form a state-based CRDT: of two states of one fact, the higher version wins, so merging in any order and any number of
-//! times has the same result. Nodes first compare digests, and send bodies only where these differ.
+//! A *fact* is one named metadata entry: a member with its addresses, a bucket with its settings, or a layout. Every node stores all facts
+//! durably. They form a state-based CRDT, a map of last-writer-wins registers, so the order and repetition of merges do not matter. Nodes
+//! compare digests first, and send only the bodies that differ.
 //!
-//! **Invariants.** Versions of one fact are totally ordered (see [`Fact::beats`]). A fact is never removed. Kinds and fields of later
-//! versions are stored, compared and sent like all others.
+//! **Invariants.** The versions of a fact are totally ordered (see [`Fact::beats`]). A fact is never removed. Unknown kinds and fields from
+//! newer releases are stored, compared and forwarded like all others.
 //!
-//! **Not here:** the meaning of bodies, which are opaque to this crate, when to write the file, and how messages are sent.
+//! Bodies are opaque to this crate. The caller interprets them, writes the file and transports the messages.
 
 mod fact;
 mod member;

@@ -1,8 +1,8 @@
-//! Which nodes are alive, and the facts that all nodes share.
+//! Gossip: SWIM failure detection and the replication of cluster metadata.
 //!
-//! [`membership`] is failure detection: SWIM with suspicion, by way of foca, over unreliable datagrams. [`facts`] are the cluster's
-//! shared facts (members, addresses, buckets, layouts) as a state-based CRDT. Membership datagrams announce that a fact has changed; the
-//! facts themselves are sent over a reliable connection.
+//! [`membership`] runs SWIM with suspicion over unreliable datagrams, using the foca crate. [`facts`] holds the cluster metadata (members,
+//! addresses, buckets, layouts) as a state-based CRDT, whose entries are called *facts*. Membership datagrams announce that a fact has
+//! changed. The facts themselves are sent over a reliable connection.
 //!
 //! A node that is down still owns its partitions: nothing here changes ownership.
 //!

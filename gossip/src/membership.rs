@@ -1,25 +1,24 @@
-//! Who is alive: SWIM with suspicion, by way of foca.
+//! Failure detection: SWIM gossip with suspicion, built on foca.
 //!
-//! [`Membership`] wraps a foca instance into a pure machine. Datagrams and time go in; datagrams and changes of who is up come out. It
-//! keeps foca's timers, so that the caller needs one deadline only.
+//! [`Membership`] wraps foca in a pure state machine. Datagrams and time go in; datagrams and up/down events come out. It manages foca's
+//! timers, so the caller needs only one deadline.
 //!
-//! **Joining.** In SWIM a node joins by one unacknowledged datagram. If that is lost, the node stays alone, and a node that was cut off
-//! until its view was empty never returns. So as long as any seed is not known to be alive, a few such seeds are asked again every
-//! [`limits::ANNOUNCE_EVERY_MS`].
+//! **Joining.** A SWIM node joins with one unacknowledged datagram. If that is lost, or if a network partition empties the node's view, the
+//! node would stay isolated. So it retries a few of the seeds that are not known to be alive every [`limits::ANNOUNCE_EVERY_MS`].
 //!
-//! **Declared down**, a node takes a new identity (same node, higher renewal) and announces that. A restarted process begins with a
-//! higher renewal than the one before. If the cluster remembers a higher one still, it answers each announcement with the news of the
-//! node's death, and the renewal passes the remembered one within as many round trips.
+//! **Rejoining.** A node's identity includes a *renewal*: an incarnation number, separate from the one with which SWIM refutes suspicions.
+//! A node raises its renewal when it restarts or is declared down. If the cluster remembers an even higher renewal, it answers each
+//! announcement with a down notice, and the node catches up by one per round trip.
 //!
-//! **A suspect can always refute.** The suspicion is spread for as long as the suspect may refute it, so a shorter loss of contact is no
-//! death. Of several suspicions of one life the first counts. A refuted suspicion ends without a message.
+//! **Suspicion** is gossiped for the whole suspicion timeout, so a node that loses contact for less time can always refute it. If one
+//! incarnation is suspected several times, the first suspicion sets the deadline. A refuted suspicion ends without a message.
 //!
-//! **A node that is late itself** gives suspects more time: the local health of Lifeguard (Dadgar, Phillips and Currey, 2018). A paused or
-//! starved process reads its peers' answers late and would take them for dead. So the later its own timers fire, the longer it waits for
-//! a suspect to refute, up to four times as long. After a pause it declares nobody down before it has read what came meanwhile.
+//! **Local health** (Lifeguard: Dadgar, Phillips and Currey, 2018). A paused or starved process reads replies late and would declare
+//! healthy peers down. So late timers extend the suspicion timeout, by up to a factor of four. After a pause, the node reads the queued
+//! datagrams before it declares any peer down.
 //!
-//! **Not here:** what being down means (the engine stops asking that peer; ownership does not change), and authentication beyond one
-//! check: a datagram that came over a peer's connection must speak in that peer's name.
+//! The engine stops sending requests to a peer that is down; ownership does not change. The only authentication in this module is that a
+//! datagram's source must match the peer on whose connection it arrived.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

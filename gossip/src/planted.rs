@@ -1,5 +1,5 @@
-//! Known bugs, armed by name, that the simulator must find. Compiled in only with the `planted` feature, and even then nothing
-//! is armed unless [`Membership::arm`](crate::Membership::arm) is called.
+//! Planted bugs that the simulator must find. They are compiled only with the `planted` feature, and stay inactive until
+//! [`Membership::arm`](crate::Membership::arm) is called.
 
 use std::collections::BTreeSet;
 

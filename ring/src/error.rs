@@ -1,4 +1,4 @@
-//! What can be wrong with a value or a layout. Nothing here changes any state: a refused value was never built.
+//! Validation errors for values and layouts. A rejected input changes no state.
 
 use crate::id::NodeId;
 use crate::layout::ClassId;

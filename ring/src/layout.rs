@@ -1,16 +1,15 @@
-//! The layout: an explicit table from (replication class, partition) to owners and fallbacks.
+//! The layout: a table with the preference list (owners, then fallbacks) of each partition and replication class.
 //!
-//! A table can be compared, hashed, sent and inspected, and the planner can keep what the previous one had. The planner may change
-//! from one release to the next; a committed table means the same everywhere.
+//! An explicit table can be compared, hashed, sent and inspected, and lets the planner preserve previous assignments. The planner may
+//! change between releases, but a committed table means the same on every node.
 //!
-//! The number of owners belongs to the replication class and not to a request, so that every node agrees on who owns a key. Each
-//! class has a table of its own.
+//! The replication factor belongs to the replication class, not to a request, so all nodes agree on a key's owners. Each class has its own
+//! table, with one *row* per partition.
 //!
-//! Invariants, checked on every decoded body: members and classes ascend by id without repetition; each row names existing members,
-//! none twice. Balance and zones are promised by the planner ([`Layout::plan`]) and not checked on receipt: a body is trusted by its
-//! hash.
+//! Decoding checks these invariants: members and classes are strictly ascending by id, and each row lists distinct, existing members. The
+//! planner ([`Layout::plan`]) guarantees balance and zone spread. Receivers do not check those two: they trust a body by its hash.
 //!
-//! What a change of layout means for reads and writes is decided elsewhere.
+//! The engine decides how reads and writes behave during a layout change.
 
 use std::fmt;
 

@@ -1,12 +1,11 @@
-//! Where a key lives: hashing, partitions, layouts and preference lists.
+//! Consistent hashing: partitions, layouts and preference lists.
 //!
-//! A key's BLAKE3 hash picks one of a fixed number of partitions by its top bits. A [`Layout`] is an explicit table
-//! that names, for each partition and replication class, the owners and then the fallbacks in the order in which a
-//! coordinator asks them. The table is computed once, deterministically, from members, weights and zones, so that two
-//! machines with the same input hold the same table and can prove it by a hash.
+//! The hash ring is divided into a fixed number of equal partitions, and the top bits of a key's BLAKE3 hash select one. Partitions act as
+//! virtual nodes: each member owns many, in proportion to its weight. A [`Layout`] holds the preference list of each partition and
+//! replication class: the owners (replicas), then the fallbacks, in the order in which a coordinator tries them. Planning is deterministic,
+//! so machines with the same members, weights and zones compute the same layout, and can confirm that by its hash.
 //!
-//! This crate is pure: it reads no clock, opens no socket and draws no random number. It decides neither *when* a
-//! layout changes nor who is alive; those are the engine's and gossip's business.
+//! This crate is pure: it uses no clock, socket or randomness. The engine decides when a layout changes, and gossip detects failures.
 
 pub mod error;
 pub mod hash;

@@ -1,4 +1,4 @@
-//! Who takes part in a layout: a node, where it stands and how much it carries.
+//! A member of a layout: a node with its zone and weight.
 
 use std::fmt;
 use std::str::FromStr;

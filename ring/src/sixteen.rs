@@ -1,4 +1,4 @@
-//! One encoding for the 128-bit names of this crate: sixteen big-endian bytes, so that byte order is numeric order.
+//! Serialises 128-bit ids and hashes as sixteen big-endian bytes, so that byte order equals numeric order.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Time as the pure parts see it: a value that is passed in at every call, never read.
+//! Time for pure code, which receives it as an argument and never reads a clock.
 
 /// One reading of both clocks, taken by the runtime (or invented by the simulator) just before a call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

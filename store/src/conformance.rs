@@ -1,5 +1,4 @@
-//! What every [`Index`](crate::Index) and every [`Files`](crate::Files) must do, as checks over any implementation. The
-//! simulated and the real ones run the same.
+//! Conformance checks for [`Index`](crate::Index) and [`Files`](crate::Files), run on both the simulated and the real implementations.
 
 pub(crate) mod file_checks;
 pub(crate) mod index_checks;

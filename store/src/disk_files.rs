@@ -1,4 +1,4 @@
-//! [`Files`] over a real directory. One of the two files of the store that touch a disk; it holds no policy.
+//! Implements [`Files`] on a real directory, without any policy. Only this module and `sled_index/database.rs` access the disk.
 
 use std::fs::{self, OpenOptions};
 use std::io;

@@ -1,4 +1,4 @@
-//! What a shard answers.
+//! The events that a shard emits: replies to requests, and notices.
 
 use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::mergeable::OperationRefusal;

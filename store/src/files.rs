@@ -1,12 +1,12 @@
-//! The seam to the disk: everything the store asks of a file system, and nothing more.
+//! The file system interface of the store.
 //!
-//! A shard's log lives in one flat directory. The contract is the weak one that real disks keep:
-//! - written bytes are visible to reads at once, but survive a power cut only after `sync_data` of *that file*;
-//! - a new name, a rename or a removal survives only after `sync_dir`, whatever was synced in the file;
-//! - a write that was not synced may survive whole, torn at a sector, or not at all, in any order;
-//! - a failed `sync_data` says that the writes before it may be gone for good: trying again proves nothing.
+//! A shard's log is stored in one flat directory. The contract is as weak as that of real disks:
+//! - Writes are visible immediately, but survive a power cut only after `sync_data` on *that file*.
+//! - A creation, rename or removal survives only after `sync_dir`, even if the file was synced.
+//! - Unsynced writes may be kept, torn at a sector boundary or lost, in any order.
+//! - After a failed `sync_data`, earlier writes may be lost permanently. A successful retry proves nothing.
 //!
-//! [`crate::disk_files`] is the real one; [`crate::sim_files`] takes every liberty the contract leaves.
+//! [`crate::disk_files`] is the real implementation. [`crate::sim_files`] simulates every failure that the contract allows.
 
 use std::io;
 

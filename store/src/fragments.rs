@@ -1,29 +1,28 @@
-//! Fragments of large values, each in a file of its own.
+//! Storage for the erasure-coded fragments of large values, one file per fragment.
 //!
-//! A part of a large value is cut into pieces, and each piece into fragments ([`kvorum_protocol::large`]). A node that holds a fragment of
-//! a part holds that of each of its pieces, in one file. Fragments stay out of the log: compaction would write them again and again, and the
-//! log takes up to twice what lives in it.
+//! Each part of a large value is split into pieces, and each piece is encoded into fragments ([`kvorum_protocol::large`]). One file holds
+//! the fragment with a given index for all pieces of a part. Fragments bypass the log, because compaction would rewrite them repeatedly and
+//! the log takes up to twice its live size.
 //!
-//! A file has format 1 and consists of
+//! File format 1:
 //!
-//! | what | bytes |
+//! | section | bytes |
 //! |---|---|
-//! | head: whose fragment it is, and how its part is cut | 8 KiB |
-//! | for each piece: its length and hash, and the checksum of each cell of 64 KiB | 4 KiB |
-//! | ... followed by the piece's fragment | as the coding says |
+//! | head: the fragment's identity and the part's coding | 8 KiB |
+//! | for each piece: its length and hash, and the checksum of each 64 KiB cell | 4 KiB |
+//! | ... followed by the piece's fragment | depends on the coding |
 //! | trailer: length and hash of the part, hashes of its pieces | 4 KiB |
 //!
-//! So each piece has a fixed place, and pieces may arrive in any order. Checksums are keyed with key, part and index, and cover the place in
-//! the file: bytes are valid in one place of one fragment only. Which upload a file belongs to says its name alone, because a link gives the
-//! parts of a broken upload to the one that goes on with it.
+//! Each piece has a fixed offset, so pieces may arrive in any order. Checksums are keyed by key, part and index, and cover the offset, so
+//! misplaced bytes are detected. Only the file name identifies the upload, so that a resumed upload can hard-link existing parts.
 //!
-//! **Without its trailer a fragment is not there.** It is written under another name. Sealing adds the trailer, syncs the file, gives it
-//! its name and syncs the directory. So a name promises a whole fragment, and a start reads names alone.
+//! **A fragment exists only once it is sealed.** It is written under a temporary name. Sealing appends the trailer, syncs the file, renames
+//! it and syncs the directory. A final name therefore implies a complete fragment, and startup only lists the directory.
 //!
-//! **A fragment may be lost, the node goes on.** Unlike the log's, a failed write or sync costs only the fragment that it was for: it is
-//! removed and reported, and other nodes have enough to rebuild it.
+//! **Losing a fragment does not stop the node.** Unlike in the log, a failed write or sync affects only that fragment. It is removed and
+//! reported, and can be reconstructed from other nodes.
 //!
-//! Any number of workers run side by side. Whatever writes and seals one part goes to the same one.
+//! Any number of workers can run in parallel, but all writes and the seal of one part must go to the same worker.
 
 mod format;
 #[cfg(test)]
@@ -181,8 +180,8 @@ pub enum FragmentJob {
         /// The other upload.
         upload: Actor,
     },
-    /// Remove fragments, sealed or not. Those that are not there count as removed. A power cut may bring a sealed one back, and a piece that
-    /// is written later begins a new one.
+    /// Remove fragments, sealed or not. Those that are not there count as removed. A power cut may bring a sealed one back, and a piece
+    /// that is written later begins a new one.
     Remove {
         /// The fragments.
         names: Vec<FragmentName>,

@@ -1,8 +1,8 @@
-//! The seam to the ordered index: from a record's key to its place in the log.
+//! The interface of the ordered index, which maps a record's key to its location in the log.
 //!
-//! The index is derived. It can be rebuilt from the segments, so it may be lost, but must never be *silently* wrong. Every batch
-//! therefore carries a [`Sentinel`], which says how far the index is and what its entries add up to, and takes effect together with
-//! the batch's changes. And absence is never taken for death: a record that the log holds and the index does not name is damage.
+//! The index can be rebuilt from the log, so it may be lost, but it must never be *silently* wrong. Each batch therefore atomically updates
+//! a [`Sentinel`], which holds the index's progress and a checksum of its entries. A record that is in the log but unknown to the index
+//! indicates index corruption. It is never treated as deleted.
 //!
 //! Implementations: [`crate::memory_index`] for simulations, and [`crate::sled_index`]. Both pass the suite `conformance`.
 
@@ -37,7 +37,8 @@ pub struct IndexEntry {
     pub expires_at_ms: Option<u64>,
     /// Digest of the live versions: equal for replicas that would answer a read alike.
     pub digest: u128,
-    /// Digest of the whole set, by which the owners of a read compare it. `None` of a marker, and of a record in doubt, which has to be read.
+    /// Digest of the whole set, by which the owners of a read compare it. `None` of a marker, and of a record in doubt, which has to be
+    /// read.
     pub set_digest: Option<SetDigest>,
 }
 

@@ -1,7 +1,7 @@
-//! What the core hands to the workers and what comes back.
+//! The jobs that the core gives to its workers, and their results.
 //!
-//! A job carries all that its worker needs; a worker keeps no state that a restart could not rebuild. At most one job is
-//! with the committer, the indexer and the compactor each; the readers may have a few.
+//! Jobs are self-contained, and workers keep no state that a restart could not rebuild. The committer, indexer and compactor each have at
+//! most one job at a time. The readers may have a few.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,20 +1,26 @@
-//! One shard's durable store: the log is the truth, the index is derived.
+//! The log-structured storage engine of one shard: a write-ahead log holds the records, and a derived index locates them.
 //!
-//! A shard is a pure core ([`Shard`]) and four workers that do its input and output. The core keeps the newest records in a
-//! bounded table, mints and merges there, and hands batches to the committer. Synced records are acknowledged, later fed to the
-//! index, and then may be evicted from the table. The core never blocks and touches no file, so the simulator runs it, with
-//! the same workers, in virtual time.
+//! A shard is a pure core ([`Shard`]) and four workers that do its I/O. The core applies writes to a bounded in-memory table and passes
+//! them to the committer in batches (group commit). Once synced, records are acknowledged. Later they are indexed, and can then be evicted
+//! from the table. The core never blocks or accesses a file, so the simulator runs it with the same workers in virtual time.
 //!
-//! - [`request`], [`event`]: the engine's requests, and the answers.
-//! - [`shard`]: the core. [`job`]: what it hands to the workers and what comes back.
-//! - `log/committer.rs`: the committer. [`workers`]: reader, indexer, compactor.
-//! - `log`: segments, frames and batches. `manifest`: what a checkpoint saves. [`recovery`]: from files to a shard.
-//! - [`fragments`]: the files of large values, beside the log, with workers of their own.
-//! - [`files`], [`index`]: the two seams to the outside, each with a simulated implementation that fails as real ones do.
+//! - [`request`], [`event`]: the engine's requests and the replies.
+//! - [`shard`]: the core. [`job`]: the workers' jobs and results.
+//! - `log/committer.rs`: the committer. [`workers`]: reader, indexer and compactor.
+//! - `log`: segments, frames and batches. `manifest`: checkpoint files. [`recovery`]: startup and crash recovery.
+//! - [`fragments`]: erasure-coded fragments of large values, stored outside the log by separate workers.
+//! - [`files`], [`index`]: the two I/O interfaces, each with a simulated implementation for fault injection.
 //!
-//! Invariants: a version is acknowledged only when it and everything it builds on are synced; a record is dead only if a higher
-//! sequence or a removal marker says so, and a key that the index does not know is damage, not death; after a failed write or
-//! sync nothing is minted or acknowledged any more.
+//! Invariants:
+//! - A version is acknowledged only when it and everything it depends on are synced.
+//! - Only a higher sequence number or a removal marker makes a record garbage. A logged key that the index has lost is corruption.
+//! - After a failed write or sync, no version is created or acknowledged.
+//!
+//! Terms:
+//! - A *removal marker* is a log entry that drops a key from this store. Unlike a tombstone, it is not replicated.
+//! - To *mint* is to create a version with a new dot. A record's *mark* lets the store reuse its actor within one *run*, which lasts until
+//!   the next restart or data loss.
+//! - A *refilling* shard may have lost records and is being rebuilt from the other replicas.
 
 pub mod clock;
 #[cfg(test)]

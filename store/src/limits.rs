@@ -1,5 +1,4 @@
-//! Bounds on everything in this crate that could grow, each with its reason. What an operator may want to change is in
-//! [`crate::ShardOptions`], whose defaults stand here.
+//! Bounds on everything in this crate that could grow, each with its reason, and the defaults of [`crate::ShardOptions`].
 
 /// Encoded size above which a record goes to a bulk segment. Moving it costs more than it frees, so it does not share segments with
 /// records that are overwritten often.
@@ -261,7 +260,8 @@ pub const SAVED_FOR_A_BYTE: usize = 2;
 /// What an entry of that journal counts for at least, so that there are no more entries than pages.
 pub const JOURNAL_ENTRY_BYTES_LEAST: usize = PAGE_BYTES / SAVED_FOR_A_BYTE;
 
-/// Bytes of a record up to which whoever drives the shard reads it, if it is in the system's cache: some microseconds, as a hop to a reader.
+/// Bytes of a record up to which whoever drives the shard reads it, if it is in the system's cache: some microseconds, as a hop to a
+/// reader.
 pub const READ_AT_ONCE_BYTES: u32 = 8 * 1024;
 
 /// Bytes of a log up to which a start rebuilds a lost index before the shard opens: a fraction of a second.

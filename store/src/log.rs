@@ -1,9 +1,9 @@
-//! The log: what stands in a segment file, and the segment files that are open.
+//! The write-ahead log: the segment file format and the cache of open segments.
 //!
-//! A shard's records are safe in its log and nowhere else. Segments have a fixed size and are written front to back, never changed.
-//! A commit appends one *batch* and syncs it before the next one is written. So the header of a later batch proves that all
-//! earlier ones were on disk, and recovery can tell the torn end of the log from damage to acknowledged records. Large
-//! records go to segments of their own ("bulk"), so that compaction of small records never copies large ones.
+//! The log is a shard's only durable copy of its records. Segments are append-only files of fixed size. A commit appends one *batch* and
+//! syncs it before the next is written. A batch header therefore proves that the earlier batches were durable, which lets recovery
+//! distinguish a torn tail from corruption of acknowledged records. Large records go to separate *bulk* segments, so that compacting small
+//! records never copies large ones.
 //!
 //! A segment is a header of one sector, then frames. A frame is a 32-byte header and a payload; all numbers are little-endian:
 //!
@@ -17,8 +17,8 @@
 //! | 21..24 | zero |
 //! | 24..32 | sequence (of a batch header: the batch's number) |
 //!
-//! Checksum key and magic are derived from the store's id and the segment's. So a frame is valid at one offset of one segment of
-//! one store only. Left-over bytes of a reused file, a sector written to the wrong place and a value that imitates a frame all fail.
+//! The checksum key and the magic are derived from the store id and segment id, so a frame is valid only at its own offset, segment and
+//! store. This rejects stale bytes in a reused file, misdirected writes, and values that imitate a frame.
 
 pub(crate) mod committer;
 pub(crate) mod scan;

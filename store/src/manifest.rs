@@ -1,20 +1,18 @@
-//! What a checkpoint saves beside the index: the manifest, and the hash trees.
+//! Checkpoint files: the manifest and the saved Merkle trees.
 //!
-//! Both are *sealed*: a small file that is valid as a whole or counts as absent. It consists of a magic number, the version of this
-//! envelope, the body's length, the body, and the BLAKE3 hash of all that. Bytes behind the end, left by a longer body, are
-//! ignored. Each has two slots that are written in turn, so a torn write costs the older body at most. Bodies evolve by
-//! appended fields.
+//! Both are *sealed* files: a magic number, the envelope version, the body's length, the body, and a BLAKE3 hash of all these. An invalid
+//! file counts as absent. Trailing bytes left by a longer body are ignored. Writes alternate between two slots, so a torn write destroys at
+//! most the older copy. New fields are only appended.
 //!
-//! **The manifest** names the segments (so that a lost one is noticed), the batch behind which replay begins, and how much of the log
-//! is known to be on disk. Of its two slots the higher version counts. Records in front of that batch need not be in the index: the
-//! manifest *lists* the places of those that are not, and a start reads them. So a checkpoint need not feed the index, which
-//! costs some ten microseconds a key; listing a record takes five bytes. Like level 0 of an LSM tree this keeps keys that are
-//! overwritten often out of a structure that is costly to change (O'Neil and others, 1996).
+//! **The manifest** records the segments (so that a lost one is detected), the batch after which replay starts, and how much of the log is
+//! known to be durable. The slot with the higher version wins. It also *lists* the locations of earlier records that are not indexed yet,
+//! and recovery reads those. So a checkpoint need not update the index: that costs about ten microseconds per key, whereas listing a record
+//! takes five bytes. Like level 0 of an LSM tree (O'Neil et al., 1996), this keeps hot keys out of a structure that is costly to change.
 //!
-//! **The hash trees** spare a start counting every key. They are written just before the manifest of the same batch, without the
-//! partitions of which any key waits for the index. Partitions that the log touches after the checkpoint are counted again by
-//! the start. Saved trees that are damaged, or of another checkpoint or key, count as absent and never keep a store from
-//! opening. A start that lost records deletes both slots first: saved trees would hide the loss from the other owners.
+//! **The Merkle trees** are saved so that startup need not visit every key. They are written just before the manifest of the same batch,
+//! and omit partitions with unindexed keys. Partitions written after the checkpoint are recomputed. Saved trees are ignored if they are
+//! corrupt or belong to another checkpoint or secret, and never prevent startup. If recovery finds that records were lost, it first deletes
+//! both slots, because the old trees would hide the loss from anti-entropy.
 
 use bytes::Bytes;
 use kvorum_antientropy::{LEAVES, Sum, Tree};

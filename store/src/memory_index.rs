@@ -1,7 +1,7 @@
-//! The simulator's index: a sorted map that can lose what a real index has been seen to lose.
+//! The simulator's index: a sorted map that reproduces the failures observed in a real index.
 //!
-//! It lives in a [`MemoryDisk`], which survives a simulated crash as a disk does. `flush` makes an image; after a crash
-//! the disk holds whatever [`IndexDamage`] leaves of the images.
+//! Its state is in a [`MemoryDisk`], which survives simulated crashes. `flush` saves an image, and [`IndexDamage`] selects what remains of
+//! the images after a crash.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

@@ -1,4 +1,4 @@
-//! How a shard behaves. Parsed and validated by whoever opens it; nothing here is read from the environment.
+//! A shard's settings. The caller parses and validates them; this module does not read the environment.
 
 use kvorum_antientropy::LeafKey;
 
@@ -28,8 +28,8 @@ pub struct ShardOptions {
     pub table_bytes: usize,
     /// Bytes of memory that the index may take before clients are refused new keys.
     pub index_limit_bytes: u64,
-    /// Bytes of a log up to which a start rebuilds a lost index before the shard opens. Beyond it the shard opens at once, and refuses requests
-    /// until that is done.
+    /// Bytes of a log up to which a start rebuilds a lost index before the shard opens. Beyond it the shard opens at once, and refuses
+    /// requests until that is done.
     pub rebuilt_first_bytes: u64,
     /// Bytes that may wait for their sync before requests are refused.
     pub pending_bytes: usize,

@@ -1,5 +1,5 @@
-//! Known bugs, armed by name, that the tests and the simulator must find. Compiled in only with the `planted` feature, and
-//! even then nothing is armed unless [`crate::ShardOptions::planted`] says so.
+//! Planted bugs that the tests and the simulator must find. They are compiled only with the `planted` feature, and stay inactive unless
+//! [`crate::ShardOptions::planted`] selects one.
 
 /// A known bug that can be armed in the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

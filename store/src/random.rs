@@ -1,7 +1,7 @@
 //! The shard's random numbers: one stream per purpose, all drawn from the seed given at opening.
 //!
-//! SplitMix64 (Steele, Lea, Flood 2014). It needs to be well spread, not secret: actors are 64 random bits so that two
-//! never meet by chance, and nobody gains anything by guessing one.
+//! The generator is SplitMix64 (Steele, Lea, Flood 2014). It must be well distributed but need not be unpredictable: actors are 64 random
+//! bits only to avoid collisions, and guessing one gains nothing.
 
 /// A deterministic stream of 64-bit numbers.
 #[derive(Clone, Debug)]

@@ -1,10 +1,10 @@
-//! From files to a running shard.
+//! Startup and crash recovery: opens a shard from its files.
 //!
-//! The manifest says which segments exist, from where to replay, and what else is not in the index; the index is opened with every suspicion, and whatever
-//! is wrong with it, it is deleted and rebuilt from the segments. What the log holds beyond it is not put into it before the
-//! shard opens: it waits in the backlog as it did before, and the checkpoint stays where it was until the backlog is fed. Nobody was promised the last batch of the run before, so
-//! what is left of it is written again before it counts: it may be in the page cache only, and a disk whose sync failed
-//! will not say so a second time. New records go to new segments; the old ones are never appended to.
+//! The manifest lists the segments, the replay position and the unindexed records. The index is validated, and is rebuilt from the log if
+//! any check fails. Replayed records go to the backlog rather than the index, and the checkpoint does not advance until they are indexed.
+//!
+//! The last batch of the previous run is not known to be durable: it may be only in the page cache, and a failed sync is reported only
+//! once. Its surviving entries are therefore rewritten before use. New records always go to new segments.
 
 mod index;
 mod replay;

@@ -1,4 +1,4 @@
-//! What the engine asks of a shard.
+//! The requests that the engine sends to a shard.
 
 use bytes::Bytes;
 use kvorum_antientropy::Leaves;
@@ -321,8 +321,8 @@ pub struct ScanRange {
     pub wanted: Wanted,
     /// Only siblings that have not expired count. Their records are read, because the index knows only the last expiry.
     pub unexpired_only: bool,
-    /// Unless it is empty only live keys are wanted, and of those that it rolls up only witnesses: see [`kvorum_protocol::rollup`]. The page
-    /// then looks at [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys at most.
+    /// Unless it is empty only live keys are wanted, and of those that it rolls up only witnesses: see [`kvorum_protocol::rollup`]. The
+    /// page then looks at [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys at most.
     pub delimiter: Bytes,
     /// Whether keys come with their digests.
     pub digests: bool,

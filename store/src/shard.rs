@@ -1,14 +1,14 @@
 //! The core of a shard: a pure state machine between the engine and the workers.
 //!
-//! Requests come in through [`Shard::submit`], finished jobs through [`Shard::complete`]. Events and new jobs go out
-//! through [`Shard::poll_event`] and [`Shard::poll_job`].
+//! Requests come in through [`Shard::submit`], finished jobs through [`Shard::complete`]. Events and new jobs go out through
+//! [`Shard::poll_event`] and [`Shard::poll_job`].
 //!
-//! - `write.rs`: the way of a write, from admission to its sync.
-//! - `table.rs`: the newest records. `loads.rs`: reads of those that it lacks. `lists.rs`: reads of many.
-//! - `backlog.rs`: what the index lacks. `feed.rs`: what it is told, and checkpoints.
-//! - `space.rs`: segments, spare files and compaction. `purge.rs`: compaction that frees the memory of the index.
-//! - `hints.rs`, `trees.rs`, `tombstones.rs`: lists and sums that are derived from the records.
-//! - `scrub.rs`, `damage.rs`: finding damage, and mending it.
+//! - `write.rs`: the write path, from admission control to group commit.
+//! - `table.rs`: the in-memory table. `loads.rs`: cache misses. `lists.rs`: scheduling of reads and scans.
+//! - `backlog.rs`: keys that are not indexed yet. `feed.rs`: index updates and checkpoints.
+//! - `space.rs`: segments, spare files and compaction. `purge.rs`: full compaction that frees index memory.
+//! - `hints.rs`, `trees.rs`, `tombstones.rs`: derived state for hinted handoff, anti-entropy and tombstone GC.
+//! - `scrub.rs`, `damage.rs`: detection and repair of corruption.
 
 mod backlog;
 mod damage;

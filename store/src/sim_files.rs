@@ -1,13 +1,13 @@
-//! A simulated disk that takes, deterministically, every liberty that [`crate::files`] leaves it.
+//! A deterministic simulated disk that exhibits every failure that [`crate::files`] allows.
 //!
-//! Each file keeps its *synced* bytes and, in order, every change since; the directory does the same for names. Reads see
-//! all of it. A crash keeps the synced state and any subset of the unsynced changes, each whole or torn at a sector. The subset is
-//! drawn from a seed ([`SimFiles::crash`]), or the crash is an exact cut through a recorded run ([`Recording::prefix`]), which
-//! the exhaustive crash tests use.
+//! Each file keeps its *synced* bytes and, in order, every change since; the directory does the same for names. Reads see all of it. A
+//! crash keeps the synced state and any subset of the unsynced changes, each whole or torn at a sector. The subset is drawn from a seed
+//! ([`SimFiles::crash`]), or the crash is an exact cut through a recorded run ([`Recording::prefix`]), which the exhaustive crash tests
+//! use.
 //!
 //! Faults: the n-th operation fails ([`SimFiles::fail_nth`]), nothing can be read ([`SimFiles::set_unreadable`]), the disk is full
-//! ([`SimFiles::set_capacity`]), bits flip for good ([`SimFiles::flip`]). After a failed sync the unsynced bytes are gone although
-//! reads still show them, as on Linux; the next sync succeeds and saves nothing.
+//! ([`SimFiles::set_capacity`]), bits flip for good ([`SimFiles::flip`]). After a failed sync the unsynced bytes are gone although reads
+//! still show them, as on Linux; the next sync succeeds and saves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

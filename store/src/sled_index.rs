@@ -1,13 +1,13 @@
-//! The index of a real node: whole in memory, and kept by sled.
+//! The production index: held entirely in memory and persisted in sled.
 //!
-//! Looking one key up in sled, or telling it of one, costs as much as all the rest of a request. So sled is read at a start only, and is
-//! written to in pieces of many keys. A key takes about 55 bytes of memory, and those in which it differs from its neighbour.
+//! One sled lookup or insert costs as much as the rest of a request. So sled is read only at startup, and each write to it covers many
+//! keys. A key takes about 55 bytes of memory, plus the suffix that it does not share with the previous key.
 //!
-//! - `page.rs`, `pages.rs`: the keys in memory. `encoding.rs`: what stands with each.
-//! - `journal.rs`: what is written for a batch, and how a start gets the pages back.
-//! - `database.rs`: sled.
+//! - `page.rs`, `pages.rs`: the keys in memory. `encoding.rs`: the format of their entries.
+//! - `journal.rs`: persistence and recovery of the pages.
+//! - `database.rs`: the wrapper around sled.
 //!
-//! Readers wait only while a batch is made in memory, never for the disk.
+//! Readers block only while a batch is applied in memory, never on disk I/O.
 
 mod database;
 mod encoding;

@@ -1,7 +1,7 @@
-//! The workers: everything in a shard that waits for a disk, but for the committer (`log/committer.rs`).
+//! The workers that do a shard's blocking I/O, except the committer (`log/committer.rs`).
 //!
-//! Each runs one job at a time and returns its result. In production each has a thread of its own; the simulator calls
-//! them inline. They share the open segment files and the index, and nothing else.
+//! Each runs one job at a time and returns its result. In production each has a thread of its own; the simulator calls them inline. They
+//! share the open segment files and the index, and nothing else.
 
 mod compactor;
 mod contents;

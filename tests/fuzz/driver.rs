@@ -1,8 +1,7 @@
-//! Feeds a parser with valid samples that were changed a little, and says how to repeat what breaks it.
+//! A mutation fuzzer for parsers that prints how to reproduce each failure.
 //!
-//! Random bytes end at a parser's first check. So every input is a sample with a few mutations, and what is accepted becomes a sample
-//! itself: over time the inputs drift away from what anybody thought of. Nothing is measured but acceptance, and the seed decides on every
-//! input, provided that the samples are the same in each run.
+//! Random bytes would fail a parser's first check, so every input is a valid sample with a few mutations. Accepted inputs join the samples,
+//! so the inputs gradually diverge from the initial ones. Acceptance is the only feedback. The seed and the samples determine every input.
 //!
 //! | variable | meaning |
 //! |---|---|

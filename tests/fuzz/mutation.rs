@@ -1,4 +1,4 @@
-//! Changes an input a little, in the ways that parsers get wrong: a bit, an end, a piece from elsewhere, a number at the edge of its type.
+//! Mutations that expose parser bugs: bit flips, truncation, splicing and boundary values of integers.
 
 /// No input grows beyond this, so that a long run stays as fast as a short one.
 const INPUT_BYTES: usize = 16 * 1_024;

@@ -1,4 +1,4 @@
-//! The driver finds bugs that were planted in a toy parser, and tells when a target tests nothing.
+//! The fuzzer finds bugs planted in a toy parser, and detects a target that tests nothing.
 
 use crate::fuzz::{Budget, Target};
 

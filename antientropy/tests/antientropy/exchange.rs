@@ -1,4 +1,4 @@
-//! Exchanges between two owners that are maps: what they cost, and that what differs, and nothing else, is repaired.
+//! Anti-entropy between two replicas modelled as maps: its cost, and that exactly the differing keys are repaired.
 //!
 //! Random cases print the smallest failure found and how proptest repeats it.
 

@@ -1,4 +1,4 @@
-//! Trees against the plainest model there is: a map from keys to digests.
+//! Checks Merkle trees against a simple model: a map from keys to digests.
 //!
 //! Random cases print the smallest failure found and how proptest repeats it.
 

@@ -1,4 +1,4 @@
-//! Walks between two owners that are maps: at the end the one holds all that the other does, whatever either held before.
+//! Rebuild walks between two replicas modelled as maps: from any initial state, the initiator ends up with all of the peer's records.
 //!
 //! Random cases print the smallest failure found and how proptest repeats it.
 

@@ -1,4 +1,4 @@
-//! One fact: its name, its version, its body; and its summary, by which nodes compare what they hold.
+//! A cluster metadata entry (name, version and body), and the summary by which nodes compare entries.
 
 use std::fmt;
 
@@ -31,7 +31,8 @@ impl FactKind {
     pub const STORE: FactKind = FactKind(7);
     /// That a node has an epoch file; name and body are empty. It stands in that node's facts file alone, and is never sent.
     pub const KEPT: FactKind = FactKind(8);
-    /// A certificate revocation list in DER. The name is the writer's node id and a digest of the first list under this name, 16 bytes each.
+    /// A certificate revocation list in DER. The name is the writer's node id and a digest of the first list under this name, 16 bytes
+    /// each.
     pub const REVOCATION_LIST: FactKind = FactKind(9);
 }
 

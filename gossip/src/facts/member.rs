@@ -1,4 +1,4 @@
-//! What the cluster knows of one member: the body of a [`crate::facts::FactKind::MEMBER`] fact.
+//! A member's metadata: the body of a [`crate::facts::FactKind::MEMBER`] fact.
 
 use std::net::SocketAddr;
 
@@ -41,8 +41,8 @@ pub struct MemberFact {
     pub zone: Zone,
     /// Its share of partitions relative to the other members.
     pub weight: Weight,
-    /// The optional features that its release knows, as it said itself the last time that it started. Written only where there are any, so that
-    /// what nodes derive from their settings stays the same in all releases. A release that does not know the field keeps it, so a
+    /// The optional features that its release knows, as it said itself the last time that it started. Written only where there are any, so
+    /// that what nodes derive from their settings stays the same in all releases. A release that does not know the field keeps it, so a
     /// node that goes back to one still counts as knowing them.
     pub features: Features,
     surplus: Surplus,

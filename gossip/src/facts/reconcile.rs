@@ -1,13 +1,13 @@
-//! How nodes come to hold the same facts, and the messages that they exchange for it.
+//! The gossip protocol that makes cluster metadata converge.
 //!
-//! - *News*: a write is announced on membership datagrams. A node that lacks the new state pulls it from whoever announced it. The
-//!   writer also sends a small fact to all peers at once.
-//! - *Exchange*: every few seconds, and whenever a peer comes up, a node sends one peer the digest of all its facts. A peer that
-//!   differs answers with its summaries. The first node then pulls what it lacks and pushes what the peer lacks. An exchange without
-//!   loss leaves both with the same facts.
+//! - *Announcements* of writes are piggybacked on membership datagrams. A node that lacks the new state pulls it from the sender. The
+//!   writer also pushes a small fact to all peers immediately.
+//! - *Push-pull anti-entropy*: every few seconds, and whenever a peer comes up, a node sends one peer the digest of all its facts. If the
+//!   digests differ, the peer replies with its summaries. The first node then pulls what it lacks and pushes what the peer lacks. Unless a
+//!   message is lost, both end up with the same facts.
 //!
-//! Both may be repeated or lost without harm. A pure machine: messages and time go in, [`FactsOutput`]s come out. It keeps no state
-//! for an exchange in flight, so nothing can time out.
+//! Any message may be lost or duplicated. This is a pure state machine: messages and time go in, [`FactsOutput`]s come out. It keeps no
+//! state for an exchange in progress, so it needs no timeouts.
 
 use std::collections::{BTreeSet, VecDeque};
 

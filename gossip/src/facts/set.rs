@@ -1,7 +1,7 @@
-//! All facts that a node holds, their merge, and the file that keeps them.
+//! A node's copy of the cluster metadata: the merge and the file format.
 //!
-//! The file is written whole; writing it atomically is the caller's task. Its format: `KVORUMFACTS`, a format byte, a msgpack array of
-//! facts, and BLAKE3 over all before it.
+//! The file consists of `KVORUMFACTS`, a format byte, a msgpack array of facts, and a BLAKE3 hash of the preceding bytes. It is always
+//! rewritten in full, and the caller must do that atomically.
 
 use std::collections::BTreeMap;
 

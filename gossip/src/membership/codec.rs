@@ -1,9 +1,9 @@
-//! What foca is given: the identity of a node, the encoding of its messages, and the news of facts that datagrams carry.
+//! Adapters for foca: node identity, message encoding, and metadata announcements piggybacked on datagrams.
 //!
 //! Messages are msgpack arrays: identity `[node, ip, port, renewal]`; member `[identity, incarnation, state]`; header `[source,
 //! incarnation, destination, message]` with message `[kind, probe number, peer]`. Fields are only appended; numbers are pinned.
 //!
-//! foca owns its broadcast handler and offers no way back to it. So the news that the handler receives leaves through a bounded queue.
+//! foca owns its broadcast handler and gives no access to it, so the handler passes received announcements out through a bounded queue.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! The merge is a CRDT's, and exchanges make nodes alike.
+//! Cluster metadata: the merge obeys the CRDT laws, and gossip makes nodes converge.
 
 use std::collections::{BTreeMap, VecDeque};
 

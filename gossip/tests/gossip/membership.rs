@@ -1,4 +1,4 @@
-//! Membership over a virtual clock and a network that loses what the test says.
+//! SWIM membership with a virtual clock and a network whose packet loss the test controls.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

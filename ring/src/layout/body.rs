@@ -1,7 +1,7 @@
-//! A layout as it travels and as it is hashed.
+//! Serialisation and hashing of a layout.
 //!
-//! The body contains no name. Its reader computes the name from the contents, so a body cannot have a wrong name. The hash is taken
-//! over a byte string of our own rather than over the serialised form, so that it does not depend on a serialiser's choices.
+//! The body does not contain the layout's name. The receiver computes the name from the contents, so the two cannot disagree. The hash
+//! covers a canonical encoding of our own, so it does not depend on the serialiser.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,18 +1,16 @@
-//! From the previous owners to the new numbers with as few moves as possible.
+//! Rebalancing: gives each node its target number of partitions while moving as few replicas as possible.
 //!
-//! 1. Keep every previous owner that is sound under the new zones.
-//! 2. Give empty places (of nodes that left) to nodes that shall own more.
-//! 3. Let nodes that own too much pass partitions directly to nodes that shall own more.
-//! 4. Where zones or distinctness forbid a direct step, take the cheapest chain through others: the place goes to a node that passes
-//!    on one of its own, and so on.
+//! 1. Keep every previous owner that the new zones allow.
+//! 2. Give the slots of departed nodes to nodes below their target.
+//! 3. Move partitions directly from nodes above their target to nodes below it.
+//! 4. Where zones or distinctness forbid a direct move, use the cheapest chain: a node takes the slot and gives up another one, and so on.
 //!
-//! Steps 2 and 3 move each surplus copy once, which is the least possible. Only chains that take from a previous owner cost more. A
-//! chain is an augmenting path in the flow network from nodes through zones to partitions. One always exists, since the targets can
-//! be met, and the cheapest with the fewest steps leaves every row sound. Of equal steps, the one with the fewest new neighbours is
-//! taken.
+//! Steps 2 and 3 move each surplus replica once, which is optimal. Only chains that displace a previous owner cost more. A chain is an
+//! augmenting path in the flow network from nodes through zones to partitions. One always exists because the targets are feasible, and the
+//! shortest of the cheapest chains keeps every row valid. Ties go to the step that adds the fewest *neighbours*: pairs of nodes that share
+//! a partition.
 //!
-//! Over the sweep in `tests/layout` the moves are 0.3 % above the least possible, and 17 % in the worst single change (of a few dozen
-//! moves).
+//! In the sweep in `tests/layout`, the moves exceed the minimum by 0.3 % overall, and by 17 % in the worst change (a few dozen moves).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,31 +1,31 @@
-//! Planning a layout: fair shares, whole numbers, owners, their order, fallbacks; class by class.
+//! The layout planner: assigns partitions (virtual nodes) to members and orders each preference list, one class at a time.
 //!
 //! All arithmetic is on integers, so that every machine plans the same layout.
 //!
-//! **Fair shares.** A node's share is proportional to its weight. But a node cannot own a partition twice, and a zone holds as many
-//! copies of a partition as [`Spread`] allows. What a bounded node or zone cannot take flows to the others (water-filling).
+//! **Fair shares.** A node's share is proportional to its weight. But a node cannot own a partition twice, and [`Spread`] bounds the
+//! replicas per zone. The excess of a capped node or zone is distributed among the others (water-filling).
 //!
-//! **Whole numbers.** Each node and each zone gets its share rounded down or up. Zones are rounded first, then each zone hands its
-//! surplus to some of its nodes. This comes out even: the rounded-down shares of its nodes never exceed the zone's, and the
-//! rounded-up ones never fall short of it. Rounded up are first the nodes that held more before, because that spares a move, then the
-//! largest fractions, then the smaller indexes.
+//! **Rounding.** Each share is rounded down or up: first those of zones, then those of the nodes in each zone. This always adds up, because
+//! a zone's share lies between the sums of its nodes' rounded-down and rounded-up shares. Nodes that owned more before are rounded up
+//! first, which saves a move. The largest fractions come next, then the lowest indexes.
 //!
-//! **The first table of a class.** Lay out all nodes on one line, zone after zone, each as long as the number of partitions that it
-//! shall own. Cut the line into n pieces of equal length, one below the other: column p owns partition p (McNaughton's wrap-around
-//! rule). A node is no longer than a piece, so it stands in no column twice. A zone of `base` to `base + 1` pieces covers each column
-//! that often. Each node also shares partitions with few others, so that few sets of nodes lose data when all of them fail (Cidon
-//! et al., "Copysets", 2013). With too few neighbours, however, a node could hand nothing to a newcomer in a zone that all its
-//! partitions already have. So each node is spread over the four quarters of the table by exchanges that keep all numbers and
-//! zones. That multiplies its neighbours by about four. A later table is made from the previous one (`moves.rs`).
+//! **The first table of a class** follows McNaughton's wrap-around rule. Lay all nodes out on a line, zone by zone, each as long as its
+//! target number of partitions. Cut the line into n equal pieces and stack them: column p owns partition p. No node is longer than a piece,
+//! so none appears twice in a column. A zone of `base` to `base + 1` pieces covers each column that often.
 //!
-//! **Order of owners.** The first reachable owner coordinates a key's requests. So a node leads one in n of the partitions that it owns,
-//! rounded up. This is always possible: an n-th part of every row for each owner would be exact, and flows can be rounded. A previous
-//! leader stays where it can, because another coordinator adds an entry to each key's clock.
+//! Each node then shares partitions with few others, so few combinations of failures lose data (Cidon et al., "Copysets", 2013). But with
+//! too few such neighbours, all of a node's partitions may already have a replica in a new member's zone, and none could move there. So
+//! swaps that preserve counts and zones spread each node over the four quarters of the table, which about quadruples its neighbours. Later
+//! tables are derived from the previous one (`moves.rs`).
 //!
-//! **Fallbacks** come from the zones with the fewest copies of the partition, and within these by weighted rendezvous hashing (Thaler
-//! and Ravishankar, 1998): when a node fails, its partitions' first fallbacks are spread over the cluster, and a change of members
-//! changes few lists. A small machine in a zone of its own would stand in for the whole cluster. So a node is passed over once it
-//! holds [`CROWD`] times its fair part of a place in the lists, unless nobody else is left.
+//! **Order of owners.** The first reachable owner coordinates a key's requests. So each node is first (the *leader*) in one in n of its
+//! partitions, rounded up. This is always feasible: giving each owner 1/n of every row is a fractional flow, and flows can be rounded. The
+//! previous leader is kept where possible, because a new coordinator adds an entry to each key's vector clock.
+//!
+//! **Fallbacks** come from the zones with the fewest replicas of the partition, chosen by weighted rendezvous hashing (Thaler and
+//! Ravishankar, 1998). This spreads a failed node's load over the cluster, and a membership change alters few lists. A small machine alone
+//! in its zone would become the fallback for the whole cluster. So a node is skipped once it has [`CROWD`] times its fair share of a list
+//! position, unless no other node is left.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

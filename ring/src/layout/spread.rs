@@ -1,13 +1,12 @@
-//! How many copies of one partition may stand in each zone.
+//! Zone awareness: how many replicas of a partition each zone may hold.
 //!
-//! Copies are poured into zones level by level, as water into vessels of different height (a zone is as high as it
-//! has nodes). Every zone below the surface is full to the same level: that is its *base*, which each row must have.
-//! What is left over, the *extras*, goes to distinct zones that still have room. With as many zones as owners the
-//! base is zero and each extra a zone of its own; with two zones and three owners each zone has a base of one. So a
-//! row stands in as many zones as exist, and losing a zone costs as few copies as possible.
+//! Replicas are dealt to the zones in rounds, skipping zones with no node left. The complete rounds give each zone its *base*, which every
+//! replica set (row) must have. The remaining replicas, the *extras*, go to distinct zones that still have a free node. With more zones
+//! than owners, the base is zero and each replica has its own zone. With two zones and three owners, each zone has a base of one. A replica
+//! set thus spans as many zones as possible, and losing a zone loses as few replicas as possible.
 //!
-//! Rows are built step by step, so the rule is stated for incomplete rows too: a row is *sound* when it can still be
-//! completed. Sound rows form a laminar matroid, which is why the augmenting paths in `moves` always succeed.
+//! Rows are built step by step, so the rule is stated for incomplete rows too: a row is *sound* when it can still be completed. Sound rows
+//! form a laminar matroid, which is why the augmenting paths in `moves` always succeed.
 
 use crate::member::{Member, Zone};
 

@@ -1,4 +1,4 @@
-//! What travels: names, bodies, and bodies that somebody damaged.
+//! Serialisation of layouts: names, valid bodies and corrupt bodies.
 
 use kvorum_ring::{
     ClassId, Layout, LayoutError, LayoutInput, NodeId, PartitionId, ReplicationClass,

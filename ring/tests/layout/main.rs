@@ -1,7 +1,7 @@
-//! What the planner promises of a layout, checked from outside: balance, distinctness, zones, few moves, one answer.
+//! Black-box tests of the planner's guarantees: balance, distinct owners, zone spread, few moves and determinism.
 //!
-//! `model` knows the promises and nothing of the planner; `sweep` walks clusters from 1 to 300 nodes through changes;
-//! `random` lets proptest look for the cluster that breaks a promise; `body` checks what travels.
+//! `model` checks the guarantees independently of the planner. `sweep` applies changes to clusters of 1 to 300 nodes, `random` searches for
+//! counterexamples with proptest, and `body` tests serialisation.
 
 mod body;
 mod model;

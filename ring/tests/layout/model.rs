@@ -1,4 +1,4 @@
-//! The promises of a layout, each computed in the plainest way, independently of the planner.
+//! Checks each guarantee of a layout in the simplest way, independently of the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The floor: as many bytes, appended in batches of as many records as there are writers, one fdatasync each, and nothing
-//! else. No shard can be faster on this disk.
+//! The baseline: a plain file that receives the same bytes, with one record per writer in each batch and one fdatasync per batch. No shard
+//! can be faster on this disk.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

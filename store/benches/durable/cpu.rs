@@ -1,7 +1,6 @@
-//! What each thread of the shard has used of the processor, as the kernel counts it.
+//! CPU time of each shard thread, as reported by the kernel.
 //!
-//! On a busy machine this says more than the wall clock: what a record costs stays, how long it waits does not. Where there
-//! is no `/proc` (any system but Linux) everything is zero.
+//! On a busy machine, CPU time per record is more stable than wall-clock time. Without `/proc` (outside Linux), all values are zero.
 
 use std::collections::BTreeMap;
 use std::fs;

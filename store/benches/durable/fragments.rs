@@ -1,7 +1,7 @@
-//! What the disk takes and gives of large values, and how long the log's syncs take meanwhile.
+//! Measures the disk throughput of fragments, and its effect on the sync latency of the log.
 //!
-//! Two workers write fragments as large uploads do: a few parts at once, piece by piece. A bare log appends a small batch and syncs it, all
-//! the time. How often fragments are synced is tried in turns, so that all ways meet the same moods of the machine.
+//! Two workers write fragments as large uploads do: a few parts at once, piece by piece. Meanwhile a bare log keeps appending and syncing
+//! small batches. The sync policies for fragments alternate, so that background load affects them equally.
 
 use std::fs;
 use std::path::Path;

@@ -1,14 +1,12 @@
-//! How fast one shard makes records durable on this machine's disk, and how fast it comes back.
+//! Measures one shard's durable write throughput and recovery time on this machine's disk.
 //!
-//! `cargo bench -p kvorum-store` runs everything in a temporary directory of the working directory's disk (`TMPDIR` names
-//! another one); `-- --seconds 60 --keys 1000000` sets how long the sustained part writes and how many keys the reopening
-//! part has, `--only overwriting` (or `burst`, `new`, `reopening`, `rebuilding`, `fragments`) does one part. Writers are
-//! closed loops: each has one record on its way and submits the next when that one is durable. What is measured is what a
-//! node runs: the core on one thread, each worker on its own, real files, the real index.
+//! `cargo bench -p kvorum-store` runs all parts in a temporary directory on the working directory's disk, or in `TMPDIR`. `-- --seconds 60
+//! --keys 1000000` sets the duration of the sustained part and the key count of the reopening part. `--only overwriting` (or `burst`,
+//! `new`, `reopening`, `rebuilding`, `fragments`) runs one part. Writers are closed loops: each submits a record when its previous one is
+//! durable. As in a node, the core and each worker have their own thread, and use real files and the real index.
 //!
-//! Rates are of this machine and this moment. Compare them with the line for the bare log, taken in the same run, or look at
-//! the columns that say how many microseconds of processor each thread used for a record; `core` includes the writers. The
-//! last column is the number of keys that wait for the index, at several moments of the run.
+//! Rates depend on the machine and its load. Compare them with the bare log of the same run, or use the columns with each thread's CPU
+//! microseconds per record (`core` includes the writers). The last column samples the index backlog during the run.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads clocks and starts threads")]
 

@@ -1,4 +1,4 @@
-//! Closed loops of writers, and what they saw.
+//! Closed-loop writers and their measurements.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Where everything stands in a fragment's file, and the checksums under which it is written and read.
+//! Offsets and checksums of a fragment file.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{Reader, Wire, Writer};

@@ -1,4 +1,4 @@
-//! Fuzz targets for the files of fragments: their names, and blocks whose checksums are right whatever they hold.
+//! Fuzz targets for fragment files: their names, and blocks with arbitrary contents but valid checksums.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Reading a sealed fragment. Nothing is returned whose checksum does not fit.
+//! Reads a sealed fragment, verifying the checksums of all returned bytes.
 
 use bytes::Bytes;
 use kvorum_protocol::ContentHash;

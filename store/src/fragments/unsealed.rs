@@ -1,6 +1,6 @@
 //! Writing a fragment: its pieces in any order, then its trailer.
 //!
-//! What is known of the pieces stands in the file alone, so that any number of fragments can be under way.
+//! Only the file records which pieces were written, so any number of fragments can be in progress.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The worker that runs the jobs.
+//! The worker that writes, seals, reads and removes fragment files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

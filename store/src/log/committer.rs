@@ -1,11 +1,11 @@
-//! The committer: appends batches to the active segments and syncs them.
+//! The committer: appends batches to the write-ahead log and syncs them.
 //!
-//! It buffers a whole batch, so that each segment takes one write and one sync. Nothing of the batch is visible to others before
-//! both have succeeded. After a failure the state of the disk is unknown, and every further batch is refused.
+//! It buffers a whole batch, so each segment needs one write and one sync. The batch is published only after both succeed. After a failure
+//! the state of the disk is unknown, so all further batches are refused.
 //!
-//! Want of space is the exception. The same batch is written again, whole and to the same places, so that nothing depends on what
-//! the failed attempt left. It happens in preallocated files, too: a file system that copies on write, or compresses, needs new
-//! space for each overwrite. The committer deletes spare files to gain some, all but the last one, which compaction needs.
+//! A full disk is the exception: the whole batch is retried at the same offsets, which overwrites whatever the failed attempt left. Even
+//! preallocated files can run out of space on a copy-on-write or compressing file system. To free space, the committer deletes spare files
+//! except the last one, which compaction needs.
 
 use std::sync::Arc;
 

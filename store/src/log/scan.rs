@@ -1,8 +1,7 @@
-//! Reading segments back, also where frames are damaged.
+//! Scans log segments, skipping corrupt frames.
 //!
-//! Behind a bad frame the scan searches for the next valid one. Magic, offset and keyed checksum rule out false matches. If
-//! there is none, the segment ends at the bad frame. Whether a gap or an end is damage or the torn tail of the last batch
-//! is decided by recovery, which knows what was written later.
+//! After a bad frame, the scan searches for the next valid one. Magic, offset and keyed checksum rule out false matches. If it finds none,
+//! the segment ends at the bad frame. Recovery knows what was written later, and decides whether that is corruption or a torn tail.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Opening the index with every suspicion.
+//! Opens and validates the index during recovery, and rebuilds it if it is invalid.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

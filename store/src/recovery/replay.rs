@@ -1,11 +1,11 @@
-//! Reading the log back at a start, and telling its torn end from damage.
+//! Replays the write-ahead log at startup, and distinguishes a torn tail from corruption.
 //!
-//! A batch is *proven* when the manifest or a later batch of the same run says that it had been synced. Proven batches must
-//! be whole: each part says how many frames it has, here and in the other kind of segment, and the numbers of batches leave no gap.
-//! The last batch of a run is not proven: what is left of it is kept, but nobody was promised it.
+//! A batch is *proven* if the manifest or a later batch of the same run shows that it was synced. Proven batches must be complete: each
+//! header counts the batch's frames in both kinds of segment, and batch numbers are consecutive. The last batch of a run is unproven. Its
+//! surviving entries are kept, and missing ones count as a torn write.
 //!
-//! In front of the place where replay begins, the manifest lists frames that the index does not name. All of them were synced
-//! before the manifest was, so a missing one is damage. Nobody can tell of which key, so the whole log is read then.
+//! The manifest also lists unindexed frames before the replay position. They were synced before the manifest, so a missing one means
+//! corruption. Its key is unknown, so the whole log is read in that case.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
-//! What the log holds and the index does not name: it joins the shard's backlog, and is served and fed from there.
+//! Collects replayed records that the index lacks. They become the shard's backlog, from which they are served and indexed.
 //!
-//! Entries gather by key as they are read, the newest version of each. A lookup in the index for each of them would take
-//! longer than anything else in a start, and an entry put into it twice as long again, so nobody asks the index about one
-//! key: when it is visited as a whole, what it names and what waits go by in the same order. Only what is more than the
-//! backlog may hold is compared, and put in, at once.
+//! Only the newest version of each key is kept. An index lookup per key would dominate startup time, and an insert would take twice as
+//! long. So the sorted keys are merge-joined with one scan of the index. Keys are looked up and indexed early only if the backlog
+//! overflows.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! The backlog: the keys whose newest version the index does not name.
+//! The backlog: the keys whose newest version is not indexed yet.
 //!
-//! They are grouped by *region* (space, class and partition), without order within one: a key joins on the path of every write, and sorting is
-//! left to the indexer.
+//! Keys are grouped by *region* (space, class and partition). A region is unordered, because insertion is on the write path. The indexer
+//! does the sorting.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

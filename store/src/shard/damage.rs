@@ -1,15 +1,15 @@
-//! Damage that is found while the shard runs: of records, and of the index.
+//! Handles corruption of records and of the index while the shard runs.
 //!
-//! **A damaged record** is missing to whoever reads it. The next write or merge of its key is taken, but stays *in doubt*: the damaged
-//! record may have held an acknowledged write that the new one lacks, so it counts for no quorum. The doubt stands in the
-//! record itself and survives a restart. It ends when what all other owners hold is merged, for which a notice asks. No new
-//! run is needed: the mark was lost with the record, so the next write of the key begins a fresh actor.
+//! **A corrupt record** cannot be read. The next write or merge of its key is accepted, but the new record is *in doubt*: it may lack an
+//! acknowledged write, so it does not count towards a quorum. This flag is stored in the record and survives restarts. A notice asks the
+//! engine to merge the records of all other replicas, which clears the flag. No new run is needed: the mark was lost with the record, so
+//! the key's next write uses a fresh actor.
 //!
-//! **A damaged index** is rebuilt from the segments, one after the other, while requests are refused. A new run begins with it, because
-//! an older version of a record may have been served.
+//! **A corrupt index** is rebuilt segment by segment, and requests are refused meanwhile. This starts a new run, because a stale version of
+//! a record may have been served.
 //!
-//! Damage that names no key, or too many keys to remember, makes the whole shard *refilling*: absences count for no quorum until
-//! everything that the other owners hold has been merged and is on disk.
+//! If the affected keys are unknown or too many to track, the whole shard is rebuilt from the other replicas (*refilling*). Its "not found"
+//! does not count towards a quorum until all their records are merged and durable.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

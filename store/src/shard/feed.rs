@@ -1,20 +1,18 @@
-//! The indexer's work: feeding the index, and checkpoints.
+//! Schedules index updates (the *feed*) and checkpoints.
 //!
-//! **The feed** is late, in key order, and of synced versions only. The manifest lists what the index lacks, so a record may wait as
-//! long as there is room. A key that is overwritten meanwhile is fed once, and the more keys are fed together, the nearer they
-//! lie in the index and the less each costs. So nothing is fed until the backlog is half full, or the table exceeds its budget.
-//! When the backlog is full, requests are refused and writers go at the pace of the index. In between, a *sweep* goes through
-//! the backlog in small portions spread over some seconds. An idle shard feeds everything. After a checkpoint, a busy one feeds
-//! removal markers, for which segments may wait, and records that were not written for long.
+//! **Index updates** are deferred, sorted by key, and include only synced versions. The manifest lists unindexed records, so they can wait
+//! while memory allows. Waiting coalesces overwrites, and larger batches have better locality. So indexing starts only when the backlog is
+//! half full or the table exceeds its budget. A *sweep* then indexes the backlog in small portions over several seconds. If the backlog
+//! fills up, requests are refused, which slows writers to the speed of the index. An idle shard indexes everything. After a checkpoint, a
+//! busy shard indexes records that were not written recently, and removal markers, which may block the freeing of segments.
 //!
-//! **Newcomers** do not wait: keys that were written once since they came into the table. Where there are more keys than the table holds, most
-//! are not written again soon, and they cost least while their records are still in the processor's cache.
+//! **Cold keys**, written only once since they entered the table, are indexed early. When the keys outnumber the table's capacity, most are
+//! not rewritten soon, and indexing is cheapest while their records are still in the CPU cache.
 //!
-//! **A checkpoint** says of everything synced where a start finds it: in the index, or at a place in the log that the manifest lists.
-//! The index is flushed, which is proven by reading its sentinel back, and only then the manifest is written that relies on it.
-//! A checkpoint also frees emptied segments. The index may still name frames in them, of keys that were written again and wait in
-//! the backlog, which is looked up first. But a removal marker whose covered records were all in such a segment goes with
-//! it, so the index must have been told of the marker before: else the key's old entry would show again.
+//! **A checkpoint** lets recovery find every synced record, either in the index or at a location that the manifest lists. The index is
+//! flushed and its sentinel read back before the manifest is written. A checkpoint also frees emptied segments. The index may still point
+//! into them for keys that were overwritten, which is safe because lookups check the backlog first. But a removal marker that covers only
+//! records in such a segment is dropped with the segment. The marker must be indexed first, or the key's old entry would reappear.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,20 +1,22 @@
-//! Hints: records held for owners that were away.
+//! Storage for hinted handoff: records held for owners that were unreachable.
 //!
-//! A hinted record is a record in a space of its own, which names the owners that it is for. The list of hints is derived: it says
-//! which keys there are by owner, so that they can be delivered in order, and how many bytes they take, so that they are bounded.
-//! A start finds the keys in the index and in the log behind it, and learns the owners by reading the records, a few at a time.
+//! A hint is a record in a separate key space that lists its target owners. A derived list tracks the keys per owner, for ordered delivery,
+//! and their size, to enforce limits. Startup finds the keys in the index and the log tail, then reads a few records at a time for the
+//! targets.
 //!
-//! A hint is *bearing* while fewer owners than the write needs have the record: it is one of the copies that were counted, and only
-//! an owner's durable acknowledgement ends it. When there is no room for one more, the write is refused. All others are *spare*:
-//! they save the owners a comparison, are dropped when old, and refused when there is no room.
+//! A *quorum hint* (`bearing` in settings and statistics) counted towards a sloppy quorum, because too few owners had the write. Only an
+//! owner's durable acknowledgement removes it. A *best-effort hint* (`spare`) only saves anti-entropy work, and expires. Both kinds are
+//! refused when they reach their size limit.
 //!
-//! A hinted key is in one of three states. *Listed*: its record was read or written in this run. *Unread*: a start or a rebuild found
-//! it, and it is yet to be read; it is not delivered, and counts as held. *Unreadable*: a read failed, which says nothing about
-//! the record. It is set aside, so that it holds up no other, takes no change, counts as held, and is tried again after a
-//! rest that doubles. Only a spare hint whose bytes are proven damaged is given up. A listed key that the index does not name
-//! is damage of the index; if the rebuild does not find it in the log either, it counts as damaged.
+//! A hinted key counts as held in each of its three states:
+//! - *Listed*: its record was read or written in this run.
+//! - *Unread*: found by startup or an index rebuild. It is not delivered until it has been read.
+//! - *Unreadable*: a read failed, though the record may be intact. It accepts no writes, does not block other hints, and is retried with
+//!   exponential backoff. Only a best-effort hint that is proven corrupt is discarded.
 //!
-//! All sums are kept while the list changes, because requests wait while figures are asked for.
+//! A listed key that is missing from the index means index corruption. If the rebuild does not find it in the log, it counts as corrupt.
+//!
+//! Totals are maintained incrementally, because reading the statistics blocks requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

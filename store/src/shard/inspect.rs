@@ -1,4 +1,4 @@
-//! Inspecting a key: everything that the shard knows of it, without changing it.
+//! Reports a key's storage state for diagnostics, without changing it.
 
 use std::sync::Arc;
 

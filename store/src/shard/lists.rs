@@ -1,4 +1,4 @@
-//! What the readers do next, and the lists that wait for them.
+//! Schedules the readers' jobs, and queues the scans that wait for a reader.
 
 use super::Shard;
 use super::backlog::Region;

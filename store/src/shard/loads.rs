@@ -1,7 +1,7 @@
-//! Operations on keys that the table lacks.
+//! Cache misses: operations on keys that are not in the table.
 //!
-//! Where memory has all that it takes, a request's key is loaded at once. Otherwise the operations on it wait, in order, until a reader has
-//! fetched the record. A digest is told by the index, and most reads are answered in passing: both leave the table as it is.
+//! A key is loaded inline if that needs no disk I/O. Otherwise its operations queue, in order, until a reader has fetched the record.
+//! Digest requests are answered from the index. They and most reads do not add the key to the table.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,9 +1,9 @@
-//! Compaction that frees the memory of the index.
+//! Full compaction that drops removal markers to free index memory.
 //!
-//! A removed key stays in the index as a marker while any segment may hold an older record of it. Ordinary compaction goes by disk space, and
-//! may leave such a segment for ever. So when the index is nearly full and markers are a large enough part of it, a *purge* seals the active
-//! segments and compacts all segments once: the bulk ones first, then the main ones from the oldest on. The index names a marker's copy in a
-//! main segment, so nothing that the marker covers is left when that segment's turn comes.
+//! A removed key stays in the index as a marker while any segment may hold an older record of it. Normal compaction is driven by disk space
+//! and may never pick that segment. So when the index is nearly full and has enough markers, a *purge* seals the active segments and
+//! compacts every segment once: bulk segments first, then main segments, oldest first. The index points to a marker's copy in a main
+//! segment, so all records that the marker covers are gone by the time that segment is compacted.
 
 use super::Shard;
 use super::space::State;

@@ -1,24 +1,23 @@
-//! The scrub: reads everything that is kept, so that damage is found while there are other copies.
+//! Background scrubbing: reads all stored data to detect corruption while other replicas can still repair it.
 //!
 //! ```text
-//!   sums     the whole index adds up to what it says of itself
+//!   sums     the index entries match the sentinel's checksum
 //!     │
-//!   log      every frame of every segment is whole, and the index names it or something newer
+//!   log      every frame is intact, and the index points to it or to a newer version
 //!     │
-//!   index    what the index names can be read, and is what it says
+//!   index    every index entry points to a readable record that matches it
 //!     │
-//!   trees    the hash tree of every partition is that of its records
+//!   trees    every partition's Merkle tree matches its records
 //! ```
 //!
-//! Each step relies on the one before. An index that adds up names every live record, so a damaged frame that it does not name was
-//! dead, and the third step says whose records were damaged. An index that does not add up is rebuilt, and then damaged
-//! frames make the shard refilling.
+//! Each phase relies on the previous one. An index with a correct checksum contains every live record, so a corrupt frame that it does not
+//! reference was garbage, and the third phase identifies the affected keys. An index with a wrong checksum is rebuilt. Corrupt frames then
+//! force a rebuild of the shard from the other replicas.
 //!
-//! A pass goes at a low rate, in small steps of the readers and of the indexer, each only when nothing else waits for them. It begins
-//! a fixed time after the one before, or when somebody asks. After a clean start, which reads nothing, the first step is done
-//! at once. A pass during which the index is rebuilt begins anew.
+//! A pass is rate-limited, and runs in small steps when the readers or the indexer are idle. It starts at a fixed interval or on request,
+//! and restarts if the index is rebuilt. Startup after a clean shutdown verifies nothing, so the first phase then runs immediately.
 //!
-//! Index and log change while a step reads them, so each finding is checked against the table and the index again before it counts.
+//! The index and the log change during a step, so each finding is confirmed against the table and the index.
 
 use std::collections::VecDeque;
 

@@ -1,15 +1,14 @@
-//! The space that the log takes: segments, spare files, and compaction.
+//! Log compaction and disk space: segments and spare files.
 //!
-//! **Spares.** Segments are preallocated, so a full disk is found while a spare is made, with nobody waiting, and not in the middle
-//! of a commit. When no further spare can be made, those in stock are rationed: client writes stop first, then writes of peers,
-//! then deletes. The last spare is compaction's, because only compaction can make room. Where a file system copies on write, or
-//! compresses, a preallocated file reserves nothing. After the first batch that finds no space there, client writes also
-//! stop when less is free than the spares would take.
+//! **Spares** are preallocated segment files. They make a full disk show up in the background rather than during a commit. When no new
+//! spare can be created, the remaining ones are rationed: client writes are refused first, then peer writes, then deletes. The last spare
+//! is reserved for compaction, the only way to free space. On a copy-on-write or compressing file system, preallocation reserves nothing.
+//! Once a batch has run out of space there, client writes are also refused while the free space is less than the spares' size.
 //!
-//! **Compaction** writes the live entries of a segment again, so that its file can go. The compactor reads a part of a sealed segment
-//! and drops what the index proves dead. The rest is compared with the table, which is newer, and live entries go into the next
-//! batch under their own sequences, if they are still live when it is made. A record that neither table nor index knows, and
-//! that no marker covers, is never dropped: the index has lost it.
+//! **Compaction** rewrites the live entries of a sealed segment so that its file can be freed. The compactor reads part of the segment and
+//! drops the entries that the index shows to be dead. The core checks the rest against the table, which is newer. Entries that are still
+//! live when the next batch is built join it under their original sequence numbers. A record that is in neither the table nor the index,
+//! and that no marker covers, is never dropped: the index has lost it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

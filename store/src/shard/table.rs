@@ -1,10 +1,9 @@
-//! The table: the newest records of a bounded number of keys.
+//! The in-memory table: write buffer and cache for the newest records of a bounded number of keys.
 //!
-//! Read-modify-write works on it, and it is the value cache. An entry knows the newest version, which may still wait for its sync;
-//! where the newest *synced* version is in the log; and what the index names. It may be evicted only when all three agree,
-//! because then the index alone can bring it back. Eviction is by second chance: a hand goes round the slots and takes the first
-//! entry that was not used since it last came by. Of the records that were used once a full table keeps only some: a key that is used often
-//! soon stays, and a pass over all keys pushes out little.
+//! Every read-modify-write happens here. An entry tracks three versions: the newest (possibly unsynced), the newest synced, and the indexed
+//! one. It can be evicted only when all three agree, because only then can it be reloaded through the index. Eviction uses the CLOCK
+//! (second chance) algorithm. For scan resistance, a full table admits only a fraction of the *cold* keys, those used just once. A hot key
+//! is still admitted soon, while a pass over all keys evicts little.
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;

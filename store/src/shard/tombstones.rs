@@ -1,9 +1,9 @@
-//! Tombstones, for those who reclaim them: which partitions may hold any, and the removal of one that nobody needs any more.
+//! The store's part of tombstone GC: lists tombstones and removes obsolete ones.
 //!
-//! The index says of every key whether it is a tombstone, and when its values expire, so listing those of a partition is a walk over its
-//! keys. Most partitions hold none most of the time, and each is asked about again and again. So it is remembered which were found without
-//! one, until one is written there, or a value there has expired for long enough to be treated like one; a start knows of none, and looks
-//! once. Records whose clocks have grown too long are listed with them. Where values expire all the time, they are looked for only now and then.
+//! Index entries record tombstones and expiry times, so a listing scans the partition's index keys. GC polls every partition, and most have
+//! no tombstones, so empty results are cached in memory. A cached result is valid until a tombstone is written or a value has been expired
+//! long enough to count as one. Partitions in which values expire constantly are rescanned only periodically. Listings also include records
+//! with oversized vector clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

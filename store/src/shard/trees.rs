@@ -1,20 +1,20 @@
-//! Hash trees over the records that the shard holds as an owner.
+//! Maintains the Merkle trees for anti-entropy over the records that the shard owns.
 //!
-//! An entry of the table remembers the digest that it last told its tree, so the tree is always the sum of what all keys told it: it
-//! may lag behind the table, and is never wrong. A write only marks its entry. The tree is told when the index is, with the
-//! digest that the indexer computes anyway. No value is hashed on the shard's own thread.
+//! Each table entry remembers the digest that it last contributed to its tree. A tree is always the sum of these contributions, so it may
+//! lag behind the table but stays consistent. A write only marks its entry dirty. The tree is updated together with the index, using the
+//! digest that the indexer computes anyway. The shard's thread never hashes a value.
 //!
-//! An entry is evicted only after its tree was told and the index names its newest version. Index entries carry the digest, so a key
-//! that is read back through the index knows what to take back from its tree.
+//! An entry is evicted only when both tree and index have its newest version. Index entries store the digest, so a reloaded key knows which
+//! contribution to subtract.
 //!
-//! Nothing is replayed into a tree. Partitions that a start finds in the log behind the saved trees are *unknown*, and are counted,
-//! from the index and the backlog, when somebody asks. Changes during a count go to a second tree, and both are added in the end.
-//! A scrub counts known trees again in the same way, and compares. A damaged record stays in its tree; reading it heals it.
+//! Log replay does not update trees. Partitions written after the trees were saved are *unknown*, and are recomputed (*counted*) on demand
+//! from the index and the backlog. Concurrent changes go to a second tree, which is added at the end. A scrub recomputes known trees in the
+//! same way to verify them. A corrupt record stays in its tree, and reading it triggers its repair.
 //!
-//! **Questions.** Before a tree is answered, the marked entries of its partitions tell it what they hold. Readers compute the digests,
-//! some records at a time, one question after the other. Only entries that are in the backlog when the question gets to
-//! their partition are told, so writers cannot hold it up for ever. While there are writes, digests are made at a pace, and a question
-//! about too many changed records is answered by "not known": so many sums differ then that the asker goes on with fewer.
+//! **Requests** for trees are served in order. Readers first digest the dirty entries of the requested partitions, in batches. This
+//! includes only the entries that are in the backlog when the request reaches their partition, so writers cannot starve it. Under write
+//! load, digesting is throttled, and a request that covers too many dirty records gets the answer "unknown". Most sums would differ anyway,
+//! and the initiator retries with fewer partitions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

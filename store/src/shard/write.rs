@@ -1,14 +1,14 @@
-//! The way of a write: *admitted*, *applied* to the newest record in the table, *appended* to the next batch, *committed*.
+//! The write path: a write is *admitted*, *applied* to the record in the table, *appended* to the next batch, and *committed*.
 //!
-//! A request is refused, if at all, before it has had any effect. While a batch is being synced the next one gathers; when the
-//! committer is idle everything gathered goes. A lone writer gets a batch of one at once, and batches grow with the load.
+//! A refused request has no effect. Commits use group commit (Gawlick and Kinkade, IMS Fast Path, 1985): the next batch accumulates while
+//! the current one is synced. A single writer gets a batch of one immediately, and batches grow with the load.
 //!
-//! Where many write and syncs are quick, most of a batch's cost is waking threads. Then batches begin at a *pace*: no sooner than a
-//! fixed short time after the one before, unless [`limits::PACED_COMPANY`] entries wait. This is group commit (Gawlick and
-//! Kinkade, IMS Fast Path, 1985) with PostgreSQL's `commit_delay`, but only after a batch that was large enough.
+//! With many writers and fast syncs, thread wake-ups dominate the cost of a batch. So a large batch is followed by a commit delay (the
+//! *pace*), like PostgreSQL's `commit_delay`: the next batch starts a minimum interval later, or once [`limits::PACED_COMPANY`] entries
+//! wait.
 //!
-//! Invariants: one batch is with the committer at a time, so what is synced is a prefix of the sequences. A paced batch has a
-//! deadline in [`Shard::next_deadline`], so it is delayed and never lost.
+//! Invariants: one batch is in flight at a time, so the synced sequence numbers form a prefix. A delayed batch has a deadline in
+//! [`Shard::next_deadline`], so it cannot stall.
 
 #[cfg(feature = "planted")]
 mod planted;

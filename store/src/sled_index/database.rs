@@ -1,17 +1,16 @@
-//! sled, and what version 0.34.7 does not promise. The only file that knows it.
+//! The only module that calls sled. It works around these limitations of version 0.34.7:
 //!
-//! - `flush` ends in `sync_file_range`, which flushes neither the disk's write cache nor metadata: a power cut after it loses
-//!   everything. So each flush is followed by an fdatasync of the data file and of its directory.
-//! - It stores items above 128 KiB in blob files, which it never syncs, and it deletes the blobs that they replace without waiting for a flush.
-//!   So new blobs are synced after every write.
+//! - `flush` ends in `sync_file_range`, which flushes neither the disk's write cache nor metadata: a power cut after it loses everything.
+//!   So each flush is followed by an fdatasync of the data file and of its directory.
+//! - It stores items above 128 KiB in blob files, which it never syncs, and it deletes the blobs that they replace without waiting for a
+//!   flush. So new blobs are synced after every write.
 //! - After a power cut it may open empty, without an error. An index without the sentinel that the manifest expects is damaged.
-//! - On damaged or missing pages it panics, while opening and later. So every call is guarded, a panic counts as an error, and the
-//!   index is rebuilt from the segments. (This is why every build profile unwinds.)
-//! - Its cache lets pages go only after some thousand uses, whatever its size, and a visit of all keys uses each page once. So each key is
+//! - On damaged or missing pages it panics, while opening and later. So every call is guarded, a panic counts as an error, and the index is
+//!   rebuilt from the segments. (This is why every build profile unwinds.)
+//! - Its cache evicts pages only after a few thousand accesses, whatever its size, and a full scan accesses each page once. So each key is
 //!   looked up, too.
 //! - Its directory may be a mount point, which cannot be removed and may hold a `lost+found`. So sled's files are removed by name.
-//! - After a write that found no space it refuses all others for ever. So it is opened again once there is space, without what it had not
-//!   flushed.
+//! - After a write fails on a full disk, all later writes fail. So it is reopened once there is space, which loses unflushed changes.
 //!
 //! Its own flusher is off: checkpoints decide when entries become durable.
 

@@ -1,18 +1,19 @@
-//! How the pages in memory are kept on the disk: by a journal of changes, and a *round* that saves the pages one after the other.
+//! Persists the index pages with a journal and a fuzzy checkpoint (Gray and Reuter 1993, chapter 11).
 //!
-//! Keys are written at random places, so saving the page of each would write a hundred times what has changed. Instead each batch of changes
-//! is one *entry* of the journal. With it, the round moves on by a fixed multiple of its bytes, and saves the changed pages that it passes. When
-//! the round is back where it was, every page has the batch, and its entry goes. (A fuzzy checkpoint: Gray and Reuter 1993, chapter 11.)
+//! Writes hit random pages, so saving each changed page would amplify them a hundredfold. Instead, each batch becomes one journal *entry*.
+//! A cursor cycles through the pages in *rounds* and saves the dirty ones, advancing by a fixed multiple of each entry's size. One full
+//! round later, every saved page includes the batch, and the entry is deleted.
 //!
-//! **Invariant.** The saved pages, each cut at the bound of the next, with the journal played over them in order, are the pages in memory.
+//! **Invariant.** Truncating each saved page at the next page's bound, then replaying the journal in order, yields the pages in memory.
 //!
-//! The round goes from the last page to the first. So of a page that was split the second half is saved before the first, whose older bytes
-//! hold both until then.
+//! A round runs from the last page to the first. After a split, the upper half is therefore saved first, while the old copy of the lower
+//! page still holds both halves.
 //!
 //! | key | value |
 //! |---|---|
 //! | [`PAGE`], bound | the page |
-//! | [`ENTRY`], number as 8 bytes | where the round stood: its number and a bound; then the changes, as a page in which removals are empty |
+//! | [`ENTRY`], number as 8 bytes | where the round stood: its number and a bound; then the changes, as a page in which removals are empty
+//! |
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

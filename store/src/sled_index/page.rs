@@ -1,13 +1,12 @@
-//! A page: some dozen keys with their values, ascending, in two runs of bytes. A search goes through the keys alone, and so touches little
-//! memory.
+//! An index page: a few dozen sorted keys and their values. They are stored separately, so a search touches little memory.
 //!
 //! ```text
 //!   on the disk = length of the items: varint │ items │ values
 //!   item        = shared: varint │ length of the rest: varint │ length of the value: u8 │ rest of the key
 //! ```
 //!
-//! `shared` is the length of the longest prefix that a key has in common with the one before it (front coding). Because it is the longest, a
-//! search passes most items by that number alone, and never puts a key together.
+//! `shared` is the length of the longest common prefix with the previous key (front coding). A search skips most items by that number
+//! alone, and never reconstructs a key.
 
 use std::cmp::Ordering;
 use std::ops::{ControlFlow, Range};

@@ -1,9 +1,9 @@
-//! All keys of the index with their values, in memory: [`Page`]s in order, each under the lowest key that it may hold, its *bound*.
+//! The in-memory index: a sorted list of [`Page`]s. A page's *bound* is the lowest key that it may hold.
 //!
-//! A page that outgrows its size is split. One that has become empty goes when it is next saved. The first page has the empty bound, and stays.
+//! An oversized page is split, and an empty page is dropped at its next save. The first page has the empty bound and is never dropped.
 //!
-//! A search waits for memory most of its time. So pages are grouped by the first eight bytes of their bounds, which name the partition: the list
-//! of groups is one of numbers, and stays short however many keys there are.
+//! Cache misses dominate lookups. So pages are grouped by the first eight bytes of their bounds, which identify the partition. The top
+//! level is then an array of integers that stays short for any number of keys.
 
 use smallvec::SmallVec;
 

@@ -1,4 +1,4 @@
-//! The index over real files, and its pages and journal against a sorted map.
+//! Tests the index on real files, and checks its pages and journal against a sorted map.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Makes and frees the files that the log is made of.
+//! The compactor: reads segments for compaction, preallocates spare files and removes emptied segments.
 
 use std::sync::Arc;
 

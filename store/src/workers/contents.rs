@@ -1,7 +1,6 @@
-//! Lists of what a partition holds, over all buckets: keys by hash, tombstones, and whole records.
+//! Lists a partition across all buckets: keys by hash for anti-entropy, tombstones for GC, and whole records for rebuilds.
 //!
-//! Whole records are for an owner that lost its log. They include tombstones and are read from the log, not told from a hash
-//! tree, because that owner has to see everything.
+//! A replica that lost its log needs all records, including tombstones, so those are read from the log rather than found by Merkle trees.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,7 +1,6 @@
-//! The indexer: the one writer of the index, the manifest and the saved hash trees.
+//! The indexer: the only writer of the index, the manifest and the saved Merkle trees.
 //!
-//! It applies what the shard feeds, makes checkpoints, counts hash trees, verifies the index for a scrub, and repairs it from the
-//! segments after damage.
+//! It applies index updates, writes checkpoints, computes Merkle trees, verifies the index for a scrub, and repairs it from the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

@@ -78,8 +78,8 @@ impl<F: Files, I: Index> Reader<F, I> {
         })
     }
 
-    /// As [`Shard::submit`], on the thread that drives the shard. A key that the table lacks is spared the way to a reader's thread if loading
-    /// it takes no waiting for a disk or a lock.
+    /// As [`Shard::submit`], on the thread that drives the shard. A key that the table lacks is spared the way to a reader's thread if
+    /// loading it takes no waiting for a disk or a lock.
     pub fn submit_at_once(&self, shard: &mut Shard, now: Now, request: StoreRequest) {
         shard.submit_with(now, request, &|key, need| self.load_at_once(key, need));
     }

@@ -1,9 +1,8 @@
-//! A reader's part of a scrub: whatever lies on the disk is read before somebody needs it.
+//! The reader's part of a scrub: cross-checks the log and the index.
 //!
-//! The log is read as it stands: every frame must be whole, and the index must name it or something newer of its key. And the
-//! index is read in its order: what it names must be there, and be what it says. The first finds what the index lost, the
-//! second says whose record a damaged frame was. What is found here is only a suspicion, because index and log go on changing;
-//! the core asks again before it believes it.
+//! The log scan checks that every frame is intact and that the index points to it or to a newer version. It finds lost index entries. The
+//! index scan checks that every entry matches a readable record. It identifies the keys of corrupt frames. Both race with writes, so the
+//! core confirms each finding.
 
 use std::ops::ControlFlow;
 

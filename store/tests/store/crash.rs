@@ -1,8 +1,8 @@
-//! Crash consistency: whatever moment the power fails at, and whatever part of the unsynced writes survives, what was
-//! acknowledged is there, what was not is there whole or not at all, and nothing is minted under an old actor.
+//! Crash consistency. For every power cut and every surviving subset of unsynced writes: acknowledged writes are present, other writes are
+//! atomic, and no old actor is reused.
 //!
-//! Every run is a function of its seed; a failure prints the seed, the operation after which the power failed and which
-//! writes survived. To run one case again, name them in the loops below.
+//! Every run is a function of its seed; a failure prints the seed, the operation after which the power failed and which writes survived. To
+//! run one case again, name them in the loops below.
 
 use kvorum_store::limits::KEY_BYTES;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};

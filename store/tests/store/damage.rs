@@ -1,4 +1,4 @@
-//! Damage is noticed, counted and never served: in the log, in the index, in whole files.
+//! Corruption of the log, the index or whole files is detected and counted, and corrupt data is never served.
 
 use kvorum_protocol::Run;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};

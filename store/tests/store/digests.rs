@@ -1,4 +1,4 @@
-//! Digests that the index tells without a read, and the memory that it may take.
+//! Digests served from the index without reading the record, and the index's memory limit.
 
 use kvorum_protocol::{Change, Replaces};
 use kvorum_store::limits::KEY_BYTES;

@@ -1,5 +1,4 @@
-//! What fails is never hidden: every failing operation either does no harm or stops the store, and the next start finds
-//! everything that was acknowledged.
+//! Fault injection: every failed operation is either harmless or stops the store, and recovery finds all acknowledged writes.
 
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::{Fault, SimFiles};

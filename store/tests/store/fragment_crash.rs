@@ -1,7 +1,7 @@
-//! Fragments and a disk that fails: whatever moment the power goes at, and whichever operation fails, a fragment that was reported as sealed
-//! is there, and one that was not is there whole or not at all.
+//! Crash consistency of fragments. After any power cut or failed operation, a fragment reported as sealed is present, and any other is
+//! complete or absent.
 //!
-//! Every run is a function of the numbers that a failure prints.
+//! Runs are deterministic, and a failure prints the parameters that reproduce it.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

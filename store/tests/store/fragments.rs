@@ -1,4 +1,4 @@
-//! Fragments of large values: what was sealed is read as it was written, what is damaged is never read, and the log keeps its room.
+//! Fragment storage: sealed fragments read back unchanged, corrupt bytes are never returned, and the log keeps its reserved space.
 
 use std::sync::Arc;
 

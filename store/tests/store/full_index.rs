@@ -1,4 +1,4 @@
-//! An index without space: the store goes on, keeps its backlog in memory, and feeds the index again when there is space.
+//! When the index's disk is full, the store keeps serving from the backlog, and resumes indexing once there is space.
 
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;

@@ -1,5 +1,4 @@
-//! Hints are listed for their owners, survive whatever a record survives, end only when an owner has the whole record, and are
-//! bounded.
+//! Hinted handoff: hints are listed by owner, as durable as records, bounded in size, and removed only when the owner has the whole record.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The workers run beside the core and beside each other: whatever order their jobs are run and come back in, every read
-//! sees the last change before it, nothing is taken for damage, and damage to the index is mended.
+//! Concurrency of the workers. For any order of jobs and results, reads see the latest write, no corruption is falsely reported, and a
+//! corrupt index is repaired.
 //!
 //! Every run is a function of its seed, which a failure prints; to run one again, name it in the loop.
 

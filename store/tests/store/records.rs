@@ -1,4 +1,4 @@
-//! Pages of whole records: everything that a partition holds, tombstones included, once.
+//! Paging through a partition returns every record exactly once, including tombstones.
 
 use std::collections::BTreeMap;
 

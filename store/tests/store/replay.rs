@@ -1,5 +1,4 @@
-//! A start after a kill: records that the index lacks are in the backlog as before, are served from there, and survive the next
-//! kill, however far the index has come by then.
+//! Log replay after a kill: unindexed records return to the backlog, are served from it, and survive another kill at any stage of indexing.
 
 use bytes::Bytes;
 use kvorum_protocol::Space;

@@ -1,4 +1,4 @@
-//! A scrub finds damage, says which records it concerns, and finds nothing in an undamaged store.
+//! A scrub detects corruption, identifies the affected records, and reports nothing on an intact store.
 
 use kvorum_protocol::RecordKey;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};

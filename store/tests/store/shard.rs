@@ -1,4 +1,4 @@
-//! What a shard promises while nothing fails.
+//! A shard's guarantees in the absence of faults.
 
 use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::limits::CLOCK_ENTRIES;

@@ -1,5 +1,5 @@
-//! Space: compaction keeps what is alive and nothing else, markers last as long as they must, and a full disk stops clients
-//! before it stops the store.
+//! Compaction keeps exactly the live records, removal markers last as long as needed, and a full disk refuses writes without stopping the
+//! store.
 
 use kvorum_protocol::{Change, Replaces};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};

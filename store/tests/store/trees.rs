@@ -1,4 +1,4 @@
-//! The hash trees of a shard are those of its records, whatever happened to either.
+//! A shard's Merkle trees match its records after writes, crashes and corruption.
 //!
 //! Every run is a function of its seed, which a failure prints.
 

@@ -1,4 +1,4 @@
-//! Uploads of large values as a store sees them: entries of their keys' records.
+//! Uploads of large values, which the store tracks as entries in the key's record.
 
 use bytes::Bytes;
 use kvorum_protocol::{

@@ -1,4 +1,4 @@
-//! Planted bugs about uploads. They change the record that minting is shown, or the one that it has made, so minting reads as it runs.
+//! Planted bugs in uploads. They alter the record before or after minting, which keeps the minting code free of hooks.
 
 use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::{
