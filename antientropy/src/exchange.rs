@@ -26,18 +26,18 @@ use crate::message::{
 };
 use crate::tree::{LEAVES, Leaves, Sum, Tree};
 
-/// What is to be done next.
+/// The next action for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Ask the own store for the roots of these partitions; then [`Exchange::on_roots`].
+    /// Ask the local store for the roots of these partitions; then [`Exchange::on_roots`].
     OwnRoots(Vec<PartitionId>),
     /// Ask the other owner; then [`Exchange::on_answer`].
     Ask(Question),
-    /// Let writes arrive that are under way; then [`Exchange::settled`].
+    /// Wait for writes in flight to arrive; then [`Exchange::settled`].
     Settle,
-    /// Ask the own store for the leaves of this partition; then [`Exchange::on_leaves`].
+    /// Ask the local store for the leaves of this partition; then [`Exchange::on_leaves`].
     OwnLeaves(PartitionId),
-    /// Ask the own store what it holds of these leaves, from this hash on; then [`Exchange::on_contents`].
+    /// List the local keys in these leaves, starting at this hash; then [`Exchange::on_contents`].
     OwnContents(PartitionId, Leaves, KeyHash),
     /// Repair these keys; then [`Exchange::repaired`].
     Repair(Vec<KeyRepair>),
@@ -57,9 +57,9 @@ pub struct KeyRepair {
 /// How an exchange ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// All that could be compared was.
+    /// All comparable partitions were compared.
     Compared,
-    /// The two could not be compared.
+    /// The replicas could not be compared.
     Refused(Refusal),
 }
 
@@ -86,26 +86,24 @@ enum Stage {
     Repairing { leaves: Leaves, through: KeyHash },
 }
 
-/// See the module's page.
+/// The initiator's state in an anti-entropy exchange.
 #[derive(Clone, Debug)]
 pub struct Exchange {
     class: ClassId,
     scope: u64,
     /// The partitions that both own, ascending.
     shared: Vec<PartitionId>,
-    /// Their roots, as far as they are in the range that is being compared.
+    /// The local roots of the range being compared.
     roots: Vec<Sum>,
-    /// Single partitions in a row of which one side did not know the root.
+    /// Consecutive single partitions whose root was unknown to either side.
     unknown: usize,
     /// Ranges still to be compared, the next one last.
     ranges: Vec<(u32, u32)>,
     suspects: VecDeque<PartitionId>,
-    /// How many of them are collected before their leaves are compared.
+    /// Suspects to collect before their leaves are compared.
     most_suspects: usize,
     stage: Stage,
-    /// Partitions that could not be looked at.
     passed_over: Vec<PartitionId>,
-    /// Keys that were found to differ.
     differing: u64,
 }
 
@@ -128,7 +126,7 @@ impl Exchange {
         }
     }
 
-    /// Collects at most so many differing partitions at a time, instead of [`limits::SUSPECTS`].
+    /// Overrides [`limits::SUSPECTS`], the number of differing partitions collected at a time.
     pub fn limit_suspects(&mut self, most: usize) {
         self.most_suspects = most;
     }
@@ -143,14 +141,14 @@ impl Exchange {
         &self.shared
     }
 
-    /// The partition that is being looked at closely.
+    /// The partition whose leaves or keys are being compared.
     pub fn partition(&self) -> Option<PartitionId> {
         let is_close =
             !matches!(self.stage, Stage::Roots { .. } | Stage::Range { .. } | Stage::Settling);
         self.suspects.front().copied().filter(|_| is_close)
     }
 
-    /// Partitions that could not be looked at: the next exchange should not be long in coming.
+    /// Partitions that were skipped. If there are any, the next exchange should start soon.
     pub fn passed_over(&self) -> &[PartitionId] {
         &self.passed_over
     }
@@ -160,7 +158,7 @@ impl Exchange {
         self.differing
     }
 
-    /// The own roots of the range; none while they are not known.
+    /// The local roots of the range; none while they are not known.
     pub fn on_roots(&mut self, roots: Option<Vec<Sum>>) -> Step {
         let Stage::Roots { first, count } = self.stage else { return self.descend() };
         match roots {
@@ -189,8 +187,8 @@ impl Exchange {
         Step::Settle
     }
 
-    /// One side does not know the sum of a range. Where that is so of many partitions they are being counted, and the next
-    /// exchange is early enough.
+    /// Splits a range whose sum is unknown to either side. If many partitions are unknown, their trees are still being computed, and they
+    /// are left to the next exchange.
     fn cut_up(&mut self, first: u32, count: u32) -> Step {
         if count > 1 {
             let inner = parts(0, count).map(|(offset, length)| (first + offset, length));
@@ -205,7 +203,7 @@ impl Exchange {
         }
     }
 
-    /// The pause is over.
+    /// Continues after the pause of [`Step::Settle`].
     pub fn settled(&mut self) -> Step {
         self.next_suspect()
     }
@@ -220,13 +218,13 @@ impl Exchange {
         }
     }
 
-    /// The partition that is looked at cannot be, for now.
+    /// Skips the current partition, which cannot be compared now.
     pub fn pass_over(&mut self) -> Step {
         self.passed_over.extend(self.suspects.pop_front());
         self.next_suspect()
     }
 
-    /// The own leaves of the partition; none while they are not known.
+    /// The local leaves of the partition; none while they are not known.
     pub fn on_leaves(&mut self, leaves: Option<[Sum; LEAVES]>) -> Step {
         let (Some(leaves), Some(partition)) = (leaves, self.partition()) else {
             return self.pass_over();
@@ -236,7 +234,7 @@ impl Exchange {
         Step::Ask(Question::Leaves { class, partition, scope, leaves })
     }
 
-    /// What the own store holds live, ascending by hash, up to a hash.
+    /// Handles the local live keys, ascending by hash, up to a hash.
     pub fn on_contents(&mut self, listed: Vec<Listed>, through: KeyHash) -> Step {
         let (Stage::Contents { leaves, from }, Some(partition)) =
             (self.stage.clone(), self.partition())
@@ -287,7 +285,7 @@ impl Exchange {
                 differing.push((first + offset, count));
             }
         }
-        // Those of one partition are named, and the others looked into in ascending order.
+        // Single partitions become suspects. Larger ranges are compared in ascending order.
         for (first, count) in differing.into_iter().rev() {
             if count == 1 {
                 self.suspects.push_front(self.shared[first as usize]);
@@ -329,7 +327,7 @@ impl Exchange {
         if repairs.is_empty() { self.repaired() } else { Step::Repair(repairs) }
     }
 
-    /// The repairs have ended, each in its way.
+    /// Continues after all repairs have ended, successfully or not.
     pub fn repaired(&mut self) -> Step {
         match self.stage {
             Stage::Repairing { leaves, through } if through.0 < u128::MAX => {
@@ -350,7 +348,7 @@ fn refused(reason: Refusal) -> Answer {
     Answer::Refused { reason }
 }
 
-/// The answer about a range of partitions with these roots here; `None` while they are not known.
+/// Answers a range question from the local roots, which are `None` while unknown.
 pub fn answer_range(roots: Option<&[Sum]>, theirs: Sum) -> Answer {
     match roots {
         None => refused(Refusal::Unknown),
@@ -359,7 +357,7 @@ pub fn answer_range(roots: Option<&[Sum]>, theirs: Sum) -> Answer {
     }
 }
 
-/// The answer about a partition with these leaves here.
+/// Answers a leaves question from the local leaves.
 pub fn answer_leaves(leaves: Option<[Sum; LEAVES]>, theirs: &[u8]) -> Answer {
     match (leaves, unpack_leaves(theirs)) {
         (Some(leaves), Some(theirs)) => {
@@ -403,7 +401,7 @@ pub fn parts(first: u32, count: u32) -> impl Iterator<Item = (u32, u32)> {
     starts.map(move |start| (first + start, length.min(count - start)))
 }
 
-/// The sum of each part of a range whose partitions' roots these are.
+/// Sums the roots in each part of a range.
 pub fn sums_of_parts(roots: &[Sum]) -> Vec<Sum> {
     let part = |(first, count): (u32, u32)| {
         roots[first as usize..][..count as usize].iter().copied().sum()
@@ -414,11 +412,11 @@ pub fn sums_of_parts(roots: &[Sum]) -> Vec<Sum> {
 /// How a list of keys differs from what is held here.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Differences {
-    /// Places in the list of keys of which there is no record here.
+    /// Positions in the list of the keys that have no local record.
     pub lacking: Vec<u32>,
-    /// Places in the list of keys of which there is another record here.
+    /// Positions in the list of the keys whose local record differs.
     pub differing: Vec<u32>,
-    /// Places in what is held here of live keys that are not listed.
+    /// Positions among the local records of the live keys that the list lacks.
     pub extra: Vec<usize>,
 }
 
@@ -454,12 +452,12 @@ pub fn compare(held: &[(KeyHash, Option<u64>)], listed: &[(KeyHash, u64)]) -> Di
     }
 }
 
-/// Which owner has to give the other something of one key, seen from the owner that is asked.
+/// The directions in which a key's record must be sent, from the responder's point of view.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Transfer {
-    /// The asker lacks something that is held here.
+    /// The initiator lacks writes that the responder has.
     pub gives: bool,
-    /// Something is lacking here that the asker holds.
+    /// The responder lacks writes that the initiator has.
     pub wants: bool,
 }
 
@@ -467,10 +465,10 @@ impl Transfer {
     /// Nothing.
     pub const NOTHING: Transfer = Transfer { gives: false, wants: false };
 
-    /// Compares a record with the clock and digest of the asker's.
+    /// Compares the local record with the initiator's vector clock and digest.
     ///
-    /// An owner whose clock descends the other's lacks nothing: versions that it does not hold were replaced. A bare tombstone is given
-    /// only to an owner that has a record. One without may just have reclaimed this tombstone, and every exchange would bring it back.
+    /// A replica whose clock descends from the other's lacks nothing: the versions it does not hold were replaced. A bare tombstone is sent
+    /// only to a replica that has a record. Otherwise every exchange would restore a tombstone that GC has just removed there.
     pub fn of(held: Option<&VersionSet>, clock: &Clock, digest: Sum) -> Transfer {
         let is_live = digest != Sum::default();
         let Some(set) = held.filter(|set| !set.is_empty()) else {

@@ -4,8 +4,8 @@
 /// in three questions, with answers of 256 bytes.
 pub const PARTS: usize = 16;
 
-/// Differing partitions that are collected before their leaves are compared. That begins with a pause in which writes in flight arrive,
-/// so it should serve many partitions; but the sums of the others age meanwhile.
+/// Differing partitions to collect before their leaves are compared. They share one pause for writes in flight, which favours a high
+/// number, but the other partitions' sums grow stale meanwhile.
 pub const SUSPECTS: usize = 256;
 
 /// Single partitions in a row without a known root, after which an exchange ends. They are being computed, and the next exchange compares

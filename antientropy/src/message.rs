@@ -32,7 +32,7 @@ wire_enum! {
             partition: PartitionId,
             /// As in a range.
             scope: u64,
-            /// The asker's leaves, sixteen bytes each.
+            /// The initiator's leaves, sixteen bytes each.
             leaves: Bytes,
         },
         /// Which of these keys does the other owner hold differently, and which others does it hold?
@@ -49,19 +49,19 @@ wire_enum! {
             from: KeyHash,
             /// The highest.
             through: KeyHash,
-            /// The asker's live keys between them: hash (16 bytes) and tag (8) of each, ascending.
+            /// The initiator's live keys between them: hash (16 bytes) and tag (8) of each, ascending.
             keys: Bytes,
         },
         /// Offers a key: which owner lacks something of it?
         4 = Offer {
             /// The record.
             key: RecordKey,
-            /// The clock of the asker's record; empty without one.
+            /// The clock of the initiator's record; empty without one.
             clock: Clock,
             /// The digest of its live versions, big-endian; zero without any.
             digest: Sum,
         },
-        /// Of an owner that has lost records: what does the other owner hold besides these, tombstones included?
+        /// Sent by a replica that is being rebuilt: requests all records other than the listed ones, including tombstones.
         5 = Records {
             /// The replication class.
             class: ClassId,
@@ -69,11 +69,11 @@ wire_enum! {
             partition: PartitionId,
             /// As in a range.
             scope: u64,
-            /// Only keys behind this one, in the order of the index; from the first if there is none.
+            /// Only keys after this one, in the order of the index; from the first if there is none.
             after: Option<(BucketName, Key)>,
             /// And up to this one; to the last if there is none.
             through: Option<(BucketName, Key)>,
-            /// The asker's records between them: hash (16 bytes) and the first 8 bytes of the record's digest, ascending.
+            /// The initiator's records between them: hash (16 bytes) and the first 8 bytes of the record's digest, ascending.
             held: Bytes,
             /// Sync all applied writes before the page is read. A release that does not know this does not sync.
             sync_first: bool = false,
@@ -98,9 +98,9 @@ wire_enum! {
         },
         /// How the contents differ.
         4 = Contents {
-            /// Listed keys without a record here, by their places from 0.
+            /// Zero-based positions of the listed keys that the responder lacks.
             lacking: Vec<u32>,
-            /// Listed keys with another record here.
+            /// Positions of the listed keys whose record differs at the responder.
             differing: Vec<u32>,
             /// Live keys here that were not listed.
             extra: Vec<(BucketName, Key)>,
@@ -109,7 +109,7 @@ wire_enum! {
         },
         /// The answer to an offer.
         5 = Offered {
-            /// The record here, if the asker lacks something of it.
+            /// The record here, if the initiator lacks something of it.
             set: Option<EncodedSet>,
             /// Whether this owner lacks something.
             wants: bool,
@@ -119,7 +119,7 @@ wire_enum! {
             /// Why.
             reason: Refusal,
         },
-        /// The records that the asker does not hold.
+        /// The records that the initiator does not hold.
         7 = Records {
             /// In the order of the index.
             records: Vec<(RecordKey, EncodedSet)>,
@@ -133,7 +133,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    /// Why a question was not answered. The asker goes on with something else.
+    /// Why a question was not answered. The initiator continues with other work.
     #[derive(Copy)]
     pub enum Refusal {
         /// The owners use different keys for their trees, or another assignment of partitions.

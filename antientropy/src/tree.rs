@@ -22,7 +22,7 @@ use std::num::NonZeroU128;
 
 use kvorum_ring::{ClassId, KeyHash};
 
-/// Leaves of a tree. Part of what co-owners must agree on, and of the format of saved trees.
+/// Leaves per tree. All replicas must agree on it, and it is part of the format of saved trees.
 pub const LEAVES: usize = 16;
 
 /// A sum of terms mod 2^128. Zero where there is no key.
@@ -75,7 +75,7 @@ pub fn leaf_of(key: KeyHash) -> usize {
     key.0 as usize % LEAVES
 }
 
-/// The tree of one partition and class. See the module's page.
+/// The Merkle tree of one partition and replication class.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Tree {
     leaves: [Sum; LEAVES],
@@ -93,7 +93,7 @@ impl Tree {
     }
 
     /// Changes a key's live content from `old` to `new`; `None` is no live content. `old` must be the `new` of the key's previous change,
-    /// or the leaf is wrong by a term until the tree is computed anew.
+    /// or the leaf is wrong by a term until the tree is recomputed.
     pub fn change(
         &mut self,
         by: &LeafKey,

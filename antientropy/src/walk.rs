@@ -17,13 +17,13 @@ use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
 use crate::message::{Question, pack_keys, unpack_keys};
 
-/// A key of a partition: its bucket, and what the client calls it.
+/// A bucket name and a key in that bucket.
 pub type Named = (BucketName, Key);
 
-/// What is to be done next.
+/// The next action for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WalkStep {
-    /// Ask the own store for records of a partition behind this key; then [`Walk::on_own`].
+    /// Ask the local store for records of a partition after this key; then [`Walk::on_own`].
     Own(ClassId, PartitionId, Option<Named>),
     /// Ask the other owner; then [`Walk::on_records`].
     Ask(Question),
@@ -33,7 +33,7 @@ pub enum WalkStep {
     End,
 }
 
-/// See the module's page.
+/// The initiator's position in a walk over a peer's records.
 #[derive(Clone, Debug)]
 pub struct Walk {
     scope: u64,
@@ -51,7 +51,7 @@ fn tag(set: &EncodedSet) -> u64 {
     (u128::from_be_bytes(set.digest().0) >> 64) as u64
 }
 
-/// The records of a page that the asker does not hold; `None` if its list cannot be read.
+/// The records of a page that the initiator does not hold; `None` if its list cannot be read.
 pub fn lacking(
     records: Vec<(RecordKey, EncodedSet)>,
     listed: &[u8],
@@ -70,7 +70,7 @@ impl Walk {
         Walk { scope, places, done: 0, after: None, through: None }
     }
 
-    /// The same walk behind so many partitions, which an earlier one has done.
+    /// Resumes the walk, skipping the partitions that an earlier walk completed.
     pub fn behind(self, done: usize) -> Walk {
         Walk { done: done.min(self.places.len()), ..self }
     }
@@ -103,8 +103,8 @@ impl Walk {
         }
     }
 
-    /// The own store's records behind the key that was asked for, up to `through` or to the partition's end. `sync_first` is passed on
-    /// in the question.
+    /// The local store's records after the requested key, up to `through` or to the partition's end. `sync_first` is passed on in the
+    /// question.
     pub fn on_own(
         &mut self,
         records: &[(RecordKey, EncodedSet)],
@@ -140,7 +140,7 @@ impl Walk {
         WalkStep::Take(records)
     }
 
-    /// All of them are durable here.
+    /// Continues once the received records are durable.
     pub fn taken(&mut self) -> WalkStep {
         self.after = self.through.take();
         self.done += usize::from(self.after.is_none());

@@ -9,10 +9,10 @@ pub const MAX_NAME_BYTES: usize = 255;
 /// Largest body of one fact in bytes: a layout of 65,536 partitions in four replication classes.
 pub const MAX_BODY_BYTES: usize = 4 << 20;
 
-/// Most facts of one cluster: room for 4,096 members and as many buckets, layouts and tokens.
+/// Maximum facts of one cluster: room for 4,096 members and as many buckets, layouts and tokens.
 pub const MAX_FACTS: usize = 16_384;
 
-/// Most bytes of facts in one message; a larger fact is sent alone. So a transfer of all facts never delays the requests that share the
+/// Maximum bytes of facts in one message; a larger fact is sent alone. So a transfer of all facts never delays the requests that share the
 /// connection.
 pub const BODIES_BATCH_BYTES: usize = 256 << 10;
 

@@ -44,20 +44,20 @@ pub use codec::Seed;
 
 const MILLISECOND_NS: u64 = 1_000_000;
 
-/// What a node knows before any contact.
+/// The initial configuration of a node's membership.
 #[derive(Clone, Debug)]
 pub struct MembershipOptions {
     /// This node.
     pub me: NodeId,
     /// Where this node's peers reach it.
     pub address: SocketAddr,
-    /// The number of this life of the node: higher than that of the previous process.
+    /// The incarnation number of this process. It must exceed that of the previous process.
     pub renewal: u64,
     /// The other expected nodes. Each is asked until it is known to be alive.
     pub seeds: Vec<Seed>,
 }
 
-/// What the machine asks of its caller.
+/// An action or event for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MembershipOutput {
     /// Send a datagram of at most [`limits::MAX_DATAGRAM_BYTES`]. It may be lost.
@@ -188,7 +188,7 @@ impl Membership {
         self.irregularities
     }
 
-    /// How late this node's timers were recently, from 0 to 3. Suspects get that many times longer in addition.
+    /// The local health score, from 0 (timers on time) to 3. The suspicion timeout is multiplied by one plus this score.
     pub fn lateness(&self) -> u64 {
         self.health.score()
     }
@@ -288,7 +288,7 @@ impl Membership {
         }
     }
 
-    /// When [`Membership::tick`] wants to be called next, in monotonic nanoseconds.
+    /// When [`Membership::tick`] must be called next, in monotonic nanoseconds.
     pub fn next_deadline(&self) -> Option<u64> {
         let timer = self.timers.first_key_value().map_or(u64::MAX, |((due, _), _)| *due);
         (!self.left).then_some(timer.min(self.next_announce_ns))
@@ -377,7 +377,7 @@ impl Membership {
             match notification {
                 OwnedNotification::MemberUp(peer) => self.up(peer),
                 OwnedNotification::MemberDown(peer) => self.down(peer.node),
-                // If the new life's liveness differs, another notification follows.
+                // If the new incarnation's liveness differs, another notification follows.
                 OwnedNotification::Rename(_, peer) => self.moved(peer),
                 OwnedNotification::Active => {
                     self.connected = true;
@@ -396,7 +396,7 @@ impl Membership {
             self.outputs.push_back(MembershipOutput::News { from, summary });
         }
         if reborn {
-            // At once, so that a node whose renewal is lower than the cluster's memory catches up within a few round trips.
+            // Announce immediately, so that a renewal lower than the one the cluster remembers catches up in a few round trips.
             self.announce();
         }
     }
@@ -440,7 +440,7 @@ fn local_network(members: usize) -> foca::Config {
         num_indirect_probes: nonzero(indirect_probes(members)),
         max_transmissions: transmissions(suspect_to_down_after),
         suspect_to_down_after,
-        // Lives of one node replace each other, so remembering a dead one costs one entry for each node.
+        // Incarnations of a node replace each other, so remembering dead ones costs one entry per node.
         remove_down_after: Some(Duration::from_secs(24 * 3_600)),
         max_packet_size: nonzero(limits::MAX_DATAGRAM_BYTES),
         // Without it a node that was declared down by mistake would never learn of it.
@@ -451,15 +451,15 @@ fn local_network(members: usize) -> foca::Config {
     }
 }
 
-/// Peers that are asked to probe one that did not answer. Every false suspicion is news to everybody, so they must not become more frequent
-/// as more nodes probe. Where a tenth of the packets is lost, each further helper leaves a third of them.
+/// The number of indirect probes. Every false suspicion is gossiped to all nodes, so their rate must not grow with the cluster. At 10 %
+/// packet loss, each additional probe cuts false suspicions to a third.
 fn indirect_probes(members: usize) -> usize {
     (members.max(1).ilog(3) as usize + 1).max(3)
 }
 
-/// How often a node sends an update. The logarithm of the cluster's size (SWIM, section 4.1) reaches all reachable nodes. But a
-/// suspicion has to reach the suspect, which may be cut off for a while and back in time to refute. So updates are sent for as long as
-/// a suspect may refute, and half as often again, because probes carry updates, too.
+/// How often a node retransmits an update. A logarithmic number (SWIM, section 4.1) reaches all connected nodes, but a suspicion must also
+/// reach a suspect that reconnects just in time to refute it. So the number covers the whole suspicion timeout, plus 50 % because probes
+/// also carry updates.
 fn transmissions(suspect_to_down_after: Duration) -> NonZeroU8 {
     let rounds = suspect_to_down_after.as_millis() / GOSSIP_PERIOD.as_millis();
     let told = rounds * GOSSIP_TO as u128 * 3 / 2;
@@ -479,7 +479,7 @@ fn decimal_digits(members: usize) -> u8 {
     members.max(1).ilog10() as u8 + 1
 }
 
-/// Lateness above jitter: answers that came in time may be unread.
+/// A timer delay beyond normal jitter: replies that arrived in time may still be unread.
 const LATE_NS: u64 = 300_000_000;
 
 /// A probe period. Each period without lateness lowers the score by one.
@@ -511,12 +511,11 @@ impl Health {
         (late_ns >= PERIOD_NS).then_some(now_ns.saturating_add(PERIOD_NS))
     }
 
-    /// The score: 0 is not late at all.
     fn score(&self) -> u64 {
         self.score
     }
 
-    /// How long a suspect may refute, if a healthy node gives it `after_ns`.
+    /// Scales the suspicion timeout `after_ns` by the local health score.
     fn patience(&self, after_ns: u64) -> u64 {
         after_ns.saturating_mul(1 + self.score)
     }

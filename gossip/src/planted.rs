@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use kvorum_ring::NodeId;
 
-/// A bug of the list that can be armed in membership.
+/// A planted bug in membership.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Planted {
     /// Bug 29: a node that has found a peer asks no seed again. If it loses all peers, it stays alone.
@@ -32,7 +32,6 @@ impl Planted {
     }
 }
 
-/// The state of an armed bug.
 #[derive(Default)]
 pub(crate) struct Armed {
     bug: Option<Planted>,

@@ -81,7 +81,7 @@ fn neighbours(layout: &Layout) -> f64 {
     pairs.len() as f64 / layout.members().len() as f64 - 1.0
 }
 
-/// Copies made, and what the nodes gained, which no plan with these numbers could undercut.
+/// The replicas moved, and the nodes' total gain, which is the lower bound.
 fn moves(previous: &Layout, next: &Layout) -> (usize, usize) {
     let made = owners(previous)
         .zip(owners(next))

@@ -60,10 +60,10 @@ pub enum LayoutError {
     /// A decoded body is not in canonical order (members and classes ascend by id).
     #[error("the layout body is not in canonical order")]
     NotCanonical,
-    /// A decoded table has not the length that its members and classes ask for.
+    /// A decoded table's length does not match its members and classes.
     #[error("the table of replication class {0} has the wrong length")]
     TableLength(ClassId),
-    /// A decoded table names a member that does not exist, or one node twice in a row.
+    /// A decoded preference list contains an unknown member or a duplicate.
     #[error("the table of replication class {class} is wrong at partition {partition}")]
     TableRow {
         /// The class whose table is wrong.

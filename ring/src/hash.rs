@@ -94,7 +94,7 @@ impl PartitionCount {
 
     /// The partition that holds a hash: its top bits.
     pub fn partition_of(self, hash: KeyHash) -> PartitionId {
-        // Two shifts, because a single partition asks for a shift by the whole width.
+        // Two shifts, because a count of one needs a shift by the full width.
         let bits = self.0.trailing_zeros();
         PartitionId((hash.0 >> 64 >> (64 - bits)) as u32)
     }

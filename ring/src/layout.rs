@@ -26,10 +26,10 @@ mod moves;
 mod plan;
 mod spread;
 
-/// The name of a layout. Two layouts of one name have the same contents.
+/// The name of a layout. Layouts with equal names have equal contents.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LayoutName {
-    /// Counts the times that a majority was given up for lost and the history of layouts began anew.
+    /// The generation: counts the forced recoveries after the loss of a majority. Each starts a new history of layouts.
     pub lineage: u64,
     /// Counts the layouts committed within the lineage.
     pub version: u64,
@@ -65,7 +65,7 @@ pub struct LayoutInput {
     pub members: Vec<Member>,
 }
 
-/// An immutable layout. See the module's page.
+/// An immutable assignment of partitions to nodes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "body::Body", into = "body::Body")]
 pub struct Layout {
@@ -77,7 +77,7 @@ pub struct Layout {
     tables: Vec<Table>,
 }
 
-/// The rows of one class, one after the other in partition order. A row is the owners, then the fallbacks.
+/// The preference lists (rows) of one class, in partition order. Each row lists the owners, then the fallbacks.
 #[derive(Clone, PartialEq, Eq)]
 struct Table {
     class: ReplicationClass,
@@ -104,12 +104,10 @@ fn row_shape(class: ReplicationClass, members: usize) -> (usize, usize) {
 impl Layout {
     /// Computes the layout for an input, keeping as much of the previous layout as balance and zones allow.
     ///
-    /// The same input and previous layout give the same layout on every machine. Promised of the owners in each
-    /// class:
-    /// - they are distinct nodes, and copies spread over zones as evenly as the zones' sizes allow;
-    /// - a node owns its fair share rounded down or up, where the fair share is proportional to its weight after what
-    ///   distinctness and zones forbid;
-    /// - a node stands first in its fair part of the rows it owns, at most one more.
+    /// The result is deterministic. For the owners in each class it guarantees:
+    /// - They are distinct nodes, spread over zones as evenly as the zones' sizes allow.
+    /// - Each node owns its fair share, rounded down or up. Shares are proportional to weight, as far as distinctness and zones allow.
+    /// - Each node is first in its fair share of its preference lists, plus at most one.
     ///
     /// # Errors
     /// A [`LayoutError`] that says what is wrong with the input.
@@ -135,11 +133,11 @@ impl Layout {
             && earlier.tables.iter().all(|table| self.table(table.class.id()) == Some(table))
     }
 
-    /// The same table with `heir` in every place of `member`, in its zone and with its weight; `None` unless the one is a member and the
-    /// other is not.
+    /// This layout with `heir` substituted for `member`, in the same zone and with the same weight. Returns `None` unless `member` is a
+    /// member and `heir` is not.
     ///
-    /// As the previous layout of [`Layout::plan`] it makes a replacement move the partitions of that member alone, and all to its heir.
-    /// Without it, rounding may give some to a third node, which then passes on one of its own.
+    /// Pass the result to [`Layout::plan`] as the previous layout, so that a replacement moves only that member's partitions, all to the
+    /// heir. Otherwise rounding may give some to a third node, which then passes on one of its own.
     pub fn with_heir(&self, member: NodeId, heir: NodeId) -> Option<Layout> {
         let place = self.index_of(member).filter(|_| self.member(heir).is_none())?;
         let mut renamed = self.members.clone();
@@ -248,7 +246,7 @@ impl fmt::Display for ClassId {
     }
 }
 
-/// A replication class: its number and how many owners each of its partitions has.
+/// A replication class: an id and a replication factor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "(u8, u8)", into = "(u8, u8)")]
 pub struct ReplicationClass {
@@ -270,7 +268,7 @@ impl ReplicationClass {
         }
     }
 
-    /// The class that buckets with `n` copies name: class 0 for the default number, and otherwise class `n`.
+    /// The class of buckets with replication factor `n`: class 0 for the default factor, otherwise class `n`.
     ///
     /// # Errors
     /// As [`ReplicationClass::new`].
@@ -283,7 +281,7 @@ impl ReplicationClass {
         self.id
     }
 
-    /// Owners of each partition, from 1 to [`limits::MAX_REPLICAS`].
+    /// The replication factor, from 1 to [`limits::MAX_REPLICAS`].
     pub fn n(&self) -> u8 {
         self.n
     }
@@ -309,7 +307,7 @@ impl From<ReplicationClass> for (u8, u8) {
     }
 }
 
-/// The owners of a partition, then its fallbacks, each in the order in which they are asked. A view into a layout.
+/// A partition's preference list: its owners, then its fallbacks, in the order in which they are tried. Borrows from a layout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Preference<'a> {
     members: &'a [Member],
@@ -330,7 +328,7 @@ impl<'a> Preference<'a> {
         self.owners.iter().map(move |index| members[usize::from(*index)].id)
     }
 
-    /// The nodes that stand in for owners that are away: as many as owners, fewer where there are not enough members.
+    /// The nodes that replace unreachable owners in a sloppy quorum: as many as there are owners, if there are enough members.
     pub fn fallbacks(&self) -> impl ExactSizeIterator<Item = NodeId> + Clone + use<'a> {
         let members = self.members;
         self.fallbacks.iter().map(move |index| members[usize::from(*index)].id)

@@ -27,7 +27,7 @@ impl Member {
     }
 }
 
-/// A failure domain: owners of a partition stand in distinct zones as far as there are enough.
+/// A failure domain. A partition's owners are in distinct zones if there are enough zones.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Zone(Box<str>);

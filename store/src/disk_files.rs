@@ -19,7 +19,7 @@ impl DiskFiles {
     /// The files in `directory`, which is made (with its parents) when it does not exist.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// The I/O error.
     pub fn new(directory: &Path) -> Result<DiskFiles, FileError> {
         let failed = |error: std::io::Error| FileError::from_io(FileOperation::Create, &error);
         fs::create_dir_all(directory).map_err(failed)?;

@@ -16,7 +16,7 @@ use crate::shard::{Inspection, ScrubProgress};
 pub enum StoreEvent {
     /// The write is visible to later reads. It may be replicated now, but not acknowledged.
     Applied {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// What the key holds now.
         set: EncodedSet,
@@ -25,142 +25,141 @@ pub enum StoreEvent {
         /// Whether the record changed. An update that minted always changes it.
         changed: bool,
     },
-    /// What `Applied` said is on disk, with everything that it builds on.
+    /// The applied write is durable, with everything it depends on.
     Durable {
-        /// The request's.
+        /// The request's token.
         token: Token,
     },
     /// The answer to [`crate::StoreRequest::Read`].
     Read {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The record's set; `None` when there is no record.
         result: Result<Option<EncodedSet>, ReadError>,
         /// Whether the record is on disk.
         synced: bool,
-        /// The shard is refilling, so absence does not count; or the record may lack a write, because it is in doubt, or its key is
-        /// hinted here as well.
+        /// The result may lack writes: the shard is being rebuilt, the record is in doubt, or this node also holds a hint for the key.
         refilling: bool,
     },
     /// The answer to [`crate::StoreRequest::Digest`]: as [`StoreEvent::Read`], with the digest for the set.
     Digest {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The digest of the record's set; `None` when there is no record.
         result: Result<Option<SetDigest>, ReadError>,
-        /// As of a read.
+        /// As in [`StoreEvent::Read`].
         synced: bool,
-        /// As of a read.
+        /// As in [`StoreEvent::Read`].
         refilling: bool,
     },
     /// The answer to [`crate::StoreRequest::Inspect`].
     Inspected {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// What is known. Boxed, because it is rare and large.
         inspection: Box<Inspection>,
-        /// The shard is refilling, so absence does not count.
+        /// The shard is being rebuilt, so an absent key does not count towards a quorum.
         refilling: bool,
     },
     /// The answer to [`crate::StoreRequest::Scan`].
     Scanned {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The page.
         result: Result<ScanPage, ReadError>,
-        /// The shard is refilling: keys may be missing from the page.
+        /// The shard is being rebuilt, so the page may lack keys.
         refilling: bool,
     },
     /// The answer to [`crate::StoreRequest::Hints`].
     Hints {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The keys, ascending.
         keys: Vec<RecordKey>,
-        /// Whether there are keys behind the last one.
+        /// Whether more keys follow.
         more: bool,
         /// Whether some hinted records were not read yet, so that their owners are unknown.
         unread: bool,
     },
     /// The answer to [`crate::StoreRequest::Roots`].
     Roots {
-        /// The request's.
+        /// The request's token.
         token: Token,
-        /// The sum of each partition's tree, in the request's order; `None` while one of them is being counted.
+        /// The sum of each partition's tree, in the request's order; `None` while one of them is being computed.
         roots: Option<Vec<Sum>>,
     },
     /// The answer to [`crate::StoreRequest::Leaves`].
     Leaves {
-        /// The request's.
+        /// The request's token.
         token: Token,
-        /// The leaves; `None` while they are being counted. Boxed, because all events are as large as the largest.
+        /// The leaves; `None` while they are being computed. Boxed, because all events are as large as the largest.
         leaves: Option<Box<[Sum; LEAVES]>>,
     },
     /// The answer to [`crate::StoreRequest::Contents`].
     Contents {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The page.
         result: Result<ContentsPage, ReadError>,
     },
     /// The answer to [`crate::StoreRequest::Records`].
     Records {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The page.
         result: Result<RecordsPage, ReadError>,
     },
     /// The answer to [`crate::StoreRequest::EndRefilling`].
     Refilled {
-        /// The request's.
+        /// The request's token.
         token: Token,
-        /// Whether absences count again. If not, more was lost, and [`StoreEvent::Refilling`] reported it.
+        /// Whether the rebuild has ended. If not, more records were lost, as reported by [`StoreEvent::Refilling`].
         is_over: bool,
     },
-    /// Records were lost, and it is not known which. Absences count for nothing until every other owner was asked for all its
-    /// records. It is repeated after a start.
+    /// An unknown set of records was lost. Absent keys do not count towards a quorum until the shard is rebuilt from all other replicas.
+    /// The event is repeated after a restart.
     Refilling {
         /// The run that begins with the loss.
         run: Run,
     },
-    /// The answer to [`crate::StoreRequest::Scrub`]: a pass will begin soon, or is under way.
+    /// The answer to [`crate::StoreRequest::Scrub`]: a pass will begin soon, or is in progress.
     Scrubbing {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// Its progress, later available from [`crate::Shard::scrub_progress`].
         progress: ScrubProgress,
     },
     /// The answer to [`crate::StoreRequest::Tombstones`].
     Tombstones {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// The page.
         result: Result<TombstonePage, ReadError>,
     },
     /// A tombstone, or entries of a clock, are being removed; `Durable` follows.
     Reclaiming {
-        /// The request's.
+        /// The request's token.
         token: Token,
-        /// The clock of what is removed. Everything that it counts was deleted for good.
+        /// The removed vector clock. All versions that it covers were permanently deleted.
         clock: Clock,
     },
     /// The answer to [`crate::StoreRequest::HintTargets`].
     HintTargets {
-        /// The request's.
+        /// The request's token.
         token: Token,
-        /// Whether any record of the partition is hinted, or a hint that may be of it waits to be written.
+        /// Whether the partition has a hint, or a queued hint might belong to it.
         holds: bool,
         /// The owners, as far as they are known.
         targets: Vec<NodeId>,
     },
     /// The request was refused and had no effect.
     Refused {
-        /// The request's.
+        /// The request's token.
         token: Token,
         /// Why.
         reason: StoreRefusal,
     },
-    /// A spare hint was dropped for its age, or because its bytes are damaged.
+    /// A best-effort hint was dropped for its age, or because its bytes are damaged.
     HintDropped {
         /// Its key.
         key: RecordKey,
@@ -177,11 +176,11 @@ pub enum StoreEvent {
     },
     /// The answer to [`crate::StoreRequest::AllHints`].
     AllHints {
-        /// The request's.
+        /// The request's token.
         token: Token,
-        /// Ascending, each with the owners that it is for; with none if its record was not read yet, or cannot be.
+        /// The keys, ascending, with their target owners. Unread and unreadable hints list no targets.
         hints: Vec<(RecordKey, Vec<NodeId>)>,
-        /// Whether there are more behind them.
+        /// Whether more keys follow.
         more: bool,
         /// Records of either space that are about to be written, and that no list shows yet.
         awaited: Vec<RecordKey>,
@@ -236,7 +235,7 @@ pub struct MintedDot {
 /// Why a read failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The record is damaged. It counts as missing until it is healed.
+    /// The record is damaged. It counts as missing until it is repaired.
     #[error("the record is damaged")]
     Damaged,
     /// The index failed to answer; the shard rebuilds it.
@@ -259,7 +258,7 @@ pub enum StoreRefusal {
     /// The disk is full. Deletes and merges may still be taken.
     #[error("the disk is full")]
     DiskFull,
-    /// The index takes all the memory that it may, and a client's write would add a key.
+    /// The index is at its memory limit, and a client's write would add a key.
     #[error("there is no memory for another key")]
     MemoryFull,
     /// The key has too many siblings for a write that replaces none of them.
@@ -300,7 +299,7 @@ pub enum PoisonReason {
     /// The manifest could not be written or synced.
     #[error("the manifest failed: {0}")]
     Manifest(FileError),
-    /// The index could not be written or synced; it is rebuilt at the next start.
+    /// The index could not be written or synced; it is rebuilt at the next startup.
     #[error("the index failed: {0}")]
     Index(IndexError),
     /// A segment could not be read for a rebuild, renamed or removed.
@@ -309,7 +308,7 @@ pub enum PoisonReason {
 }
 
 impl PoisonReason {
-    /// Whether there was no space. An open store waits for space, so only a closing one stops for it.
+    /// Whether the disk was full. That stops only a closing store; an open store waits for space.
     pub fn is_no_space(&self) -> bool {
         match self {
             PoisonReason::Index(error) => *error == IndexError::NoSpace,
@@ -323,33 +322,32 @@ impl PoisonReason {
 /// Damage that was found while running.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DamageNotice {
-    /// A record that the index names is damaged. It counts as missing until [`crate::StoreWrite::Heal`] brings what all other
-    /// owners hold of it.
+    /// An indexed record is corrupt. It counts as missing until [`crate::StoreWrite::Heal`] merges the other replicas' records.
     Record {
         /// Its key.
         key: RecordKey,
         /// The segment that holds it.
         segment: SegmentId,
-        /// Where.
+        /// The byte offset in the segment.
         offset: u32,
     },
     /// The file of a record could not be read. It is tried again.
     Unreadable {
         /// The segment that holds it.
         segment: SegmentId,
-        /// Where.
+        /// The byte offset in the segment.
         offset: u32,
     },
-    /// A record is in doubt, because it took the place of a damaged one and not all other owners were asked yet.
+    /// A record is in doubt: it replaced a corrupt one and has not been merged with all other replicas yet.
     Doubt {
         /// Its key.
         key: RecordKey,
     },
-    /// A segment holds bytes that are no frame. The index tells which live records they held.
+    /// A segment holds bytes that are not a valid frame. The index tells which live records they held.
     Segment {
         /// The segment.
         segment: SegmentId,
-        /// How many.
+        /// The number of corrupt bytes.
         bytes: u32,
     },
     /// The index failed, or lacks a record that the log holds. It is rebuilt from the segments, and requests are refused as
@@ -360,7 +358,7 @@ pub enum DamageNotice {
         /// Entries that were missing or outdated.
         repaired: u64,
     },
-    /// The hash tree of a partition did not match its records, and was replaced.
+    /// The Merkle tree of a partition did not match its records, and was replaced.
     Tree {
         /// The replication class.
         class: ClassId,

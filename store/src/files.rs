@@ -106,34 +106,33 @@ pub trait Files: Send + Sync + 'static {
     /// Makes a new empty file and opens it.
     ///
     /// # Errors
-    /// `AlreadyExists` when the name is taken; otherwise what the disk says.
+    /// `AlreadyExists` when the name is taken; otherwise the I/O error.
     fn create(&self, name: &str) -> Result<Self::File, FileError>;
 
     /// Opens an existing file for reading and writing.
     ///
     /// # Errors
-    /// `NotFound` when there is none; otherwise what the disk says.
+    /// `NotFound` when there is none; otherwise the I/O error.
     fn open(&self, name: &str) -> Result<Self::File, FileError>;
 
     /// Opens an existing file that will only be read. This also works on a read-only disk.
     ///
     /// # Errors
-    /// As of [`Files::open`].
+    /// As for [`Files::open`].
     fn open_to_read(&self, name: &str) -> Result<Self::File, FileError> {
         self.open(name)
     }
 
-    /// Gives a file another name, replacing what had that name before. A crash leaves the one or the other, never
-    /// neither.
+    /// Atomically renames a file, replacing any file of that name. After a crash, the name refers to one of the two.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn rename(&self, from: &str, to: &str) -> Result<(), FileError>;
 
-    /// Gives a file a second name. It is there until both are removed.
+    /// Creates a hard link. The file exists until both names are removed.
     ///
     /// # Errors
-    /// `AlreadyExists` when the name is taken; otherwise what the disk says.
+    /// `AlreadyExists` when the name is taken; otherwise the I/O error.
     fn link(&self, from: &str, to: &str) -> Result<(), FileError> {
         let _ = (from, to);
         let unsupported = FileErrorKind::Io(io::ErrorKind::Unsupported);
@@ -143,25 +142,25 @@ pub trait Files: Send + Sync + 'static {
     /// Removes a name. Open files stay readable.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn remove(&self, name: &str) -> Result<(), FileError>;
 
     /// All names, in ascending order.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn list(&self) -> Result<Vec<String>, FileError>;
 
     /// Makes all creations, renames and removals so far durable.
     ///
     /// # Errors
-    /// What the disk says. The names may be lost in the next power cut.
+    /// The I/O error. The names may be lost in the next power cut.
     fn sync_dir(&self) -> Result<(), FileError>;
 
     /// Bytes that may still be written to the disk, over all of its directories.
     ///
     /// # Errors
-    /// What the disk says; `Unsupported` from files that do not pass the question on, because any number would be a guess.
+    /// The I/O error; `Unsupported` if the implementation does not report free space.
     fn free_bytes(&self) -> Result<u64, FileError> {
         let unsupported = FileErrorKind::Io(io::ErrorKind::Unsupported);
         Err(FileError::new(FileOperation::FreeBytes, unsupported))
@@ -173,22 +172,22 @@ pub trait File: Send + Sync + 'static {
     /// Writes all of `bytes` at `offset`; a gap before it reads as zeros.
     ///
     /// # Errors
-    /// What the disk says. Any part may have been written.
+    /// The I/O error. Any part may have been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), FileError>;
 
-    /// Fills `buffer` from `offset` and says how many bytes there were; fewer than asked for only at the file's end.
+    /// Fills `buffer` from `offset` and returns the bytes read. A short read means end of file.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError>;
 
-    /// Fills `buffer` from `offset` if all of that is in memory, and says whether it has.
+    /// Fills `buffer` from `offset` only if the whole range is in the page cache. Returns whether it did.
     fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let _ = (offset, buffer);
         false
     }
 
-    /// The bytes of a block. To write a part of one that is not in memory, the system has to read it first.
+    /// The block size. A partial write to an uncached block forces the system to read it first.
     fn block_bytes(&self) -> u32 {
         1
     }
@@ -196,44 +195,44 @@ pub trait File: Send + Sync + 'static {
     /// Makes all bytes written to this file so far durable, and its length with them (fdatasync).
     ///
     /// # Errors
-    /// What the disk says. The bytes written before are in doubt for ever.
+    /// The I/O error. Earlier writes may be lost, even if a retry succeeds.
     fn sync_data(&self) -> Result<(), FileError>;
 
     /// The file's length in bytes.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn len(&self) -> Result<u64, FileError>;
 
     /// Whether the file has no bytes.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn is_empty(&self) -> Result<bool, FileError> {
         Ok(self.len()? == 0)
     }
 
-    /// Advises the system to read no more of this file than it is asked for.
+    /// Advises the system to disable read-ahead for this file.
     fn read_no_further(&self) {}
 
     /// Shortens the file to `len` bytes.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The I/O error.
     fn truncate(&self, len: u64) -> Result<(), FileError>;
 }
 
 /// How many zeros one preallocating write carries: large enough to stream, small enough not to matter in memory.
 static ZEROS: [u8; 128 * 1024] = [0; 128 * 1024];
 
-/// How many of them are made durable at a time. A batch that is synced meanwhile waits for no more than this.
+/// Bytes of zeros per sync. This bounds the delay of a concurrent commit.
 const PREALLOCATED_PART: u64 = 1024 * 1024;
 
-/// Writes `len` zeros from the file's start and makes them durable, so that later writes into them can neither run out of
-/// space nor change the file's metadata (which is what makes their fdatasync cheap).
+/// Writes `len` zeros from the file's start and makes them durable, so that later writes into them can neither run out of space nor change
+/// the file's metadata (which is what makes their fdatasync cheap).
 ///
 /// # Errors
-/// What the disk says; the caller removes the file.
+/// The I/O error; the caller removes the file.
 pub fn preallocate<F: File>(file: &F, len: u64) -> Result<(), FileError> {
     let mut offset = 0;
     while offset < len {

@@ -45,7 +45,7 @@ use crate::limits;
 pub use worker::FragmentWorker;
 
 wire_struct! {
-    /// Which fragment of which part. Its text is the name of the fragment's file.
+    /// Identifies a fragment of a part. Its text form is the file name.
     #[derive(Copy, PartialOrd, Ord, Hash)]
     pub struct FragmentName {
         /// The hash of the value's bucket and key.
@@ -54,7 +54,7 @@ wire_struct! {
         pub upload: Actor,
         /// The part.
         pub part: PartId,
-        /// The fragment's place among those of a piece, from 0.
+        /// The fragment's position among those of a piece, from 0.
         pub index: u8,
     }
 }
@@ -67,7 +67,7 @@ impl fmt::Display for FragmentName {
 }
 
 impl FragmentName {
-    /// Parses a file's name; `None` for files that are no sealed fragments.
+    /// Parses a file's name; `None` for files that are not sealed fragments.
     fn parse(file: &str) -> Option<FragmentName> {
         let (key, rest) = file.split_once('-')?;
         let key = KeyHash(u128::from_str_radix(key, 16).ok()?);
@@ -83,11 +83,11 @@ impl FragmentName {
     }
 }
 
-/// Ends the names of files that are not sealed.
+/// The suffix of unsealed files.
 const UNSEALED: &str = ".unsealed";
 
 wire_struct! {
-    /// Whose fragment a file holds, and how its part is cut.
+    /// A fragment's identity and the erasure coding of its part.
     pub struct FragmentHead {
         /// The record of the value, as its owners hold it.
         pub key: RecordKey,
@@ -95,13 +95,13 @@ wire_struct! {
         pub upload: Actor,
         /// The part.
         pub part: PartId,
-        /// The part's place in the value, from 0.
+        /// The part's position in the value, from 0.
         pub number: u32,
         /// The partition whose nodes hold the part.
         pub partition: PartitionId,
-        /// How the part is cut.
+        /// The part's erasure coding.
         pub coding: Coding,
-        /// The fragment's place among those of a piece, from 0.
+        /// The fragment's position among those of a piece, from 0.
         pub index: u8,
     }
 }
@@ -117,7 +117,7 @@ impl FragmentHead {
 wire_struct! {
     /// A fragment that is whole and durable.
     pub struct SealedFragment {
-        /// Whose it is.
+        /// The fragment's identity and coding.
         pub head: FragmentHead,
         /// Bytes of the part.
         pub length: u32,
@@ -132,9 +132,9 @@ pub enum FragmentJob {
     /// Write the fragment of one piece, which need not be durable yet. Pieces come in any order; one that was written before changes
     /// nothing.
     Write {
-        /// Whose fragment it is; the same with each piece.
+        /// The fragment's identity and coding, equal for all pieces.
         head: Arc<FragmentHead>,
-        /// The piece's place in its part, from 0.
+        /// The piece's position in its part, from 0.
         piece: u32,
         /// Bytes of the piece.
         piece_length: u32,
@@ -154,26 +154,26 @@ pub enum FragmentJob {
     Read {
         /// The fragment.
         name: FragmentName,
-        /// The piece's place in its part, from 0.
+        /// The piece's position in its part, from 0.
         piece: u32,
         /// A multiple of [`CELL_BYTES`](kvorum_protocol::limits::CELL_BYTES).
         offset: u32,
-        /// Reaches to another one, or to the end of the piece's fragment.
+        /// The range must end at a cell boundary or at the end of the piece's fragment.
         length: u32,
     },
     /// Read all that another worker needs to write the fragment of one piece.
     Export {
         /// The fragment.
         name: FragmentName,
-        /// The piece's place in its part, from 0.
+        /// The piece's position in its part, from 0.
         piece: u32,
     },
-    /// Say what sealed fragments are of.
+    /// Read the metadata of sealed fragments.
     Describe {
         /// The fragments.
         names: Vec<FragmentName>,
     },
-    /// Let another upload of the same key have sealed fragments, too. They take no more space, and are there until neither has them.
+    /// Hard-link sealed fragments into another upload of the same key. They take no extra space, and exist until both uploads remove them.
     Share {
         /// The fragments.
         names: Vec<FragmentName>,
@@ -193,20 +193,20 @@ pub enum FragmentJob {
     },
 }
 
-/// What came of a [`FragmentJob`].
+/// The result of a [`FragmentJob`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FragmentDone {
     /// The piece is written, and lost if the power fails before the fragment is sealed.
     Written,
     /// The fragment is whole and durable.
     Sealed(SealedFragment),
-    /// The bytes, whose checksums fit.
+    /// The bytes, with verified checksums.
     Read(Bytes),
-    /// The fragment of a piece, whose checksums fit, as in [`FragmentJob::Write`].
+    /// The verified fragment of a piece, with the fields of [`FragmentJob::Write`].
     Exported {
-        /// Whose fragment it is.
+        /// The fragment's identity and coding.
         head: FragmentHead,
-        /// The piece's place in its part, from 0.
+        /// The piece's position in its part, from 0.
         piece: u32,
         /// Bytes of the piece.
         piece_length: u32,
@@ -215,18 +215,18 @@ pub enum FragmentDone {
         /// The fragment of the piece.
         bytes: Bytes,
     },
-    /// What each fragment is of.
+    /// The metadata of each fragment.
     Described(Vec<(FragmentName, Result<SealedFragment, FragmentError>)>),
     /// The fragments under their new names, durably.
     Shared(Vec<FragmentName>),
     /// The fragments are gone.
     Removed,
-    /// The whole fragment is as it was written.
+    /// The whole fragment is intact.
     Sound {
         /// Bytes that were read for it.
         bytes: u64,
     },
-    /// It was not done.
+    /// The job failed.
     Failed(FragmentError),
 }
 
@@ -243,7 +243,7 @@ pub enum FragmentError {
     /// Pieces have not been written. Those that were are kept: write the others and seal again.
     #[error("pieces of the fragment are missing")]
     Incomplete,
-    /// The file is not as it was written, and nothing of it was returned. Remove it, and rebuild it from other nodes' fragments.
+    /// The file is corrupt, and no bytes were returned. Remove it and reconstruct it from other nodes' fragments.
     #[error("the fragment is damaged")]
     Damaged,
     /// The job contradicts the coding, or what was written before under this name. Nothing was changed, and repeating it will not help.
@@ -272,9 +272,9 @@ impl From<FileError> for FragmentError {
 /// How fragments are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FragmentOptions {
-    /// Free bytes of the disk that fragments leave to the log.
+    /// Free disk space reserved for the log, in bytes.
     pub kept_free_bytes: u64,
-    /// Bytes of a fragment that may wait for their sync.
+    /// Maximum unsynced bytes of a fragment.
     pub unsynced_bytes: u64,
     /// Unsealed fragments that a worker keeps open, at least 1.
     pub open_files: usize,
@@ -291,7 +291,7 @@ impl Default for FragmentOptions {
 }
 
 impl FragmentOptions {
-    /// Leaves less to the log if a disk of so many bytes is small.
+    /// Reduces the log's reserve on a small disk.
     pub fn fit_to_disk(&mut self, disk_bytes: u64) {
         let share = disk_bytes / limits::KEPT_FOR_LOG_SHARE;
         let kept = share.max(limits::KEPT_FOR_LOG_BYTES_SMALL);
@@ -325,7 +325,7 @@ pub fn probe_fragments<F: Files>(files: &F, options: FragmentOptions) -> Result<
 /// The sealed fragments in a directory, in the order of their names. Removes the others. Call it before any worker begins.
 ///
 /// # Errors
-/// What the disk says. Nothing that was sealed is lost, and it can be called again.
+/// The I/O error. Nothing that was sealed is lost, and it can be called again.
 pub fn open_fragments<F: Files>(files: &F) -> Result<Vec<FragmentName>, FileError> {
     let mut sealed = Vec::new();
     for file in files.list()? {
@@ -336,7 +336,7 @@ pub fn open_fragments<F: Files>(files: &F) -> Result<Vec<FragmentName>, FileErro
             _ => sealed.extend(FragmentName::parse(&file)),
         }
     }
-    // A process that was killed may have given names that are not durable yet.
+    // A killed process may have left renames that are not durable yet.
     files.sync_dir()?;
     Ok(sealed)
 }

@@ -37,8 +37,7 @@ pub struct IndexEntry {
     pub expires_at_ms: Option<u64>,
     /// Digest of the live versions: equal for replicas that would answer a read alike.
     pub digest: u128,
-    /// Digest of the whole set, by which the owners of a read compare it. `None` of a marker, and of a record in doubt, which has to be
-    /// read.
+    /// Digest of the whole version set, which quorum reads compare. `None` for a marker, and for a record in doubt, which must be read.
     pub set_digest: Option<SetDigest>,
 }
 
@@ -65,15 +64,15 @@ impl IndexEntry {
         self.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
     }
 
-    /// Whether another entry describes a version alike, wherever it is.
+    /// Whether two entries describe the same contents, ignoring sequence, location and a marker's range.
     pub(crate) fn says_the_same(&self, other: &IndexEntry) -> bool {
         let IndexEntry { sequence, location, state, .. } = *self;
         self.is_removed() == other.is_removed()
             && *self == IndexEntry { sequence, location, state, ..*other }
     }
 
-    /// Whether both are copies of a marker, and this one reaches further, because a start has written it again. The index has to name that
-    /// one, or it would forget the marker while a copy looks needed.
+    /// Whether both are copies of a marker and this one covers more segments, because recovery rewrote it. The index must reference this
+    /// copy, or it would drop the marker while a copy still appears to be needed.
     pub(crate) fn covers_more(&self, other: &IndexEntry) -> bool {
         let reach = |entry: &IndexEntry| match entry.state {
             EntryState::Removed { covers_through } => Some(covers_through),
@@ -88,13 +87,13 @@ impl IndexEntry {
     }
 }
 
-/// How far the index is, and what its entries add up to. An index that does not agree with it is damaged.
+/// The index's progress and the checksum of its entries. An index that does not match its sentinel is corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sentinel {
     /// The store that the index belongs to.
     pub store_id: u128,
-    /// Grows with every checkpoint, and is at least the last batch that it covers. So an index that is older than the manifest
-    /// shows, also where nothing was written between two checkpoints.
+    /// Increases with every checkpoint, and is at least the last batch covered. This reveals an index older than the manifest, even if
+    /// nothing was written between two checkpoints.
     pub batch: u64,
     /// The sum of all entries.
     pub sum: EntrySum,
@@ -173,24 +172,24 @@ pub trait Index: Send + Sync + 'static {
     /// The entry of a key.
     ///
     /// # Errors
-    /// What the index says.
+    /// The index's error.
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
 
-    /// The same, if that takes no waiting and nothing fails.
+    /// A non-blocking [`Index::get`]. Returns `None` if it would block or fail.
     fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>>;
 
-    /// Applies a batch. Either all of it or nothing survives a crash, and batches survive in order: a later one never
-    /// without an earlier one.
+    /// Applies a batch. Either all of it or nothing survives a crash, and batches survive in order: a later one never without an earlier
+    /// one.
     ///
     /// # Errors
-    /// What the index says; then the index is in doubt.
+    /// The index's error. Its state is then unknown.
     fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError>;
 
-    /// Visits entries in ascending key order, from the first key at or after `start`, until the visitor breaks. The
-    /// sentinel is not among them.
+    /// Visits entries in ascending key order, from the first key at or after `start`, until the visitor breaks. The sentinel is not among
+    /// them.
     ///
     /// # Errors
-    /// What the index says.
+    /// The index's error.
     fn scan(
         &self,
         start: &[u8],
@@ -200,26 +199,25 @@ pub trait Index: Send + Sync + 'static {
     /// The sentinel of the last batch; `None` when the index is empty.
     ///
     /// # Errors
-    /// What the index says.
+    /// The index's error.
     fn sentinel(&self) -> Result<Option<Sentinel>, IndexError>;
 
     /// Makes everything applied so far durable.
     ///
     /// # Errors
-    /// What the index says; then the index is in doubt.
+    /// The index's error. Its state is then unknown.
     fn flush(&self) -> Result<(), IndexError>;
 
     /// Bytes on disk, as far as known.
     ///
     /// # Errors
-    /// What the index says.
+    /// The index's error.
     fn size_on_disk(&self) -> Result<u64, IndexError>;
 
-    /// Bytes of memory that the entries take, about.
+    /// Approximate bytes of memory that the entries take.
     fn memory_bytes(&self) -> u64;
 
-    /// Has an index that is [`behind`](IndexError::Behind) answer again. The caller compares it with the log before anybody relies
-    /// on it.
+    /// Re-enables an index that is [`behind`](IndexError::Behind). The caller must reconcile it with the log before relying on it.
     fn catch_up(&self);
 }
 
@@ -248,7 +246,7 @@ pub trait IndexOpener: Send + 'static {
 /// Visits all entries of an index, ascending by key.
 ///
 /// # Errors
-/// What the index says while it is scanned.
+/// The error of the index scan.
 pub fn visit_all<I: Index>(
     index: &I,
     mut visit: impl FnMut(&[u8], &IndexEntry),
@@ -262,7 +260,7 @@ pub fn visit_all<I: Index>(
 /// Whether the entries of an index add up to its sentinel.
 ///
 /// # Errors
-/// What the index says while it is scanned.
+/// The error of the index scan.
 pub fn verify<I: Index>(
     index: &I,
     mut visit: impl FnMut(&[u8], &IndexEntry),

@@ -52,7 +52,7 @@ impl CommitJob {
         self.entries.len()
     }
 
-    /// Bytes to be written, about.
+    /// Approximate bytes to be written.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -98,7 +98,7 @@ pub(crate) enum Reading {
     Scrub(Scrubbing),
 }
 
-/// What is to be found out about a key.
+/// What a load must fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Need {
     Record,
@@ -106,10 +106,10 @@ pub(crate) enum Need {
     Digest,
 }
 
-/// Loads a key if that takes no waiting.
+/// Loads a key if that does not block.
 pub(crate) type LoadAtOnce<'a> = &'a dyn Fn(&RecordKey, Need) -> Option<Loaded>;
 
-/// A record whose digest is wanted for its hash tree.
+/// A record whose digest is wanted for its Merkle tree.
 #[derive(Clone, Debug)]
 pub(crate) struct Undigested {
     pub(crate) slot: Slot,
@@ -131,21 +131,20 @@ pub(crate) struct Digested {
 pub(crate) enum Scrubbing {
     /// Read a part of a segment and compare it with the index.
     Log { segment: SegmentId, kind: SegmentKind, offset: u32, end: u32, budget: usize },
-    /// Read the records that the index names behind a key.
+    /// Read the records that the index references after a key.
     Index { after: Option<IndexKey>, budget: usize },
 }
 
 /// The result of a step of a scrub.
 #[derive(Clone, Debug)]
 pub(crate) struct Scrubbed {
-    /// Bytes read.
     pub(crate) bytes: u64,
     pub(crate) next: ScrubNext,
-    /// Bytes that are no frame.
+    /// Bytes that are not a valid frame.
     pub(crate) damaged: u32,
     /// Entries of the log that are missing from the index, which has nothing newer of their keys.
     pub(crate) missing: Vec<Missing>,
-    /// Entries that the index names and that cannot be read.
+    /// Entries that the index references and that cannot be read.
     pub(crate) unreadable: Vec<(RecordKey, Location)>,
     /// Records in doubt.
     pub(crate) doubted: Vec<RecordKey>,
@@ -158,7 +157,7 @@ pub(crate) struct Scrubbed {
 pub(crate) enum ScrubNext {
     /// At this offset of the segment.
     Offset(u32),
-    /// Behind this index key.
+    /// After this index key.
     Behind(IndexKey),
     /// The index was read to its end.
     IndexEnd,
@@ -174,13 +173,13 @@ pub(crate) struct Missing {
     pub(crate) covers_through: Option<SegmentId>,
 }
 
-/// A key that a list of a partition's contents takes from the table, because the index lacks its newest version.
+/// A key whose newest version is not indexed, so that a partition listing takes it from the table.
 #[derive(Clone, Debug)]
 pub(crate) struct ContentsOverlay {
     pub(crate) key: IndexKey,
     /// The record, if there is one.
     pub(crate) record: Option<Arc<Record>>,
-    /// The digest of the live versions, if its hash tree has it.
+    /// The digest of the live versions, if its Merkle tree has it.
     pub(crate) digest: Option<u128>,
 }
 
@@ -229,7 +228,6 @@ pub(crate) enum Loaded {
     Unreadable {
         entry: IndexEntry,
     },
-    /// The index failed.
     IndexFailed,
 }
 
@@ -246,10 +244,10 @@ pub(crate) enum Indexing {
         batch: u64,
         manifest: Box<Manifest>,
         trees: Box<SavedTrees>,
-        /// The places, in any order, that the manifest lists because the index does not name them.
+        /// The places, in any order, that the manifest lists because the index does not reference them.
         waiting: Vec<Location>,
     },
-    /// Count the hash trees of partitions, without the keys in `waiting`, which are ascending.
+    /// Compute the Merkle trees of partitions, excluding the sorted keys in `waiting`.
     Count {
         by: LeafKey,
         partitions: Vec<Partition>,
@@ -266,26 +264,26 @@ pub(crate) enum Indexing {
         /// All segments that exist.
         existing: Arc<BTreeSet<SegmentId>>,
     },
-    /// The last step of a rebuild: add up what the index names.
+    /// The last step of a rebuild: recompute the index's checksum and totals.
     Recount,
 }
 
 /// A change of one index entry. The indexer encodes it.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexChange {
-    /// The sequence that the index names.
+    /// The currently indexed sequence.
     pub(crate) old: Option<u64>,
-    /// What it names after the change.
+    /// The entry after the change.
     pub(crate) new: NewEntry,
 }
 
-/// What the index names of a key.
+/// The new index entry of a key.
 #[derive(Clone, Debug)]
 pub(crate) enum NewEntry {
     Record {
         record: Arc<Record>,
         placed: Placed,
-        /// The digest of the live versions, if its hash tree has it.
+        /// The digest of the live versions, if its Merkle tree has it.
         digest: Option<u128>,
     },
     Removed {
@@ -293,7 +291,7 @@ pub(crate) enum NewEntry {
         covers_through: SegmentId,
         placed: Placed,
     },
-    /// Nothing: it forgets the key.
+    /// Remove the key from the index.
     Nothing {
         key: RecordKey,
     },
@@ -307,7 +305,7 @@ pub(crate) struct Committed {
     pub(crate) entries: Vec<LogEntry>,
 }
 
-/// The tree of a partition, counted from the index.
+/// The tree of a partition, computed from the index.
 #[derive(Clone, Debug)]
 pub(crate) struct CountedTree {
     pub(crate) of: Partition,
@@ -347,7 +345,7 @@ pub(crate) struct CompactionStep {
     pub(crate) candidates: Vec<Candidate>,
     /// The offset of the next step.
     pub(crate) next: u32,
-    /// Bytes that are no frame.
+    /// Bytes that are not a valid frame.
     pub(crate) damaged: u32,
 }
 
@@ -420,7 +418,7 @@ pub(crate) enum CheckpointError {
     Manifest(FileError),
 }
 
-/// A hinted record that the index names.
+/// A hinted record that the index references.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct HintedKey {
     pub(crate) key: RecordKey,
@@ -442,7 +440,7 @@ pub(crate) struct Verified {
 pub(crate) struct Reindexed {
     /// Entries that were missing or outdated.
     pub(crate) repaired: u64,
-    /// Bytes that are no frame.
+    /// Bytes that are not a valid frame.
     pub(crate) damaged: u32,
 }
 

@@ -8,13 +8,13 @@ pub const BULK_RECORD_BYTES: usize = 64 * 1024;
 /// frees space soon.
 pub const SEGMENT_BYTES: u32 = 64 * 1024 * 1024;
 
-/// Segments that a disk has room for at least. On smaller disks segments are made smaller, because a handful is reserved.
+/// The minimum number of segments that should fit on a disk. Small disks get smaller segments, because several are reserved.
 pub const SEGMENTS_OF_DISK: u64 = 64;
 
 /// The smallest segment that is made for a small disk. Three of the largest values fit into it.
 pub const SEGMENT_BYTES_SMALL: u32 = 4 * 1024 * 1024;
 
-/// The smallest useful disk. On half of it deletes cannot make room, because all of it is reserved.
+/// The smallest useful disk. At half this size the reserve takes all the space, and deletes cannot free any.
 pub const DISK_BYTES_USEFUL: u64 = 32 * 1024 * 1024;
 
 /// Segments whose files are kept open. Most reads are of a few, and others are opened again.
@@ -30,26 +30,26 @@ pub const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 /// the waste to an eighth.
 pub const BATCH_SEGMENT_SHARE: u32 = 8;
 
-/// Most bytes of one batch. A larger write is no more efficient, and all writes of the batch wait for it.
+/// Maximum bytes of one batch. A larger write is no more efficient, and all writes of the batch wait for it.
 pub const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// Most entries of one batch. It bounds the work between two acknowledgements when records are tiny.
+/// Maximum entries of one batch. It bounds the work between two acknowledgements when records are tiny.
 pub const BATCH_ENTRIES: usize = 8_192;
 
-/// Writes of a batch from which on the next batch has a pace. With fewer, a pace only adds latency.
+/// A batch with at least this many writes is followed by a commit delay. With fewer, the delay only adds latency.
 pub const PACED_ENTRIES: usize = 12;
 
-/// The least time between the beginnings of two such batches, in nanoseconds. A quick disk syncs in a tenth of it, a slow one needs
+/// The commit delay: minimum nanoseconds between the starts of two such batches. A fast disk syncs in a tenth of it, and a slow one takes
 /// longer anyway.
 pub const PACE_NS: u64 = 1_200_000;
 
-/// Entries with which a batch goes at once: twice as many would cost hardly less each.
+/// Waiting entries that end the commit delay early. Twice as many would barely lower the cost per entry.
 pub const PACED_COMPANY: usize = 128;
 
-/// Bytes that wait for their sync. At 100 MB/s that is a sixth of a second, beyond which requests are refused.
+/// Maximum unsynced bytes before requests are refused: a sixth of a second at 100 MB/s.
 pub const PENDING_BYTES: usize = 16 * 1024 * 1024;
 
-/// Records in the backlog. They are pinned in memory, and a start replays them.
+/// Records in the backlog. They are pinned in memory, and recovery replays them.
 pub const UNINDEXED_RECORDS: usize = 256 * 1024;
 
 /// Bytes of records that the table may keep in memory.
@@ -59,16 +59,16 @@ pub const TABLE_BYTES: usize = 128 * 1024 * 1024;
 /// would fill the memory long before the backlog is full.
 pub const TABLE_PINNED_MULTIPLE: usize = 2;
 
-/// Records that were used once, of which a full table keeps one. Making room for one costs as much as loading it.
+/// A full table admits one in this many records that were used only once. Making room for a record costs as much as loading it.
 pub const NEWCOMERS_FOR_A_KEPT_ONE: usize = 8;
 
 /// Operations that wait for a record to be read from the disk.
 pub const QUEUED_OPERATIONS: usize = 16 * 1024;
 
-/// Jobs that may be at the readers at once: one in work and one waiting for each of two threads.
+/// Maximum outstanding read jobs: one running and one queued for each of two threads.
 pub const READ_JOBS: usize = 4;
 
-/// Those of them that may list keys. Such a job takes milliseconds, and cold reads should not wait for it.
+/// Maximum read jobs that list keys. A listing takes milliseconds and should not delay cache misses.
 pub const LIST_JOBS: usize = 2;
 
 /// Keys of one read job. Enough to hide the hop between threads, few enough that a slow read delays few others.
@@ -77,23 +77,23 @@ pub const LOADS_PER_JOB: usize = 64;
 /// Entries of one index job. A checkpoint or a close waits for one at most.
 pub const INDEX_BATCH: usize = 4_096;
 
-/// Keys that were written once and are fed together: so few that their records are still in the processor's cache.
+/// Cold keys (written once) that are indexed together: few enough that their records are still in the CPU cache.
 pub const FED_EARLY: usize = 2_048;
 
 /// Portions in which a job's changes are applied. Lookups wait while the index takes one.
 pub const INDEX_PORTIONS: usize = 8;
 
-/// The share of an index job that a spread sweep feeds at a time: one in this many.
+/// A throttled sweep uses index jobs that are this many times smaller.
 pub const SPREAD_SHARE: usize = 4;
 
 /// Log bytes after which a checkpoint is due. It bounds the replay after a crash.
 pub const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Bytes between two listed frames up to which a start reads both at once. Reading them takes about as long as a second read.
+/// Recovery reads two listed frames together if they are at most this far apart. Reading the gap costs about as much as a second read.
 pub const LISTED_NEAR_BYTES: u32 = 64 * 1024;
 
-/// A busy shard keeps a record out of the index for so many times the backlog's capacity of later writes. Keys that are overwritten
-/// all the time come back in a fraction of that.
+/// A busy shard defers indexing a record for a number of writes equal to this multiple of the backlog's capacity. Hot keys are overwritten
+/// much sooner.
 pub const KEPT_FROM_INDEX: u64 = 4;
 
 /// The time over which a sweep is spread, in milliseconds.
@@ -127,29 +127,28 @@ pub const COMPACT_STEP_BYTES: usize = 1024 * 1024;
 /// each freed byte costs one moved byte at most.
 pub const COMPACT_DEAD_SHARE: u64 = 2;
 
-/// Sealed segments from which on compaction begins while there is space. Frequently overwritten keys are dead by the time that so
-/// many are full.
+/// Minimum sealed segments before compaction starts, unless the disk is full. By then, the old versions of hot keys are dead.
 pub const COMPACT_SEGMENTS: usize = 4;
 
-/// The same when the disk is full. Less would move much to free next to nothing.
+/// Replaces [`COMPACT_DEAD_SHARE`] when the disk is full. A lower threshold would move much data to free very little.
 pub const COMPACT_DEAD_SHARE_FULL: u64 = 5;
 
 /// The whole log is compacted for the index's memory when less than one part in this many of its limit is free.
 pub const PURGE_HEADROOM_SHARE: u64 = 8;
 
-/// That also takes more than one removal marker in this many entries. Fewer are not worth writing all records again.
+/// A purge also requires more than one removal marker in this many entries. Fewer do not justify rewriting all records.
 pub const PURGE_MARKER_SHARE: u64 = 16;
 
-/// Segments less than a quarter full that are left alone. Each start leaves one; more of them are joined.
+/// Tolerated segments that are less than a quarter full. Each restart leaves one, and compaction merges any excess.
 pub const SHORT_SEGMENTS: usize = 8;
 
-/// Bytes of bearing hints: some minutes of a node's share of writes. They may not be dropped, so beyond it they are refused.
+/// Maximum bytes of quorum hints: a few minutes of a node's writes. They must not be dropped, so further ones are refused.
 pub const BEARING_BYTES: usize = 256 * 1024 * 1024;
 
-/// Bytes of spare hints. Comparing the owners finds what is refused.
+/// Maximum bytes of best-effort hints. Anti-entropy makes up for the refused ones.
 pub const SPARE_BYTES: usize = 256 * 1024 * 1024;
 
-/// How long a spare hint is kept, in milliseconds. After a longer absence comparing the owners is cheaper.
+/// Lifetime of a best-effort hint, in milliseconds. After a longer outage, anti-entropy is cheaper.
 pub const SPARE_MS: u64 = 3 * 60 * 60 * 1_000;
 
 /// Bytes that listing a hint takes in memory, about: its key up to three times, in ordered maps. They count towards the bounds
@@ -159,14 +158,13 @@ pub const HINT_LISTING_BYTES: usize = 512;
 /// Hints that are read or dropped at once in the background.
 pub const HINTS_READING: usize = 64;
 
-/// How long an unreadable hint rests before it is read again, in milliseconds. Want of file handles is over by then. The rest
-/// doubles each time.
+/// Initial backoff for an unreadable hint, in milliseconds: enough to outlast a shortage of file descriptors. It doubles with each retry.
 pub const UNREADABLE_REST_MS: u64 = 1_000;
 
-/// The longest such rest, in milliseconds.
+/// Maximum backoff for an unreadable hint, in milliseconds.
 pub const UNREADABLE_REST_LONGEST_MS: u64 = 60_000;
 
-/// Records that are digested in one job for a hash tree: a quarter of a millisecond of small ones.
+/// Records that are digested in one job for a Merkle tree: a quarter of a millisecond of small ones.
 pub const DIGESTS_AT_ONCE: usize = 256;
 
 /// Bytes of records in such a job: about a millisecond of a reader.
@@ -179,15 +177,14 @@ pub const DIGEST_RECORD_NS: u64 = 125_000;
 /// The same for each byte. 64 MB a second take a fiftieth of a processor.
 pub const DIGEST_BYTE_NS: u64 = 15;
 
-/// Records that are digested at most for one answer about several partitions while there are writes: a quarter of a second at that
-/// pace. Beyond it the trees are reported as unknown, and fewer partitions can be asked for.
+/// Maximum records digested for one multi-partition request under write load: a quarter of a second at the throttled rate. Beyond it, the
+/// trees are reported as unknown, and the initiator can ask for fewer partitions.
 pub const DIGESTS_FOR_AN_ANSWER: usize = 2_048;
 
-/// Requests for hash trees that may wait: a few of each peer.
+/// Requests for Merkle trees that may wait: a few of each peer.
 pub const TREE_QUESTIONS: usize = 256;
 
-/// Partitions that are counted in one job. With 1,000,000 keys in 4,096 partitions that is 4,000 keys, as in a job that feeds the
-/// index.
+/// Merkle trees computed in one job. With 1,000,000 keys in 4,096 partitions that is 4,000 keys, as in an index update.
 pub const COUNTED_AT_ONCE: usize = 16;
 
 /// Keys of one page of what a partition holds. Keys may be a kilobyte long, so a page takes a few megabytes at most.
@@ -208,28 +205,28 @@ pub const SCAN_READ_BYTES: usize = 16 * 1024 * 1024;
 /// Partitions of one scan: what a layout can have at most.
 pub const SCAN_PARTITIONS: usize = kvorum_ring::limits::MAX_PARTITIONS as usize;
 
-/// Bytes that a scrub reads in a second: a small part of a slow disk's rate, and a full store of a modest machine in some days.
+/// The scrub rate: a small part of a slow disk's bandwidth, which covers a modest machine's full store in a few days.
 pub const SCRUB_BYTES_PER_S: u64 = 4 * 1024 * 1024;
 
 /// The time between two passes of the scrub, in milliseconds: a week, in which a second disk seldom fails.
 pub const SCRUB_EVERY_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
-/// Most bytes that a scrub reads in one step. A cold read may have to wait for it.
+/// Maximum bytes that a scrub reads in one step. A cold read may have to wait for it.
 pub const SCRUB_STEP_BYTES: usize = 256 * 1024;
 
-/// Most records that a scrub reads in one step, each from another place.
+/// Maximum records that a scrub reads in one step, each from another place.
 pub const SCRUB_ENTRIES: usize = 256;
 
 /// The least cost of reading one of them, in bytes.
 pub const SCRUB_BLOCK_BYTES: u64 = 4 * 1024;
 
-/// Index entries that a scrub adds up in one step: a millisecond or two, in which the index is not fed.
+/// Index entries that a scrub checksums in one step. This blocks index updates for a millisecond or two.
 pub const SCRUB_SUMMED: usize = 2_048;
 
-/// The cost of adding one up, in bytes. At the usual rate a million take some seconds.
+/// Bytes charged to the scrub rate per checksummed entry. At the default rate, a million take a few seconds.
 pub const SCRUB_ENTRY_BYTES: u64 = 16;
 
-/// Records that may be damaged or in doubt before the whole shard counts as refilling.
+/// Maximum records that are corrupt or in doubt before the whole shard is rebuilt from the other replicas.
 pub const DOUBTED_RECORDS: usize = 4_096;
 
 /// Records of one page for an owner that lost its log.
@@ -241,36 +238,34 @@ pub const RECORDS_BYTES: usize = 512 * 1024;
 /// When a refused request is worth another try, in milliseconds: about the time in which a full queue drains.
 pub const RETRY_AFTER_MS: u32 = 20;
 
-/// How far sequences jump at each start. So records of an earlier life that could not be read at a start are older than all later
-/// writes, if the disk shows them again.
+/// Sequence numbers skip this far at each startup. If a record was unreadable then and reappears, it is still older than all later writes.
 pub const SEQUENCE_JUMP: u64 = 1 << 20;
 
-/// Bytes beyond which a page of the index is split: some 70 keys. A lookup goes through half a page, and sled is told of whole ones.
+/// The size at which an index page is split: about 70 keys. A lookup scans half a page on average, and sled stores whole pages.
 pub const PAGE_BYTES: usize = 4 * 1024;
 
-/// Memory that a usual key will take in the index. A longer one is expected to take its length.
+/// Estimated index memory of a typical key. A longer key is estimated at its length.
 pub const KEY_BYTES: u64 = 64;
 
-/// The steps in which the memory of a page grows. Half a step lies idle.
+/// The increment by which a page's allocation grows. On average half of it is unused.
 pub const PAGE_GROWTH_BYTES: usize = 128;
 
-/// Bytes of pages that are saved for each byte of the index's journal. A start plays the journal, which is so many times smaller than they.
+/// Page bytes saved per byte of the index journal. The journal, which startup replays, is smaller than the pages by this factor.
 pub const SAVED_FOR_A_BYTE: usize = 2;
 
-/// What an entry of that journal counts for at least, so that there are no more entries than pages.
+/// The minimum size charged for a journal entry, so that entries never outnumber pages.
 pub const JOURNAL_ENTRY_BYTES_LEAST: usize = PAGE_BYTES / SAVED_FOR_A_BYTE;
 
-/// Bytes of a record up to which whoever drives the shard reads it, if it is in the system's cache: some microseconds, as a hop to a
-/// reader.
+/// The largest record that the shard's thread reads inline from the page cache. That takes a few microseconds, like a hand-off to a reader.
 pub const READ_AT_ONCE_BYTES: u32 = 8 * 1024;
 
-/// Bytes of a log up to which a start rebuilds a lost index before the shard opens: a fraction of a second.
+/// The largest log for which a lost index is rebuilt before the shard opens. That takes a fraction of a second.
 pub const REBUILT_FIRST_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Spent entries of a record's clock from which on a round to drop them pays: some hundred bytes.
+/// Obsolete vector clock entries (a few hundred bytes) at which a GC round for the record is worthwhile.
 pub const SPENT_ENTRIES: usize = 8;
 
-/// Records with too many spent entries that are remembered. Others are found when they are written again.
+/// Maximum tracked records with oversized vector clocks. Others are found at their next write.
 pub const OVERGROWN_RECORDS: usize = 4_096;
 
 /// Pieces of one part of a large value. Their hashes fit into one block of a fragment's file, and 4 MiB each make half a gigabyte.
@@ -282,12 +277,11 @@ pub const FRAGMENT_CELLS: usize = 128;
 /// Unsealed fragments that one worker keeps open: more than it usually writes at a time, few beside [`OPEN_SEGMENTS`].
 pub const OPEN_FRAGMENTS: usize = 64;
 
-/// Bytes of a fragment that may wait for their sync. With more, the log's syncs wait behind a fragment that is sealed; with less, they wait
-/// for the many syncs of fragments.
+/// Maximum unsynced bytes of a fragment. With more, sealing delays the log's syncs. With fewer, the frequent fragment syncs delay them.
 pub const UNSYNCED_FRAGMENT_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Free bytes of a disk that fragments leave to the log, which could not go on otherwise: a large value can go to another node, the small
-/// writes of this one cannot wait. From here on the operator is told that the disk is low, and has as much time as without fragments.
+/// Free disk space that fragments leave to the log. A large value can go to another node, but this node's small writes cannot wait. The
+/// low-disk warning starts at this level, so fragments do not shorten the operator's time to react.
 pub const KEPT_FOR_LOG_BYTES: u64 = 10 * 1024 * 1024 * 1024;
 
 /// The share of a smaller disk that is left to the log: one part in this many, which is eight segments or more.

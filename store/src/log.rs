@@ -107,7 +107,7 @@ pub(crate) enum FileName {
 }
 
 impl FileName {
-    /// Parses a name; `None` for files that are no segments.
+    /// Parses a name; `None` for files that are not segments.
     pub(crate) fn parse(name: &str) -> Option<FileName> {
         let (stem, suffix) = name.split_at_checked(8)?;
         let number = u32::from_str_radix(stem, 16).ok()?;
@@ -130,12 +130,11 @@ impl std::fmt::Display for FileName {
     }
 }
 
-/// A segment's file name.
 pub(crate) fn segment_name(id: SegmentId, kind: SegmentKind) -> String {
     FileName::Segment(id, kind).to_string()
 }
 
-/// A segment's header. Frames do not need it; it tells to which store a stray file belongs.
+/// A segment's header. Frames do not depend on it; it identifies the store that a file belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
     pub(crate) kind: SegmentKind,
@@ -194,7 +193,7 @@ impl SegmentHeader {
 pub(crate) struct Handle<F: Files> {
     pub(crate) file: F::File,
     pub(crate) key: SegmentKey,
-    /// It was used since the clock's hand passed.
+    /// The reference bit of the CLOCK algorithm.
     is_used: AtomicBool,
 }
 
@@ -226,8 +225,8 @@ impl<F: Files> Open<F> {
     }
 }
 
-/// The open segment files, shared by the workers through clones. Their number is bounded, because a log has a file for every 64 MiB
-/// and descriptors are limited. A clock (Corbató 1968) chooses which one is closed. The lock is held for lookups only, never during
+/// The open segment files, shared by the workers through clones. Their number is bounded, because a log has a file for every 64 MiB and
+/// descriptors are limited. The CLOCK algorithm (Corbató 1968) chooses which one is closed. The lock is held for lookups only, never during
 /// I/O.
 pub(crate) struct Handles<F: Files> {
     files: Arc<F>,
@@ -274,7 +273,7 @@ impl<F: Files> Handles<F> {
         }
     }
 
-    /// Takes in an open file.
+    /// Adds an open file to the cache.
     pub(crate) fn adopt(&self, id: SegmentId, file: F::File) -> Arc<Handle<F>> {
         let (key, is_used) = (SegmentKey::new(self.store_id, id), AtomicBool::new(true));
         let handle = Arc::new(Handle { file, key, is_used });
@@ -302,9 +301,7 @@ pub(crate) const MAGIC_OFFSET: usize = 8;
 pub(crate) enum FrameKind {
     /// The header of a batch's part in this segment.
     Batch,
-    /// A record.
     Record,
-    /// A removal marker.
     Removal,
 }
 
@@ -344,7 +341,7 @@ impl SegmentKey {
         SegmentKey { key, magic: [m0, m1, m2, m3] }
     }
 
-    /// Four bytes that stand in every frame of the segment, never all zero.
+    /// Four bytes that appear in every frame of the segment, never all zero.
     pub(crate) fn magic(&self) -> [u8; 4] {
         self.magic
     }
@@ -374,8 +371,7 @@ impl Frame<'_> {
     }
 }
 
-/// Appends a frame to `out`, whose first byte stands at offset `base` of the segment. Returns the frame's offset and
-/// length.
+/// Appends a frame to `out`, whose first byte is at offset `base` of the segment. Returns the frame's offset and length.
 pub(crate) fn append_frame(
     out: &mut Vec<u8>,
     key: &SegmentKey,
@@ -400,7 +396,7 @@ pub(crate) fn append_frame(
     (offset, length + FRAME_HEADER_BYTES as u32)
 }
 
-/// The frame at the start of `bytes`, which stand at `offset` of the segment; `None` when there is no valid one.
+/// The frame at the start of `bytes`, which start at `offset` of the segment; `None` when there is no valid one.
 pub(crate) fn parse_frame<'a>(bytes: &'a [u8], key: &SegmentKey, offset: u32) -> Option<Frame<'a>> {
     let (checksum, covered) = bytes.split_first_chunk::<MAGIC_OFFSET>()?;
     let header = covered.first_chunk::<{ FRAME_HEADER_BYTES - MAGIC_OFFSET }>()?;
@@ -432,8 +428,8 @@ fn le_u32(bytes: &[u8]) -> u32 {
 pub(crate) struct BatchHeader {
     /// The batch's number, counting from 1 without a gap.
     pub(crate) number: u64,
-    /// The first batch of this run of the committer. Every batch from that one on was synced before this one was written. Nothing
-    /// follows for the last batch of an earlier run.
+    /// The first batch of this run of the committer. Every batch from that one on was synced before this one was written. This proves
+    /// nothing about the last batch of an earlier run.
     pub(crate) first_of_run: u64,
     /// Every sequence up to this one was synced before this batch was written.
     pub(crate) synced_sequence: u64,

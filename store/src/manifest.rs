@@ -36,7 +36,7 @@ pub(crate) trait Sealed: Wire + Sized {
     /// Its files; version `v` goes to slot `v % 2`.
     const SLOTS: [&'static str; 2];
 
-    /// Counts the savings.
+    /// Increases with each save.
     fn version(&self) -> u64;
 
     /// The bytes of its file.
@@ -69,7 +69,7 @@ pub(crate) trait Sealed: Wire + Sized {
         decode(bytes.slice(HEAD_BYTES..end)).ok()
     }
 
-    /// The valid bodies of both slots, or what the disk says.
+    /// The valid bodies of both slots, or the I/O error.
     fn saved<F: Files>(files: &F) -> impl Iterator<Item = Result<Self, FileError>> {
         let read = |slot| -> Result<Option<Self>, FileError> {
             let file = files.open(slot)?;
@@ -87,7 +87,7 @@ pub(crate) trait Sealed: Wire + Sized {
     /// Writes the body into the slot of its version and makes it durable.
     ///
     /// # Errors
-    /// What the disk says. The other slot still stands.
+    /// The I/O error. The other slot remains valid.
     fn save<F: Files>(&self, files: &F) -> Result<(), FileError> {
         let slot = Self::SLOTS[(self.version() % 2) as usize];
         let (file, is_new) = match files.open(slot) {
@@ -103,7 +103,7 @@ pub(crate) trait Sealed: Wire + Sized {
     /// Removes both slots, durably.
     ///
     /// # Errors
-    /// What the disk says. Either may be left then.
+    /// The I/O error. Either may be left then.
     fn remove<F: Files>(files: &F) -> Result<(), FileError> {
         let mut is_any = false;
         for slot in Self::SLOTS {
@@ -118,9 +118,9 @@ pub(crate) trait Sealed: Wire + Sized {
 }
 
 wire_struct! {
-    /// What a shard knows of itself before it has read anything else.
+    /// A shard's checkpoint state, which recovery reads first.
     pub(crate) struct Manifest {
-        /// Of two valid manifests the higher version counts.
+        /// The valid slot with the higher version wins.
         pub(crate) version: u64,
         /// Drawn when the store was created; part of every frame's key.
         pub(crate) store_id: StoreId,
@@ -130,15 +130,15 @@ wire_struct! {
         pub(crate) shards: u16,
         /// Every segment so far has a lower number.
         pub(crate) next_segment: SegmentId,
-        /// Every entry of the batches up to this one is in the flushed index, or listed. Replay begins behind it.
+        /// Every entry of the batches up to this one is in the flushed index, or listed. Replay begins after it.
         pub(crate) checkpoint_batch: u64,
-        /// Every batch up to this one was synced, so bad frames in them are damage and no torn tail.
+        /// Every batch up to this one was synced, so a bad frame in them is corruption rather than a torn tail.
         pub(crate) synced_batch: u64,
         /// Every sequence so far was at most this.
         pub(crate) synced_sequence: u64,
         /// Nothing was written after this manifest, and the index agrees with it.
         pub(crate) clean: bool,
-        /// Records may be missing until all other owners were asked for theirs.
+        /// Records may be missing until the shard is rebuilt from all other replicas.
         pub(crate) refilling: bool,
         /// The segments that exist, ascending by id.
         pub(crate) segments: Vec<SegmentRecord>,
@@ -147,7 +147,7 @@ wire_struct! {
         /// Entries of the index at the checkpoint, and the sum of their hashes. Both are 0 in old manifests.
         pub(crate) index_entries: u64 = 0,
         pub(crate) index_hash: u64 = 0,
-        /// Bytes of the index on disk then, about. It may have grown since; if it is smaller, a part of it is gone.
+        /// Approximate bytes of the index on disk then. It may have grown since; if it is smaller, a part of it is gone.
         pub(crate) index_bytes: u64 = 0,
         /// The index's [`Sentinel::batch`](crate::index::Sentinel::batch) then. An index with a lower one is outdated.
         pub(crate) index_batch: u64 = 0,
@@ -159,7 +159,6 @@ wire_struct! {
 wire_struct! {
     /// What the manifest says of a segment.
     pub(crate) struct SegmentRecord {
-        /// Its number.
         pub(crate) id: SegmentId,
         /// Main or bulk.
         pub(crate) kind: SegmentKind,
@@ -167,13 +166,13 @@ wire_struct! {
         pub(crate) first_batch: u64,
         /// Its last batch so far.
         pub(crate) last_batch: u64,
-        /// Bytes that the checkpoint covers: replay begins behind them.
+        /// Bytes that the checkpoint covers: replay begins after them.
         pub(crate) covered: u32,
         /// Bytes written so far, header included. All of them were synced.
         pub(crate) end: u32,
         /// Bytes of frames that were live at the checkpoint.
         pub(crate) live: u64,
-        /// Frames that the checkpoint covers and the index does not name, ascending. Each is two varints: the bytes between it and the
+        /// Frames that the checkpoint covers and the index does not reference, ascending. Each is two varints: the bytes between it and the
         /// frame before (or the start of the file), and its length.
         pub(crate) listed: Bytes = Bytes::new(),
     }
@@ -192,7 +191,7 @@ impl Manifest {
     /// The newest valid manifest.
     ///
     /// # Errors
-    /// What the disk says. A damaged slot counts as absent.
+    /// The I/O error. A damaged slot counts as absent.
     pub(crate) fn newest<F: Files>(files: &F) -> Result<Option<Manifest>, FileError> {
         let saved = Manifest::saved(files).collect::<Result<Vec<Manifest>, FileError>>()?;
         Ok(saved.into_iter().max_by_key(|manifest| manifest.version))
@@ -216,7 +215,7 @@ impl Manifest {
 }
 
 impl SegmentRecord {
-    /// The places of the frames that are listed, ascending.
+    /// The locations of the frames that are listed, ascending.
     pub(crate) fn listed(&self) -> impl Iterator<Item = Location> + '_ {
         let (mut rest, mut end) = (&self.listed[..], 0_u32);
         std::iter::from_fn(move || {
@@ -267,11 +266,11 @@ impl Wire for SegmentKind {
 wire_struct! {
     /// The trees of a shard at one checkpoint.
     pub(crate) struct SavedTrees {
-        /// Of two valid files the higher version counts.
+        /// The valid slot with the higher version wins.
         pub(crate) version: u64,
         /// Their store.
         pub(crate) store_id: StoreId,
-        /// The name of the secret that their leaves are made with.
+        /// The id of the secret that keys the leaves.
         pub(crate) key: u64,
         /// The batch of the checkpoint.
         pub(crate) batch: u64,
@@ -279,7 +278,7 @@ wire_struct! {
         pub(crate) others_are_empty: bool,
         /// The known trees.
         pub(crate) trees: Vec<SavedTree>,
-        /// Partitions to be counted again, where those that are not listed are empty.
+        /// Partitions to recompute. Needed when unlisted partitions count as empty.
         pub(crate) unknown: Vec<Partition>,
     }
 }
@@ -288,9 +287,7 @@ wire_struct! {
     /// A partition of a class.
     #[derive(Copy, PartialOrd, Ord)]
     pub(crate) struct Partition {
-        /// The class.
         pub(crate) class: ClassId,
-        /// The partition.
         pub(crate) partition: PartitionId,
     }
 }
@@ -298,7 +295,6 @@ wire_struct! {
 wire_struct! {
     /// One partition's tree.
     pub(crate) struct SavedTree {
-        /// Its partition.
         pub(crate) of: Partition,
         /// Its leaves, sixteen bytes each, big-endian.
         pub(crate) leaves: Bytes,
@@ -315,7 +311,7 @@ impl Sealed for SavedTrees {
 }
 
 impl SavedTrees {
-    /// The trees of the manifest's checkpoint, made under the key of this name.
+    /// Loads the trees that match the manifest's checkpoint and the secret's id.
     pub(crate) fn of<F: Files>(files: &F, manifest: &Manifest, key: u64) -> Option<SavedTrees> {
         let fits = |saved: &SavedTrees| {
             (saved.store_id, saved.key, saved.batch)
@@ -464,7 +460,7 @@ mod tests {
             &[207, 0, 0, 1, 139, 207, 229, 104, 0, 5][..],
             &[207, 255, 255, 255, 255, 255, 255, 255, 255, 205, 2, 0, 13, 2],
         ];
-        // A segment has a list since, too.
+        // Segments also have an appended field: the listed frames.
         let (mut first, listed) = (FIRST_FIELDS, [196, 5, 64, 100, 0, 0xac, 2]);
         first[28] += 1;
         let body = [&[220, 0, 17][..], &first, &listed, appended[0], appended[1]].concat();

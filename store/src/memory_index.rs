@@ -144,17 +144,17 @@ impl MemoryDisk {
         self.lock().live.entries.remove(key).is_some()
     }
 
-    /// Takes all space, or gives it back.
+    /// Simulates a full disk, or ends that.
     pub fn set_full(&self, full: bool) {
         self.lock().full = full;
     }
 
-    /// The present moment, for [`MemoryDisk::return_to`].
+    /// A snapshot for [`MemoryDisk::return_to`].
     pub fn moment(&self) -> IndexMoment {
         IndexMoment(self.lock().clone())
     }
 
-    /// Goes back in time. An index that was open at that moment works again.
+    /// Restores a snapshot. An index that was open at the time works again.
     pub fn return_to(&self, moment: &IndexMoment) {
         *self.lock() = moment.0.clone();
     }
@@ -169,19 +169,19 @@ impl MemoryDisk {
         self.lock().fail_after = None;
     }
 
-    /// Gives the entry of a key a wrong digest. Returns whether the index names the key.
+    /// Gives the entry of a key a wrong digest. Returns whether the index references the key.
     pub fn misdescribe(&self, key: &[u8], digest: u128) -> bool {
         let mut disk = self.lock();
         let entry = disk.live.entries.get_mut(key);
         entry.is_some_and(|entry| std::mem::replace(&mut entry.digest, digest) != digest)
     }
 
-    /// The place of a key's newest version in the open index.
+    /// The location of a key's newest version in the open index.
     pub fn entry(&self, key: &[u8]) -> Option<Location> {
         self.lock().live.entries.get(key).map(|entry| entry.location)
     }
 
-    /// The place of a key's newest version in the last flushed image.
+    /// The location of a key's newest version in the last flushed image.
     pub fn flushed(&self, key: &[u8]) -> Option<Location> {
         let disk = self.lock();
         disk.flushed.last()?.entries.get(key).map(|entry| entry.location)

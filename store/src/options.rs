@@ -13,59 +13,59 @@ pub struct ShardOptions {
     pub shard: u16,
     /// The number of shards that the node's keys are spread over. It is fixed when the shard is created.
     pub shards: u16,
-    /// Whether the node knows that this shard held data before. If there is none, it opens empty and *refilling*: absences count
-    /// for no quorum until the other owners were asked.
+    /// Whether this shard is known to have held data. If none is found, it opens empty and *refilling*: absent keys do not count towards a
+    /// quorum until it is rebuilt from the other replicas.
     pub expects_existing: bool,
     /// Bytes of a segment file, from [`limits::SEGMENT_BYTES_MIN`] to [`limits::SEGMENT_BYTES_MAX`].
     pub segment_bytes: u32,
-    /// Most segment files, spares included; `None` for as many as the disk holds. Client writes stop before it is reached.
+    /// Maximum segment files, spares included; `None` for as many as the disk holds. Client writes stop before it is reached.
     pub max_segments: Option<usize>,
     /// Spare segments that client writes may not use.
     pub reserve_segments: usize,
-    /// Spent entries of a record's clock from which on it is listed with the tombstones.
+    /// The number of obsolete vector clock entries at which a record is listed for GC, with the tombstones.
     pub spent_entries: usize,
     /// Bytes of records that the table tries to keep below.
     pub table_bytes: usize,
     /// Bytes of memory that the index may take before clients are refused new keys.
     pub index_limit_bytes: u64,
-    /// Bytes of a log up to which a start rebuilds a lost index before the shard opens. Beyond it the shard opens at once, and refuses
-    /// requests until that is done.
+    /// The largest log for which a lost index is rebuilt before the shard opens. With a larger log, the shard opens immediately and refuses
+    /// requests during the rebuild.
     pub rebuilt_first_bytes: u64,
-    /// Bytes that may wait for their sync before requests are refused.
+    /// Maximum unsynced bytes before requests are refused.
     pub pending_bytes: usize,
-    /// Writes of a batch from which on the next batch begins at a pace.
+    /// A batch with at least this many writes is followed by a commit delay.
     pub paced_entries: usize,
-    /// The least time between the beginnings of two batches then, in nanoseconds; 0 for none.
+    /// The commit delay: minimum nanoseconds between the starts of two such batches; 0 disables it.
     pub pace_ns: u64,
     /// Records that the backlog may hold before requests are refused.
     pub unindexed_records: usize,
-    /// Records that are digested in one job to answer for a hash tree.
+    /// Records that are digested in one job to answer for a Merkle tree.
     pub digests_at_once: usize,
     /// Records that are digested at most for one answer about several partitions while there are writes.
     pub digests_for_an_answer: usize,
-    /// The secret of the hash trees, the same on all owners.
+    /// The secret of the Merkle trees, the same on all owners.
     pub leaf_key: LeafKey,
     /// Operations that may wait for a read before requests are refused.
     pub queued_operations: usize,
     /// Entries of one index job.
     pub index_batch: usize,
-    /// Keys that were written once, from which on they are fed without waiting for a sweep.
+    /// The number of cold keys (written once) at which they are indexed without waiting for a sweep.
     pub fed_early: usize,
     /// Log bytes after which a checkpoint is due.
     pub checkpoint_bytes: u64,
     /// Longest time between checkpoints while anything is written, in milliseconds.
     pub checkpoint_ms: u64,
-    /// The time over which a sweep spreads the feeding of the index, in milliseconds; 0 for none.
+    /// The time over which a sweep spreads its index updates, in milliseconds; 0 disables throttling.
     pub spread_ms: u64,
-    /// Sealed segments from which on compaction begins while there is space.
+    /// Minimum sealed segments before compaction starts, unless the disk is full.
     pub compact_segments: usize,
     /// Bytes of a segment that one compaction step reads.
     pub compact_step_bytes: usize,
-    /// Bytes of bearing hints. Beyond it they are refused.
+    /// Bytes of quorum hints. Beyond it they are refused.
     pub bearing_bytes: usize,
-    /// Bytes of spare hints. Beyond it they are refused.
+    /// Bytes of best-effort hints. Beyond it they are refused.
     pub spare_bytes: usize,
-    /// How long a spare hint is kept, in milliseconds.
+    /// How long a best-effort hint is kept, in milliseconds.
     pub spare_ms: u64,
     /// Bytes that a scrub reads in a second; 0 for no scrubs.
     pub scrub_bytes_per_s: u64,
@@ -138,8 +138,7 @@ pub enum OptionsError {
 }
 
 impl ShardOptions {
-    /// Small segments and queues, so that a short run meets every boundary. Batches have no pace, so that tests need not let time
-    /// pass.
+    /// Small segments and queues, so that a short run reaches every limit. There is no commit delay, so tests need not advance time.
     pub fn small() -> ShardOptions {
         ShardOptions {
             segment_bytes: 8 * 1024,
@@ -166,8 +165,7 @@ impl ShardOptions {
         }
     }
 
-    /// Makes new segments smaller if a disk of so many bytes has room for too few. Segments of any size are read, so the disk may
-    /// grow.
+    /// Shrinks new segments if too few would fit on a disk of this size. Segments of any size are readable, so the disk may grow later.
     pub fn fit_to_disk(&mut self, disk_bytes: u64) {
         let share = disk_bytes / limits::SEGMENTS_OF_DISK;
         let largest = 1 << share.max(1).ilog2().min(30);
@@ -201,7 +199,7 @@ impl ShardOptions {
         }
     }
 
-    /// Most bytes of one batch.
+    /// Maximum bytes of one batch.
     pub(crate) fn batch_bytes(&self) -> usize {
         limits::BATCH_BYTES.min((self.segment_bytes / limits::BATCH_SEGMENT_SHARE) as usize)
     }

@@ -4,49 +4,49 @@
 /// A known bug that can be armed in the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Planted {
-    /// Bug 1: mint under one actor for ever, so that the counter begins again after a record was lost.
+    /// Bug 1: mint under one actor forever, so that the counter begins again after a record was lost.
     ActorReused,
-    /// Bug 2: go on under an own actor that a clock names, without the mark that proves that no write is missing.
+    /// Bug 2: reuse one of this store's actors from a vector clock, without the mark that proves that no write is missing.
     ActorFromClock,
     /// Bug 3: a merge that finds no record derives the mark from the incoming clock.
     MarkFromMerge,
-    /// Bug 4 of a fallback that has just started: a reclaim round is not told of unread hints.
+    /// Bug 4, on a fallback that has just started: unread hints are not reported to tombstone GC.
     UnreadUntold,
-    /// Bug 4 of a fallback on a bad disk: a reclaim round is not told of unreadable hints.
+    /// Bug 4, on a fallback with a bad disk: unreadable hints are not reported to tombstone GC.
     UnreadableUntold,
-    /// Bug 12: the digest that goes into a hash tree is not canonical, so that equal records differ.
+    /// Bug 12: the digest that goes into a Merkle tree is not canonical, so that equal records differ.
     TreeNotCanonical,
     /// Bug 13: a start trusts saved trees although the log holds more.
     TreeMissesCrash,
     /// Bug 14: the tree is not updated by a delete.
     TreeKeepsDeleted,
-    /// Bug 55's sister: a start that lost records keeps the saved trees, and the next one trusts them.
+    /// A variant of bug 55: a start that lost records keeps the saved trees, and the next one trusts them.
     TreeHidesLoss,
     /// Bug 38: a damaged record reads as if there had never been one.
     DamageIsAbsence,
     /// Bug 40: acknowledge before the sync.
     AckBeforeSync,
-    /// Bug 46, the store's half: go on under a mark of an earlier run.
+    /// Bug 46, the store's half: reuse the actor of a mark from an earlier run.
     ActorContinued,
-    /// Bug 49: compaction drops records that a damaged index does not name.
+    /// Bug 49: compaction drops records that a damaged index does not reference.
     CompactionTrustsIndex,
-    /// Bug 49's sister: a checkpoint leaves one key of the backlog out of its list.
+    /// A variant of bug 49: a checkpoint leaves one key of the backlog out of its list.
     CheckpointForgetsOne,
-    /// Bug 49's other sister: a start with an overfull backlog loses one of its records.
+    /// A variant of bug 49: a start with an overfull backlog loses one of its records.
     OverflowLosesOne,
     /// Bug 50: a rebuild ignores removal markers, so that removed records come back.
     RebuildResurrects,
-    /// Bug 21: unreadable hints are given up, also bearing ones.
+    /// Bug 21: unreadable hints are discarded, even quorum hints.
     UnreadableGivenUp,
     /// Bug 59: an entry of a clock is dropped, and the mark on its actor stays.
     SpentMarkKept,
-    /// Bug 47: when there is no room for a hint, the first one is dropped, also a bearing one.
+    /// Bug 47: when there is no room for a hint, the first one is dropped, even a quorum hint.
     BearingDropped,
-    /// Bug 86: the end of an upload that is repeated gets a new dot.
+    /// Bug 86: a retried completion of an upload gets a new dot.
     SecondDot,
-    /// Bug 87: an abort wins against an end with a value that it has not seen.
+    /// Bug 87: an abort overrides a concurrent completion of the upload.
     AbortCoversFinish,
-    /// Bug 88: an upload is ended with a value whether it is open or not.
+    /// Bug 88: an upload is completed even if it is not open.
     FinishBlind,
     /// Bug 89: a write that replaces the latest ends the open uploads, too.
     PutsCoverUploads,

@@ -41,7 +41,7 @@ pub struct Opened<F: Files, I: Index> {
     pub committer: Committer<F>,
     /// Reads; clone it for more than one.
     pub reader: Reader<F, I>,
-    /// Feeds the index.
+    /// Updates the index.
     pub indexer: Indexer<F, I>,
     /// Makes and frees space.
     pub compactor: Compactor<F, I>,
@@ -126,14 +126,14 @@ pub enum IndexFault {
     Stale,
     /// Its entries did not add up to its sentinel.
     Incomplete,
-    /// It named entries that the log lacks: the last batch was damaged after its sync, or a failed start indexed what a power cut
-    /// then took. These cannot be told apart, so it counts as damage.
+    /// It referenced entries that the log lacks. Either the last batch was corrupted after its sync, or an interrupted recovery indexed
+    /// entries that a power cut then lost. The cases are indistinguishable, so both count as corruption.
     Ahead,
     /// Segments, the manifest or listed frames were missing, so nothing derived from them can be trusted.
     LogDamaged,
 }
 
-/// What a start found and did.
+/// What recovery found and did.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecoveryReport {
     /// There was no store, and an empty one was created.
@@ -148,7 +148,7 @@ pub struct RecoveryReport {
     pub relogged: u64,
     /// A part of the last batch was missing. It had not been synced, so none of it was acknowledged.
     pub torn: bool,
-    /// Keys whose newest version the index does not name. They are in the backlog, as before the restart.
+    /// Keys whose newest version is not indexed. They are in the backlog, as before the restart.
     pub waiting: u64,
     /// Keys in the index and in the backlog.
     pub keys: u64,
@@ -158,7 +158,7 @@ pub struct RecoveryReport {
     pub damaged_batches: u64,
     /// Segments that should exist and do not.
     pub missing_segments: u64,
-    /// Whether absences count for no quorum now.
+    /// Whether absent keys do not count towards a quorum now.
     pub refilling: bool,
 }
 
@@ -175,7 +175,7 @@ pub fn open<F: Files, O: IndexOpener>(
 ) -> Result<Opened<F, O::Index>, OpenError> {
     loop {
         match try_to_open(files.clone(), &mut opener, options.clone(), seed) {
-            // A start writes little, and an open shard can make room.
+            // Recovery writes little, and the shard can free space once it is open.
             Err(error) if error.is_no_space() && give_up_spare(&*files)? => {}
             opened => return opened,
         }
@@ -185,7 +185,7 @@ pub fn open<F: Files, O: IndexOpener>(
 /// Deletes a spare file for its space. False when there is none.
 ///
 /// # Errors
-/// What the disk says.
+/// The I/O error.
 pub fn give_up_spare<F: Files>(files: &F) -> Result<bool, FileError> {
     let is_spare = |name: &&String| matches!(FileName::parse(name), Some(FileName::Spare(_)));
     let names = files.list()?;
@@ -263,8 +263,8 @@ fn try_to_open<F: Files, O: IndexOpener>(
     })
 }
 
-/// The saved hash trees, as far as they are still valid. After a loss they are deleted: the next start would not know of the loss
-/// and trust them.
+/// The saved Merkle trees, as far as they are still valid. After a loss they are deleted: the next startup would not know of the loss and
+/// trust them.
 fn trees<F: Files, I: Index>(
     handles: &Handles<F>,
     options: &ShardOptions,
@@ -287,7 +287,7 @@ fn trees<F: Files, I: Index>(
     })
 }
 
-/// Deletes the saved trees, but for the planted bug.
+/// Deletes the saved trees, except under the planted bug.
 fn forget_saved_trees<F: Files>(files: &F, _options: &ShardOptions) -> Result<(), FileError> {
     #[cfg(feature = "planted")]
     if _options.planted == Some(crate::Planted::TreeHidesLoss) {
@@ -296,7 +296,7 @@ fn forget_saved_trees<F: Files>(files: &F, _options: &ShardOptions) -> Result<()
     SavedTrees::remove(files)
 }
 
-/// Whether a rebuild honours removal markers: always, but for the planted bug.
+/// Whether a rebuild honours removal markers: always, except under the planted bug.
 fn honours_markers(_options: &ShardOptions) -> bool {
     #[cfg(feature = "planted")]
     if _options.planted == Some(crate::Planted::RebuildResurrects) {
@@ -370,8 +370,8 @@ impl Start {
         self.manifest_lost || self.missing > 0
     }
 
-    /// Notes a loss in the manifest before the index is deleted, because only the index knows what was lost. If this start is
-    /// interrupted, the next one must refill, too, and not trust the saved trees.
+    /// Records a loss in the manifest before the index, its only evidence, is deleted. If this recovery is interrupted, the next one must
+    /// also rebuild from the other replicas and distrust the saved trees.
     fn note_loss<F: Files>(&mut self, files: &F, options: &ShardOptions) -> Result<(), FileError> {
         forget_saved_trees(files, options)?;
         self.manifest.refilling = true;

@@ -8,7 +8,7 @@ use kvorum_protocol::{
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
-/// The engine's name for a request, returned in its events.
+/// The engine's id for a request, echoed in its events.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 
@@ -17,19 +17,19 @@ pub struct Token(pub u64);
 pub enum StoreRequest {
     /// Write a record: answered by `Applied` and then `Durable`, or by `Refused`.
     Write {
-        /// Comes back in the events.
+        /// Echoed in the events.
         token: Token,
         /// Which record.
         key: RecordKey,
-        /// Of a record in the hinted space: the owners that it is held for, in addition to those of earlier hints.
+        /// For a hint: its target owners, which are added to those of earlier hints.
         hint: Option<Hint>,
         /// What to write.
         write: StoreWrite,
     },
-    /// An owner has durably stored a hinted record. If the record has not changed since, it is held for one owner less, and
-    /// removed after the last: answered by `Durable`, or by `Refused`.
+    /// An owner has durably stored a hint. If the record is unchanged, that owner is removed from the targets, and the record is removed
+    /// with its last target. Answered by `Durable` or `Refused`.
     EndHint {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
@@ -40,56 +40,56 @@ pub enum StoreRequest {
     },
     /// List the hinted records of an owner: answered by `Hints`, or by `Refused`.
     Hints {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// The owner.
         target: NodeId,
-        /// Only keys behind this one.
+        /// Only keys after this one.
         after: Option<RecordKey>,
-        /// Most keys to return.
+        /// Maximum keys to return.
         limit: usize,
     },
     /// Read a record, durable or not: answered by `Read`, or by `Refused`.
     Read {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
     },
-    /// Tell the digest of a record: answered by `Digest`, or by `Refused`. The record is not read if the index knows it, so its
-    /// damage may go unnoticed.
+    /// Get the digest of a record: answered by `Digest`, or by `Refused`. The record is not read if the index knows it, so its damage may
+    /// go unnoticed.
     Digest {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
     },
     /// Inspect a key: answered by `Inspected`, or by `Refused`.
     Inspect {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
     },
     /// List keys: answered by `Scanned`, or by `Refused`.
     Scan {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which keys.
         range: ScanRange,
     },
-    /// Read the roots of the hash trees of partitions: answered by `Roots`, or by `Refused`.
+    /// Read the roots of the Merkle trees of partitions: answered by `Roots`, or by `Refused`.
     Roots {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// The replication class.
         class: ClassId,
         /// The partitions.
         partitions: Vec<PartitionId>,
     },
-    /// Read the leaves of a partition's hash tree: answered by `Leaves`, or by `Refused`.
+    /// Read the leaves of a partition's Merkle tree: answered by `Leaves`, or by `Refused`.
     Leaves {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// The replication class.
         class: ClassId,
@@ -98,27 +98,27 @@ pub enum StoreRequest {
     },
     /// Scrub everything, in the background: answered at once by `Scrubbing`.
     Scrub {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
     },
     /// Read whole records of a partition, tombstones included: answered by `Records`, or by `Refused`.
     Records {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which.
         range: RecordsRange,
     },
-    /// All records of the other owners were merged since this run began: absences count again, unless more was lost meanwhile.
-    /// Answered by `Refilled`.
+    /// End a rebuild: all records of the other replicas were merged since this run began. Absent keys count towards quorums again, unless
+    /// more records were lost meanwhile. Answered by `Refilled`.
     EndRefilling {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// The run that began with the loss.
         run: Run,
     },
     /// List the keys of a partition by hash: answered by `Contents`, or by `Refused`.
     Contents {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which keys.
         range: ContentsRange,
@@ -126,14 +126,14 @@ pub enum StoreRequest {
     /// Remove a record of a dropped partition without a tombstone: answered by `Durable` once the removal marker is, or by
     /// `Refused`.
     Remove {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
     },
     /// List the tombstones of a partition: answered by `Tombstones`, or by `Refused`.
     Tombstones {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which ones.
         range: TombstoneRange,
@@ -141,7 +141,7 @@ pub enum StoreRequest {
     /// Remove a tombstone or clock entries that no owner needs any more, if the record has not changed: answered by `Durable`, or
     /// by `Refused`, as [`Changed`](crate::StoreRefusal::Changed) if it has.
     Reclaim {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
@@ -150,7 +150,7 @@ pub enum StoreRequest {
     },
     /// List the owners for which any record of a partition is hinted: answered by `HintTargets`, or by `Refused`.
     HintTargets {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// The replication class.
         class: ClassId,
@@ -159,31 +159,31 @@ pub enum StoreRequest {
     },
     /// List the hinted records of all owners: answered by `AllHints`, or by `Refused`.
     AllHints {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
-        /// Only keys behind this one.
+        /// Only keys after this one.
         after: Option<RecordKey>,
-        /// Most keys to return.
+        /// Maximum keys to return.
         limit: usize,
     },
-    /// Remove a record that those who own it hold durably, if it has not changed: answered by `Durable`, or by `Refused`, as
+    /// Remove a record that its owners have stored durably, if it has not changed: answered by `Durable`, or by `Refused`, as
     /// [`Changed`](crate::StoreRefusal::Changed) if it has.
     Release {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
         /// Which record.
         key: RecordKey,
-        /// Of what they hold.
+        /// The digest of the set that the owners stored.
         digest: SetDigest,
     },
     /// Wait for everything that was applied so far: answered by `Durable`, or by `Refused`.
     Sync {
-        /// Comes back in the event.
+        /// Echoed in the event.
         token: Token,
     },
-    /// This node lacks records, as if it had lost them: followed by `Refilling`, or answered by `Refused`.
+    /// Start a rebuild, as if records had been lost. Followed by `Refilling`, or answered by `Refused`.
     BeginRefilling {
-        /// Comes back in a refusal.
+        /// Echoed in a refusal.
         token: Token,
     },
 }
@@ -240,36 +240,36 @@ pub enum Obsolete {
     Entries(Vec<Dot>),
 }
 
-/// The owners that a record is held for while they are away.
+/// The unreachable owners that a record is held for (hinted handoff).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hint {
     /// Owners; at least one.
     pub targets: Vec<NodeId>,
-    /// Enough owners for the write have it already, so this copy may be dropped. Otherwise the hint is *bearing*.
+    /// True for a best-effort hint, which may be dropped because enough owners have the write. False for a quorum hint.
     pub spare: bool,
 }
 
 /// What to write to a record.
 #[derive(Clone, Debug)]
 pub enum StoreWrite {
-    /// A client's write, coordinated here: a version is minted under the actor rule. If the record knows the operation already,
-    /// nothing changes, and `Applied` says what is there.
+    /// A client's write that this node coordinates. It mints a new version. If the record already contains the operation, nothing changes,
+    /// and `Applied` returns the current set.
     Update {
         /// The versions that it replaces.
         replaces: Replaces,
-        /// Value, delete, operation, or what becomes of an upload.
+        /// A value, a delete, a CRDT operation or a step of an upload.
         change: Change,
-        /// The client's name for the operation.
+        /// The client's id for the operation, which makes retries idempotent.
         operation: OperationId,
-        /// What is known about the value.
+        /// The value's metadata.
         about: About,
     },
-    /// A set from another node: replicated, repaired, handed off or exchanged.
+    /// A version set from another node, sent by replication, repair, hinted handoff or anti-entropy.
     Merge {
         /// What the other node holds.
         set: EncodedSet,
     },
-    /// The merge of what all other owners hold of a record that was damaged here, which ends its doubt.
+    /// Corruption repair: the merged records of all other replicas. Afterwards the record is no longer in doubt.
     Heal {
         /// The merge.
         set: EncodedSet,
@@ -277,12 +277,12 @@ pub enum StoreWrite {
 }
 
 impl StoreWrite {
-    /// A client's write that says nothing about its value.
+    /// A client's write without metadata.
     pub fn update(replaces: Replaces, change: Change, operation: OperationId) -> StoreWrite {
         StoreWrite::Update { replaces, change, operation, about: About::default() }
     }
 
-    /// Bytes that it adds to what waits for the disk, about.
+    /// Approximate bytes that it adds to the unsynced total.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             StoreWrite::Merge { set } | StoreWrite::Heal { set } => set.encoded().len(),
@@ -315,21 +315,20 @@ pub struct ScanRange {
     pub prefix: Bytes,
     /// Only keys above this one: the last key of the page before.
     pub after: Option<Key>,
-    /// Most keys to return, up to [`crate::limits::SCAN_KEYS`].
+    /// Maximum keys to return, up to [`crate::limits::SCAN_KEYS`].
     pub limit: u32,
     /// Which of them.
     pub wanted: Wanted,
     /// Only siblings that have not expired count. Their records are read, because the index knows only the last expiry.
     pub unexpired_only: bool,
-    /// Unless it is empty only live keys are wanted, and of those that it rolls up only witnesses: see [`kvorum_protocol::rollup`]. The
-    /// page then looks at [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys at most.
+    /// If not empty, the scan returns only live keys, and only representative keys for each common prefix: see [`kvorum_protocol::rollup`].
+    /// A page then examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys.
     pub delimiter: Bytes,
     /// Whether keys come with their digests.
     pub digests: bool,
 }
 
-/// The keys that a scan is for. Of any but all of them a page looks at [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys at most, whatever it
-/// finds.
+/// The filter of a scan. A filtered page examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys, however few match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wanted {
     /// All, tombstones included.
@@ -347,7 +346,7 @@ pub struct ScanPage {
     pub keys: Vec<ScannedKey>,
     /// Whether there are keys beyond the last one.
     pub more: bool,
-    /// How far the page looked, if that is beyond its last key.
+    /// The last key examined, if that is after the last key returned.
     pub through: Option<Key>,
 }
 
@@ -379,7 +378,7 @@ pub struct ContentsRange {
     pub from: KeyHash,
     /// And at most this.
     pub through: KeyHash,
-    /// Most keys to return, up to [`crate::limits::CONTENTS_KEYS`].
+    /// Maximum keys to return, up to [`crate::limits::CONTENTS_KEYS`].
     pub limit: u32,
 }
 
@@ -439,7 +438,7 @@ pub struct TombstoneRange {
     pub partition: PartitionId,
     /// Only keys whose hash is at least this.
     pub from: KeyHash,
-    /// Most keys to return, up to [`crate::limits::CONTENTS_KEYS`].
+    /// Maximum keys to return, up to [`crate::limits::CONTENTS_KEYS`].
     pub limit: u32,
     /// Values that expired at least this long ago count as tombstones, in milliseconds of the wall clock.
     pub expired_ms: u64,

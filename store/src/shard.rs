@@ -55,16 +55,16 @@ use tombstones::Tombstones;
 use trees::Trees;
 use write::Commits;
 
-/// What recovery found in the log and the index does not name.
+/// The unindexed records that recovery found in the log.
 #[derive(Debug)]
 pub(crate) struct Unindexed {
     /// The newest version of each key.
     pub(crate) table: Table,
-    /// The batch behind which the next start would replay.
+    /// The batch after which the next startup would replay.
     pub(crate) checkpoint_batch: u64,
     /// Bytes of log that it would replay.
     pub(crate) bytes: u64,
-    /// Hinted records that the index names.
+    /// Hinted records that the index references.
     pub(crate) hinted: Vec<HintedKey>,
 }
 
@@ -101,7 +101,7 @@ pub struct Shard {
     runs: Stream,
     actors: Stream,
     table: Table,
-    /// Keys whose newest version the index does not name, synced or not.
+    /// Keys whose newest version is not indexed, synced or not.
     unindexed: Backlog,
     commits: Commits,
     loads: Loads,
@@ -368,7 +368,7 @@ impl Shard {
             .or_else(|| self.compact_job().map(Job::Compact))
     }
 
-    /// When [`Shard::tick`] wants to be called next, in monotonic nanoseconds.
+    /// When [`Shard::tick`] must be called next, in monotonic nanoseconds.
     pub fn next_deadline(&self) -> Option<u64> {
         if matches!(self.life, Life::Closed | Life::Poisoned) {
             return None;
@@ -393,7 +393,7 @@ impl Shard {
         self.advance();
     }
 
-    /// Begins to close: requests are refused, admitted ones are finished, synced and indexed, and `Closed` follows. The next start
+    /// Begins to close: requests are refused, admitted ones are finished, synced and indexed, and `Closed` follows. The next startup
     /// replays nothing.
     pub fn begin_close(&mut self, now: Now) {
         self.now = now;
@@ -418,7 +418,7 @@ impl Shard {
         self.events.push_back(StoreEvent::Poisoned { reason });
     }
 
-    /// Does what has become possible, or due.
+    /// Runs the state transitions that are now possible or due.
     fn advance(&mut self) {
         if matches!(self.life, Life::Closed | Life::Poisoned) {
             return;
@@ -442,7 +442,7 @@ impl Shard {
         }
     }
 
-    /// The index job from which on what was fed stays in the table, for compaction.
+    /// Entries indexed by this job or a later one stay pinned in the table for compaction.
     fn pinned_from(&self) -> u64 {
         self.compaction.pinned_from.unwrap_or(u64::MAX)
     }
@@ -461,7 +461,7 @@ impl Shard {
         !matches!(self.rebuilding, Rebuilding::No)
     }
 
-    /// Begins a new run after a loss: no earlier mark is trusted, and absences count for no quorum.
+    /// Begins a new run after a loss: no earlier mark is trusted, and absent keys do not count towards a quorum.
     fn begin_new_run(&mut self) {
         self.run = Run(self.runs.next_u64());
         if !std::mem::replace(&mut self.refilling, true) {
@@ -508,7 +508,7 @@ impl Shard {
     }
 }
 
-/// Figures of a shard. Counters count from its opening.
+/// Statistics of a shard. Counters start at zero when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardStats {
     /// Keys, removal markers included.
@@ -521,13 +521,13 @@ pub struct ShardStats {
     pub log_bytes: u64,
     /// Bytes of live frames.
     pub live_bytes: u64,
-    /// Keys whose newest version the index does not name.
+    /// Keys whose newest version is not indexed.
     pub index_backlog: usize,
-    /// Bytes of memory that the index takes, about.
+    /// Approximate bytes of memory that the index takes.
     pub index_bytes: u64,
-    /// Those from which on clients are refused new keys.
+    /// The index memory at which clients' new keys are refused.
     pub index_limit_bytes: u64,
-    /// Changes that the index was fed.
+    /// Changes applied to the index.
     pub indexed: u64,
     /// Keys that the backlog has room for before writes are refused.
     pub record_credits: usize,
@@ -537,7 +537,7 @@ pub struct ShardStats {
     pub queued: usize,
     /// Keys in the table.
     pub table_keys: usize,
-    /// Bytes of the table, about.
+    /// Approximate bytes of the table.
     pub table_bytes: usize,
     /// Synced batches.
     pub batches: u64,
@@ -549,32 +549,32 @@ pub struct ShardStats {
     pub bytes: u64,
     /// The last synced batch.
     pub last_batch: u64,
-    /// The batch behind which a start would replay.
+    /// The batch after which recovery would replay.
     pub checkpoint_batch: u64,
     /// Entries that compaction moved.
     pub moved: u64,
     /// Progress in the segment that is being compacted.
     pub compaction: CompactionProgress,
-    /// Partitions with records whose hash trees are unknown.
+    /// Partitions with records whose Merkle trees are unknown.
     pub trees_unknown: usize,
-    /// Partitions whose hash trees were counted.
+    /// Partitions whose Merkle trees were recomputed.
     pub trees_counted: u64,
-    /// Records whose digests were computed to answer for a hash tree. All other digests are computed by the indexer, once for
-    /// several writes.
+    /// Records whose digests were computed to answer for a Merkle tree. All other digests are computed by the indexer, once for several
+    /// writes.
     pub trees_digested: u64,
     /// The disk has no room for another spare.
     pub disk_full: bool,
-    /// Client writes are refused for want of space.
+    /// Client writes are refused for lack of space.
     pub refuses_clients: bool,
-    /// Absences count for no quorum.
+    /// The shard is being rebuilt from the other replicas, so absent keys do not count towards a quorum.
     pub refilling: bool,
     /// The index has no space: records that it lacks are kept in the table.
     pub index_full: bool,
-    /// How often it had none.
+    /// How often the index ran out of disk space.
     pub index_refused: u64,
     /// Records that were found damaged.
     pub records_damaged: u64,
-    /// Records that were healed with what all other owners hold.
+    /// Records that were repaired from the other replicas.
     pub records_healed: u64,
     /// Records that are damaged or in doubt.
     pub records_in_doubt: usize,
@@ -593,7 +593,7 @@ pub struct ShardStats {
 }
 
 impl Shard {
-    /// The figures now.
+    /// The current statistics.
     pub fn stats(&self) -> ShardStats {
         let backlog = self.unindexed.len();
         ShardStats {

@@ -6,7 +6,7 @@
 //! use.
 //!
 //! Faults: the n-th operation fails ([`SimFiles::fail_nth`]), nothing can be read ([`SimFiles::set_unreadable`]), the disk is full
-//! ([`SimFiles::set_capacity`]), bits flip for good ([`SimFiles::flip`]). After a failed sync the unsynced bytes are gone although reads
+//! ([`SimFiles::set_capacity`]), bits flip permanently ([`SimFiles::flip`]). After a failed sync the unsynced bytes are gone although reads
 //! still show them, as on Linux; the next sync succeeds and saves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +23,13 @@ pub const SECTOR_BYTES: u64 = 512;
 pub enum Fault {
     /// It fails with an I/O error and has no effect.
     Eio,
-    /// It fails for want of space and has no effect.
+    /// It fails for lack of space and has no effect.
     NoSpace,
     /// Half of a write is written, then the disk is full. For anything but a write the same as `NoSpace`.
     ShortWrite,
     /// A read comes back with one bit wrong, once. No effect on anything but a read.
     FlipRead,
-    /// The process dies in it, and its life on this disk ends. A power cut may keep, lose or tear the write that is under way.
-    /// Other operations have no effect.
+    /// The process dies during the operation. A power cut may keep, lose or tear a write in progress. Other operations have no effect.
     Death,
 }
 
@@ -43,9 +42,9 @@ impl Fault {
 #[derive(Clone, Debug, Default)]
 pub struct SimFiles {
     state: Arc<Mutex<State>>,
-    /// Handles and clones of an earlier life get errors only.
+    /// The incarnation of the process. Handles and clones from earlier ones only return errors.
     life: u64,
-    /// What stands in front of its names on the disk: nothing, or a name and a slash.
+    /// The prefix of its file names: empty, or a name and a slash.
     directory: Arc<str>,
 }
 
@@ -89,8 +88,7 @@ impl SimFiles {
         SimFiles { state: Arc::new(Mutex::new(state)), life: 0, directory: Arc::default() }
     }
 
-    /// Another directory of the same disk. They share its space, its faults and its power; each has names of its own, and syncs them
-    /// alone.
+    /// Another directory on the same disk. It shares space, faults and power cuts, but its names are synced separately.
     pub fn directory(&self, name: &str) -> SimFiles {
         SimFiles { directory: format!("{name}/").into(), ..self.clone() }
     }
@@ -108,8 +106,8 @@ impl SimFiles {
         SimFiles::from_disk(self.lock().disk.clone())
     }
 
-    /// Cuts the power. Keeps what was synced and a seeded part of the rest, and returns the disk of the next life. Everything that
-    /// was open fails from now on.
+    /// Cuts the power. Keeps what was synced and a seeded part of the rest, and returns the disk as the next process sees it. Everything
+    /// that was open fails from now on.
     pub fn crash(&self, seed: u64) -> SimFiles {
         let mut stream = Stream::new(seed, "crash");
         self.end_life(|disk| disk.crashed(&mut |_| Fate::drawn(&mut stream)))
@@ -128,12 +126,12 @@ impl SimFiles {
         SimFiles { state: self.state.clone(), life: state.life, directory: self.directory.clone() }
     }
 
-    /// The present moment, for [`SimFiles::return_to`].
+    /// A snapshot for [`SimFiles::return_to`].
     pub fn moment(&self) -> FilesMoment {
         FilesMoment(self.lock().clone())
     }
 
-    /// Goes back in time. What was open at that moment works again, what was opened later does not.
+    /// Restores a snapshot. Files that were open at the time work again; files opened later do not.
     pub fn return_to(&self, moment: &FilesMoment) {
         *self.lock() = moment.0.clone();
     }
@@ -149,7 +147,7 @@ impl SimFiles {
         self.lock().fault.is_some()
     }
 
-    /// Fails all reads until this is revoked or the life ends.
+    /// Fails all reads until this is reset or the process dies.
     pub fn set_unreadable(&self, unreadable: bool) {
         self.lock().unreadable = unreadable;
     }
@@ -159,7 +157,7 @@ impl SimFiles {
         self.lock().capacity = bytes;
     }
 
-    /// Has each write take new space before it frees what it overwrites, as btrfs and ZFS do.
+    /// Makes each write take new space before it frees what it overwrites, as btrfs and ZFS do.
     pub fn set_copies_on_write(&self, copies: bool) {
         self.lock().copies_on_write = copies;
     }
@@ -169,7 +167,7 @@ impl SimFiles {
         self.lock().disk.used()
     }
 
-    /// Flips bits of one byte for good, synced or not. Returns false when the file has no such byte.
+    /// Flips bits of one byte permanently, synced or not. Returns false when the file has no such byte.
     pub fn flip(&self, name: &str, offset: u64, mask: u8) -> bool {
         self.lock().disk.flip(&self.path(name), offset, mask)
     }
@@ -181,7 +179,7 @@ impl SimFiles {
         Recording { start: state.disk.clone(), files: self.clone() }
     }
 
-    /// The operations so far, in all lives.
+    /// The operation counts, across all restarts.
     pub fn counts(&self) -> SimCounts {
         let state = self.lock();
         SimCounts {
@@ -247,7 +245,7 @@ impl SimFiles {
 }
 
 impl State {
-    /// Ends the present life during an operation.
+    /// Kills the process during an operation.
     fn die_in<T>(
         &mut self,
         operation: FileOperation,

@@ -30,7 +30,7 @@ use pages::{Bound, Pages};
 
 use crate::index::{Index, IndexBatch, IndexEntry, IndexError, IndexOpener, Sentinel};
 
-/// sled's key of the sentinel: behind all others.
+/// sled's key of the sentinel: after all others.
 const SENTINEL_KEY: &[u8] = &[0xff];
 
 /// Opens sled in a directory of its own.
@@ -93,12 +93,12 @@ pub struct SledIndex {
     home: Home,
     disk: Mutex<Disk>,
     pages: RwLock<Pages>,
-    /// sled was opened again, and the pages are what it had.
+    /// sled was reopened, and the pages were reloaded from it.
     is_behind: AtomicBool,
 }
 
 impl SledIndex {
-    /// Asked under the lock of what is to be read, so that nothing is read of an index that has just fallen behind.
+    /// Checked while holding the data's lock, so that no read sees an index that has just fallen behind.
     fn unless_behind<T>(&self, locked: T) -> Result<T, IndexError> {
         if self.is_behind.load(Ordering::Acquire) { Err(IndexError::Behind) } else { Ok(locked) }
     }

@@ -29,10 +29,10 @@ mod mutation;
 
 use mutation::Mutator;
 
-/// Accepted inputs that are kept as samples. A new one takes the place of any.
+/// Accepted inputs to keep as samples. Beyond this, a new one replaces a random one.
 const KEPT_INPUTS: usize = 256;
 
-/// Memory that a byte of input may cost, the checks of the target included: one byte can stand for a struct of a hundred.
+/// Memory allowed per input byte, including the target's checks. One byte may decode to a struct of a hundred.
 const MEMORY_FOR_A_BYTE: usize = 1_024;
 
 /// For [`Target::memory`] where a layout is read: serde reserves up to 1 MiB for a list before it finds that its length was a lie.
@@ -64,7 +64,7 @@ impl<'a> Target<'a> {
         Target { samples, seal: None, is_text: false, rounds: 3_000, memory_bytes: 256 * 1_024 }
     }
 
-    /// The samples are bodies that `seal` makes inputs of. Most are sealed after they were changed, so that they pass the checksum.
+    /// `seal` turns each sample into an input. Most samples are sealed after mutation, so that they pass the checksum.
     pub(crate) fn sealed(self, seal: impl Fn(&[u8]) -> Vec<u8> + 'a) -> Target<'a> {
         Target { seal: Some(Box::new(seal)), ..self }
     }
@@ -84,7 +84,7 @@ impl<'a> Target<'a> {
         Target { memory_bytes, ..self }
     }
 
-    /// Runs as the environment says. `check` parses an input, asserts what must hold, and gives `None` if it was refused.
+    /// Runs as configured by the environment. `check` parses an input, asserts the invariants, and returns `None` if it was rejected.
     #[track_caller]
     pub(crate) fn run(self, check: impl Fn(&[u8]) -> Option<()>) {
         let time = variable("KVORUM_FUZZ_SECONDS").map(Duration::from_secs).map(Budget::Time);
@@ -174,14 +174,14 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Decodes. What is accepted must come back as the same from its own encoding.
+/// Decodes an input, and checks that an accepted value survives an encoding round trip.
 pub(crate) fn reads_back<T: Wire + PartialEq + Debug>(input: &[u8]) -> Option<T> {
     let value: T = decode(Bytes::copy_from_slice(input)).ok()?;
     assert_eq!(decode::<T>(encode(&value)).as_ref(), Ok(&value));
     Some(value)
 }
 
-/// Parses. What is accepted must come back as the same from how it is printed.
+/// Parses an input, and checks that an accepted value survives a printing round trip.
 pub(crate) fn reads_back_as_text<T: FromStr + Display + PartialEq + Debug>(
     text: &str,
 ) -> Option<T> {
@@ -191,11 +191,11 @@ pub(crate) fn reads_back_as_text<T: FromStr + Display + PartialEq + Debug>(
 }
 
 thread_local! {
-    /// Bytes that this thread has taken since the input began: now, and at most.
+    /// Current and peak bytes that this thread has allocated for the input.
     static MEMORY: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
 }
 
-/// For the allocator: this thread has taken so many bytes, or given them back.
+/// Called by the allocator with the bytes that this thread allocated (positive) or freed (negative).
 pub(super) fn note_memory(bytes: isize) {
     let (now, peak) = MEMORY.get();
     let now = now.saturating_add(bytes);

@@ -3,7 +3,7 @@
 /// No input grows beyond this, so that a long run stays as fast as a short one.
 const INPUT_BYTES: usize = 16 * 1_024;
 
-/// What has a meaning in some text format, and characters of two, three and four bytes.
+/// Tokens that are special in some text format, and characters of two, three and four bytes.
 const WORDS: [&str; 30] = [
     "\"", "'", "\\", ",", ";", ":", "=", "-", "+", ".", "/", "@", "#", "[", "]", "{", "}", " ",
     "\t", "\n", "\r", "\r\n", "\0", "\u{feff}", "ü", "€", "𝄞", "null", "NaN", "1e999",
@@ -42,7 +42,7 @@ impl Mutator {
         &among[self.below(among.len())]
     }
 
-    /// `sample` after one mutation or a few, never as it was. Pieces are taken from `other`.
+    /// Applies one or more mutations to `sample`, splicing from `other`. The result always differs from `sample`.
     pub(super) fn mutated(&mut self, sample: &[u8], other: &[u8]) -> Vec<u8> {
         let mut input = sample.to_vec();
         while input == sample || self.one_in(3) {
@@ -54,7 +54,7 @@ impl Mutator {
         input
     }
 
-    /// How many bytes at the beginning of `rest` go, and what comes in their place.
+    /// The number of bytes to remove from the start of `rest`, and their replacement.
     fn edit(&mut self, rest: &[u8], other: &[u8]) -> (usize, Vec<u8>) {
         let (byte, few) = (rest.first().copied().unwrap_or(0), 1 + self.below(24));
         let foreign = &other[self.below(other.len() + 1)..];
@@ -83,7 +83,7 @@ impl Mutator {
     }
 
     fn edit_binary(&mut self, marker: u8) -> (usize, Vec<u8>) {
-        // If this is a number of msgpack, all of it goes, and what follows stays readable.
+        // Replace a msgpack number as a whole, so that the rest stays decodable.
         let number = if matches!(marker, 0xcc..=0xcf) { 1 + (1 << (marker - 0xcc)) } else { 1 };
         let width = *self.pick(&[1, 2, 4, 8]);
         let edge = self.edge(8 * width);

@@ -312,7 +312,7 @@ fn two_equal_owners_exchange_one_question_and_one_answer() {
 fn a_partition_that_is_written_to_between_two_questions_is_not_visited() {
     let shared: Vec<PartitionId> = (0..256).map(PartitionId).collect();
     let mut exchange = Exchange::new(CLASS, SCOPE, shared);
-    // Both hold the same at any moment, and every partition changes from one question to the next.
+    // The replicas are always equal, but every partition changes between two questions.
     let roots = |moment: u128, partitions: &[PartitionId]| -> Vec<Sum> {
         partitions.iter().map(|partition| Sum(u128::from(partition.0) * 1_000 + moment)).collect()
     };

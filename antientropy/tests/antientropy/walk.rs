@@ -60,7 +60,7 @@ fn page(
     (records.collect(), through)
 }
 
-/// Lets `here` get what `there` holds, and says how many records travelled. So many pages cannot be read at first.
+/// Streams the records of `there` to `here`, and returns how many were sent. The given number of page reads fail first.
 fn walk(here: &mut Owner, there: &Owner, mut unreadable: usize) -> usize {
     let places = (0..PARTITIONS).map(|number| (CLASS, PartitionId(number))).collect();
     let mut walk = Walk::new(7, places);

@@ -23,13 +23,13 @@ impl FactKind {
     pub const CURRENT_LAYOUT: FactKind = FactKind(4);
     /// An access token; the name is its id in 8 bytes, the body its terms as `protocol` encodes them. Written once.
     pub const TOKEN: FactKind = FactKind(5);
-    /// The revocation of an access token, under the token's name. As a fact of its own, which is never removed, it holds whatever is
-    /// written about the token, before or after it.
+    /// The revocation of an access token, under the token's name. It is a separate fact and is never removed, so no earlier or later write
+    /// to the token can undo it.
     pub const REVOCATION: FactKind = FactKind(6);
     /// A store that a member has or had; the name is the member's node id and the store's number, 16 bytes each, the body the numbers
     /// of the member's other stores that it has replaced.
     pub const STORE: FactKind = FactKind(7);
-    /// That a node has an epoch file; name and body are empty. It stands in that node's facts file alone, and is never sent.
+    /// Records that this node has an epoch file. Name and body are empty. It is stored only locally and never sent.
     pub const KEPT: FactKind = FactKind(8);
     /// A certificate revocation list in DER. The name is the writer's node id and a digest of the first list under this name, 16 bytes
     /// each.
@@ -70,7 +70,7 @@ impl FactKey {
         FactKey { kind: FactKind::REVOCATION, ..FactKey::token(id) }
     }
 
-    /// The fact that `writer` begins with this certificate revocation list.
+    /// The fact that `writer` creates with this certificate revocation list as its first body.
     pub fn revocation_list(writer: NodeId, list: &[u8]) -> FactKey {
         let name = [&writer.to_bytes()[..], &blake3::hash(list).as_bytes()[..16]].concat();
         FactKey { kind: FactKind::REVOCATION_LIST, name: name.into() }
@@ -117,7 +117,7 @@ impl Wire for FactKey {
     }
 }
 
-/// When a fact was written and by whom: a Lamport number, and the writer to break a tie.
+/// A fact's version: a Lamport timestamp, with the writer as tie-breaker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FactVersion {
     /// One more than the highest that the writer had seen, at most [`limits::MAX_LAMPORT`].
@@ -177,7 +177,7 @@ pub struct Fact {
 }
 
 impl Fact {
-    /// A fact of this version's fields.
+    /// Creates a fact with no unknown fields.
     pub fn new(key: FactKey, version: FactVersion, body: impl Into<Bytes>) -> Fact {
         Fact { key, version, body: body.into(), surplus: Surplus::NONE }
     }

@@ -41,15 +41,14 @@ pub struct MemberFact {
     pub zone: Zone,
     /// Its share of partitions relative to the other members.
     pub weight: Weight,
-    /// The optional features that its release knows, as it said itself the last time that it started. Written only where there are any, so
-    /// that what nodes derive from their settings stays the same in all releases. A release that does not know the field keeps it, so a
-    /// node that goes back to one still counts as knowing them.
+    /// The optional features that the member reported at its last startup. Omitted when empty, so that all releases derive the same fact
+    /// from the same settings. Older releases preserve the unknown field, so a downgraded node still appears to support these features.
     pub features: Features,
     surplus: Surplus,
 }
 
 impl MemberFact {
-    /// A member of this version's fields.
+    /// Creates a member with no unknown fields.
     pub fn new(
         id: NodeId,
         name: String,

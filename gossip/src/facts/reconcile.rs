@@ -20,7 +20,7 @@ use crate::limits;
 
 const MILLISECOND_NS: u64 = 1_000_000;
 
-/// What the machine asks of its caller.
+/// An action or event for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FactsOutput {
     /// Send this to a peer. It may be lost.
@@ -150,7 +150,7 @@ impl Facts {
         }
     }
 
-    /// When [`Facts::tick`] wants to be called next, in monotonic nanoseconds.
+    /// When [`Facts::tick`] must be called next, in monotonic nanoseconds.
     pub fn next_deadline(&self) -> u64 {
         self.next_exchange_ns
     }
@@ -173,7 +173,7 @@ impl Facts {
         self.send_bodies(from, push);
     }
 
-    /// Merges one fact; says whether this node holds that state now.
+    /// Merges one fact. Returns whether this node now holds that state.
     fn take(&mut self, fact: Fact) -> bool {
         let key = fact.key.clone();
         // Facts that every node derives by itself need no announcement.
@@ -215,7 +215,7 @@ impl Facts {
 }
 
 kvorum_protocol::wire_enum! {
-    /// One step of an exchange. Each can be lost without harm: the next exchange begins anew.
+    /// A message of the metadata exchange. Any of them may be lost, because the next exchange starts over.
     pub enum FactsMessage {
         /// The digest of all facts that the sender holds. A receiver that differs answers with its summaries.
         1 = Digest {

@@ -150,7 +150,7 @@ pub enum FactsFileError {
     /// The checksum does not match.
     #[error("the facts file is damaged")]
     Damaged,
-    /// The checksum matches and the content makes no sense.
+    /// The checksum matches, but the content does not decode.
     #[error("the facts file does not decode: {0}")]
     Content(#[from] DecodeError),
 }

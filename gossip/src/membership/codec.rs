@@ -216,7 +216,7 @@ pub struct Seed {
     pub address: SocketAddr,
 }
 
-/// One life of a node. foca's unique address is the node id; of two lives, the one with the higher renewal is the later.
+/// One incarnation of a node. The node id serves as foca's unique address, and the higher renewal is the later incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PeerIdentity {
     pub(crate) node: NodeId,

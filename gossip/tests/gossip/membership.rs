@@ -139,7 +139,7 @@ impl Network {
                 if self.paused == Some(to) {
                     self.unread.push((from, to, datagram));
                 } else if let Some(machine) = self.nodes.get_mut(&to) {
-                    // Refusals are part of the protocol: news of ourselves, addressed to an earlier life.
+                    // Refusals are normal: a datagram may be addressed to an earlier incarnation.
                     let _ = machine.datagram(self.now, from, &datagram);
                     self.collect(to);
                 }

@@ -11,7 +11,7 @@ use crate::hash::PartitionCount;
 use crate::limits;
 use crate::member::Member;
 
-/// The form of the body. A reader refuses a form it does not know, because it could not compute its hash.
+/// The format version. A receiver rejects an unknown one, because it could not compute the hash.
 const FORMAT: u8 = 1;
 
 /// Keeps this hash apart from every other use of BLAKE3 in the system.

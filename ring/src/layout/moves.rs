@@ -17,8 +17,7 @@ use std::collections::BinaryHeap;
 
 use super::spread::{HOLE, Spread};
 
-/// How many possible places a giver compares before it passes on the best. More would rarely find a better one, and make the doubling of a
-/// cluster slow.
+/// Candidate slots to compare before a node gives one up. More would rarely find a better one, and would slow the doubling of a cluster.
 const ENOUGH_PLACES: usize = 8;
 
 /// Owner rows in which each member owns exactly its target. `kept` holds each partition's previous owners that are
@@ -45,7 +44,7 @@ struct Rebalance<'a> {
 }
 
 impl<'a> Rebalance<'a> {
-    /// Where the new zones forbid a row as it was, the owner with the largest surplus gives way.
+    /// Keeps previous owners. If a row violates the new zones, drops the owner with the largest surplus.
     fn keep(
         kept: &[Vec<u16>],
         targets: Vec<u32>,
@@ -80,7 +79,7 @@ impl<'a> Rebalance<'a> {
         self.kept[self.rows.cell(place)] = false;
     }
 
-    /// Members in need of more partitions, and members that own too many.
+    /// Whether a member is below its target.
     fn wants_more(&self, member: u16) -> bool {
         self.rows.owned(member) < self.targets[usize::from(member)]
     }
@@ -93,7 +92,7 @@ impl<'a> Rebalance<'a> {
         0..self.targets.len() as u16
     }
 
-    /// The node in need that fits best in a place: fewest new neighbours, then the greatest need.
+    /// The best node below its target for a slot: the fewest new neighbours, then the largest deficit.
     fn best_taker(&self, place: Place, takers: &[u16]) -> Option<(usize, u16)> {
         let fits = |taker: &u16| self.wants_more(*taker) && self.fits(place, *taker);
         let need = |taker: u16| self.targets[usize::from(taker)] - self.rows.owned(taker);
@@ -154,9 +153,8 @@ impl<'a> Rebalance<'a> {
         }
     }
 
-    /// Fills one of the places (which are holes, or all of one giver) along the cheapest chain of members, each of
-    /// which takes a place and leaves one of its own to the next; the last one was in need. A step costs a move when
-    /// it takes a place away from a previous owner, and nothing when the place changed hands anyway.
+    /// Fills one of the slots (all empty, or all of one node) along the cheapest augmenting path. Each member on the path takes a slot and
+    /// passes one on, and the last is below its target. A step costs a move only if it displaces a previous owner.
     fn chain(&mut self, places: Vec<Place>) {
         let mut takes: Vec<Option<Place>> = vec![None; self.targets.len()];
         let mut cost = vec![(usize::MAX, usize::MAX); self.targets.len()];
@@ -200,7 +198,7 @@ impl<'a> Rebalance<'a> {
     }
 }
 
-/// A place in the table.
+/// A slot in the table.
 #[derive(Clone, Copy)]
 struct Place {
     partition: usize,
@@ -212,7 +210,7 @@ struct Place {
 struct Rows {
     width: usize,
     cells: Vec<u16>,
-    /// The cells in which each member stands, ascending.
+    /// The cells of each member, ascending.
     standing: Vec<Vec<u32>>,
     /// For each pair of members the number of rows they share.
     shared: Vec<u32>,
@@ -232,7 +230,6 @@ impl Rows {
         &self.cells[partition * self.width..(partition + 1) * self.width]
     }
 
-    /// The number of a place's cell.
     fn cell(&self, place: Place) -> usize {
         place.partition * self.width + place.position
     }
@@ -242,17 +239,17 @@ impl Rows {
         self.cells[self.cell(place)]
     }
 
-    /// How many rows a member stands in.
+    /// The number of rows that contain a member.
     fn owned(&self, member: u16) -> u32 {
         self.standing[usize::from(member)].len() as u32
     }
 
-    /// Where a member stands, in ascending order of partition.
+    /// A member's slots, ascending by partition.
     fn places_of(&self, member: u16) -> Vec<Place> {
         self.standing[usize::from(member)].iter().map(|cell| self.place(*cell as usize)).collect()
     }
 
-    /// The places where nobody stands, in ascending order of partition.
+    /// The empty slots, ascending by partition.
     fn holes(&self) -> Vec<Place> {
         let cells = self.cells.iter().enumerate();
         cells.filter(|(_, member)| **member == HOLE).map(|(cell, _)| self.place(cell)).collect()
@@ -270,7 +267,7 @@ impl Rows {
         others.filter(|(_, cell)| self.shared[from + usize::from(**cell)] == 0).count()
     }
 
-    /// Puts a member, who does not stand in the row yet, in a place.
+    /// Assigns a slot to a member that is not in the row yet.
     fn put(&mut self, place: Place, coming: u16) {
         let cell = self.cell(place);
         let leaving = std::mem::replace(&mut self.cells[cell], coming);

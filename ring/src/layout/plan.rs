@@ -140,23 +140,21 @@ impl Fraction {
         Fraction { numerator: number, denominator: 1 }
     }
 
-    /// The largest whole number that is not above.
     fn floor(self) -> u64 {
         self.numerator / self.denominator
     }
 
-    /// What is above the floor.
+    /// The fractional part.
     fn remainder(self) -> Fraction {
         Fraction { numerator: self.numerator % self.denominator, denominator: self.denominator }
     }
 
-    /// Orders two fractions by size.
     fn compare(self, other: Fraction) -> std::cmp::Ordering {
         (self.numerator * other.denominator).cmp(&(other.numerator * self.denominator))
     }
 }
 
-/// The fair shares of all members, and of the zones they stand in.
+/// The fair shares of all members and zones.
 struct Shares {
     /// By member index.
     nodes: Vec<Fraction>,
@@ -185,7 +183,7 @@ impl Level {
                 denominator: rest.denominator - weight,
             };
         }
-        // Every node is full: any level at the brim of the lightest will do.
+        // Every node is capped, so any level that caps the lightest node works.
         if rest.denominator == 0 {
             rest = Fraction::whole(cap);
         }
@@ -228,11 +226,10 @@ fn fair_shares(members: &[Member], spread: &Spread, partitions: u64, owners: usi
     }
 }
 
-/// One water level for all zones that are within their bounds, and one of its own for each zone held at a bound.
+/// A common water level for the zones within their bounds, and a separate level for each zone clamped to a bound.
 ///
-/// Zones that would leave their bounds are held there in turns. If what is above the upper bounds outweighs what is
-/// missing to the lower ones, the common level can only rise from here, so those above stay above: they are settled.
-/// Otherwise the same holds for those below. Each turn settles a zone, so there are at most as many turns as zones.
+/// Zones are clamped iteratively. If the excess over the upper bounds exceeds the deficit under the lower bounds, the common level can only
+/// rise, so the zones above are clamped. Otherwise those below are. Each iteration clamps at least one zone, so the loop ends.
 fn zone_levels(weights: &[Vec<u64>], spread: &Spread, cap: u64, slots: u64) -> Vec<Level> {
     let bounds = |zone: usize| {
         let (least, most) = spread.bounds(zone);
@@ -270,7 +267,7 @@ fn zone_levels(weights: &[Vec<u64>], spread: &Spread, cap: u64, slots: u64) -> V
     weights.iter().zip(&held).map(level_of).collect()
 }
 
-/// Partitions that each member shall own; together `slots`. `held` is what each owns now (all zero at first).
+/// Each member's target number of partitions, summing to `slots`. `held` is the current number (initially zero).
 fn round_shares(shares: &Shares, spread: &Spread, slots: u64, held: &[u32]) -> Vec<u32> {
     let mut held_by_zone = vec![0u64; spread.zones()];
     for (index, held) in held.iter().enumerate() {
@@ -329,9 +326,8 @@ fn wrap_around(targets: &[u32], spread: &Spread, partitions: usize, owners: usiz
     rows
 }
 
-/// Exchanges about half of the owners between partitions that lie `stride` apart (a power of two; zero in a table too
-/// small for it), where both rows stay sound. Which ones, the bits of the partition's number from `bit` on say, so
-/// that each combination occurs along a node's stretch.
+/// Swaps about half of the owners between partitions `stride` apart, where both rows stay sound. `stride` is a power of two, or zero if the
+/// table is too small. The partition number's bits from `bit` up select the owners, so every combination occurs in a node's range.
 fn exchange(rows: &mut [u16], spread: &Spread, owners: usize, stride: usize, bit: usize) {
     let partitions = rows.len() / owners;
     for partition in (0..partitions).filter(|partition| partition & stride != 0) {
@@ -480,7 +476,7 @@ impl<'a> Election<'a> {
     }
 }
 
-/// How many times its fair part of one place in the fallback lists a node may hold.
+/// The multiple of its fair share that a node may hold of one position in the fallback lists.
 const CROWD: u64 = 2;
 
 /// Fills in the fallbacks of every row whose owners are set.
@@ -537,7 +533,7 @@ fn cost(member: &Member, partition: PartitionId) -> u64 {
     (negative_log2(draw) << 16) / u64::from(member.weight.get())
 }
 
-/// The finaliser of SplitMix64: every bit of the input sways every bit of the output.
+/// The finaliser of SplitMix64: every bit of the input affects every bit of the output.
 fn mix(mut value: u64) -> u64 {
     value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,9 +1,9 @@
 //! Zone awareness: how many replicas of a partition each zone may hold.
 //!
-//! Replicas are dealt to the zones in rounds, skipping zones with no node left. The complete rounds give each zone its *base*, which every
-//! replica set (row) must have. The remaining replicas, the *extras*, go to distinct zones that still have a free node. With more zones
-//! than owners, the base is zero and each replica has its own zone. With two zones and three owners, each zone has a base of one. A replica
-//! set thus spans as many zones as possible, and losing a zone loses as few replicas as possible.
+//! Replicas are dealt to the zones in rounds, skipping zones with no node left. All rounds but the last give each zone its *base*, which
+//! every replica set (row) must have. The remaining replicas, the *extras*, go to distinct zones that still have a free node. With at least
+//! as many zones as owners, the base is zero and each replica has its own zone. With two zones and three owners, each zone has a base of
+//! one. A replica set thus spans as many zones as possible, and losing a zone loses as few replicas as possible.
 //!
 //! Rows are built step by step, so the rule is stated for incomplete rows too: a row is *sound* when it can still be completed. Sound rows
 //! form a laminar matroid, which is why the augmenting paths in `moves` always succeed.
@@ -14,7 +14,7 @@ use crate::member::{Member, Zone};
 pub(super) struct Spread {
     /// The zone of each member, as an index into `base`.
     zone_of: Vec<u16>,
-    /// Copies that each row has in a zone at least.
+    /// The minimum number of replicas that each row has in each zone.
     base: Vec<usize>,
     /// Whether a zone has a node left for one copy above its base.
     takes_extra: Vec<bool>,
@@ -22,7 +22,7 @@ pub(super) struct Spread {
     extras: usize,
 }
 
-/// A cell of a row under construction that nobody holds.
+/// An unassigned cell in a row under construction.
 pub(super) const HOLE: u16 = u16::MAX;
 
 impl Spread {
@@ -48,12 +48,10 @@ impl Spread {
         }
     }
 
-    /// The number of zones.
     pub(super) fn zones(&self) -> usize {
         self.base.len()
     }
 
-    /// The zone of a member.
     pub(super) fn zone_of(&self, member: u16) -> usize {
         usize::from(self.zone_of[usize::from(member)])
     }

@@ -136,8 +136,7 @@ fn bisect(value: f64, rising: impl Fn(f64) -> f64) -> f64 {
     high
 }
 
-/// Copies that a change makes, and the fewest that any plan with the same numbers per node could make: what each node
-/// holds beyond its new number, and everything that nodes held which left.
+/// The replicas that a change moves, and the lower bound for the same targets: every node's surplus plus all replicas of departed nodes.
 pub(crate) fn moves(previous: &Layout, next: &Layout) -> (usize, usize) {
     let mut made = 0;
     for partition in next.partitions().partitions() {

@@ -80,7 +80,7 @@ fn a_node_that_comes_goes_or_changes_weight_moves_hardly_more_than_it_must() {
 
 #[test]
 fn rounding_spares_moves() {
-    // Shares of 30.87 and 30.57 become 30.72 for all: whoever was rounded up can stay so.
+    // Shares of 30.87 and 30.57 become 30.72 for all: nodes that were rounded up can keep their count.
     let before: Vec<Member> =
         (0..100).map(|number| member(number, "z0", 100 + (number % 2) as u16)).collect();
     let after: Vec<Member> = (0..100).map(|number| member(number, "z0", 100)).collect();

@@ -29,7 +29,7 @@ const AT_ONCE: u64 = 4;
 const RECORDS: usize = 16;
 const ROUNDS: u32 = 8;
 
-/// Bytes of a fragment that may wait for their sync. The second way is the product's.
+/// Limits on a fragment's unsynced bytes. The second is the production default.
 const WAYS: [(&str, u64); 3] = [
     ("synced when they are sealed", u64::MAX),
     ("synced every 4 MiB", limits::UNSYNCED_FRAGMENT_BYTES),

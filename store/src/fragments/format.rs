@@ -14,17 +14,16 @@ const MAGIC: &[u8; 8] = b"kvfrag\0\x01";
 /// The magic and the checksum.
 const BLOCK_HEAD_BYTES: usize = 8 + 16;
 
-/// Bytes of the blocks in front of each piece and behind all.
+/// The size of a piece header and of the trailer.
 pub(super) const BLOCK_BYTES: u64 = 4 * 1024;
 /// Bytes of the block at the start: room for the longest key.
 pub(super) const HEAD_BYTES: u64 = 2 * BLOCK_BYTES;
 
 wire_struct! {
-    /// What stands in front of the fragment of each piece.
+    /// The header before each piece's fragment.
     pub(super) struct PieceHead {
         /// Bytes of the piece.
         pub(super) length: u32,
-        /// The hash of the piece.
         pub(super) hash: ContentHash,
         /// The checksum of each cell of its fragment.
         pub(super) cells: Vec<[u8; 16]>,
@@ -32,18 +31,16 @@ wire_struct! {
 }
 
 wire_struct! {
-    /// What stands behind all pieces.
+    /// The block after the last piece.
     pub(super) struct Trailer {
         /// Bytes of the part.
         pub(super) length: u32,
-        /// The hash of the part.
         pub(super) hash: ContentHash,
-        /// The hash of each piece.
         pub(super) pieces: Vec<ContentHash>,
     }
 }
 
-/// Whether a fragment can be stored: it is one of those of its coding, and its checksums have room in their blocks.
+/// Whether the fragment's index is valid for its coding, and its checksums fit their blocks.
 pub(super) fn is_storable(head: &FragmentHead) -> bool {
     let Coding { data, piece_bytes, .. } = head.coding;
     data > 0
@@ -52,13 +49,13 @@ pub(super) fn is_storable(head: &FragmentHead) -> bool {
         && head.coding.fragment_length(piece_bytes) as usize <= limits::FRAGMENT_CELLS * CELL_BYTES
 }
 
-/// Where the fragment of a piece begins; its [`PieceHead`] stands in front of it.
+/// The offset of a piece's fragment, just after its [`PieceHead`].
 pub(super) fn piece_place(coding: &Coding, piece: u32) -> u64 {
     let whole = BLOCK_BYTES + u64::from(coding.fragment_length(coding.piece_bytes));
     HEAD_BYTES + u64::from(piece) * whole + BLOCK_BYTES
 }
 
-/// Where the trailer of a part of this length stands: behind its last piece.
+/// The offset of the trailer for a part of this length.
 pub(super) fn trailer_place(coding: &Coding, part_length: u32) -> u64 {
     let last = coding.pieces(part_length).saturating_sub(1);
     let fragment = coding.fragment_length(coding.piece_length(part_length, last));
@@ -120,7 +117,7 @@ impl<F: File> Checked<F> {
         Ok(value.and_then(Result::ok))
     }
 
-    /// What stands in front of a piece; `None` when it was not written, or is damaged.
+    /// Reads a piece header; `None` if it is unwritten or corrupt.
     pub(super) fn read_piece_head(
         &self,
         coding: &Coding,
@@ -129,7 +126,7 @@ impl<F: File> Checked<F> {
         self.read_block(piece_place(coding, piece) - BLOCK_BYTES, BLOCK_BYTES)
     }
 
-    /// The checksums of cells, the first of which stands at `place`.
+    /// The checksums of consecutive cells, starting at offset `place`.
     pub(super) fn checksums(&self, place: u64, bytes: &[u8]) -> Vec<[u8; 16]> {
         let places = (place..).step_by(CELL_BYTES);
         places
@@ -138,7 +135,7 @@ impl<F: File> Checked<F> {
             .collect()
     }
 
-    /// So many bytes from `place` on, or fewer at the file's end.
+    /// Reads `length` bytes at offset `place`, or fewer at the end of the file.
     pub(super) fn read(&self, place: u64, length: usize) -> Result<Bytes, FileError> {
         let mut bytes = vec![0; length];
         let read = self.file.read_at(place, &mut bytes)?;

@@ -14,14 +14,13 @@ use crate::files::{File, Files};
 pub(super) struct Sealed<F: Files> {
     file: Checked<F::File>,
     pub(super) fragment: SealedFragment,
-    /// The hash of each piece.
     pieces: Vec<ContentHash>,
 }
 
 impl<F: Files> Sealed<F> {
     pub(super) fn open(files: &F, name: &FragmentName) -> Result<Sealed<F>, FragmentError> {
         let file = Checked::new(files.open_to_read(&name.to_string())?, name);
-        // What lies behind a range belongs to another piece, and ranges are large enough by themselves.
+        // Read-ahead would only fetch another piece, and ranges are large enough without it.
         file.file.read_no_further();
         let end = file.file.len()?;
         let head: Option<FragmentHead> = file.read_block(0, HEAD_BYTES)?;
@@ -75,7 +74,7 @@ impl<F: Files> Sealed<F> {
         Ok(FragmentDone::Exported { head, piece, piece_length, piece_hash, bytes })
     }
 
-    /// Checks everything, and says how many bytes that were.
+    /// Verifies the whole fragment and returns the bytes read.
     pub(super) fn scrub(&self) -> Result<u64, FragmentError> {
         for piece in 0..self.pieces.len() as u32 {
             self.read(piece, 0, self.fragment_length(piece).unwrap_or_default())?;

@@ -24,8 +24,7 @@ pub struct FragmentWorker<F: Files> {
     open: BTreeMap<FragmentName, Unsealed<F>>,
     /// Jobs so far that used one of them.
     used: u64,
-    /// Files that failed and could not be removed either. Until they are gone nothing is written: the next sync of such a file would
-    /// succeed and save nothing.
+    /// Failed files that could not be removed. They block all writes, because their next sync would succeed without saving anything.
     spoilt: Vec<String>,
     syncs_at_once: bool,
 }
@@ -37,7 +36,7 @@ impl<F: Files> FragmentWorker<F> {
         FragmentWorker { files, options, open, used: 0, spoilt, syncs_at_once: false }
     }
 
-    /// Whether each piece is synced as it is written from now on. That is slower, and a sync of the log never waits behind megabytes.
+    /// Sets whether each piece is synced immediately. That is slower, but log syncs never queue behind megabytes of fragments.
     pub fn sync_at_once(&mut self, at_once: bool) {
         self.syncs_at_once = at_once;
     }
@@ -75,7 +74,7 @@ impl<F: Files> FragmentWorker<F> {
         done.unwrap_or_else(FragmentDone::Failed)
     }
 
-    /// Reads something of a sealed fragment. Damaged fragments are given up, so a single bad read does not count.
+    /// Reads from a sealed fragment. Corrupt fragments are discarded, so a bad read is retried first.
     fn of_sealed<T>(
         &self,
         name: &FragmentName,
@@ -115,7 +114,7 @@ impl<F: Files> FragmentWorker<F> {
         if self.unsealed(&name)?.is_none() {
             let Piece { number, length, hash } = piece;
             match self.of_sealed(&name, |sealed| Ok(sealed.has(number, length, hash))) {
-                // It was sent twice, and the other one was faster.
+                // A duplicate of a piece that is already written.
                 Ok(true) => return Ok(()),
                 Ok(false) => return Err(FragmentError::Mismatch),
                 Err(FragmentError::Missing) => {}
@@ -170,8 +169,8 @@ impl<F: Files> FragmentWorker<F> {
         Ok(Some(unsealed))
     }
 
-    /// Closes the one that was not used for longest if there are too many. It is synced first: the system tells of a failed write only
-    /// those who had the file open.
+    /// Closes the least recently used file if too many are open. Syncs it first, because write errors are reported only to open
+    /// descriptors.
     fn keep_open(&mut self, unsealed: Unsealed<F>) {
         while self.open.len() >= self.options.open_files.max(1) {
             let oldest = self.open.iter().min_by_key(|(_, unsealed)| unsealed.used);
@@ -223,7 +222,7 @@ impl<F: Files> FragmentWorker<F> {
             Ok(())
         });
         if let Err(error) = linked.and_then(|()| self.files.sync_dir()) {
-            // A link that cannot be removed names a complete fragment, which the next start finds.
+            // A link that cannot be removed names a complete fragment, which the next startup finds.
             for link in made {
                 let _ = self.files.remove(&link.to_string());
             }
@@ -254,7 +253,7 @@ impl Piece {
     }
 }
 
-/// Whether a fragment that was being written is lost. What else may be wrong is the caller's or another fragment's.
+/// Whether the error loses the fragment being written. Other errors concern the caller or another fragment.
 fn is_fatal(error: FragmentError) -> bool {
     matches!(error, FragmentError::Full | FragmentError::Disk(_))
 }

@@ -33,7 +33,7 @@ pub(crate) struct SegmentExtent {
 struct Active<F: Files> {
     extent: SegmentExtent,
     handle: Arc<Handle<F>>,
-    /// What it gets of the current batch.
+    /// This segment's part of the current batch.
     buffer: Vec<u8>,
     frames: u32,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Written {
     pub(crate) batch: u64,
     /// The highest segment that existed when the batch was written. Its removal markers cover the segments up to this one.
     pub(crate) newest_segment: SegmentId,
-    /// The place of each entry, in the batch's order; of a marker that of its main copy.
+    /// The location of each entry, in the batch's order; of a marker that of its main copy.
     pub(crate) locations: Vec<Location>,
     /// The segments that were written to, in order of their ids.
     pub(crate) extents: Vec<SegmentExtent>,
@@ -72,7 +72,7 @@ pub struct Committer<F: Files> {
     synced_sequence: u64,
     main: Option<Active<F>>,
     bulk: Option<Active<F>>,
-    /// What the batch has changed so far that found no space and is written again.
+    /// The effects so far of a batch that ran out of space and will be retried.
     begun: Option<Written>,
     /// A write or sync failed: nothing is written any more.
     failed: bool,
@@ -129,7 +129,7 @@ impl<F: Files> Committer<F> {
     /// Writes and syncs a batch. It may use the spare files, and fills `locations` with the places of the entries.
     ///
     /// # Errors
-    /// What the disk says. After want of space the same entries may be committed again, after other errors nothing may be written.
+    /// The I/O error. After running out of space, the same entries may be committed again, after other errors nothing may be written.
     pub(crate) fn commit(
         &mut self,
         entries: &[LogEntry],
@@ -280,7 +280,7 @@ impl<F: Files> Committer<F> {
         let name = segment_name(id, kind);
         let opened = self.make_file(&name, needed, spares, written);
         if opened.is_err() {
-            // An unfinished file only takes space. If it cannot be removed now, the next start removes it.
+            // An unfinished file only takes space. If it cannot be removed now, the next startup removes it.
             let _ = self.handles.files().remove(&name);
         }
         let (file, size) = opened?;
@@ -361,7 +361,7 @@ impl<F: Files> Committer<F> {
             let header = SegmentHeader { kind, shard, id, store_id, first_batch };
             handle.file.write_at(0, &header.encode())?;
         }
-        // Zeros up to the end of a block, or the batch would wait until that was read from the disk.
+        // Pad to a block boundary, or the write would wait for that block to be read from disk.
         let length = buffer.len();
         let end = (extent.end + length as u32).next_multiple_of(handle.file.block_bytes());
         buffer.resize(length.max((end.min(extent.size) - extent.end) as usize), 0);
@@ -373,7 +373,7 @@ impl<F: Files> Committer<F> {
         Ok(())
     }
 
-    /// The whole batch is synced, so the next one goes behind it.
+    /// The whole batch is synced, so the next one goes after it.
     fn end_part(&mut self, kind: SegmentKind, written: &mut Written) {
         let Active { extent, buffer, .. } = self.active(kind);
         extent.end += buffer.len() as u32;

@@ -16,7 +16,7 @@ use crate::files::{File, FileError, Files};
 pub(crate) enum Step<'a> {
     /// A valid frame.
     Frame(Frame<'a>),
-    /// Bytes that are no frame, with a valid frame behind them.
+    /// Bytes that are not a valid frame, with a valid frame after them.
     Gap {
         /// Bytes skipped.
         length: u32,
@@ -41,7 +41,7 @@ pub(crate) struct Scan<'a> {
 const ZEROS: [u8; 4096] = [0; 4096];
 
 impl<'a> Scan<'a> {
-    /// A scan of `bytes`, which stand at offset `base` of the segment, where a frame begins.
+    /// A scan of `bytes`, which start at offset `base` of the segment, where a frame begins.
     pub(crate) fn new(bytes: &'a [u8], key: &'a SegmentKey, base: u32) -> Scan<'a> {
         Scan { bytes, key, base, position: 0 }
     }
@@ -96,11 +96,16 @@ impl<'a> Scan<'a> {
 #[derive(Debug)]
 pub(crate) enum Piece {
     /// A batch begins.
-    Batch { offset: u32, header: BatchHeader },
-    /// An entry.
+    Batch {
+        offset: u32,
+        header: BatchHeader,
+    },
     Entry(Found),
-    /// Bytes that are no readable frame, with a readable one behind them.
-    Gap { offset: u32, length: u32 },
+    /// Bytes that are not a valid frame, with a readable one after them.
+    Gap {
+        offset: u32,
+        length: u32,
+    },
 }
 
 /// An entry found in a segment.
@@ -111,8 +116,8 @@ pub(crate) struct Found {
     pub(crate) logged: Logged,
 }
 
-/// Reads the bytes from `start` to `end`, fewer if the file is shorter. They are read twice, and a third time if the readings
-/// differ or one fails: damaged frames are given up for good, so a single misread bit must not count as damage.
+/// Reads from `start` to `end`, or to the end of the file. Reads twice, and a third time if the results differ or one fails. Corrupt frames
+/// are discarded permanently, so a transient bit error must not count as corruption.
 pub(crate) fn read_bytes<F: Files>(
     handle: &Handle<F>,
     start: u32,
@@ -132,7 +137,7 @@ fn read_once<F: Files>(handle: &Handle<F>, start: u32, end: u32) -> Result<Bytes
     Ok(bytes.into())
 }
 
-/// Visits all pieces of `bytes`, which stand at offset `base` of the segment. Returns the offset behind the last one.
+/// Visits all pieces of `bytes`, which start at offset `base` of the segment. Returns the offset after the last one.
 pub(crate) fn walk(
     segment: SegmentId,
     key: &SegmentKey,
@@ -172,7 +177,6 @@ fn piece(segment: SegmentId, frame: &Frame<'_>, bytes: &Bytes) -> Piece {
 /// A part of a segment that begins and ends with whole frames.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// Its entries.
     pub(crate) found: Vec<Found>,
     /// Bytes of it that are no frame.
     pub(crate) damaged: u32,

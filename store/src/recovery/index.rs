@@ -30,15 +30,15 @@ pub(super) struct OpenedIndex<I> {
     pub(super) live: Live,
     pub(super) tail: Tail,
     pub(super) fate: IndexFate,
-    /// It is yet to be rebuilt. Its sentinel stays older than the manifest until then, so no start trusts it.
+    /// The index still has to be rebuilt. Until then its sentinel stays older than the manifest, so no recovery trusts it.
     pub(super) is_lacking: bool,
 }
 
 /// An entry of an unproven batch, and the entry that replaces it.
 pub(super) type Unproven = (Found, LogEntry);
 
-/// Opens the index and reads what the log holds beyond it. An invalid index is deleted and rebuilt from the whole log; a long log
-/// that shows no damage is left to the running shard for that. `waiting` creates the backlog.
+/// Opens the index and replays the log beyond it. An invalid index is deleted and rebuilt from the whole log. If the log is long and
+/// appears intact, the running shard does the rebuild instead. `waiting` creates the backlog.
 pub(super) fn open_index<F: Files, O: IndexOpener>(
     opener: &mut O,
     handles: &Handles<F>,
@@ -46,7 +46,7 @@ pub(super) fn open_index<F: Files, O: IndexOpener>(
     waiting: impl Fn() -> Waiting,
     options: &ShardOptions,
 ) -> Result<OpenedIndex<O::Index>, OpenError> {
-    // An index engine may panic over damage.
+    // The index implementation may panic on corrupt files.
     let attempt = catch_unwind(AssertUnwindSafe(|| use_index(opener, handles, start, waiting())));
     let fault = match attempt {
         Ok(Ok(opened)) => return Ok(opened),
@@ -141,10 +141,10 @@ fn use_index<F: Files, O: IndexOpener>(
     Ok(OpenedIndex { index, waiting, sentinel, live, tail, fate, is_lacking: false })
 }
 
-/// Bytes of frames that the index names, by segment.
+/// Bytes of frames that the index references, by segment.
 type Live = Vec<(SegmentId, u64)>;
 
-/// Reads what the log holds beyond the checkpoint, and leaves in the backlog what the index does not name.
+/// Reads what the log holds beyond the checkpoint, and leaves in the backlog what the index does not reference.
 fn replay<F: Files, I: Index>(
     index: &I,
     sentinel: Sentinel,
@@ -154,7 +154,7 @@ fn replay<F: Files, I: Index>(
 ) -> Result<(Sentinel, Live, Tail), Failure> {
     let existing = start.existing();
     let (sentinel, tail) = catch_up(index, sentinel, handles, start, &existing, waiting)?;
-    // An entry that the log lacks hides older ones that it holds.
+    // An index entry whose frame is missing would hide older versions in the log.
     let unproven: BTreeSet<Location> = tail.unproven().map(|found| found.location).collect();
     let mut ahead = false;
     let mut comparing = waiting.comparing(&existing);
@@ -252,7 +252,7 @@ impl<I: Index> OpenedIndex<I> {
         Ok(entries)
     }
 
-    /// The place of a key's newest version.
+    /// The location of a key's newest version.
     fn newest(&self, key: &RecordKey) -> Result<Option<Placed>, IndexError> {
         if let Some(placed) = self.waiting.placed(key) {
             return Ok(Some(placed));

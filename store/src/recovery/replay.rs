@@ -21,7 +21,6 @@ use crate::log::{
 };
 use crate::manifest::{Manifest, SegmentRecord};
 
-/// Why a replay failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReplayError {
     File(FileError),
@@ -50,10 +49,9 @@ struct Part {
     frames: u32,
 }
 
-/// What was found behind the manifest's checkpoint.
+/// What was found after the manifest's checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    /// Entries read.
     pub(super) entries: u64,
     /// Bytes of their frames.
     pub(super) bytes: u64,
@@ -61,11 +59,11 @@ pub(super) struct Tail {
     pub(super) last_sequence: u64,
     pub(super) damaged_bytes: u64,
     pub(super) damaged_batches: u64,
-    /// Behind the proven part there are bytes that are no frame, with frames behind them. Bytes behind the last frame do not count:
-    /// a reused file holds old ones there.
+    /// The unproven part has a gap followed by valid frames. Bytes after the last frame are ignored, because a reused file has stale data
+    /// there.
     ragged: bool,
     batches: BTreeMap<u64, Seen>,
-    /// Entries behind the proven part, with their batches if they belong to one.
+    /// Entries after the proven part, with their batch if they belong to one.
     recent: Vec<Recent>,
     /// The segments that were read, up to their proven ends.
     ends: BTreeMap<SegmentId, SegmentExtent>,
@@ -118,7 +116,7 @@ impl Start {
                 parts.push(Stretch { id, kind, from, proven, first_batch, last_batch, open_ended });
             }
         }
-        // Main segments first, because the index names the main copy of a marker.
+        // Main segments first, because the index references the main copy of a marker.
         parts.sort_by_key(|part| (part.kind, part.id));
         parts
     }
@@ -264,7 +262,7 @@ impl Tail {
         runs.range(..=number).next_back().is_some_and(|(_, last)| number < *last)
     }
 
-    /// Sets where each segment ends: behind its last proven batch. Later entries are written again.
+    /// Sets where each segment ends: after its last proven batch. Later entries are written again.
     fn settle_ends(&mut self) {
         let runs = self.runs();
         for (number, seen) in &self.batches {
@@ -290,7 +288,7 @@ impl Tail {
         self.recent.iter().filter(unproven).map(|recent| &recent.found)
     }
 
-    /// Whether a place is behind the proven end of its segment.
+    /// Whether a place is after the proven end of its segment.
     pub(super) fn is_behind_its_end(&self, location: Location) -> bool {
         self.ends.get(&location.segment).is_some_and(|extent| location.offset >= extent.end)
     }

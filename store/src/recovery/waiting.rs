@@ -69,7 +69,7 @@ impl Waiting {
         match self.table.find(key) {
             Some(slot) => {
                 let known = self.table.entry(slot);
-                // The index names the main copy of a marker. Bulk segments are read after it.
+                // The index references the main copy of a marker. Bulk segments are read after it.
                 let stays = known.sequence > found.sequence
                     || known.sequence == found.sequence && found.logged.is_removal();
                 if !stays {
@@ -84,7 +84,7 @@ impl Waiting {
         }
     }
 
-    /// Partitions whose saved hash trees may be outdated.
+    /// Partitions whose saved Merkle trees may be outdated.
     pub(super) fn touched(&self) -> &BTreeSet<Partition> {
         &self.touched
     }
@@ -94,7 +94,7 @@ impl Waiting {
         self.table.len() > self.most_keys || self.table.bytes() > self.most_bytes
     }
 
-    /// Makes room: removes keys whose newest version the index names. If that frees less than a quarter, all others are indexed.
+    /// Makes room: removes keys whose newest version is indexed. If that frees less than a quarter, all others are indexed.
     pub(super) fn relieve<I: Index>(
         &mut self,
         index: &I,
@@ -126,7 +126,7 @@ impl Waiting {
         reindex.flush()
     }
 
-    /// The backlog, prepared for a visit of the whole index.
+    /// Prepares the backlog for a merge join with a full index scan.
     pub(super) fn comparing<'a>(&'a mut self, existing: &'a BTreeSet<SegmentId>) -> Comparing<'a> {
         let sorted = self.sorted();
         Comparing { waiting: self, existing, sorted, next: 0 }
@@ -139,7 +139,7 @@ impl Waiting {
         sorted
     }
 
-    /// Removes a key whose newest version the index names. For any other it notes the indexed version, and returns true.
+    /// Removes a key whose newest version is indexed. For any other it notes the indexed version, and returns true.
     fn compare(&mut self, slot: Slot, named: &IndexEntry, existing: &BTreeSet<SegmentId>) -> bool {
         if stands(existing, named, self.table.entry(slot).sequence) {
             self.table.remove(slot);
@@ -150,7 +150,7 @@ impl Waiting {
         true
     }
 
-    /// The place of a key's newest version, if the key is in the backlog.
+    /// The location of a key's newest version, if the key is in the backlog.
     pub(super) fn placed(&self, key: &RecordKey) -> Option<Placed> {
         self.table.find(key).and_then(|slot| self.table.entry(slot).placed())
     }
@@ -171,7 +171,7 @@ impl Waiting {
         true
     }
 
-    /// The place of each key's newest version, and the place that the index names.
+    /// The location of each key's newest version, and the place that the index references.
     pub(super) fn places(&self) -> impl Iterator<Item = (Option<Placed>, Option<Placed>)> + '_ {
         self.table.occupied().map(|slot| {
             let entry = self.table.entry(slot);
@@ -185,7 +185,7 @@ impl Waiting {
     }
 }
 
-/// A visit of the whole index beside the backlog.
+/// A merge join of the backlog with a full index scan.
 pub(super) struct Comparing<'a> {
     waiting: &'a mut Waiting,
     existing: &'a BTreeSet<SegmentId>,

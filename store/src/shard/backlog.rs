@@ -30,15 +30,15 @@ impl Region {
     }
 }
 
-/// Keys whose newest version the index does not name, and the position of the sweep over them. An entry knows its position in its
-/// region, so it can be removed at once.
+/// Keys whose newest version is not indexed, and the position of the sweep over them. An entry knows its position in its region, so it can
+/// be removed at once.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog {
     regions: BTreeMap<Region, Vec<Slot>>,
     len: usize,
-    /// Those of them that the index does not know.
+    /// Backlog keys that have no index entry at all.
     unknown: usize,
-    /// The memory that these will take there, about.
+    /// The estimated index memory of those keys.
     unknown_bytes: u64,
     /// The region in which the sweep is; `None` at its beginning.
     cursor: Option<Region>,
@@ -47,7 +47,6 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Keys in the backlog.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -56,12 +55,10 @@ impl Backlog {
         self.len == 0
     }
 
-    /// Keys in the backlog that the index does not know.
     pub(crate) fn unknown(&self) -> usize {
         self.unknown
     }
 
-    /// The memory that these will take there, about.
     pub(crate) fn unknown_bytes(&self) -> u64 {
         self.unknown_bytes
     }
@@ -79,7 +76,7 @@ impl Backlog {
         self.fed(&entry.key, true, entry.indexed.is_some());
     }
 
-    /// Removes a key whose newest version the index names, or that is forgotten.
+    /// Removes a key whose newest version is indexed, or that is forgotten.
     pub(crate) fn settle(&mut self, table: &mut Table, slot: Slot) {
         let entry = table.entry_mut(slot);
         let Some(place) = entry.noted.take() else { return };
@@ -100,7 +97,7 @@ impl Backlog {
         }
     }
 
-    /// The index was fed a key of the backlog. It may have forgotten the key although that was written again meanwhile.
+    /// A backlog key was indexed. The update may have removed its index entry even though the key was rewritten meanwhile.
     pub(crate) fn fed(&mut self, key: &RecordKey, knew: bool, knows: bool) {
         let bytes = limits::KEY_BYTES.max(key.key.as_bytes().len() as u64);
         match (knew, knows) {
@@ -151,7 +148,7 @@ impl Backlog {
         self.regions.get(&region).map_or(&[], Vec::as_slice)
     }
 
-    /// Removes all keys: the index names everything.
+    /// Removes all keys: the index references everything.
     pub(crate) fn clear(&mut self) {
         *self = Backlog::default();
     }

@@ -27,29 +27,29 @@ use crate::limits;
 use crate::log::{Location, SegmentId, SegmentKind};
 use crate::request::Token;
 
-/// Records held as an owner that are damaged or in doubt, as far as they were read since the opening.
+/// Owned records found to be corrupt or in doubt since the shard was opened.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Doubts {
     pub(super) keys: BTreeSet<RecordKey>,
-    /// Records found damaged since the opening.
+    /// Records found damaged since the shard was opened.
     pub(super) damaged: u64,
-    /// Records that were healed since the opening.
+    /// Records that were repaired since the shard was opened.
     pub(super) healed: u64,
 }
 
 impl Shard {
-    /// The place of a key's newest synced version, if it is in the table. Tests and simulations damage it there.
+    /// The location of a key's newest synced version, if it is in the table. Tests and simulations damage it there.
     pub fn place_of(&self, key: &RecordKey) -> Option<Location> {
         let placed = self.table.entry(self.table.find(key)?).placed();
         placed.map(|placed| placed.location)
     }
 
-    /// Whether a record is known to be damaged or in doubt, so that it counts for no quorum.
+    /// Whether a record is known to be damaged or in doubt, so that it does not count towards a quorum.
     pub fn doubts(&self, key: &RecordKey) -> bool {
         self.doubts.keys.contains(key)
     }
 
-    /// A record that the index names has an invalid frame.
+    /// A record that the index references has an invalid frame.
     pub(super) fn record_is_damaged(&mut self, key: &RecordKey, at: Location) {
         let Location { segment, offset, .. } = at;
         let is_new = !self.doubts.keys.contains(key);
@@ -58,14 +58,14 @@ impl Shard {
         if key.space == Space::Owned && (has_room || !is_new) {
             self.doubts.keys.insert(key.clone());
         } else {
-            // No other owner has the hint, so there is nobody to ask.
+            // No other replica has the hint, so it cannot be repaired.
             self.begin_new_run();
         }
         let notice = DamageNotice::Record { key: key.clone(), segment, offset };
         self.events.push_back(StoreEvent::Damage(notice));
     }
 
-    /// A segment holds bytes that are no frame. A scrub finds out whose records they were. Without scrubs everything is in doubt.
+    /// A segment has corrupt bytes. A scrub identifies the affected keys. If scrubbing is disabled, all keys are in doubt.
     pub(super) fn damage_is_somewhere(&mut self) {
         match self.options.scrub_bytes_per_s {
             0 => self.begin_new_run(),
@@ -73,7 +73,7 @@ impl Shard {
         }
     }
 
-    /// Looks for records in doubt among those that a start found in the log.
+    /// Looks for records in doubt among those that recovery found in the log.
     pub(super) fn find_doubts(&mut self) {
         for slot in self.table.occupied().collect::<Vec<Slot>>() {
             if let Some(record) = self.table.entry(slot).body.record().cloned() {
@@ -89,13 +89,13 @@ impl Shard {
         }
     }
 
-    /// Asks again for everything that is damaged or in doubt to be healed.
+    /// Requests repair again for all records that are corrupt or in doubt.
     pub(super) fn report_doubts(&mut self) {
         let notice = |key: &RecordKey| StoreEvent::Damage(DamageNotice::Doubt { key: key.clone() });
         self.events.extend(self.doubts.keys.iter().map(notice));
     }
 
-    /// Asks for a record to be healed. If too many are known, the next scrub asks again.
+    /// Asks for a record to be repaired. If too many are known, the next scrub asks again.
     pub(super) fn report_doubt(&mut self, key: &RecordKey) {
         let is_known = self.doubts.keys.contains(key);
         if is_known || self.doubts.keys.len() < limits::DOUBTED_RECORDS {
@@ -105,7 +105,7 @@ impl Shard {
         }
     }
 
-    /// Whether the planted bug is armed that takes a damaged record for an absent one.
+    /// Whether an armed planted bug takes a damaged record for an absent one.
     pub(super) fn takes_damage_for_absence(&self) -> bool {
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::DamageIsAbsence) {
@@ -114,7 +114,7 @@ impl Shard {
         false
     }
 
-    /// A record was healed by the merge of what all other owners hold, or could be read after all.
+    /// A record was repaired from the other replicas, or turned out to be readable.
     pub(super) fn is_healed(&mut self, key: &RecordKey) {
         self.doubts.healed += u64::from(self.doubts.keys.remove(key));
     }
@@ -136,20 +136,20 @@ pub(super) struct Ending {
 }
 
 impl Shard {
-    /// Begins to refill: the caller has found that records were lost.
+    /// Starts a rebuild from the other replicas, because the caller found that records were lost.
     pub fn begin_refilling(&mut self, now: Now) {
         self.now = now;
         self.begin_new_run();
         self.advance();
     }
 
-    /// Whether records may be missing, so that absences count for no quorum.
+    /// Whether records may be missing, so that absent keys do not count towards a quorum.
     pub fn is_refilling(&self) -> bool {
         self.refilling
     }
 
-    /// Ends refilling once everything that was applied is synced, unless more was lost since `run` began. A crash could still take
-    /// what is not synced, and other owners do not send it again.
+    /// Ends the rebuild once all applied writes are synced, unless more records were lost since `run` began. A crash could still lose
+    /// unsynced records, and the other replicas would not resend them.
     pub(super) fn end_refilling(&mut self, token: Token, run: Run) {
         let ending = Ending { token, run, sequence: self.commits.newest };
         if let Some(Ending { token, .. }) = self.ending.replace(ending) {
@@ -159,7 +159,7 @@ impl Shard {
         self.advance();
     }
 
-    /// The end is durable with the next checkpoint. A start before it refills again.
+    /// The end becomes durable with the next checkpoint. A restart before that repeats the rebuild.
     pub(super) fn advance_refilling(&mut self) {
         let synced = self.commits.synced;
         let Some(Ending { token, run, .. }) = self.ending.take_if(|end| end.sequence <= synced)
@@ -186,7 +186,6 @@ pub struct RebuildProgress {
     pub took_ms: u64,
 }
 
-/// The state of a rebuild.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Rebuilding {
     No,
@@ -196,7 +195,6 @@ pub(super) enum Rebuilding {
     Running(Rebuild),
 }
 
-/// A running rebuild.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Rebuild {
     /// Segments that are yet to be read.
@@ -207,7 +205,7 @@ pub(super) struct Rebuild {
     total_bytes: u64,
     /// Entries that were missing or outdated.
     repaired: u64,
-    /// Bytes of segments that are no frame.
+    /// Corrupt bytes found in segments.
     damaged: u32,
 }
 
@@ -250,7 +248,6 @@ impl Shard {
         });
     }
 
-    /// Progress of the rebuild.
     pub(super) fn rebuild_progress(&self) -> RebuildProgress {
         let Rebuilding::Running(rebuild) = &self.rebuilding else {
             return RebuildProgress::default();
@@ -286,7 +283,7 @@ impl Shard {
         }
     }
 
-    /// The index names everything that the log holds.
+    /// The index references everything that the log holds.
     pub(super) fn recounted(&mut self, result: Result<Recounted, IndexError>) {
         self.feed.busy = false;
         let recounted = match result {

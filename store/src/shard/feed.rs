@@ -33,7 +33,7 @@ use crate::options::ShardOptions;
 /// A pass over the backlog.
 #[derive(Clone, Copy, Debug)]
 struct Sweep {
-    /// Records up to this sequence are fed.
+    /// The sweep indexes records up to this sequence.
     through: u64,
     began_ns: u64,
     /// The time over which it is spread; 0 for none.
@@ -50,7 +50,7 @@ impl Sweep {
         self.began_ns.saturating_add((share / u128::from(self.keys)) as u64)
     }
 
-    /// Whether the sweep feeds this entry.
+    /// Whether the sweep indexes this entry.
     fn takes(&self, entry: &Entry) -> bool {
         let is_record = |synced: &Synced| matches!(synced.body, Body::Record(_));
         let is_cold = |synced: &Synced| synced.placed.sequence <= self.through;
@@ -58,46 +58,45 @@ impl Sweep {
     }
 }
 
-/// The state of the feed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feed {
     sweep: Option<Sweep>,
-    /// The slots of newcomers, oldest first. A sweep may have fed them, and other keys may have them by now.
+    /// The slots of cold keys, oldest first. A sweep may have indexed them already, and the slots may have been reused.
     newcomers: VecDeque<Slot>,
     /// The highest synced sequence when the feed was last at the first key.
     began_at: u64,
-    /// The index was fed every removal marker up to this sequence.
+    /// Every removal marker up to this sequence is indexed.
     pub(super) markers_fed_through: u64,
-    /// The entries that the current job feeds, with what the index will name then.
+    /// The entries of the current job, with the versions that it indexes.
     in_flight: Vec<(Slot, Option<Placed>)>,
     /// A vector for the next job, returned by the last one.
     changes: Vec<IndexChange>,
     /// Whether the indexer has a job of any kind.
     pub(super) busy: bool,
-    /// Finished jobs that fed the index.
+    /// Completed index updates.
     jobs: u64,
-    /// Changes that they fed.
+    /// Changes applied to the index.
     pub(super) fed: u64,
-    /// The index has no space; when it is fed again.
+    /// When to retry after the index ran out of disk space.
     pub(super) full_until: Option<u64>,
-    /// How often it had none.
+    /// How often the index ran out of disk space.
     pub(super) refused: u64,
 }
 
 impl Feed {
-    /// A key's first write is synced. If too many such wait, it is left to a sweep.
+    /// Queues a key whose first write is synced. If the queue is full, a sweep indexes it instead.
     pub(super) fn note_newcomer(&mut self, slot: Slot, options: &ShardOptions) {
         if self.newcomers.len() < options.unindexed_records / 2 {
             self.newcomers.push_back(slot);
         }
     }
 
-    /// Whether the index had no space when it was last fed.
+    /// Whether the last index update ran out of disk space.
     pub(super) fn is_full(&self) -> bool {
         self.full_until.is_some()
     }
 
-    /// Whether the index is not to be fed yet.
+    /// Whether index updates are backing off.
     pub(super) fn rests(&self, now: Now) -> bool {
         self.full_until.is_some_and(|until| until > now.mono_ns)
     }
@@ -133,7 +132,7 @@ impl Shard {
         Some(IndexJob(job))
     }
 
-    /// Begins to feed the records up to a sequence, spread over so many milliseconds.
+    /// Starts indexing the records up to a sequence, spread over the given time.
     pub(super) fn begin_sweep(&mut self, through: u64, spread_ms: u64) {
         if !self.feeds_all() {
             self.unindexed.restart();
@@ -157,7 +156,7 @@ impl Shard {
         self.feed.sweep.as_ref().map(Sweep::due_ns)
     }
 
-    /// Whether the backlog is so full, or the shard so near its end, that everything is fed.
+    /// Whether everything must be indexed now, because the backlog is filling up or the shard is closing.
     fn feeds_all(&self) -> bool {
         let many = self.unindexed.len() >= self.options.unindexed_records / 2;
         let large = !self.unindexed.is_empty() && self.table.is_pinned_full();
@@ -242,11 +241,11 @@ impl Shard {
         }
     }
 
-    /// The index did not take all changes. It is derived, so the shard goes on: without space the index is fed again later, and
-    /// until then its backlog is served from the table, as long as that has room.
+    /// The index rejected some changes. It is derived, so the shard keeps running. On a full disk the update is retried later, and the
+    /// table serves the backlog while it has room.
     fn index_refused(&mut self, error: IndexError) {
         match error {
-            // A closing shard does not wait for space: the next start finds in the log what the index lacks.
+            // A closing shard does not wait for space: the next startup finds in the log what the index lacks.
             IndexError::NoSpace if self.life == Life::Open => {
                 self.feed.in_flight.clear();
                 self.unindexed.restart();
@@ -262,7 +261,7 @@ impl Shard {
         }
     }
 
-    /// Has the feed wait before it tries again.
+    /// Delays the next index update.
     pub(super) fn index_is_full(&mut self) {
         self.feed.refused += 1;
         self.feed.full_until = Some(self.now.after_ms(limits::SPACE_RETRY_MS));
@@ -309,7 +308,7 @@ impl Shard {
     }
 }
 
-/// The change that brings the index up to an entry, and what the index names after it.
+/// The index update for an entry, and the version that is indexed afterwards.
 fn change_of(entry: &Entry) -> (IndexChange, Option<Placed>) {
     let synced = entry.synced.as_ref().filter(|_| !matches!(entry.body, Body::Gone));
     let placed = synced.map(|synced| synced.placed);
@@ -347,21 +346,21 @@ pub(crate) struct Checkpointing {
     flushing: Option<Flushing>,
     /// The version of the last manifest.
     version: u64,
-    /// The batch of the last checkpoint: a start replays the log behind it.
+    /// The batch of the last checkpoint: recovery replays the log after it.
     pub(super) batch: u64,
     /// The last manifest is a clean one, and nothing was written after it.
     pub(super) clean: bool,
     demanded: bool,
     /// Bytes written since the last checkpoint.
     bytes: u64,
-    /// Since when there is anything to checkpoint.
+    /// The time of the first change since the last checkpoint.
     since: Option<u64>,
     retry_at: Option<u64>,
 }
 
 impl Checkpointing {
-    /// After a start that leaves `bytes` of log behind `batch` to be replayed by the next one. With `bytes_max` or more a
-    /// checkpoint is made at once: else a node that keeps crashing would replay more each time.
+    /// The state after recovery, with `bytes` of log after `batch` that a restart would replay. At `bytes_max` or more, a checkpoint is due
+    /// immediately, or a node in a crash loop would replay more each time.
     pub(crate) fn new(
         version: u64,
         batch: u64,
@@ -387,7 +386,7 @@ impl Checkpointing {
         self.note_change(now);
     }
 
-    /// The index has something to be told, with the next regular checkpoint at the latest.
+    /// Notes a change that must reach the index by the next regular checkpoint.
     pub(super) fn note_change(&mut self, now: Now) {
         self.since.get_or_insert(now.mono_ns);
     }
@@ -414,7 +413,7 @@ impl Shard {
         }
     }
 
-    /// A shard without any other reason for a checkpoint for so long is idle. It feeds the whole index first, and then makes one.
+    /// If only the timer makes a checkpoint due, the shard is idle, and indexes the whole backlog first.
     pub(super) fn advance_checkpoint(&mut self) {
         let is_timed = self.checkpoint_deadline().is_some_and(|at| at <= self.now.mono_ns);
         if !is_timed || self.checkpoint.retry_at.is_some() || self.is_sweeping() {
@@ -486,7 +485,7 @@ impl Shard {
         let fed = if self.unindexed.is_empty() { synced } else { self.feed.markers_fed_through };
         let mut gone = self.segments.freeable(synced, fed, self.compaction_trusts_index());
         if !gone.is_empty() {
-            // A marker that is moved keeps its sequence, so it may wait again although it was fed.
+            // A moved marker keeps its sequence, so it can be back in the backlog after it was indexed.
             for place in self.backlog_places() {
                 gone.remove(&place.segment);
             }
@@ -494,7 +493,7 @@ impl Shard {
         gone
     }
 
-    /// The places of all synced versions that the index does not name.
+    /// The locations of all synced versions that the index does not reference.
     pub(super) fn backlog_places(&self) -> Vec<Location> {
         let entries = self.unindexed.slots().map(|slot| self.table.entry(slot));
         // A marker that is to be forgotten need not be found again.
@@ -531,7 +530,7 @@ impl Shard {
             Err(CheckpointError::Index(IndexError::Behind)) => self.index_is_behind(),
             Err(CheckpointError::Index(error)) => self.poison(PoisonReason::Index(error)),
             Err(CheckpointError::Manifest(error)) => {
-                // The manifest before it still stands. Compaction may make room for the next attempt.
+                // The previous manifest remains valid. Compaction may make room for the next attempt.
                 if error.is_no_space() && self.life == Life::Open {
                     self.checkpoint.demanded = true;
                     self.checkpoint.retry_at = Some(self.now.after_ms(limits::SPACE_RETRY_MS));

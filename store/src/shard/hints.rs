@@ -36,30 +36,30 @@ use crate::limits;
 use crate::log::{EntryBody, record_bytes};
 use crate::request::{Hint, Token};
 
-/// The hints of a shard. Counters count from the opening, and bytes are those in the log and in memory, about.
+/// Hint statistics of a shard. Counters start when it is opened. Byte counts are estimates that include log and memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HintStats {
     /// Hinted keys.
     pub keys: usize,
-    /// Those of them whose record was not read yet since the start.
+    /// Hints that have not been read since startup.
     pub unread: usize,
-    /// Those of them whose record could not be read. It is tried again.
+    /// Hints that could not be read and will be retried.
     pub unreadable: usize,
-    /// Those of them that are known to be bearing: they may not be dropped.
+    /// Known quorum hints, which must not be dropped.
     pub bearing: usize,
-    /// Bytes of bearing hints.
+    /// Bytes of quorum hints.
     pub bearing_bytes: usize,
-    /// Bytes of spare hints.
+    /// Bytes of best-effort hints.
     pub spare_bytes: usize,
-    /// Bytes of hints that are not known to be either.
+    /// Bytes of hints whose kind is not known yet.
     pub unread_bytes: usize,
-    /// Spare hints that were dropped for their age.
+    /// Best-effort hints that were dropped for their age.
     pub dropped: u64,
-    /// Spare hints that were given up because their bytes are damaged, and hints that the log has lost.
+    /// Best-effort hints that were given up because their bytes are damaged, and hints that the log has lost.
     pub damaged: u64,
-    /// Bearing hints that were refused for lack of room.
+    /// Quorum hints that were refused for lack of room.
     pub refused: u64,
-    /// Spare hints that were refused for lack of room.
+    /// Best-effort hints that were refused for lack of room.
     pub spare_refused: u64,
 }
 
@@ -72,14 +72,14 @@ pub struct TargetHints {
     pub keys: usize,
     /// Their bytes in the log and in memory, about.
     pub bytes: usize,
-    /// Those of them that are bearing.
+    /// Known quorum hints, which must not be dropped.
     pub bearing: usize,
-    /// Milliseconds since this process knows of the oldest.
+    /// Milliseconds since this process first saw the oldest hint.
     pub oldest_ms: u64,
 }
 
 impl Shard {
-    /// How many hints there are, and what became of others.
+    /// The current hint statistics.
     pub fn hint_stats(&self) -> HintStats {
         let hints = &self.hints;
         HintStats {
@@ -113,7 +113,7 @@ impl Shard {
         self.hints.by_target.iter().map(figures).collect()
     }
 
-    /// Whether any record of a partition is hinted. While it is, no tombstone of the partition may be reclaimed.
+    /// Whether a partition has any hint. A hint blocks tombstone GC in its partition.
     pub fn holds_hints(&self, class: ClassId, partition: PartitionId) -> bool {
         let counts = |_: &Hinted| true;
         #[cfg(feature = "planted")]
@@ -125,7 +125,7 @@ impl Shard {
         self.hints.of_partition(class, partition).any(|(_, hinted)| counts(hinted))
     }
 
-    /// Answers which owners have hints of a partition, as far as its first listed keys tell.
+    /// Replies with the target owners of a partition's hints, based on its first listed keys.
     pub(super) fn answer_hint_targets(
         &mut self,
         token: Token,
@@ -149,13 +149,13 @@ impl Shard {
         self.hints.keys.contains_key(key)
     }
 
-    /// Milliseconds since this process knows of a hint; none if its record was not read yet.
+    /// Milliseconds since this process first saw a hint; `None` if it is unread.
     pub(super) fn held_ms(&self, key: &RecordKey) -> Option<u64> {
         let since_ns = self.hints.known(key)?.since_ns;
         Some(self.now.mono_ns.saturating_sub(since_ns) / NS_PER_MS)
     }
 
-    /// Whether there is no room for a hint of so many bytes.
+    /// Whether there is no room for a hint of the given size.
     pub(super) fn has_no_place_for(&self, hint: &Hint, bytes: usize) -> bool {
         let most = match hint.spare {
             true => self.options.spare_bytes,
@@ -164,7 +164,7 @@ impl Shard {
         self.hints.taken(hint.spare) + bytes + limits::HINT_LISTING_BYTES > most
     }
 
-    /// Whether the planted bug is armed that makes room for every hint.
+    /// Whether an armed planted bug makes room for every hint.
     pub(super) fn drops_bearing(&self) -> bool {
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::BearingDropped) {
@@ -173,7 +173,7 @@ impl Shard {
         false
     }
 
-    /// The planted bug: the first hint makes room, although it is a copy that was counted.
+    /// The planted bug: drops the first hint to make room, even if it counted towards a quorum.
     #[cfg(feature = "planted")]
     pub(super) fn make_room_for(&mut self, hint: &Hint, bytes: usize) {
         if self.drops_bearing()
@@ -243,7 +243,7 @@ impl Shard {
         }
     }
 
-    /// Reads unread hints, tries unreadable ones again, and drops old spare ones.
+    /// Reads unread hints, retries unreadable ones, and drops expired best-effort hints.
     pub(super) fn advance_hints(&mut self) {
         if self.life != Life::Open || self.is_rebuilding() {
             return;
@@ -262,7 +262,7 @@ impl Shard {
         is_at_work.then(|| self.hints.deadline(self.now.mono_ns, self.options.spare_ms)).flatten()
     }
 
-    /// The index was rebuilt and names these hinted keys. Listed ones that it lacks are lost; unlisted ones had been lost from it.
+    /// Reconciles the list with the rebuilt index. Listed keys that it lacks are lost. Unlisted keys were missing from the old index.
     pub(super) fn find_hints(&mut self, keys: Vec<HintedKey>) {
         let lost = self.hints.retain_only(&keys);
         self.hints.damaged += lost as u64;
@@ -282,7 +282,7 @@ impl Shard {
         }
     }
 
-    /// A record was read. An unread or unreadable hint is listed with it, and of an unreadable one the engine is told.
+    /// Lists a hint after a successful read, and notifies the engine if it was unreadable before.
     pub(super) fn hint_is_readable(&mut self, record: &Record) {
         let was_unreadable = match self.hints.keys.get(&record.key) {
             None | Some(Hinted::Listed(_)) => return,
@@ -296,12 +296,12 @@ impl Shard {
         }
     }
 
-    /// A hinted record cannot be read now. Returns whether that is news.
+    /// Marks a hint as unreadable. Returns false if it already was.
     pub(super) fn set_hint_aside(&mut self, key: &RecordKey) -> bool {
         self.hints.set_aside(key, self.now.mono_ns)
     }
 
-    /// Whether the hint of a record whose bytes are damaged may be given up: it is spare, and there is room for a marker.
+    /// Whether a corrupt hint may be discarded: it is best-effort, and there is room for a removal marker.
     pub(super) fn may_give_up(&self, key: &RecordKey) -> bool {
         self.hints.known(key).is_some_and(|known| known.spare) && !self.lacks_room_for_marker()
     }
@@ -313,7 +313,7 @@ impl Shard {
         self.events.push_back(StoreEvent::HintDropped { key: key.clone() });
     }
 
-    /// Whether the planted bug is armed that gives up unreadable hints without notice.
+    /// Whether an armed planted bug gives up unreadable hints without notice.
     pub(super) fn gives_up_unreadable(&self) -> bool {
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::UnreadableGivenUp) {
@@ -322,7 +322,7 @@ impl Shard {
         false
     }
 
-    /// Drops an old hint, unless it has become a bearing one.
+    /// Drops an expired hint, unless it has become a quorum hint.
     pub(super) fn drop_hint(&mut self, slot: Option<Slot>, key: &RecordKey, even_bearing: bool) {
         let may_go = |record: &Arc<Record>| record.spare || even_bearing;
         if !self.table.record(slot).is_some_and(may_go) || self.lacks_room_for_marker() {
@@ -340,15 +340,14 @@ pub(super) struct Known {
     targets: Box<[NodeId]>,
     spare: bool,
     bytes: usize,
-    /// Since when this process knows of it.
+    /// When this process first saw it.
     since_ns: u64,
 }
 
-/// The state of a hinted key.
 #[derive(Clone, Debug)]
 pub(super) enum Hinted {
     Listed(Known),
-    /// With its bytes, about.
+    /// With its approximate size.
     Unread(usize),
     Unreadable(Unreadable),
 }
@@ -360,7 +359,7 @@ pub(super) struct Unreadable {
     known: Option<Known>,
     /// Its bytes, if nothing is known.
     bytes: usize,
-    /// When it is tried again, and how long the next rest is.
+    /// The time of the next retry, and the next backoff.
     due_ns: u64,
     rest_ms: u64,
 }
@@ -371,16 +370,15 @@ struct ForTarget {
     keys: BTreeSet<RecordKey>,
     bytes: usize,
     bearing: usize,
-    /// How many of the keys are known since when.
+    /// The number of keys by the time they were first seen.
     ages: BTreeMap<u64, usize>,
 }
 
-/// The list of hints.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hints {
     pub(super) keys: BTreeMap<RecordKey, Hinted>,
     by_target: BTreeMap<NodeId, ForTarget>,
-    /// Listed spare keys by age.
+    /// Listed best-effort hints by age.
     spares: BTreeSet<(u64, RecordKey)>,
     unread: BTreeSet<RecordKey>,
     /// Unreadable keys by when they are tried again.
@@ -391,7 +389,7 @@ pub(crate) struct Hints {
     reading: usize,
     bearing_bytes: usize,
     spare_bytes: usize,
-    /// Bytes of keys that are not known to be bearing or spare.
+    /// Bytes of hints whose kind is not known yet.
     unknown_bytes: usize,
     dropped: u64,
     damaged: u64,
@@ -400,7 +398,7 @@ pub(crate) struct Hints {
 }
 
 impl Hints {
-    /// Takes in keys that a start or a rebuild found, and whose records are yet to be read.
+    /// Adds keys that recovery or an index rebuild found, as unread.
     pub(crate) fn find(&mut self, keys: impl IntoIterator<Item = HintedKey>) {
         for HintedKey { key, bytes } in keys {
             if !self.keys.contains_key(&key) {
@@ -454,7 +452,7 @@ impl Hints {
         *self.bytes_mut(spare) -= bytes;
     }
 
-    /// A hinted record cannot be read now. Returns whether that is news.
+    /// Marks a hint as unreadable. Returns false if it already was.
     fn set_aside(&mut self, key: &RecordKey, now_ns: u64) -> bool {
         let before = self.keys.remove(key);
         let is_news = !matches!(before, Some(Hinted::Unreadable(_)));
@@ -523,12 +521,12 @@ impl Hints {
         }
     }
 
-    /// Bytes of spare or of bearing hints. Those that are not known to be either count for both.
+    /// Bytes of best-effort or of quorum hints. Hints of unknown kind count towards both.
     fn taken(&self, spare: bool) -> usize {
         self.unknown_bytes + if spare { self.spare_bytes } else { self.bearing_bytes }
     }
 
-    /// Listed keys of an owner behind `after`, in order, and whether there are more.
+    /// Listed keys of an owner after `after`, in order, and whether there are more.
     fn page(
         &self,
         target: NodeId,
@@ -575,7 +573,7 @@ impl Hints {
         let next = self.next_unread().or_else(|| {
             let (_, key) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
             let key = key.clone();
-            // It rests again at once, so that it is not read twice.
+            // Reschedule it now, so that it is not read twice.
             self.set_aside(&key, now_ns);
             Some(key)
         });
@@ -595,7 +593,7 @@ impl Hints {
         next
     }
 
-    /// So many keys were read, or will not be.
+    /// Notes that `count` background reads have finished or were cancelled.
     pub(super) fn end_reading(&mut self, count: usize) {
         self.reading = self.reading.saturating_sub(count);
     }
@@ -612,8 +610,8 @@ impl Hints {
         [old, due].into_iter().flatten().min()
     }
 
-    /// Some of the spare keys that are at least `age_ms` old. Their age begins anew, so that one that cannot be dropped now does not
-    /// come again at once.
+    /// Returns some best-effort hints at least `age_ms` old. Resets their age, so that one that cannot be dropped is not retried
+    /// immediately.
     fn take_old(&mut self, now_ns: u64, age_ms: u64) -> Vec<RecordKey> {
         let Some(oldest_ns) = now_ns.checked_sub(age_ms.saturating_mul(NS_PER_MS)) else {
             return Vec::new();

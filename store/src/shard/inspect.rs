@@ -23,20 +23,20 @@ pub struct Inspection {
     pub is_synced: bool,
     /// Whether the key was in the table when it was asked for.
     pub was_in_memory: bool,
-    /// The place of the newest synced version in the log.
+    /// The location of the newest synced version in the log.
     pub location: Option<Location>,
-    /// Whether the index names that place.
+    /// Whether the index references that place.
     pub is_indexed: bool,
-    /// Of a hint: milliseconds since this process knows of it.
+    /// For a hint: milliseconds since this process first saw it.
     pub held_ms: Option<u64>,
 }
 
 /// What a key holds.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Inspected {
-    /// No record, and no trace of one.
+    /// Neither a record nor a removal marker.
     Absent,
-    /// A record, be it a tombstone.
+    /// A record, possibly a tombstone.
     Record(Arc<Record>),
     /// The marker of a removal.
     Removed,

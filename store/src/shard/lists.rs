@@ -17,7 +17,7 @@ pub(super) enum Listing {
 }
 
 impl Shard {
-    /// The keys of a scan that the index does not know in their newest version.
+    /// The keys of a scan whose newest version is not indexed.
     fn overlays(&self, range: &ScanRange) -> Vec<Overlay> {
         let (mut overlay, wall_ms) = (Vec::new(), self.now.wall_ms);
         for partition in &range.partitions {

@@ -16,27 +16,27 @@ use crate::limits;
 use crate::log::{Location, Logged};
 use crate::request::{StoreRequest, Token};
 
-/// What waits for a record that the table lacks.
+/// An operation that waits for its key to be loaded.
 #[derive(Clone, Debug)]
 pub(crate) enum Operation {
     /// Serve an admitted request.
     Serve(StoreRequest),
-    /// Have the index forget a removal marker that covers nothing any more, if its sequence is still the newest.
+    /// Remove an obsolete removal marker from the index, if its sequence is still the newest.
     DropMarker { sequence: u64 },
     /// Check whether the index lacks an entry, as a scrub found.
     Confirm(Missing),
     /// Note that a record is in doubt, as a scrub found.
     Doubt,
-    /// Write an entry again that a scrub could not read at this place.
+    /// Rewrite an entry that a scrub could not read at this location.
     Mend { location: Location },
     /// List a hint of which only the key is known.
     LearnHint,
-    /// Drop a spare hint, or under a planted bug any.
+    /// Drop a best-effort hint, or under a planted bug any.
     DropHint { even_bearing: bool },
 }
 
 impl Operation {
-    /// Bytes that it will add to what waits for the disk, about.
+    /// Approximate bytes that it adds to the unsynced total.
     fn bytes(&self) -> usize {
         match self {
             Operation::Serve(StoreRequest::Write { write, .. }) => write.bytes(),
@@ -63,7 +63,7 @@ impl Operation {
 /// The operations on a key that is being read.
 #[derive(Clone, Debug)]
 struct Queue {
-    /// The job that reads it; `None` before it is out.
+    /// The job that reads it; `None` until one is dispatched.
     job: Option<u64>,
     operations: VecDeque<Operation>,
 }
@@ -76,7 +76,7 @@ pub(crate) struct Loads {
     wanted: VecDeque<RecordKey>,
     /// The number of the next job. A record that a lower one read may be outdated.
     pub(super) next_job: u64,
-    /// Jobs that are out.
+    /// Jobs in flight.
     pub(super) jobs: BTreeSet<u64>,
     /// Operations that wait, and the bytes that they will write.
     pub(super) queued: usize,
@@ -141,7 +141,7 @@ impl Loads {
         Some(ReadJob(Reading::Load { number, keys }))
     }
 
-    /// Has an operation wait until its key was read.
+    /// Queues an operation until its key is loaded.
     pub(super) fn queue(&mut self, key: RecordKey, operation: Operation) {
         self.queued += 1;
         self.queued_bytes += operation.bytes();
@@ -178,7 +178,6 @@ fn need(wants_digest: bool, key: &RecordKey, in_doubt: &BTreeSet<RecordKey>) -> 
 
 /// Why operations are refused after a failed read.
 enum Unserved {
-    /// The index is damaged.
     Index,
     /// The record cannot be read now.
     Record,
@@ -199,7 +198,7 @@ impl Shard {
         }
     }
 
-    /// Serves a request for a key that the table lacks: now if that can be loaded at once and nothing else waits for it.
+    /// Serves a cache miss: inline if the load does not block and no other operation is queued for the key.
     pub(super) fn serve_cold(&mut self, request: StoreRequest, load: LoadAtOnce<'_>) {
         let key = request.key().expect("only what has a key is looked up");
         let is_little = matches!(request, StoreRequest::Digest { .. });
@@ -220,7 +219,7 @@ impl Shard {
         }
     }
 
-    /// A reader has looked keys up: the operations on them go on, in order.
+    /// Handles a reader's results, and resumes the queued operations in order.
     pub(super) fn loaded(&mut self, number: u64, found: Vec<(RecordKey, Loaded)>) {
         self.loads.jobs.remove(&number);
         for (key, loaded) in found {
@@ -233,7 +232,7 @@ impl Shard {
             match loaded {
                 _ if operations.is_empty() => {}
                 Loaded::Digest(_) if self.is_rebuilding() => self.refuse_all(operations),
-                // They have come meanwhile, and want more.
+                // Operations that were queued meanwhile need the whole record.
                 Loaded::Digest(_) => {
                     operations.into_iter().for_each(|more| self.loads.queue(key.clone(), more));
                 }
@@ -245,7 +244,7 @@ impl Shard {
         }
     }
 
-    /// Answers a request with what was loaded, unless that is to go into the table. Returns whether it did.
+    /// Answers a request directly from a load, unless the record should be cached. Returns whether it answered.
     fn answer_in_passing(&mut self, request: &StoreRequest, loaded: &Loaded) -> bool {
         let event = match (request, loaded) {
             (StoreRequest::Digest { token, key }, Loaded::Digest(digest)) => {
@@ -336,8 +335,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The bytes of a hinted record are damaged. A spare one is given up. A bearing one is a copy that was counted, so it is set
-    /// aside and read again later.
+    /// Handles a corrupt hint. A best-effort hint is discarded. A quorum hint counted towards a write quorum, so it is kept and retried.
     fn hint_is_damaged(&mut self, key: &RecordKey, entry: &IndexEntry) -> Result<(), Unserved> {
         if self.may_give_up(key) {
             self.record_is_damaged(key, entry.location);
@@ -458,9 +456,9 @@ impl Shard {
         (is_synced, is_in_doubt || self.may_lack_writes(&key))
     }
 
-    /// Whether writes of a key may be missing from its record, whatever that is.
+    /// Whether a key may lack writes, regardless of its record's contents.
     fn may_lack_writes(&self, key: &RecordKey) -> bool {
-        // A fallback that has become an owner has yet to take its hints over.
+        // A fallback that has become an owner may not have merged its own hints yet.
         let may_be_hinted = key.space == Space::Owned && !self.hints.keys.is_empty();
         self.refilling || may_be_hinted && self.holds_hint(&key.clone().in_space(Space::Hinted))
     }

@@ -16,7 +16,7 @@ use crate::log::{SegmentId, SegmentKind};
 pub(crate) struct Purge {
     /// An estimate of the markers that were written since the last purge began.
     markers: u64,
-    /// The running purge compacts the segments below this one, and is to remove so many markers.
+    /// The running purge: it compacts the segments below this id, and expects to remove this many markers.
     running: Option<(SegmentId, u64)>,
 }
 

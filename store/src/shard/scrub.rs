@@ -44,17 +44,17 @@ pub enum ScrubPhase {
     /// No pass is due.
     #[default]
     Idle,
-    /// Checking that the index adds up.
+    /// Verifying the index's checksum.
     Sums,
     /// Reading the segments.
     Log,
-    /// Reading what the index names.
+    /// Reading the indexed records.
     Index,
-    /// Counting the hash trees.
+    /// Recomputing the Merkle trees.
     Trees,
 }
 
-/// Progress of the scrub. Counters count from the opening.
+/// Progress of the scrub. Counters count since the shard was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubProgress {
     /// The current step.
@@ -96,7 +96,7 @@ enum Place {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scrub {
     place: Place,
-    /// One of its jobs is out.
+    /// A scrub job is in flight.
     busy: bool,
     /// The result of that job is void, because the index was replaced.
     is_void: bool,
@@ -127,12 +127,12 @@ impl Scrub {
         self.progress.ended_at_ms
     }
 
-    /// Requests a whole pass. One that is under way may have passed the place in question.
+    /// Requests a full pass. A pass in progress may already be past the suspect location.
     pub(super) fn demand(&mut self) {
         self.demanded = true;
     }
 
-    /// The index is replaced: a pass that is under way begins anew.
+    /// Restarts a pass in progress, because the index is being replaced.
     pub(super) fn abandon(&mut self) {
         self.is_void = self.busy;
         self.demanded |= !matches!(self.place, Place::Idle) && !self.only_sums;
@@ -145,7 +145,7 @@ impl Scrub {
         self.next_ns = self.next_ns.min(now.mono_ns);
     }
 
-    /// A job has returned that cost so much. False if its result is void.
+    /// Charges a finished job to the rate limit. Returns false if its result is void.
     fn came_back(&mut self, now: Now, bytes: u64, bytes_per_s: u64) -> bool {
         let pause_ns = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_s.max(1));
         self.next_ns = now.mono_ns.saturating_add(pause_ns as u64);
@@ -169,7 +169,7 @@ impl Shard {
         ScrubProgress { phase, took_ms, ..self.scrub.progress }
     }
 
-    /// Answers a request for a pass. One that is under way continues.
+    /// Answers a request for a pass. One that is in progress continues.
     pub(super) fn demand_scrub(&mut self, token: Token) {
         self.scrub.demanded |= matches!(self.scrub.place, Place::Idle) || self.scrub.only_sums;
         self.events.push_back(StoreEvent::Scrubbing { token, progress: self.scrub_progress() });
@@ -388,7 +388,7 @@ impl Shard {
         }
     }
 
-    /// Goes on with the next segment.
+    /// Skips to the next segment.
     fn pass_segment_over(&mut self) {
         if let Place::Log { left, offset } = &mut self.scrub.place {
             left.pop_front();
@@ -415,7 +415,7 @@ impl Shard {
         }
     }
 
-    /// A scrub could not read an entry that the index names. The key was looked up again since: if the table has the record it is
+    /// A scrub could not read an entry that the index references. The key was looked up again since: if the table has the record it is
     /// written again, and if not, the lookup has reported it.
     pub(in crate::shard) fn mend(
         &mut self,
@@ -446,7 +446,7 @@ impl Shard {
         self.scrub.progress.found += 1;
     }
 
-    /// The tree of a partition was counted again.
+    /// A partition's tree was recomputed.
     pub(in crate::shard) fn tree_was_checked(&mut self, is_right: bool) {
         let bytes = limits::SCRUB_STEP_BYTES as u64 / 16;
         self.scrub.came_back(self.now, bytes, self.scrub_rate());

@@ -34,19 +34,18 @@ use crate::manifest::SegmentRecord;
 use crate::options::ShardOptions;
 use crate::request::StoreWrite;
 
-/// The state of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum State {
     /// The committer appends to it.
     Active,
     /// It is full.
     Sealed,
-    /// It is full, and compaction could not read it. It stays until the next start.
+    /// It is full, and compaction could not read it. It stays until the next startup.
     Unreadable,
-    /// Compaction has moved all live entries. The file can go after a checkpoint that covers this sequence, unless a frame in it is
-    /// still named: one that could not be read keeps the file until the record is healed.
+    /// Compaction has moved all live entries. The file can be freed after a checkpoint covers this sequence. An unreadable frame that is
+    /// still referenced keeps the file until its record is repaired.
     Emptied { after: u64 },
-    /// No manifest names it any more. The file goes when all read jobs below this number have returned.
+    /// The manifest no longer lists it. The file is freed once all read jobs below this number have finished.
     Retiring { reads_before: u64 },
 }
 
@@ -72,7 +71,6 @@ impl Segment {
     }
 }
 
-/// The segments of the shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Segments {
     segments: BTreeMap<SegmentId, Segment>,
@@ -80,7 +78,7 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// The segments that a start found, all of them full.
+    /// The segments that recovery found, all of them full.
     pub(crate) fn recovered(extents: Vec<SegmentExtent>, next: SegmentId) -> Segments {
         let sealed = |extent: SegmentExtent| {
             let segment = Segment {
@@ -137,14 +135,14 @@ impl Segments {
         active.for_each(|segment| segment.state = State::Sealed);
     }
 
-    /// A frame holds the newest synced version of its key.
+    /// Counts a frame as live.
     pub(crate) fn occupy(&mut self, location: Location) {
         if let Some(segment) = self.segments.get_mut(&location.segment) {
             segment.live += u64::from(location.length);
         }
     }
 
-    /// A frame no longer does.
+    /// Counts a frame as dead.
     pub(crate) fn release(&mut self, location: Location) {
         if let Some(segment) = self.segments.get_mut(&location.segment) {
             segment.live = segment.live.saturating_sub(u64::from(location.length));
@@ -207,10 +205,9 @@ impl Segments {
         all
     }
 
-    /// The segment to be compacted next, if any. Moving costs more than waiting, because most segments empty themselves. One
-    /// without live frames is taken at once. Else the one with most dead bytes is taken, but only when there are several sealed
-    /// segments and half of the log is dead; a fifth, when space is short. Else the shortest one, when many starts have left many
-    /// short segments.
+    /// Picks the next segment to compact. Waiting is cheaper than moving, because overwrites empty most segments. A segment without live
+    /// frames comes first. Next is the one with the most dead bytes, if several are sealed and half of the log is dead (a fifth when space
+    /// is short). Last is the shortest one, if restarts have left many short segments.
     pub(crate) fn victim(
         &self,
         options: &ShardOptions,
@@ -258,7 +255,7 @@ impl Segments {
         .collect()
     }
 
-    /// Emptied segments that a checkpoint of everything up to `synced` frees, when the index was fed all markers up to `fed`.
+    /// Emptied segments that a checkpoint up to `synced` frees, given that all markers up to `fed` are indexed.
     pub(crate) fn freeable(&self, synced: u64, fed: u64, trust_index: bool) -> BTreeSet<SegmentId> {
         let freeable = |segment: &&Segment| {
             let through = if segment.spent_markers.is_empty() { synced } else { fed };
@@ -276,7 +273,7 @@ pub(crate) struct Space {
     next_spare: u32,
     /// The disk gave no room for another spare.
     pub(super) full: bool,
-    /// A batch found no space in a preallocated place, so preallocation reserves nothing.
+    /// A write to a preallocated file ran out of space, so preallocation reserves nothing on this file system.
     holds_nothing: bool,
     /// Free bytes of the disk, as last reported.
     free_bytes: Option<u64>,
@@ -314,18 +311,18 @@ impl Space {
 }
 
 impl Shard {
-    /// Whether another spare is to be made: the reserve is kept, and one for client writes.
+    /// Whether another spare is needed. The target is the reserve plus one for client writes.
     pub(super) fn lacks_spares(&self) -> bool {
         self.space.spares.len() <= self.options.reserve_segments
     }
 
-    /// Whether the file of a freed segment is kept as a spare. Some more are kept than are made: a checkpoint frees several at
-    /// once, and making a spare writes it a second time.
+    /// Whether to recycle a freed segment as a spare. This limit exceeds the preallocation target, because a checkpoint frees several files
+    /// at once, and preallocating writes a file an extra time.
     pub(super) fn takes_spares(&self) -> bool {
         self.space.spares.len() <= self.options.reserve_segments + limits::KEPT_SEGMENTS
     }
 
-    /// When to try for another spare. While the compactor is at work its return comes first.
+    /// When to retry creating a spare. There is no deadline while the compactor is busy.
     pub(super) fn space_deadline(&self) -> Option<u64> {
         let may_ask = !self.compaction.busy && self.lacks_spares() && self.life == Life::Open;
         self.space.retry_at.filter(|_| may_ask)
@@ -337,21 +334,21 @@ impl Shard {
         self.space.free_bytes = bytes;
     }
 
-    /// Whether client writes are refused for want of space.
+    /// Whether client writes are refused for lack of space.
     pub(super) fn refuses_clients(&self) -> bool {
         let is_reserve = self.space.spares.len() <= self.options.reserve_segments;
         self.commits.is_stuck || self.space.full && is_reserve || self.is_nearly_out()
     }
 
-    /// Whether less is free than the reserve, where preallocation reserves nothing.
+    /// Whether free space is below the reserve, on a file system where preallocation reserves nothing.
     fn is_nearly_out(&self) -> bool {
         let reserve = self.options.reserve_segments as u64 + 1;
         let reserve_bytes = reserve * u64::from(self.options.segment_bytes);
         self.space.holds_nothing && self.space.free_bytes.is_some_and(|free| free < reserve_bytes)
     }
 
-    /// Whether there is no room for a write. Clients may not use the reserve. Peers and deletes may use half of it, and the rest of
-    /// the active segment of their kind, of which peers leave a part to deletes.
+    /// Whether there is no room for a write. Clients may not use the reserve. Peer writes and deletes may use half of it, plus the rest of
+    /// their active segment. Part of that rest is kept for deletes.
     pub(super) fn has_no_room_for(&self, write: &StoreWrite) -> bool {
         if self.commits.is_stuck {
             return true;
@@ -378,8 +375,8 @@ impl Shard {
         }
     }
 
-    /// Whether peers and deletes have no room for a set of so many encoded bytes. A merge asks again for the merged set, which may
-    /// be larger and belong to the other kind of segment.
+    /// Whether peers and deletes have no room for a set of the given size. A merge asks again for the merged set, which may be larger and
+    /// belong to the other kind of segment.
     pub(super) fn lacks_room_for_set(&self, bytes: usize) -> bool {
         let is_large = bytes > limits::BULK_RECORD_BYTES;
         self.lacks_room(if is_large { SegmentKind::Bulk } else { SegmentKind::Main }, bytes)
@@ -394,7 +391,7 @@ impl Shard {
         if !self.space.full || self.space.spares.len() > self.options.reserve_segments / 2 {
             return false;
         }
-        // After the last spare, the rest of the active segments is compaction's.
+        // Once the spares are used up, the rest of the active segments is reserved for compaction.
         let to_move = self.to_move().filter(|_| self.space.spares.is_empty());
         let moves = to_move.filter(|(other, _)| *other == kind).map_or(0, |(_, moves)| moves);
         let waiting = self.commits.pending_bytes + self.loads.queued_bytes + bytes;
@@ -483,16 +480,16 @@ pub(crate) struct Compaction {
     pub(super) victim: Option<Victim>,
     /// Whether the compactor has a job of any kind.
     pub(super) busy: bool,
-    /// Entries that this index job or a later one fed are not evicted. A step is compared with the index first and with the table
-    /// later, and would miss an entry that moved from the one to the other in between.
+    /// Pins the entries indexed by this job or a later one. Compaction checks the index first and the table later, so it would miss an
+    /// entry that was indexed and evicted in between.
     pub(super) pinned_from: Option<u64>,
-    /// Entries moved since the opening.
+    /// Entries moved since the shard was opened.
     pub(super) moved: u64,
 }
 
 /// What becomes of an entry of the segment.
 enum Verdict {
-    /// A newer version is known, or another copy is the named one.
+    /// A newer version exists, or another copy is the referenced one.
     Dead,
     /// Live, and in this slot of the table.
     Alive(Slot),
@@ -514,7 +511,7 @@ impl Shard {
 
     /// The next job for the compactor.
     pub(super) fn compact_job(&mut self) -> Option<CompactJob> {
-        // A rebuild reads the segments, so none may go.
+        // An index rebuild reads the segments, so none may be freed.
         if self.compaction.busy || self.is_rebuilding() {
             return None;
         }
@@ -573,7 +570,7 @@ impl Shard {
         self.purge_victim().or_else(|| self.segments.victim(&self.options, self.space.full))
     }
 
-    /// The kind of the segment in work, or else of the next one, and the bytes that its live entries take.
+    /// The kind and live bytes of the segment being compacted, or else of the next one.
     pub(super) fn to_move(&self) -> Option<(SegmentKind, usize)> {
         let in_work = self.compaction.victim.map(|victim| (victim.segment, victim.kind));
         let (segment, kind) = in_work.or_else(|| {
@@ -679,7 +676,7 @@ impl Shard {
         false
     }
 
-    /// Whether absence from the index counts as death: only under planted bugs. (`RebuildResurrects` leaves markers out of the
+    /// Whether absence from the index marks a record as dead: only under planted bugs. (`RebuildResurrects` leaves markers out of the
     /// index, which must not be noticed here.)
     pub(super) fn compaction_trusts_index(&self) -> bool {
         #[cfg(feature = "planted")]
@@ -758,8 +755,8 @@ impl Shard {
         true
     }
 
-    /// Decides about a marker. It is needed as long as another segment may hold what it covers. The index names one of its two
-    /// copies; the other one moves without the table.
+    /// Decides about a marker. It is needed as long as another segment may hold what it covers. The index references one of its two copies;
+    /// the other one moves without the table.
     fn consider_marker(
         &mut self,
         victim: Victim,
@@ -791,7 +788,7 @@ impl Shard {
                 self.move_entry(slot, candidate.placed)
             }
             Verdict::Lost => self.lost(),
-            // The main copy was moved before, so the index names another place.
+            // The main copy was moved before, so the index references another place.
             Verdict::Dead if victim.kind == SegmentKind::Main => true,
             Verdict::Dead => {
                 let copies = Copies::One(victim.kind);
@@ -823,7 +820,7 @@ impl Shard {
         }
     }
 
-    /// Has the index forget a marker that covers nothing any more.
+    /// Removes an obsolete marker from the index.
     pub(super) fn drop_marker(&mut self, slot: Option<Slot>, sequence: u64) {
         let Some(slot) = slot else { return };
         let entry = self.table.entry(slot);

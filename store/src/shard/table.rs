@@ -28,12 +28,11 @@ pub(crate) enum Body {
     Removed { covers_through: Option<SegmentId> },
     /// A marker that covers nothing any more, and that the index is to forget.
     Gone,
-    /// A record whose bytes are damaged. It counts as missing, and heals with the next merge.
+    /// A corrupt record. It counts as missing until the next merge replaces it.
     Damaged,
 }
 
 impl Body {
-    /// The record, if there is one.
     pub(crate) fn record(&self) -> Option<&Arc<Record>> {
         match self {
             Body::Record(record) => Some(record),
@@ -65,17 +64,17 @@ pub(crate) struct Entry {
     pub(crate) sequence: u64,
     /// The newest synced version, if any.
     pub(crate) synced: Option<Synced>,
-    /// The version that the index names; `None` if it does not know the key.
+    /// The version that the index references; `None` if it does not know the key.
     pub(crate) indexed: Option<Placed>,
-    /// Compaction writes it again: it is not evicted meanwhile.
+    /// Pinned while compaction rewrites it.
     pub(crate) moving: bool,
-    /// Its position in its region of the backlog, while the index does not name the newest version.
+    /// Its position in its region of the backlog, while the index does not reference the newest version.
     pub(crate) noted: Option<u32>,
-    /// The last index job that fed it; 0 if it was read through the index.
+    /// The last job that indexed it; 0 if it was loaded through the index.
     pub(crate) fed_by: u64,
-    /// The digest of its live versions that its hash tree holds; 0 for none.
+    /// The digest of its live versions that its Merkle tree holds; 0 for none.
     pub(crate) tree_digest: u128,
-    /// It was written since: the hash tree has an older digest.
+    /// The dirty flag: the Merkle tree has an older digest.
     pub(crate) has_changed: bool,
     /// Of the key, set by the table.
     hash: u64,
@@ -127,7 +126,7 @@ impl Entry {
         }
     }
 
-    /// Notes that its hash tree is outdated.
+    /// Notes that its Merkle tree is outdated.
     pub(crate) fn change(&mut self) {
         self.has_changed = self.key.space == Space::Owned;
     }
@@ -137,7 +136,7 @@ impl Entry {
         self.synced.as_ref().is_some_and(|synced| synced.placed.sequence == self.sequence)
     }
 
-    /// The digest of its live versions, if its hash tree has it. Hints belong to no tree.
+    /// The digest of its live versions, if its Merkle tree has it. Hints belong to no tree.
     pub(crate) fn known_digest(&self) -> Option<u128> {
         (self.key.space == Space::Owned && !self.has_changed).then_some(self.tree_digest)
     }
@@ -147,7 +146,7 @@ impl Entry {
         self.synced.as_ref().map(|synced| synced.placed)
     }
 
-    /// Whether the index does not name what is synced.
+    /// Whether the newest synced version still has to be indexed.
     pub(crate) fn feeds_index(&self) -> bool {
         match self.body {
             Body::Gone => self.indexed.is_some(),
@@ -155,7 +154,7 @@ impl Entry {
         }
     }
 
-    /// Whether it may be evicted: the index alone could bring it back, and it was not fed by job `pinned_from` or a later one.
+    /// Whether it may be evicted: it can be reloaded through the index, and was indexed before job `pinned_from`.
     fn may_leave(&self, pinned_from: u64) -> bool {
         !self.moving
             && !self.has_changed
@@ -254,7 +253,7 @@ pub(crate) struct Table {
     map: HashTable<u32>,
     hasher: Seeded,
     hand: usize,
-    /// Newcomers that were not kept since the last one that was.
+    /// Cold keys rejected since the last one was admitted.
     passed: usize,
     bytes: usize,
     budget: usize,
@@ -267,7 +266,6 @@ impl Table {
         Table { slots, free, map, hasher, hand: 0, passed: 0, bytes: 0, budget }
     }
 
-    /// The slot of a key.
     pub(crate) fn find(&self, key: &RecordKey) -> Option<Slot> {
         let hash = self.hasher.hash_one(key);
         let is_here = |slot: &u32| {
@@ -277,7 +275,6 @@ impl Table {
         self.map.find(hash, is_here).map(|slot| Slot(*slot))
     }
 
-    /// The entry of a slot.
     pub(crate) fn entry(&self, slot: Slot) -> &Entry {
         self.slots[slot.0 as usize].as_ref().expect("a slot is used only while its entry stays")
     }
@@ -352,7 +349,6 @@ impl Table {
         self.bytes = self.bytes - before + after;
     }
 
-    /// Removes an entry.
     pub(crate) fn remove(&mut self, slot: Slot) {
         if let Some(entry) = self.slots[slot.0 as usize].take() {
             if let Ok(found) = self.map.find_entry(entry.hash, |other| *other == slot.0) {
@@ -363,8 +359,8 @@ impl Table {
         }
     }
 
-    /// Evicts entries that were not used lately, until the budget is kept or none may be evicted. Entries that index job
-    /// `pinned_from` or a later one fed are kept.
+    /// Evicts entries that were not used recently, until the table is within budget or none is evictable. Entries indexed by job
+    /// `pinned_from` or later are kept.
     pub(crate) fn shrink(&mut self, pinned_from: u64) {
         // Two rounds at most, because the first may find every entry used.
         let mut steps = (self.slots.len() * 2).min(SHRINK_STEPS);
@@ -380,7 +376,7 @@ impl Table {
         }
     }
 
-    /// Whether a record that was used once is to stay.
+    /// Whether to admit a record that was used only once.
     pub(crate) fn keeps_newcomer(&mut self) -> bool {
         if self.bytes <= self.budget - self.budget / 16 {
             return true;
@@ -389,7 +385,7 @@ impl Table {
         self.passed == 0
     }
 
-    /// The index was fed a record that was written once. It leaves now, while that is cheap, unless it has to stay or is kept.
+    /// Evicts a cold key right after it was indexed, while that is cheap, unless it is pinned or admitted.
     pub(crate) fn pass_newcomer(&mut self, slot: Slot, pinned_from: u64) {
         if self.entry(slot).may_leave(pinned_from) && !self.keeps_newcomer() {
             self.remove(slot);
@@ -411,7 +407,6 @@ impl Table {
         self.bytes = 0;
     }
 
-    /// Entries in the table.
     pub(crate) fn len(&self) -> usize {
         self.map.len()
     }
@@ -426,7 +421,7 @@ impl Table {
         self.bytes > self.budget.saturating_mul(limits::TABLE_PINNED_MULTIPLE)
     }
 
-    /// Bytes that the entries take, about.
+    /// Approximate bytes that the entries take.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -506,7 +501,7 @@ mod tests {
             let bytes = words.map(u64::to_le_bytes).concat();
             RecordKey { key: Key::new(bytes).unwrap(), ..key(0) }
         };
-        // Who knows the seed can have the second half of a key undo the first.
+        // With a known seed, the second half of a key can be chosen to cancel the first.
         let [one, other] = [1, 2].map(|first| {
             let mut halfway = Halfway(hasher.build_hasher());
             of([first, 0]).hash(&mut halfway);

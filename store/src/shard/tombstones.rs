@@ -24,12 +24,12 @@ use crate::request::{Obsolete, Token, TombstonePage, TombstoneRange};
 /// What is known of the tombstones of partitions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tombstones {
-    /// Partitions without a tombstone, and until when by the wall clock, because values expire.
+    /// Partitions without tombstones, with the wall-clock time at which expiry invalidates that result.
     pub(super) none: BTreeMap<Partition, u64>,
     /// Partitions that are being listed from their beginning and in which no tombstone was written since, with the earliest expiry
     /// that was written.
     pub(super) looked_at: BTreeMap<Partition, u64>,
-    /// Records whose clocks have too many spent entries, as far as they were written since the opening.
+    /// Records with too many obsolete vector clock entries, among those written since the shard was opened.
     pub(super) overgrown: BTreeSet<RecordKey>,
 }
 
@@ -56,7 +56,7 @@ impl Shard {
         self.scans.push_back((token, Listing::Tombstones(range)));
     }
 
-    /// The keys of a partition that the index does not know in their newest version.
+    /// The keys of a partition whose newest version is not indexed.
     pub(super) fn tombstone_overlays(&mut self, range: &TombstoneRange) -> Vec<TombstoneOverlay> {
         if range.from == KeyHash(0) {
             self.tombstones.looked_at.insert(place(range), u64::MAX);
@@ -93,7 +93,7 @@ impl Shard {
             && let Some(written_ms) = self.tombstones.looked_at.remove(&place(range))
             && let Some(until_ms) = until_ms
         {
-            // By the clock that expiry is judged with.
+            // Uses the same clock as expiry.
             let now_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
             let soonest_ms = now_ms.saturating_add(range.expired_ms);
             let until_ms = until_ms.min(written_ms).max(soonest_ms);

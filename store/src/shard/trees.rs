@@ -37,11 +37,11 @@ use crate::request::Token;
 /// What is known of a partition's tree.
 #[derive(Clone, Debug)]
 enum Knowledge {
-    /// Not counted yet.
+    /// Not computed yet.
     Unknown,
-    /// Being counted. The tree holds the changes since the count began, and the keys that the index does not name.
+    /// Being computed. This tree holds the unindexed keys and the changes since the computation began.
     Counting(Tree),
-    /// Up to date with what the entries told it.
+    /// The sum of all entries' contributions.
     Known(Tree),
 }
 
@@ -54,17 +54,17 @@ pub(crate) struct Trees {
     others_are_empty: bool,
     /// Requests for roots and leaves.
     pub(super) questions: Questions,
-    /// Partitions to be counted.
+    /// Partitions to be computed.
     wanted: BTreeSet<Partition>,
-    /// Partitions that the indexer is counting.
+    /// Partitions that the indexer is computing.
     counting: Vec<Partition>,
-    /// A known tree that is counted again, with the changes since that began.
+    /// A known tree that a scrub is recomputing, with the changes since it began.
     checking: Option<(Partition, Tree)>,
-    /// Whether a count goes before the feed. They take turns, so that neither starves.
+    /// Whether computing trees has priority over index updates. The two alternate, so that neither starves.
     is_next: bool,
     /// The version of the trees that were saved last.
     version: u64,
-    /// Partitions counted since the opening.
+    /// Partitions computed since the shard was opened.
     pub(super) counted: u64,
     #[cfg(feature = "planted")]
     planted: Option<crate::Planted>,
@@ -191,7 +191,7 @@ impl Shard {
         self.trees.update(self.table.entry_mut(slot), sequence, digest);
     }
 
-    /// The keys of a partition that the index does not know in their newest version.
+    /// The keys of a partition whose newest version is not indexed.
     pub(super) fn contents_overlays(
         &self,
         class: ClassId,
@@ -209,8 +209,8 @@ impl Shard {
         overlay
     }
 
-    /// A job that counts some of the wanted partitions. Keys in the backlog are counted here, and the indexer leaves them out. No
-    /// index change can come in between, because the indexer makes both.
+    /// A job that computes some of the requested trees. Backlog keys are added here, and the indexer skips them. The index cannot change in
+    /// between, because the indexer is its only writer.
     pub(super) fn count_job(&mut self) -> Option<Indexing> {
         self.trees.is_next = false;
         if self.life != Life::Open || self.trees.wanted.is_empty() {
@@ -248,7 +248,7 @@ impl Shard {
         tree
     }
 
-    /// Whether wanted partitions are counted before more is fed.
+    /// Whether requested trees are computed before the next index update.
     pub(super) fn counts_next(&self) -> bool {
         self.trees.is_next
     }
@@ -300,7 +300,7 @@ impl Shard {
         for (of, knowledge) in &self.trees.partitions {
             match knowledge {
                 Knowledge::Known(tree) if !waiting.contains(of) => {
-                    // Empty trees are left out where that means that they are empty.
+                    // Omit empty trees if unlisted partitions count as empty.
                     if !self.trees.others_are_empty || *tree != Tree::default() {
                         trees.push(SavedTree::new(*of, tree));
                     }
@@ -324,7 +324,6 @@ impl Shard {
     }
 }
 
-/// What is asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wants {
     Roots,
@@ -357,7 +356,7 @@ pub(super) struct Questions {
 }
 
 impl Shard {
-    /// Answers with the roots of partitions. Unknown ones are counted for the next request.
+    /// Answers with the roots of partitions. Unknown ones are computed for the next request.
     pub(in crate::shard) fn answer_roots(
         &mut self,
         token: Token,
@@ -387,7 +386,7 @@ impl Shard {
         self.advance_questions();
     }
 
-    /// Has unknown partitions counted, and returns whether there are any.
+    /// Schedules unknown trees for computation, and returns whether there are any.
     fn want_unknown(&mut self, question: &Question) -> bool {
         let mut is_any = false;
         for partition in &question.partitions {
@@ -550,7 +549,7 @@ impl Trees {
 }
 
 impl Shard {
-    /// Counts a known tree again; `None` if it is not known any more.
+    /// Recomputes a known tree; `None` if it is no longer known.
     pub(in crate::shard) fn check_job(&mut self, of: Partition) -> Option<Indexing> {
         let is_known = matches!(self.trees.partitions.get(&of), Some(Knowledge::Known(_)));
         if !is_known {

@@ -46,7 +46,7 @@ impl Shard {
         | StoreRequest::BeginRefilling { .. }
         | StoreRequest::EndRefilling { .. } = request
         {
-            // None takes a place in a queue.
+            // These requests take no space in a queue.
             return Ok(());
         }
         let most = self.options.queued_operations;
@@ -104,17 +104,17 @@ impl Shard {
         if self.has_no_room_for(write) { Err(StoreRefusal::DiskFull) } else { Ok(()) }
     }
 
-    /// Whether the index takes all the memory that it may.
+    /// Whether the index is at its memory limit.
     pub(super) fn refuses_new_keys(&self) -> bool {
         self.index_bytes() >= self.options.index_limit_bytes
     }
 
-    /// The memory of the index, with the keys that it is yet to be told of.
+    /// The index's memory, including an estimate for keys that are not indexed yet.
     pub(super) fn index_bytes(&self) -> u64 {
         self.index_bytes + self.unindexed.unknown_bytes()
     }
 
-    /// Whether a write of so many bytes would exceed what may wait for the disk or the index. A single write is always taken.
+    /// Whether this write would exceed the limits on unsynced or unindexed data. A single write is always accepted.
     fn lacks_credit(&self, bytes: usize) -> bool {
         let waiting = self.commits.pending_bytes + self.loads.queued_bytes;
         let bytes_full = waiting > 0 && waiting + bytes > self.options.pending_bytes;
@@ -146,7 +146,7 @@ impl Applied {
 
 /// Applying, and appending to the next batch.
 impl Shard {
-    /// Applies a write to the newest version of a record, whether that is synced or not. `slot` is none of an absent key.
+    /// Applies a write to the newest version of a record, synced or not. `slot` is `None` for an absent key.
     pub(super) fn apply(
         &mut self,
         token: Token,
@@ -192,7 +192,7 @@ impl Shard {
                 None => key.detached(),
             };
             if in_doubt && current.is_none() {
-                // The other owners are asked again, now that there is a record to heal.
+                // Ask the other replicas again, now that there is a record to repair.
                 self.report_doubt(&key);
             }
             let was_spare = current.map_or(hint.is_some(), |record| record.spare);
@@ -214,7 +214,7 @@ impl Shard {
         self.await_sync(token, slot);
     }
 
-    /// Mints a version for a client's write. A write that the record knows already is a retry, whose effect must not come twice.
+    /// Mints a version for a client's write. If the record already contains the operation, it is a retry and is not applied again.
     fn mint(
         &mut self,
         slot: Option<Slot>,
@@ -231,7 +231,7 @@ impl Shard {
         let empty = VersionSet::empty();
         let set = current.map_or(&empty, |record| record.set.set());
         let mark = current.and_then(|record| record.mark);
-        // A context tells of other clocks, as a merge does.
+        // Like a merge, a context carries information from other vector clocks.
         let mark = match &replaces {
             Replaces::Context { context: clock } => mark_after_merge(mark, set.clock(), clock),
             Replaces::Latest | Replaces::Nothing => mark,
@@ -267,7 +267,7 @@ impl Shard {
         })
     }
 
-    /// Merges a set from another node. One that heals is the merge of what all other owners hold.
+    /// Merges a set from another node. For corruption repair, it is the merge of all other replicas' records.
     fn merge(
         &mut self,
         slot: Option<Slot>,
@@ -278,7 +278,7 @@ impl Shard {
     ) -> Result<Applied, StoreRefusal> {
         let was_in_doubt = self.table.is_in_doubt(slot);
         let in_doubt = was_in_doubt && !heals;
-        // The frame that the set came in is not kept in memory for it.
+        // Avoid keeping the whole received frame in memory.
         let (set, mark) = match current {
             None if incoming.is_empty() => {
                 let (set, mark) = (incoming.detached(), None);
@@ -357,7 +357,7 @@ impl Shard {
         }
     }
 
-    /// Answers when everything is synced that was applied so far.
+    /// Replies once all writes applied so far are synced.
     pub(super) fn sync(&mut self, token: Token) {
         match self.commits.newest <= self.commits.synced {
             true => self.events.push_back(StoreEvent::Durable { token }),
@@ -407,7 +407,7 @@ impl Shard {
         slot
     }
 
-    /// Keeps the knowledge of partitions without tombstones, and of records with overgrown clocks, in step with a write.
+    /// Updates the cache of tombstone-free partitions, and the set of oversized vector clocks, after a write.
     fn note_tombstone(&mut self, record: &Record) {
         let RecordKey { class, partition, .. } = record.key;
         let place = Partition { class, partition };
@@ -444,7 +444,7 @@ impl Shard {
     }
 }
 
-/// Whether a write of an absent key is a client's first of it. What ends something, and what another node has taken, is not.
+/// Whether a write to an absent key counts as a client creating it. Deletes, ends of uploads and merges from peers do not.
 fn makes_key(write: &StoreWrite) -> bool {
     matches!(write, StoreWrite::Update { change, .. } if change.end_dot().is_none() && *change != Change::Delete)
 }
@@ -459,7 +459,7 @@ fn hinted_for(record: Option<&Record>, hint: &Hint) -> Vec<NodeId> {
     targets
 }
 
-/// Whether a hint adds an owner to those that a record is held for, or makes a spare one bearing.
+/// Whether a hint adds a target owner, or turns a best-effort hint into a quorum hint.
 fn widens(record: &Record, hint: &Hint) -> bool {
     let is_new = |target: &NodeId| !record.hinted_for.contains(target);
     hint.targets.iter().any(is_new) || record.spare && !hint.spare
@@ -469,7 +469,7 @@ fn widens(record: &Record, hint: &Hint) -> bool {
 fn knows(set: &VersionSet, operation: OperationId, change: &Change) -> bool {
     let is_found = || set.find_operation(operation).is_some();
     match change {
-        // Begun again, it is another upload: an old copy of the request must not bring one back that was aborted.
+        // A repeated begin starts a new upload, so that a delayed duplicate cannot revive an aborted one.
         Change::Begin { .. } => false,
         Change::Finish(finish) => set.has_finished(finish, operation),
         Change::Abort { upload } => set.has_aborted(*upload),
@@ -496,14 +496,14 @@ fn planted_actor(
     }
 }
 
-/// An actor of this store's own that the set's clock names, where a planted bug makes them recognisable.
+/// Finds one of this store's actors in the set's clock. Only a planted bug makes them recognisable.
 #[cfg(feature = "planted")]
 fn own_actor(set: &VersionSet, store_id: u128) -> Option<Actor> {
     let mut known = set.clock().iter().map(|(actor, _)| actor);
     known.find(|actor| recognisable(store_id, *actor) == *actor)
 }
 
-/// An actor that tells its store.
+/// An actor that encodes its store's id.
 #[cfg(feature = "planted")]
 fn recognisable(store_id: u128, drawn: Actor) -> Actor {
     Actor(drawn.0 & !u64::from(u32::MAX) | u64::from(store_id as u32))
@@ -519,7 +519,7 @@ struct Pending {
 /// A live entry of a sealed segment that compaction writes again.
 #[derive(Clone, Debug)]
 pub(crate) struct Move {
-    /// `None` for the second copy of a marker, which the index does not name.
+    /// `None` for the second copy of a marker, which the index does not reference.
     pub(crate) slot: Option<Slot>,
     pub(crate) from: Location,
     pub(crate) entry: LogEntry,
@@ -577,7 +577,7 @@ impl Commits {
         self.pending.is_empty() && self.moves.is_empty() && !self.in_flight.is_out
     }
 
-    /// Has the next batch go to new segments. False if a batch is still being appended to the present ones.
+    /// Directs the next batch to new segments. Returns false if a batch is still being appended to the current ones.
     pub(super) fn begin_new_segments(&mut self) -> bool {
         self.begins_segments |= !self.in_flight.is_out;
         !self.in_flight.is_out
@@ -597,7 +597,7 @@ impl Commits {
 
 /// Committing.
 impl Shard {
-    /// When the pace lets the next batch go, if that is what holds it back. A closing shard has no pace.
+    /// When the commit delay ends, if the next batch is waiting for it. A closing shard has no delay.
     pub(super) fn commit_deadline(&self) -> Option<u64> {
         let Commits { in_flight, pending, began_ns, began_with, .. } = &self.commits;
         let options = &self.options;
@@ -694,14 +694,14 @@ impl Shard {
         newest
     }
 
-    /// Whether the table has a newer version of an entry's key. Then the second copy of a marker must not be written behind it in
-    /// the log: a start that reads only that part would take the key for removed.
+    /// Whether the table has a newer version of the key. If so, a marker's second copy must not be appended after it: recovery might replay
+    /// only the marker and treat the key as removed.
     fn is_overtaken(&self, entry: &LogEntry) -> bool {
         let newest = self.table.find(entry.body.key()).map(|slot| self.table.entry(slot).sequence);
         newest.is_some_and(|newest| newest > entry.sequence)
     }
 
-    /// A batch is synced: its writes are acknowledged, and the index may be told of them.
+    /// Handles a synced batch: acknowledges its writes and makes them eligible for indexing.
     pub(super) fn committed(&mut self, committed: Committed) {
         let Committed { mut written, mut entries } = committed;
         let mut batch = std::mem::take(&mut self.commits.in_flight);

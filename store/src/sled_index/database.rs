@@ -153,7 +153,7 @@ impl Database {
         let mut range = self.db.range(..end);
         while let Some((key, value)) = guarded(|| range.next().transpose())? {
             visit(&key, &value)?;
-            // See the module's page. Without this, sled would keep a second copy of the index.
+            // The lookup lets sled's cache evict pages. Without it, sled would keep a second copy of the index.
             guarded(|| self.db.contains_key(&key))?;
         }
         Ok(())

@@ -5,8 +5,7 @@ use kvorum_protocol::SetDigest;
 use crate::index::{EntryState, EntrySum, IndexEntry, IndexError, Sentinel};
 use crate::log::{Location, SegmentId, put_varint, take_varint};
 
-/// The version of everything that the index keeps, in front of its sentinel. An index of another version is rebuilt: version 1 knew no
-/// large values, version 2 gave each key an entry of sled's, and version 3 had the values of a page between its keys.
+/// The index format version, stored at the start of the sentinel. An index of any other version is rebuilt.
 const VERSION: u8 = 4;
 /// Set in an entry's first byte for a removal marker.
 const REMOVED: u8 = 1;

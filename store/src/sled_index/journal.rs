@@ -32,11 +32,11 @@ const ENTRY: u8 = 0x11;
 /// A key on the disk with its value, or with none to remove it.
 pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
-/// How far the saving is. Later positions are greater.
+/// The position of the checkpoint cursor. Later positions compare greater.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct Position {
     round: u64,
-    /// Of the page that this round has passed last; never the empty one, with which it ends.
+    /// The bound of the last page that this round passed. Never the empty bound, which ends the round.
     passed: Option<Reverse<Bound>>,
 }
 
@@ -62,15 +62,14 @@ impl Position {
     }
 }
 
-/// See the module's page.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     /// The number of the oldest entry.
     first: u64,
-    /// For each entry the position from which on it is not needed.
+    /// For each entry, the position at which it becomes obsolete.
     entries: VecDeque<Position>,
     position: Position,
-    /// Bytes of pages that the round has yet to pass for the entries so far; below zero where it is ahead.
+    /// Page bytes that the cursor still has to pass for the entries so far; negative if it is ahead.
     owed: isize,
 }
 
@@ -79,10 +78,10 @@ fn key_of(kind: u8, rest: &[u8]) -> Vec<u8> {
 }
 
 impl Journal {
-    /// Takes in what the disk holds, in the order of its keys: pages, then entries.
+    /// Loads the stored items in key order: pages, then entries.
     ///
     /// # Errors
-    /// [`IndexError::Damaged`] for what neither is, and for an entry that does not follow the one before.
+    /// [`IndexError::Damaged`] for any other item, and for an entry that does not follow the one before.
     pub(super) fn load(
         &mut self,
         pages: &mut Pages,
@@ -103,7 +102,7 @@ impl Journal {
             self.first = number;
         }
         self.position = Position::take(&mut value)?;
-        // Both go on counting, and no index lives to use up half of the numbers.
+        // Both counters need room to grow, and no real index reaches half of their range.
         if number.max(self.position.round) > u64::MAX / 2 {
             return None;
         }
@@ -118,7 +117,7 @@ impl Journal {
         self.first.checked_add(self.entries.len() as u64 - 1)
     }
 
-    /// What is to be written, all or nothing, before these changes are [played](play) on the pages.
+    /// The writes to apply atomically before these changes are [applied](play) to the pages.
     pub(super) fn record(&mut self, pages: &mut Pages, changes: &Page) -> Vec<Write> {
         let mut writes = Vec::new();
         let bytes = changes.len().max(JOURNAL_ENTRY_BYTES_LEAST);
@@ -130,7 +129,7 @@ impl Journal {
             self.owed -= length as isize;
             self.position = Position::at(self.position.round + u64::from(bound.is_empty()), &bound);
             if bound.is_empty() {
-                // A small index is not gone through twice.
+                // Do not cycle through a small index twice.
                 self.owed = 0;
             }
         }

@@ -14,7 +14,6 @@ use std::ops::{ControlFlow, Range};
 use crate::limits::PAGE_GROWTH_BYTES;
 use crate::log::{put_varint, take_varint};
 
-/// See the module's page.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Page {
     items: Vec<u8>,
@@ -63,7 +62,7 @@ fn common(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
-/// As [`Vec::splice`], with which a vector would double, and never shrink.
+/// Like [`Vec::splice`], which would double the capacity and never shrink it.
 fn replace(bytes: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
     let (before, after) = (bytes.len(), bytes.len() - old.len() + new.len());
     if after > bytes.capacity() {
@@ -96,7 +95,7 @@ impl Page {
         page
     }
 
-    /// The page that was written as these bytes; `None` if they are none.
+    /// Decodes a page; `None` if the bytes are invalid.
     pub(super) fn read(mut bytes: &[u8]) -> Option<Page> {
         let length = take_varint(&mut bytes)? as usize;
         let (items, values) = bytes.split_at_checked(length)?;
@@ -164,13 +163,12 @@ impl Page {
         }
     }
 
-    /// The value of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         let Place { is_found, value, .. } = self.find(key);
         is_found.then(|| &self.values[value])
     }
 
-    /// Gives a key a value, or removes it if that is empty. `room` is any buffer.
+    /// Sets a key's value, or removes the key if the value is empty. `room` is a scratch buffer.
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], room: &mut Vec<u8>) {
         let Place { mut bytes, item, is_found, value: old, shared } = self.find(key);
         room.clear();
@@ -227,8 +225,7 @@ impl Page {
         }
     }
 
-    /// Takes the second half away, unless there is one key alone. Returns it with the shortest key that is above the first half and not
-    /// above the second.
+    /// Splits off the upper half, unless the page has only one key. Returns it with the shortest key that separates the halves.
     pub(super) fn split(&mut self) -> Option<(Vec<u8>, Page)> {
         let (mut left, mut key, mut at) = (&self.items[..], Vec::new(), 0);
         loop {

@@ -10,21 +10,20 @@ use smallvec::SmallVec;
 use super::page::Page;
 use crate::limits::PAGE_BYTES;
 
-/// Most bounds are so short that a search finds them within their group.
+/// Most bounds fit inline, so a search follows no pointer out of their group.
 pub(super) type Bound = SmallVec<[u8; 40]>;
 
-/// Memory that a page takes beside its bytes, about: its part of a group, and what the allocator keeps.
+/// Approximate overhead per page: its slot in a group, and allocator metadata.
 const PAGE_OVERHEAD_BYTES: usize = 160;
 
 #[derive(Debug, Default)]
 struct Kept {
     bound: Bound,
     page: Page,
-    /// It is on the disk as it is here.
+    /// The page is unchanged since it was saved.
     is_saved: bool,
 }
 
-/// See the module's page.
 #[derive(Debug)]
 pub(super) struct Pages {
     /// Of the groups, ascending.
@@ -36,7 +35,7 @@ pub(super) struct Pages {
     room: Vec<u8>,
 }
 
-/// The number of a key's group. That of a greater key is no lower.
+/// The number of a key's group, monotonic in the key.
 fn number_of(key: &[u8]) -> u64 {
     let (mut head, length) = ([0; 8], key.len().min(8));
     head[..length].copy_from_slice(&key[..length]);
@@ -44,7 +43,6 @@ fn number_of(key: &[u8]) -> u64 {
 }
 
 impl Pages {
-    /// No keys.
     pub(super) fn new() -> Pages {
         let (numbers, groups) = (vec![0], vec![vec![Kept::default()]]);
         Pages { numbers, groups, bytes: PAGE_OVERHEAD_BYTES, room: Vec::new() }
@@ -62,7 +60,7 @@ impl Pages {
         }
     }
 
-    /// Adds a page behind the one that has held its keys.
+    /// Adds a page after the one that has held its keys.
     fn insert(&mut self, kept: Kept) {
         self.bytes += kept.page.capacity() + PAGE_OVERHEAD_BYTES;
         let ((group, at), number) = (self.last_below(&kept.bound, true), number_of(&kept.bound));
@@ -89,7 +87,7 @@ impl Pages {
         }
     }
 
-    /// Adds a page that was saved, behind all others. The one before it may have been saved before the two were split.
+    /// Adds a page that was saved, after all others. The one before it may have been saved before the two were split.
     pub(super) fn push_saved(&mut self, bound: &[u8], page: Page) {
         let saved = Kept { bound: bound.into(), page, is_saved: true };
         if bound.is_empty() {
@@ -99,7 +97,7 @@ impl Pages {
         self.insert(saved);
     }
 
-    /// Bytes of memory that all of it takes, about.
+    /// Approximate bytes of memory that all of it takes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.bytes
     }
@@ -110,7 +108,7 @@ impl Pages {
         &self.groups[group][at].page
     }
 
-    /// The bound of the page behind that one.
+    /// The bound of the page after that one.
     pub(super) fn bound_above(&self, key: &[u8]) -> Option<Bound> {
         let (group, at) = self.last_below(key, true);
         let above = self.groups[group].get(at + 1).or_else(|| self.groups.get(group + 1)?.first());
@@ -140,8 +138,7 @@ impl Pages {
         }
     }
 
-    /// Takes the last page below a bound, or the last of all, for saved. Returns its bound, its length, and its bytes unless it was saved
-    /// already.
+    /// Marks as saved the last page below `bound`, or the last of all. Returns its bound, its length and, if it was dirty, its bytes.
     pub(super) fn save_below(&mut self, bound: Option<&[u8]>) -> (Bound, usize, Option<Vec<u8>>) {
         let last = self.groups.len() - 1;
         let (group, at) = bound

@@ -78,7 +78,7 @@ impl<F: Files, I: Index> Compactor<F, I> {
         let file = files.create(&name)?;
         let made = preallocate(&file, u64::from(bytes)).and_then(|()| files.sync_dir());
         if made.is_err() {
-            // An unfinished file only takes space. If it cannot be removed now, the next start removes it.
+            // An unfinished file only takes space. If it cannot be removed now, the next startup removes it.
             let _ = files.remove(&name);
         }
         made

@@ -34,7 +34,7 @@ pub struct Indexer<F: Files, I: Index> {
     sentinel: Sentinel,
     /// Reused for every batch.
     batch: IndexBatch,
-    /// Whether a rebuild honours removal markers: always, but for the planted bug.
+    /// Whether a rebuild honours removal markers: always, except under the planted bug.
     honours_markers: bool,
     verifying: Option<Verifying>,
 }
@@ -69,7 +69,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         })
     }
 
-    /// Feeds the index in portions, because lookups wait while it takes one.
+    /// Updates the index in portions, because each portion blocks lookups.
     fn apply(&mut self, mut changes: Vec<IndexChange>) -> Indexed {
         let mut digests = Vec::with_capacity(changes.len());
         let portions = changes.chunks(changes.len().div_ceil(limits::INDEX_PORTIONS).max(1));
@@ -131,12 +131,12 @@ impl<F: Files, I: Index> Indexer<F, I> {
         let index_bytes = self.index.size_on_disk().map_err(CheckpointError::Index)?;
         let manifest = Manifest { index_bytes, index_batch: self.sentinel.batch, ..manifest };
         let files = self.handles.files();
-        // The next start counts trees that were not saved.
+        // Trees that were not saved are recomputed after the next startup.
         let _ = trees.save(files);
         manifest.save(files).map_err(CheckpointError::Manifest)
     }
 
-    /// Visits the next entries. At the end all of them add up to the sentinel, or the index is damaged.
+    /// Scans the next entries. If the final checksum differs from the sentinel's, the index is corrupt.
     fn verify(&mut self, begins: bool, most: usize) -> Result<Verified, IndexError> {
         let mut verifying = self.verifying.take().filter(|_| !begins).unwrap_or_default();
         let entries = verifying.visit(&*self.index, most)?;
@@ -148,7 +148,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         Ok(Verified { entries, adds_up: None })
     }
 
-    /// Counts the trees of partitions, without the keys of the backlog.
+    /// Computes the trees of partitions, excluding the backlog's keys.
     fn count_trees(
         &self,
         by: &LeafKey,
@@ -199,7 +199,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         Ok(Reindexed { repaired, damaged })
     }
 
-    /// Adds the index up anew, because the old sum includes what it had lost.
+    /// Recomputes the index's checksum, because the old one includes the lost entries.
     fn recount(&mut self) -> Result<Recounted, IndexError> {
         let (sum, live) = count(&*self.index, |_, _| {})?;
         self.sentinel.sum = sum;
@@ -224,7 +224,7 @@ fn entry_of(named: &NewEntry) -> (IndexKey, Option<IndexEntry>) {
     (key.to_index_bytes().into(), entry)
 }
 
-/// The keys of all hinted records, which stand at the end of the index.
+/// The keys of all hinted records, which sort at the end of the index.
 pub(crate) fn hinted_keys<I: Index>(index: &I) -> Result<Vec<HintedKey>, IndexError> {
     let mut keys = Vec::new();
     let mut is_damaged = false;
@@ -264,7 +264,7 @@ fn index_entry(found: &Found) -> IndexEntry {
     }
 }
 
-/// Brings the index up to what segments hold. The highest sequence of each key wins, whatever the order of segments.
+/// Updates the index from segments. The highest sequence of each key wins, whatever the order of segments.
 #[derive(Debug)]
 pub(crate) struct Reindex<'a, I> {
     index: &'a I,
@@ -300,7 +300,7 @@ impl<'a, I: Index> Reindex<'a, I> {
         let key = found.logged.key().to_index_bytes();
         match self.newest.get_mut(&*key) {
             Some(known) if known.sequence > found.sequence => {}
-            // Of the two copies of a marker the main one is named. Bulk segments are read after it.
+            // The index references a marker's main copy. Bulk segments are read after it.
             Some(known)
                 if known.sequence == found.sequence
                     && known.is_removed()
@@ -316,7 +316,6 @@ impl<'a, I: Index> Reindex<'a, I> {
         self.newest.insert(key, entry);
     }
 
-    /// The current sentinel.
     pub(crate) fn sentinel(&self) -> Sentinel {
         self.sentinel
     }
@@ -362,7 +361,7 @@ impl<'a, I: Index> Reindex<'a, I> {
     }
 }
 
-/// A visit of the whole index that goes on while the index changes.
+/// An incremental scan of the whole index that tolerates concurrent updates.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verifying {
     /// The last key that was visited.
@@ -372,7 +371,7 @@ pub(super) struct Verifying {
 }
 
 impl Verifying {
-    /// The index names another sequence for a key.
+    /// The index references another sequence for a key.
     pub(super) fn change(&mut self, key: &[u8], old: Option<u64>, new: Option<u64>) {
         if self.cursor.as_deref().is_none_or(|cursor| key > cursor) {
             return;

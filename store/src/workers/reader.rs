@@ -78,13 +78,13 @@ impl<F: Files, I: Index> Reader<F, I> {
         })
     }
 
-    /// As [`Shard::submit`], on the thread that drives the shard. A key that the table lacks is spared the way to a reader's thread if
-    /// loading it takes no waiting for a disk or a lock.
+    /// Like [`Shard::submit`], called on the shard's thread. Loads a missing key inline if that blocks on neither disk nor lock, which
+    /// saves the hand-off to a reader thread.
     pub fn submit_at_once(&self, shard: &mut Shard, now: Now, request: StoreRequest) {
         shard.submit_with(now, request, &|key, need| self.load_at_once(key, need));
     }
 
-    /// Nothing is concluded here from a read that fails.
+    /// A non-blocking load. A failure here is not treated as corruption.
     fn load_at_once(&self, key: &RecordKey, need: Need) -> Option<Loaded> {
         let entry = match without_reading(self.index.get_at_once(&key.to_index_bytes())?, need) {
             ControlFlow::Break(loaded) => return Some(loaded),
@@ -107,7 +107,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         let again = |first| self.read(key, &entry).map_err(|second| (first, second));
         match self.read(key, &entry).or_else(again) {
             Ok(logged) => Loaded::Found { entry, logged: Box::new(logged) },
-            // Damaged records are given up, so a single bad read does not count.
+            // Corrupt records are discarded, so only two bad reads count as corruption.
             Err((Unread::Frame, Unread::Frame)) => Loaded::Damaged { entry },
             Err(_) => Loaded::Unreadable { entry },
         }
@@ -165,7 +165,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 }
             }
             last = Some(key.clone());
-            // Keys were skipped for a witness that has expired. The next page looks at them.
+            // Keys were skipped in favour of a representative key that has expired. The next page examines them.
             if counted.values.0 == 0 && rollup.witnessed_by(&key).is_some() {
                 (more, through) = (true, None);
                 break;
@@ -237,7 +237,7 @@ impl<F: Files, I: Index> Reader<F, I> {
     }
 }
 
-/// The result of a load if the index tells it, or else the entry whose record is to be read.
+/// The result of a load if the index entry suffices, or else the entry whose record must be read.
 fn without_reading(entry: Option<IndexEntry>, need: Need) -> ControlFlow<Loaded, IndexEntry> {
     let Some(entry) = entry else { return ControlFlow::Break(Loaded::Absent) };
     match (entry.state, entry.set_digest, need) {
@@ -249,7 +249,7 @@ fn without_reading(entry: Option<IndexEntry>, need: Need) -> ControlFlow<Loaded,
     }
 }
 
-/// What the bytes of a frame hold, if they are whole and what an index entry names.
+/// Decodes a frame, if it is intact and matches the index entry.
 fn named<F: Files>(
     handle: &Handle<F>,
     bytes: Bytes,
@@ -275,7 +275,7 @@ struct Counted {
     values: (u16, u64),
     uploads: Vec<Upload>,
     digest: Option<u128>,
-    /// Some of the values may have expired, or there are uploads. The record at this index entry tells.
+    /// Set if the record at this entry must be read, because values may have expired or uploads are open.
     in_doubt: Option<(PartitionId, IndexEntry)>,
 }
 
@@ -330,8 +330,7 @@ impl Page {
         Page { keys, wanted: range.wanted, rollup, live_only, most, wall_ms, looks_at, bound: None }
     }
 
-    /// Whether a partition is looked at no further than this key, its `looked`th: another partition ended before it, or enough keys
-    /// were looked at.
+    /// Whether to stop scanning a partition at this key, its `looked`th: another partition stopped earlier, or the budget is used up.
     fn looks_no_further(&mut self, looked: usize, key: impl FnOnce() -> Option<Key>) -> bool {
         if self.looks_at == usize::MAX {
             return false;
@@ -407,7 +406,7 @@ impl Bounds {
         self.starts_behind && key == self.start
     }
 
-    /// The first index key behind all keys that begin with `rolled`.
+    /// The first index key after all keys that begin with `rolled`.
     fn behind(&self, rolled: &Key) -> Vec<u8> {
         let mut bytes = [&self.prefix[..self.head], rolled.as_bytes()].concat();
         let last =

@@ -11,7 +11,7 @@ use kvorum_store::{
 use crate::support::{Store, key};
 
 fn options() -> ShardOptions {
-    // Makes no checkpoint before the close, so that a start replays all of the log.
+    // Makes no checkpoint before the close, so that recovery replays all of the log.
     ShardOptions { checkpoint_bytes: 1 << 30, checkpoint_ms: 1 << 30, ..ShardOptions::small() }
 }
 

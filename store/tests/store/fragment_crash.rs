@@ -31,7 +31,7 @@ struct Run {
     held: Vec<(Part, RangeInclusive<usize>)>,
 }
 
-/// Writes the parts at once, seals them, and heals the first one as if it were damaged.
+/// Writes the parts at once, seals them, and repairs the first one as if it were damaged.
 fn record(options: FragmentOptions) -> Run {
     let files = SimFiles::new();
     let recording = files.start_recording();
@@ -68,7 +68,7 @@ impl Run {
             let is_found = holder.found.contains(&part.name());
             assert!(is_found, "operation {n}, {case}: {} is lost", part.name());
         }
-        // What the node has found it reports to others, so the next power cut may not take it away.
+        // The node reports these fragments to its peers, so they must survive the next power cut.
         let files = files.start_recording().prefix(0).cut(0);
         let found = holder.found;
         let mut holder = Holder::start(files, NARROW);
@@ -112,7 +112,7 @@ fn any_few_unsynced_writes_may_survive_or_be_torn() {
     }
 }
 
-/// Stores the parts as a patient client does: what was not sealed is sent again.
+/// Stores the parts like a client that retries: unsealed fragments are sent again.
 fn store_patiently<F: Files>(holder: &mut Holder<F>, parts: &[Part], case: &str) -> u32 {
     let mut failed = 0;
     for part in parts {
@@ -133,7 +133,7 @@ fn any_failing_operation_loses_one_fragment_at_most_and_never_a_sealed_one() {
                 let case = format!("{options:?}, {fault:?} in operation {n}");
                 let (files, parts) = (SimFiles::new(), parts());
                 let mut holder = Holder::start(files.clone(), options);
-                // All are under way at once, and the fault meets any of them.
+                // All are in progress at once, and the fault meets any of them.
                 files.fail_nth(n, fault);
                 parts.iter().for_each(|part| drop(holder.run(part.write(0))));
                 failures += store_patiently(&mut holder, &parts, &case);

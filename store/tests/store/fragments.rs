@@ -216,7 +216,7 @@ fn a_file_that_lost_its_end_or_grew_is_damaged() {
 fn bytes_in_the_wrong_place_are_damaged() {
     let part = Part::new(1, LARGE, 600_000);
     let (cell, fragment) = (CELL_BYTES as u64, part.fragment(0).len() as u64);
-    // The second piece stands as far behind the first as its fragment and the block in front of it are long.
+    // The pieces are one fragment and one piece header apart.
     let [head, block] = [8_192, 4_096];
     let first = head + block;
     for (from, to, length) in [
@@ -247,7 +247,7 @@ fn swapped_files_are_damaged_and_lost_ones_missing() {
     files.rename("between", &name_b).unwrap();
     for part in [&a, &b] {
         check_damaged(&mut holder, part, "swapped");
-        // It is healed by removing and writing it again, and not by writing alone.
+        // It is repaired by removing and writing it again, and not by writing alone.
         assert_eq!(holder.store(part), Err(FragmentError::Damaged));
         holder.run(FragmentJob::Remove { names: vec![part.name()] });
         holder.store(part).unwrap();
@@ -255,7 +255,7 @@ fn swapped_files_are_damaged_and_lost_ones_missing() {
     }
 }
 
-/// Has fragments take all that they may of a small disk, then writes records until some are refused. Says how many were taken.
+/// Fills a small disk with fragments, then writes records until some are refused. Returns how many were accepted.
 fn records_beside_fragments(kept_free_bytes: u64) -> usize {
     let files = SimFiles::new();
     files.set_capacity(Some(400_000));
@@ -303,7 +303,7 @@ fn what_is_left_to_the_log_fits_the_disk() {
     assert_eq!([64, 800, 1 << 20].map(|mib: u64| kept(mib << 20)), [32, 100, 10 * 1_024]);
 }
 
-/// A fragment's file in format 1: where its bytes stand that are not zero, in hex digits.
+/// A fragment file in format 1: the offsets of its non-zero bytes, and those bytes in hex.
 const FORMAT_1: [(usize, &str); 3] = [
     (
         0,

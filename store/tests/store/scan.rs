@@ -214,7 +214,7 @@ fn a_prefix_is_told_by_its_lowest_live_key_wherever_that_is() {
     let mut store =
         Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
     let witnesses = |store: &mut Store| {
-        // With so many partitions a page looks at few keys of each: it gets behind a prefix only by skipping it.
+        // With this many partitions, a page examines few keys of each, so it gets past a prefix only by skipping it.
         let partitions: Vec<u32> = (0..8_192).collect();
         let range =
             ScanRange { delimiter: "/".into(), digests: true, ..range(&partitions, "", None, 9) };

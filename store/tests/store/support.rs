@@ -75,7 +75,7 @@ pub(crate) struct Store {
     operations: u128,
 }
 
-/// Small options. With every other seed, newcomers do not wait for a sweep.
+/// Small options. With every other seed, cold keys do not wait for a sweep.
 pub(crate) fn small_for(seed: u64) -> ShardOptions {
     let small = ShardOptions::small();
     if seed % 2 == 1 { ShardOptions { fed_early: 2, ..small } } else { small }
@@ -290,7 +290,7 @@ impl Store {
         self.outcomes.get(&token).cloned().unwrap_or_default()
     }
 
-    /// Asks for the digest of a key, and says with it whether the record may lack writes.
+    /// Returns a key's digest, and whether its record may lack writes.
     pub(crate) fn digest(&mut self, name: &str) -> (Result<Option<SetDigest>, ReadError>, bool) {
         let token = self.submit(|token| StoreRequest::Digest { token, key: key(name) });
         self.settle();

@@ -13,13 +13,13 @@ use crate::request::StoreWrite;
 /// What goes wrong with one write.
 #[derive(Clone, Copy)]
 pub(super) enum UploadBug {
-    /// An upload that has its value is ended once more, with this dot.
+    /// A completed upload is completed again, with this dot.
     EndedAgain(Dot),
-    /// One that was aborted, or is not known, is ended with a value.
+    /// An aborted or unknown upload is completed.
     EndedBlindly(Actor),
-    /// The abort of this one covers its end.
+    /// This upload's abort overrides its completion.
     EndCovered(Actor),
-    /// All that are open are replaced.
+    /// All open uploads are replaced.
     OpenReplaced,
 }
 
@@ -49,7 +49,7 @@ impl UploadBug {
         }
     }
 
-    /// What minting is shown instead of the record: one in which the upload is open.
+    /// The record that minting sees instead of the real one. In it, the upload is open.
     pub(super) fn shown(self, key: &RecordKey, current: Option<&Record>) -> Option<Record> {
         let (UploadBug::EndedAgain(Dot { actor: upload, .. }) | UploadBug::EndedBlindly(upload)) =
             self

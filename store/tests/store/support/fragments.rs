@@ -17,7 +17,7 @@ use super::key;
 /// Small pieces, whose fragments have one cell.
 pub(crate) const SMALL: Coding = Coding { data: 2, parity: 1, piece_bytes: 1_000 };
 
-/// No room is kept, and whatever can happen at a bound happens soon.
+/// No reserved space, and limits that a short test reaches.
 pub(crate) const NARROW: FragmentOptions =
     FragmentOptions { kept_free_bytes: 0, unsynced_bytes: 700, open_files: 1 };
 
@@ -30,7 +30,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// A part of so many bytes. Its number decides on its names, its content and the fragment.
+    /// A part of the given size. Its number decides on its names, its content and the fragment.
     pub(crate) fn new(number: u32, coding: Coding, length: u32) -> Part {
         let mut rng = Rng(u64::from(number) + 1);
         let bytes: Vec<u8> = (0..length).map(|_| rng.below(256) as u8).collect();

@@ -201,8 +201,8 @@ impl History {
         disk.snapshot()
     }
 
-    /// Checks a store that was opened after a crash behind `n` recorded operations: each key has one of its states, and none older
-    /// than the last acknowledged one.
+    /// Checks a store that was opened after a crash after `n` recorded operations: each key has one of its states, and none older than the
+    /// last acknowledged one.
     pub(crate) fn check(&self, store: &mut Store, n: usize) -> Result<(), String> {
         for (name, states) in &self.keys {
             let found = store.get_set(name);
@@ -312,7 +312,7 @@ pub(crate) fn read_all(store: &mut Store, names: &[String]) {
     store.settle();
 }
 
-/// Loses the index in a crash, and crashes again after each job of the rebuild that runs behind the open shard.
+/// Loses the index in a crash, and crashes again after each job of the rebuild that the open shard runs.
 pub(crate) fn crash_while_rebuilding(options: &ShardOptions, seed: u64) -> Result<(), String> {
     let options = ShardOptions { rebuilt_first_bytes: 0, ..options.clone() };
     let (files, disk, mut rng) = (SimFiles::new(), MemoryDisk::new(), Rng(seed));

@@ -1,4 +1,4 @@
-//! Compares hash trees with the records.
+//! Compares Merkle trees with the records.
 
 use kvorum_antientropy::{Digest, LeafKey, Leaves, Tree};
 use kvorum_protocol::RecordKey;
@@ -87,7 +87,7 @@ impl Store {
     }
 }
 
-/// Checks the trees in several lives of a store with a random history, which end in all possible ways.
+/// Checks the trees under a random workload, across every kind of shutdown and crash.
 pub(crate) fn live_and_die(options: &ShardOptions, seed: u64) -> Result<(), String> {
     let (mut files, disk, mut rng) = (SimFiles::new(), MemoryDisk::new(), Rng(seed));
     let mut history = History::new();
