@@ -169,7 +169,7 @@ impl Exchange {
                 let (class, scope) = (self.class, self.scope);
                 Step::Ask(Question::Range { class, scope, first, count, sum })
             }
-            _ => self.cut_up(first, count),
+            _ => self.split_unknown(first, count),
         }
     }
 
@@ -189,7 +189,7 @@ impl Exchange {
 
     /// Splits a range whose sum is unknown to either side. If many partitions are unknown, their trees are still being computed, and they
     /// are left to the next exchange.
-    fn cut_up(&mut self, first: u32, count: u32) -> Step {
+    fn split_unknown(&mut self, first: u32, count: u32) -> Step {
         if count > 1 {
             let inner = parts(0, count).map(|(offset, length)| (first + offset, length));
             self.ranges.extend(inner.collect::<Vec<_>>().into_iter().rev());
@@ -259,7 +259,7 @@ impl Exchange {
                 self.take_parts(first, count, &sums)
             }
             (Stage::Range { first, count }, Answer::Refused { reason: Refusal::Unknown }) => {
-                self.cut_up(first, count)
+                self.split_unknown(first, count)
             }
             (Stage::Range { .. }, Answer::Refused { reason }) => Step::End(End::Refused(reason)),
             (Stage::AskedLeaves, Answer::Leaves { leaves: 0 }) => {

@@ -36,7 +36,7 @@ use rand::seq::SliceRandom;
 
 use crate::facts::FactSummary;
 use crate::limits;
-use codec::{Heard, MsgpackCodec, NewsHandler, PeerIdentity};
+use codec::{Announcement, MsgpackCodec, NewsHandler, PeerIdentity};
 
 mod codec;
 
@@ -103,7 +103,7 @@ pub enum DatagramError {
 pub struct Membership {
     foca: foca::Foca<PeerIdentity, MsgpackCodec, StdRng, NewsHandler>,
     runtime: AccumulatingRuntime<PeerIdentity>,
-    heard: Receiver<Heard>,
+    received: Receiver<Announcement>,
     /// Chooses the seeds to ask. foca has its own generator.
     choice: StdRng,
     seeds: Vec<Seed>,
@@ -130,7 +130,7 @@ impl Membership {
         let MembershipOptions { me, address, renewal, mut seeds } = options;
         seeds.retain(|seed| seed.node != me);
         let identity = PeerIdentity { node: me, address, renewal };
-        let (news, heard) = sync_channel(limits::MAX_UNREAD_NEWS);
+        let (news, received) = sync_channel(limits::MAX_UNREAD_NEWS);
         let mut choice = StdRng::seed_from_u64(seed);
         let probing = StdRng::from_rng(&mut choice);
         let config = local_network(seeds.len() + 1);
@@ -144,7 +144,7 @@ impl Membership {
                 handler,
             ),
             runtime: AccumulatingRuntime::new(),
-            heard,
+            received,
             choice,
             seeds,
             alive: BTreeMap::new(),
@@ -369,7 +369,7 @@ impl Membership {
                 if self.timers.values().any(|begun| *begun == timer) {
                     continue;
                 }
-                after_ns = self.health.patience(after_ns);
+                after_ns = self.health.suspicion_timeout(after_ns);
             }
             self.schedule(self.now_ns.saturating_add(after_ns), timer);
         }
@@ -392,7 +392,7 @@ impl Membership {
                 }
             }
         }
-        while let Ok(Heard { from, summary }) = self.heard.try_recv() {
+        while let Ok(Announcement { from, summary }) = self.received.try_recv() {
             self.outputs.push_back(MembershipOutput::News { from, summary });
         }
         if reborn {
@@ -516,7 +516,7 @@ impl Health {
     }
 
     /// Scales the suspicion timeout `after_ns` by the local health score.
-    fn patience(&self, after_ns: u64) -> u64 {
+    fn suspicion_timeout(&self, after_ns: u64) -> u64 {
         after_ns.saturating_mul(1 + self.score)
     }
 }
@@ -536,18 +536,19 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn whoever_is_late_is_patient_until_it_was_punctual_for_as_long() {
+    fn late_timers_extend_the_suspicion_timeout_until_health_recovers() {
         let mut health = Health::default();
         assert_eq!(health.ticked(5_000 * MS, 5_200 * MS), None, "jitter");
-        assert_eq!(health.patience(10), 10);
+        assert_eq!(health.suspicion_timeout(10), 10);
         assert_eq!(health.ticked(6_000 * MS, 6_400 * MS), None);
-        assert_eq!(health.patience(10), 20);
+        assert_eq!(health.suspicion_timeout(10), 20);
         assert_eq!(health.ticked(7_000 * MS, 9_500 * MS), Some(10_500 * MS));
-        assert_eq!(health.patience(10), 40, "never more than that");
-        for (now, patience) in [(9_600, 40), (10_500, 30), (11_000, 30), (11_500, 20), (13_000, 10)]
+        assert_eq!(health.suspicion_timeout(10), 40, "never more than that");
+        for (now, suspicion_timeout) in
+            [(9_600, 40), (10_500, 30), (11_000, 30), (11_500, 20), (13_000, 10)]
         {
             health.ticked(now * MS, now * MS);
-            assert_eq!(health.patience(10), patience, "{now}");
+            assert_eq!(health.suspicion_timeout(10), suspicion_timeout, "{now}");
         }
     }
 }

@@ -65,7 +65,7 @@ impl IndexEntry {
     }
 
     /// Whether two entries describe the same contents, ignoring sequence, location and a marker's range.
-    pub(crate) fn says_the_same(&self, other: &IndexEntry) -> bool {
+    pub(crate) fn has_same_contents(&self, other: &IndexEntry) -> bool {
         let IndexEntry { sequence, location, state, .. } = *self;
         self.is_removed() == other.is_removed()
             && *self == IndexEntry { sequence, location, state, ..*other }

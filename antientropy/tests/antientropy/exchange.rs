@@ -414,7 +414,7 @@ fn one_key_in_a_million_that_differs_is_found_and_repaired_within_64_kib() {
 }
 
 #[test]
-fn what_many_differing_keys_cost_is_in_proportion_to_them() {
+fn cost_is_proportional_to_the_differing_keys() {
     let mut asker = Owner::new(256);
     (0..20_000).for_each(|number| asker.write(number, 1, value("old")));
     let bytes = |differing: u32| {
@@ -429,7 +429,7 @@ fn what_many_differing_keys_cost_is_in_proportion_to_them() {
 }
 
 #[test]
-fn a_bare_tombstone_goes_only_to_who_holds_a_record_of_the_key() {
+fn a_bare_tombstone_is_sent_only_to_a_replica_with_a_record() {
     let (mut asker, mut other) = (Owner::new(4), Owner::new(4));
     asker.write(1, 1, value("v"));
     let key = asker.key(1);

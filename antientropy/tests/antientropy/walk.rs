@@ -101,7 +101,7 @@ fn walk(here: &mut Owner, there: &Owner, mut unreadable: usize) -> usize {
 
 proptest! {
     #[test]
-    fn whoever_walked_with_another_owner_holds_all_that_it_does_and_gets_it_once(
+    fn a_walk_transfers_each_record_of_the_peer_once(
         common in vec((0..40_u32, proptest::bool::ANY), 0..60),
         here in vec((0..40_u32, proptest::bool::ANY), 0..20),
         there in vec((0..40_u32, proptest::bool::ANY), 0..60),

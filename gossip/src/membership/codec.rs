@@ -250,7 +250,7 @@ impl foca::Identity for PeerIdentity {
 }
 
 /// An announcement and its sender.
-pub(crate) struct Heard {
+pub(crate) struct Announcement {
     pub(crate) from: NodeId,
     pub(crate) summary: FactSummary,
 }
@@ -258,12 +258,12 @@ pub(crate) struct Heard {
 /// Decides which announcements to spread: only those that are newer than all before.
 pub(crate) struct NewsHandler {
     newest: BTreeMap<FactKey, FactVersion>,
-    heard: SyncSender<Heard>,
+    received: SyncSender<Announcement>,
 }
 
 impl NewsHandler {
-    pub(crate) fn new(heard: SyncSender<Heard>) -> NewsHandler {
-        NewsHandler { newest: BTreeMap::new(), heard }
+    pub(crate) fn new(received: SyncSender<Announcement>) -> NewsHandler {
+        NewsHandler { newest: BTreeMap::new(), received }
     }
 }
 
@@ -299,7 +299,7 @@ impl foca::BroadcastHandler<PeerIdentity> for NewsHandler {
         }
         let news = NewsKey { key: summary.key.clone(), version: summary.version };
         if let Some(sender) = sender
-            && self.heard.try_send(Heard { from: sender.node, summary }).is_err()
+            && self.received.try_send(Announcement { from: sender.node, summary }).is_err()
         {
             return Ok(None);
         }

@@ -128,7 +128,7 @@ fn nodes_that_agree_exchange_one_digest_and_nothing_else() {
 }
 
 #[test]
-fn a_write_is_pulled_by_whoever_hears_of_it() {
+fn an_announced_write_is_pulled() {
     let mut nodes = Nodes::new([(1, FactSet::default()), (2, FactSet::default())]);
     nodes.get(2).peer_up(NodeId(1));
     nodes.settle();
@@ -194,7 +194,7 @@ fn many_bodies_travel_in_several_messages() {
 }
 
 #[test]
-fn what_is_derived_never_wins_over_what_was_written_and_is_no_news() {
+fn a_derived_fact_loses_to_a_written_one_and_is_not_announced() {
     let mut facts = Facts::new(NodeId(1), FactSet::default());
     let key = FactKey::member(NodeId(9));
     facts.write(key.clone(), "moved").unwrap();

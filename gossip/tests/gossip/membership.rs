@@ -266,7 +266,7 @@ fn bug_29_nodes_that_all_lost_sight_of_each_other_find_together_again() {
 }
 
 #[test]
-fn a_suspect_that_hears_of_it_in_time_refutes_and_stays_who_it_is() {
+fn a_suspect_that_refutes_in_time_keeps_its_identity() {
     let mut network = Network::new(5);
     network.run_until(10, Network::everybody_knows_everybody);
     network.run(5);
@@ -302,7 +302,7 @@ fn a_node_that_is_cut_off_for_less_than_a_suspect_has_is_not_declared_down() {
 }
 
 #[test]
-fn a_broken_link_between_two_nodes_is_asked_round_and_nobody_is_blamed() {
+fn indirect_probes_bypass_a_broken_link() {
     let mut network = Network::new(5);
     network.run_until(10, Network::everybody_knows_everybody);
     network.cut.extend([(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))]);

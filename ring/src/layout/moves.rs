@@ -99,7 +99,7 @@ impl<'a> Rebalance<'a> {
         let fitting = takers.iter().copied().filter(fits);
         let rank =
             |taker: u16| (self.rows.new_neighbours(place, taker), Reverse(need(taker)), taker);
-        fitting.map(rank).min().map(|(strangers, _, taker)| (strangers, taker))
+        fitting.map(rank).min().map(|(new_neighbours, _, taker)| (new_neighbours, taker))
     }
 
     fn takers(&self) -> Vec<u16> {
@@ -125,14 +125,14 @@ impl<'a> Rebalance<'a> {
                 let mut best: Option<(usize, usize, u16)> = None;
                 let mut looked_at = 0;
                 for (at, place) in places.iter().enumerate() {
-                    let Some((strangers, taker)) = self.best_taker(*place, &takers) else {
+                    let Some((new_neighbours, taker)) = self.best_taker(*place, &takers) else {
                         continue;
                     };
-                    if best.is_none_or(|best| strangers < best.0) {
-                        best = Some((strangers, at, taker));
+                    if best.is_none_or(|best| new_neighbours < best.0) {
+                        best = Some((new_neighbours, at, taker));
                     }
                     looked_at += 1;
-                    if strangers == 0 || looked_at == ENOUGH_PLACES {
+                    if new_neighbours == 0 || looked_at == ENOUGH_PLACES {
                         break;
                     }
                 }

@@ -25,15 +25,15 @@ pub struct FragmentWorker<F: Files> {
     /// Jobs so far that used one of them.
     used: u64,
     /// Failed files that could not be removed. They block all writes, because their next sync would succeed without saving anything.
-    spoilt: Vec<String>,
+    failed_files: Vec<String>,
     syncs_at_once: bool,
 }
 
 impl<F: Files> FragmentWorker<F> {
     /// A worker on a directory that [`open_fragments`](super::open_fragments) has tidied up.
     pub fn new(files: Arc<F>, options: FragmentOptions) -> FragmentWorker<F> {
-        let (open, spoilt) = (BTreeMap::new(), Vec::new());
-        FragmentWorker { files, options, open, used: 0, spoilt, syncs_at_once: false }
+        let (open, failed_files) = (BTreeMap::new(), Vec::new());
+        FragmentWorker { files, options, open, used: 0, failed_files, syncs_at_once: false }
     }
 
     /// Sets whether each piece is synced immediately. That is slower, but log syncs never queue behind megabytes of fragments.
@@ -191,14 +191,14 @@ impl<F: Files> FragmentWorker<F> {
 
     fn remove_or_spoil(&mut self, file: String) {
         if remove(&*self.files, &file).is_err() {
-            self.spoilt.push(file);
+            self.failed_files.push(file);
         }
     }
 
     fn remove_spoilt(&mut self) -> Result<(), FileError> {
-        while let Some(file) = self.spoilt.last() {
+        while let Some(file) = self.failed_files.last() {
             remove(&*self.files, file)?;
-            self.spoilt.pop();
+            self.failed_files.pop();
         }
         Ok(())
     }

@@ -66,7 +66,7 @@ impl Shard {
     }
 
     /// A segment has corrupt bytes. A scrub identifies the affected keys. If scrubbing is disabled, all keys are in doubt.
-    pub(super) fn damage_is_somewhere(&mut self) {
+    pub(super) fn note_unlocated_damage(&mut self) {
         match self.options.scrub_bytes_per_s {
             0 => self.begin_new_run(),
             _ => self.scrub.demand(),
@@ -115,7 +115,7 @@ impl Shard {
     }
 
     /// A record was repaired from the other replicas, or turned out to be readable.
-    pub(super) fn is_healed(&mut self, key: &RecordKey) {
+    pub(super) fn note_repaired(&mut self, key: &RecordKey) {
         self.doubts.healed += u64::from(self.doubts.keys.remove(key));
     }
 

@@ -62,7 +62,7 @@ impl Sweep {
 pub(crate) struct Feed {
     sweep: Option<Sweep>,
     /// The slots of cold keys, oldest first. A sweep may have indexed them already, and the slots may have been reused.
-    newcomers: VecDeque<Slot>,
+    cold_keys: VecDeque<Slot>,
     /// The highest synced sequence when the feed was last at the first key.
     began_at: u64,
     /// Every removal marker up to this sequence is indexed.
@@ -85,9 +85,9 @@ pub(crate) struct Feed {
 
 impl Feed {
     /// Queues a key whose first write is synced. If the queue is full, a sweep indexes it instead.
-    pub(super) fn note_newcomer(&mut self, slot: Slot, options: &ShardOptions) {
-        if self.newcomers.len() < options.unindexed_records / 2 {
-            self.newcomers.push_back(slot);
+    pub(super) fn note_cold_key(&mut self, slot: Slot, options: &ShardOptions) {
+        if self.cold_keys.len() < options.unindexed_records / 2 {
+            self.cold_keys.push_back(slot);
         }
     }
 
@@ -97,7 +97,7 @@ impl Feed {
     }
 
     /// Whether index updates are backing off.
-    pub(super) fn rests(&self, now: Now) -> bool {
+    pub(super) fn is_backing_off(&self, now: Now) -> bool {
         self.full_until.is_some_and(|until| until > now.mono_ns)
     }
 
@@ -115,7 +115,7 @@ impl Shard {
         }
         let job = match self.rebuilding {
             Rebuilding::Wanted | Rebuilding::Running(_) => self.rebuild_job()?,
-            Rebuilding::No if self.feed.rests(self.now) => {
+            Rebuilding::No if self.feed.is_backing_off(self.now) => {
                 self.count_job().or_else(|| self.scrub_index_job())?
             }
             // A checkpoint goes first, because the feed of a busy shard never runs out of work.
@@ -124,7 +124,7 @@ impl Shard {
                 .or_else(|| if self.counts_next() { self.count_job() } else { None })
                 .or_else(|| self.feed_job())
                 .or_else(|| self.checkpoint_job())
-                .or_else(|| self.newcomers_job())
+                .or_else(|| self.cold_keys_job())
                 .or_else(|| self.count_job())
                 .or_else(|| self.scrub_index_job())?,
         };
@@ -188,12 +188,12 @@ impl Shard {
         None
     }
 
-    fn newcomers_job(&mut self) -> Option<Indexing> {
-        let Feed { newcomers, in_flight, changes, .. } = &mut self.feed;
-        if newcomers.len() < self.options.fed_early {
+    fn cold_keys_job(&mut self) -> Option<Indexing> {
+        let Feed { cold_keys, in_flight, changes, .. } = &mut self.feed;
+        if cold_keys.len() < self.options.fed_early {
             return None;
         }
-        let oldest = newcomers.drain(..newcomers.len().min(self.options.index_batch));
+        let oldest = cold_keys.drain(..cold_keys.len().min(self.options.index_batch));
         let waiting = oldest.filter_map(|slot| {
             let entry = self.table.get_mut(slot)?;
             (entry.noted.is_some() && entry.feeds_index()).then(|| (Region::of(&entry.key), slot))
@@ -286,7 +286,7 @@ impl Shard {
             let entry = self.table.entry_mut(slot);
             self.unindexed.fed(&entry.key, entry.indexed.is_some(), sent.is_some());
             entry.indexed = sent;
-            let is_newcomer = std::mem::replace(&mut entry.fed_by, self.feed.jobs) == 0;
+            let is_cold = std::mem::replace(&mut entry.fed_by, self.feed.jobs) == 0;
             let is_forgotten = matches!(entry.body, Body::Gone) && sent.is_none();
             let forgotten = if is_forgotten { entry.sequence } else { 0 };
             let sequence = sent.map_or(forgotten, |sent| sent.sequence);
@@ -297,8 +297,8 @@ impl Shard {
             }
             if is_forgotten {
                 self.table.remove(slot);
-            } else if is_newcomer {
-                self.table.pass_newcomer(slot, self.pinned_from());
+            } else if is_cold {
+                self.table.evict_cold_key(slot, self.pinned_from());
             }
         }
         self.feed.in_flight = fed;
@@ -400,7 +400,7 @@ impl Checkpointing {
 impl Shard {
     /// When time makes a checkpoint, or the sweep before it, due.
     pub(super) fn checkpoint_deadline(&self) -> Option<u64> {
-        if self.feed.busy || self.feed.rests(self.now) || self.is_rebuilding() {
+        if self.feed.busy || self.feed.is_backing_off(self.now) || self.is_rebuilding() {
             return None;
         }
         if self.life != Life::Open {

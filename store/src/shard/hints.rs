@@ -100,7 +100,7 @@ impl Shard {
     /// The listed hints of each owner, ascending by id.
     pub fn hint_targets(&self) -> Vec<TargetHints> {
         let now_ns = self.now.mono_ns;
-        let figures = |(target, listed): (&NodeId, &ForTarget)| {
+        let stats_of = |(target, listed): (&NodeId, &ForTarget)| {
             let oldest_ns = listed.ages.keys().next().copied().unwrap_or(now_ns);
             TargetHints {
                 target: *target,
@@ -110,7 +110,7 @@ impl Shard {
                 oldest_ms: now_ns.saturating_sub(oldest_ns) / NS_PER_MS,
             }
         };
-        self.hints.by_target.iter().map(figures).collect()
+        self.hints.by_target.iter().map(stats_of).collect()
     }
 
     /// Whether a partition has any hint. A hint blocks tombstone GC in its partition.
@@ -165,7 +165,7 @@ impl Shard {
     }
 
     /// Whether an armed planted bug makes room for every hint.
-    pub(super) fn drops_bearing(&self) -> bool {
+    pub(super) fn drops_quorum_hints(&self) -> bool {
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::BearingDropped) {
             return true;
@@ -176,12 +176,12 @@ impl Shard {
     /// The planted bug: drops the first hint to make room, even if it counted towards a quorum.
     #[cfg(feature = "planted")]
     pub(super) fn make_room_for(&mut self, hint: &Hint, bytes: usize) {
-        if self.drops_bearing()
+        if self.drops_quorum_hints()
             && self.has_no_place_for(hint, bytes)
             && let Some((key, _)) =
                 self.hints.keys.iter().find(|(_, hinted)| matches!(hinted, Hinted::Listed(_)))
         {
-            self.operate(key.clone(), Operation::DropHint { even_bearing: true });
+            self.operate(key.clone(), Operation::DropHint { even_quorum_hint: true });
         }
     }
 
@@ -252,7 +252,7 @@ impl Shard {
             self.operate(key, Operation::LearnHint);
         }
         for key in self.hints.take_old(self.now.mono_ns, self.options.spare_ms) {
-            self.operate(key, Operation::DropHint { even_bearing: false });
+            self.operate(key, Operation::DropHint { even_quorum_hint: false });
         }
     }
 
@@ -323,8 +323,13 @@ impl Shard {
     }
 
     /// Drops an expired hint, unless it has become a quorum hint.
-    pub(super) fn drop_hint(&mut self, slot: Option<Slot>, key: &RecordKey, even_bearing: bool) {
-        let may_go = |record: &Arc<Record>| record.spare || even_bearing;
+    pub(super) fn drop_hint(
+        &mut self,
+        slot: Option<Slot>,
+        key: &RecordKey,
+        even_quorum_hint: bool,
+    ) {
+        let may_go = |record: &Arc<Record>| record.spare || even_quorum_hint;
         if !self.table.record(slot).is_some_and(may_go) || self.lacks_room_for_marker() {
             return;
         }
@@ -361,7 +366,7 @@ pub(super) struct Unreadable {
     bytes: usize,
     /// The time of the next retry, and the next backoff.
     due_ns: u64,
-    rest_ms: u64,
+    backoff_ms: u64,
 }
 
 /// The listed hints of one owner.
@@ -456,10 +461,10 @@ impl Hints {
     fn set_aside(&mut self, key: &RecordKey, now_ns: u64) -> bool {
         let before = self.keys.remove(key);
         let is_news = !matches!(before, Some(Hinted::Unreadable(_)));
-        let (known, bytes, rest_ms) = match before {
+        let (known, bytes, backoff_ms) = match before {
             Some(Hinted::Unreadable(before)) => {
                 self.due.remove(&(before.due_ns, key.clone()));
-                (before.known, before.bytes, before.rest_ms)
+                (before.known, before.bytes, before.backoff_ms)
             }
             Some(Hinted::Listed(known)) => {
                 self.unlist(key, &known);
@@ -471,10 +476,10 @@ impl Hints {
             }
             None => (None, 0, limits::UNREADABLE_REST_MS),
         };
-        let due_ns = now_ns.saturating_add(rest_ms * NS_PER_MS);
-        let rest_ms = (rest_ms * 2).min(limits::UNREADABLE_REST_LONGEST_MS);
+        let due_ns = now_ns.saturating_add(backoff_ms * NS_PER_MS);
+        let backoff_ms = (backoff_ms * 2).min(limits::UNREADABLE_REST_LONGEST_MS);
         self.due.insert((due_ns, key.clone()));
-        let unreadable = Unreadable { known, bytes, due_ns, rest_ms };
+        let unreadable = Unreadable { known, bytes, due_ns, backoff_ms };
         self.keys.insert(key.clone(), Hinted::Unreadable(unreadable));
         is_news
     }

@@ -28,11 +28,11 @@ pub(crate) enum Operation {
     /// Note that a record is in doubt, as a scrub found.
     Doubt,
     /// Rewrite an entry that a scrub could not read at this location.
-    Mend { location: Location },
+    Rewrite { location: Location },
     /// List a hint of which only the key is known.
     LearnHint,
     /// Drop a best-effort hint, or under a planted bug any.
-    DropHint { even_bearing: bool },
+    DropHint { even_quorum_hint: bool },
 }
 
 impl Operation {
@@ -207,7 +207,7 @@ impl Shard {
         let Some(loaded) = loaded else {
             return self.loads.queue(key.clone(), Operation::Serve(request));
         };
-        if self.answer_in_passing(&request, &loaded) {
+        if self.answer_uncached(&request, &loaded) {
             return;
         }
         // An entry outlives the frame that its key came in.
@@ -225,7 +225,7 @@ impl Shard {
         for (key, loaded) in found {
             let mut operations = self.loads.take(&key, Some(number));
             while let Some(Operation::Serve(request)) = operations.front()
-                && self.answer_in_passing(request, &loaded)
+                && self.answer_uncached(request, &loaded)
             {
                 operations.pop_front();
             }
@@ -245,7 +245,7 @@ impl Shard {
     }
 
     /// Answers a request directly from a load, unless the record should be cached. Returns whether it answered.
-    fn answer_in_passing(&mut self, request: &StoreRequest, loaded: &Loaded) -> bool {
+    fn answer_uncached(&mut self, request: &StoreRequest, loaded: &Loaded) -> bool {
         let event = match (request, loaded) {
             (StoreRequest::Digest { token, key }, Loaded::Digest(digest)) => {
                 let (result, refilling) = (Ok(Some(*digest)), self.may_lack_writes(key));
@@ -253,7 +253,7 @@ impl Shard {
             }
             (StoreRequest::Read { token, key }, Loaded::Found { logged, .. }) => {
                 let Logged::Record(record) = &**logged else { return false };
-                if record.in_doubt || key.space != Space::Owned || self.table.keeps_newcomer() {
+                if record.in_doubt || key.space != Space::Owned || self.table.admits_cold_key() {
                     return false;
                 }
                 let (result, refilling) = (Ok(Some(record.set.clone())), self.may_lack_writes(key));
@@ -416,13 +416,13 @@ impl Shard {
             }
             Operation::Serve(request) => self.serve(slot, request),
             Operation::LearnHint => self.learn_hint(slot, key),
-            Operation::DropHint { even_bearing } => self.drop_hint(slot, key, even_bearing),
+            Operation::DropHint { even_quorum_hint } => self.drop_hint(slot, key, even_quorum_hint),
             Operation::Confirm(missing) => self.confirm(slot, &missing),
             Operation::Doubt => {
                 let record = self.table.record(slot).cloned();
                 record.iter().for_each(|record| self.note_read(record));
             }
-            Operation::Mend { location } => self.mend(slot, key, location),
+            Operation::Rewrite { location } => self.rewrite_unreadable(slot, key, location),
             Operation::DropMarker { sequence } => self.drop_marker(slot, sequence),
         }
     }

@@ -336,10 +336,10 @@ impl Shard {
                 self.scrub.progress.found += 1;
                 return self.index_is_damaged();
             }
-            Err(StepError::File(_)) => return self.pass_segment_over(),
+            Err(StepError::File(_)) => return self.skip_segment(),
         };
         self.scrub.progress.done_bytes += bytes;
-        if !self.go_on_scrubbing(&scrubbed) {
+        if !self.continue_scrub(&scrubbed) {
             return;
         }
         let Scrubbed { missing, unreadable, doubted, wrong, .. } = scrubbed;
@@ -352,13 +352,13 @@ impl Shard {
             self.operate(key, Operation::Confirm(missing));
         }
         for (key, location) in unreadable {
-            self.operate(key, Operation::Mend { location });
+            self.operate(key, Operation::Rewrite { location });
         }
         doubted.into_iter().for_each(|key| self.operate(key, Operation::Doubt));
     }
 
     /// Moves on to the next step. False when the segment that was read has gone meanwhile.
-    fn go_on_scrubbing(&mut self, scrubbed: &Scrubbed) -> bool {
+    fn continue_scrub(&mut self, scrubbed: &Scrubbed) -> bool {
         match (&mut self.scrub.place, &scrubbed.next) {
             (Place::Log { left, offset }, ScrubNext::Offset(next)) => {
                 *offset = *next;
@@ -367,7 +367,7 @@ impl Shard {
                 };
                 let is_there = self.exists(segment);
                 if !is_there {
-                    self.pass_segment_over();
+                    self.skip_segment();
                 } else if scrubbed.damaged > 0 {
                     self.scrub.progress.found += 1;
                     let notice = DamageNotice::Segment { segment, bytes: scrubbed.damaged };
@@ -389,7 +389,7 @@ impl Shard {
     }
 
     /// Skips to the next segment.
-    fn pass_segment_over(&mut self) {
+    fn skip_segment(&mut self) {
         if let Place::Log { left, offset } = &mut self.scrub.place {
             left.pop_front();
             *offset = SEGMENT_HEADER_BYTES;
@@ -417,7 +417,7 @@ impl Shard {
 
     /// A scrub could not read an entry that the index references. The key was looked up again since: if the table has the record it is
     /// written again, and if not, the lookup has reported it.
-    pub(in crate::shard) fn mend(
+    pub(in crate::shard) fn rewrite_unreadable(
         &mut self,
         slot: Option<Slot>,
         key: &RecordKey,

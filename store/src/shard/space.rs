@@ -624,7 +624,7 @@ impl Shard {
         if step.damaged > 0 {
             let notice = DamageNotice::Segment { segment, bytes: step.damaged };
             self.events.push_back(StoreEvent::Damage(notice));
-            self.damage_is_somewhere();
+            self.note_unlocated_damage();
         }
         for candidate in step.candidates {
             if !self.consider(victim, candidate) {
@@ -643,7 +643,7 @@ impl Shard {
             Verdict::Dead => true,
             Verdict::Lost => self.lost(),
             Verdict::Alive(slot) => {
-                self.heal(slot, &candidate);
+                self.restore_record(slot, &candidate);
                 self.move_entry(slot, candidate.placed)
             }
             Verdict::Unknown => {
@@ -654,11 +654,11 @@ impl Shard {
     }
 
     /// Compaction could read a record that an earlier read could not.
-    fn heal(&mut self, slot: Slot, candidate: &Candidate) {
+    fn restore_record(&mut self, slot: Slot, candidate: &Candidate) {
         let Logged::Record(record) = &candidate.logged else { return };
         self.hint_is_readable(record);
         if matches!(self.table.entry(slot).body, Body::Damaged) {
-            self.is_healed(&record.key);
+            self.note_repaired(&record.key);
             self.note_read(record);
             let body = Body::Record(record.clone().into());
             self.table.set_body(slot, body.clone(), candidate.sequence);

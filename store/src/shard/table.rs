@@ -155,7 +155,7 @@ impl Entry {
     }
 
     /// Whether it may be evicted: it can be reloaded through the index, and was indexed before job `pinned_from`.
-    fn may_leave(&self, pinned_from: u64) -> bool {
+    fn is_evictable(&self, pinned_from: u64) -> bool {
         !self.moving
             && !self.has_changed
             && self.noted.is_none()
@@ -370,14 +370,14 @@ impl Table {
             let Some(Some(entry)) = self.slots.get_mut(self.hand) else { continue };
             if entry.used {
                 entry.used = false;
-            } else if entry.may_leave(pinned_from) {
+            } else if entry.is_evictable(pinned_from) {
                 self.remove(Slot(self.hand as u32));
             }
         }
     }
 
     /// Whether to admit a record that was used only once.
-    pub(crate) fn keeps_newcomer(&mut self) -> bool {
+    pub(crate) fn admits_cold_key(&mut self) -> bool {
         if self.bytes <= self.budget - self.budget / 16 {
             return true;
         }
@@ -386,8 +386,8 @@ impl Table {
     }
 
     /// Evicts a cold key right after it was indexed, while that is cheap, unless it is pinned or admitted.
-    pub(crate) fn pass_newcomer(&mut self, slot: Slot, pinned_from: u64) {
-        if self.entry(slot).may_leave(pinned_from) && !self.keeps_newcomer() {
+    pub(crate) fn evict_cold_key(&mut self, slot: Slot, pinned_from: u64) {
+        if self.entry(slot).is_evictable(pinned_from) && !self.admits_cold_key() {
             self.remove(slot);
         }
     }
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_synced_or_not_indexed_or_pinned_never_leaves() {
+    fn unsynced_unindexed_and_pinned_entries_are_never_evicted() {
         let mut table = Table::new(1_000, Seeded::from_seed(1));
         let unsynced = table.insert(Entry { sequence: 6, ..entry(0) });
         let unindexed = table.insert(Entry { indexed: None, ..entry(1) });

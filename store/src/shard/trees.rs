@@ -692,7 +692,7 @@ mod tests {
         let Partition { class, partition } = of;
         assert_eq!(store.notices, [DamageNotice::Tree { class, partition }]);
         let found = store.opened.shard.trees.partitions.get(&of);
-        assert!(matches!(found, Some(Knowledge::Known(tree)) if *tree == kept), "mended");
+        assert!(matches!(found, Some(Knowledge::Known(tree)) if *tree == kept), "repaired");
         store.notices.clear();
         store.scrub(true);
         assert_eq!(store.notices, []);

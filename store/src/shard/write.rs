@@ -96,7 +96,7 @@ impl Shard {
         }
         if let Some(hint) = hint
             && self.has_no_place_for(hint, bytes)
-            && !self.drops_bearing()
+            && !self.drops_quorum_hints()
         {
             self.hint_refused(hint);
             return Err(StoreRefusal::HintsFull);
@@ -274,10 +274,10 @@ impl Shard {
         key: &RecordKey,
         current: Option<&Record>,
         incoming: &EncodedSet,
-        heals: bool,
+        is_repair: bool,
     ) -> Result<Applied, StoreRefusal> {
         let was_in_doubt = self.table.is_in_doubt(slot);
-        let in_doubt = was_in_doubt && !heals;
+        let in_doubt = was_in_doubt && !is_repair;
         // Avoid keeping the whole received frame in memory.
         let (set, mark) = match current {
             None if incoming.is_empty() => {
@@ -293,8 +293,8 @@ impl Shard {
             Some(record) => {
                 let merged = record.set.merge(incoming);
                 if merged == *record.set.set() && was_in_doubt == in_doubt {
-                    if heals {
-                        self.is_healed(key);
+                    if is_repair {
+                        self.note_repaired(key);
                     }
                     return Ok(Applied::unchanged(record));
                 }
@@ -317,8 +317,8 @@ impl Shard {
         if self.lacks_room_for_set(set.encoded().len()) {
             return Err(StoreRefusal::DiskFull);
         }
-        if heals {
-            self.is_healed(key);
+        if is_repair {
+            self.note_repaired(key);
         }
         Ok(Applied { set, mark, in_doubt, minted: None, changed: true })
     }
@@ -756,7 +756,7 @@ impl Shard {
             entry.body = body.clone();
         }
         if entry.fed_by == 0 && entry.placed() == entry.indexed {
-            self.feed.note_newcomer(slot, &self.options);
+            self.feed.note_cold_key(slot, &self.options);
         }
         if let Some(before) = entry.synced.replace(Synced { placed, body }) {
             self.segments.release(before.placed.location);

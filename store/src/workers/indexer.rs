@@ -326,7 +326,7 @@ impl<'a, I: Index> Reindex<'a, I> {
         for (key, new) in std::mem::take(&mut self.newest) {
             let old = if self.is_empty { None } else { self.index.get(&key)? };
             let is_true = |old: &IndexEntry| {
-                old.sequence > new.sequence || old.says_the_same(&new) && !new.covers_more(old)
+                old.sequence > new.sequence || old.has_same_contents(&new) && !new.covers_more(old)
             };
             if old.is_some_and(|old| stands(self.existing, &old, new.sequence) && is_true(&old)) {
                 continue;
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_visit_adds_up_whatever_changes_meanwhile_and_a_lost_entry_does_not() {
+    fn verification_tolerates_concurrent_changes_and_detects_a_lost_entry() {
         for lost in [false, true] {
             let mut disk = MemoryDisk::new();
             let index = disk.open().unwrap();

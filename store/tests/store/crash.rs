@@ -160,7 +160,7 @@ fn a_crash_at_any_moment_of_a_recovery_loses_nothing_either() {
 }
 
 #[test]
-fn the_recorded_workloads_meet_what_they_are_to_prove() {
+fn the_recorded_workloads_cover_the_intended_cases() {
     let [bulk, long] = [1, 2].map(|seed| {
         let run = record(seed, MIXES[seed as usize - 1]);
         (run.stats, run.recording.len())

@@ -113,7 +113,7 @@ fn a_damaged_record_reads_as_damaged_and_is_in_doubt_until_all_other_owners_were
 }
 
 #[test]
-fn a_doubt_that_a_start_finds_in_the_log_is_said_and_one_that_nobody_heard_is_said_again() {
+fn recovery_reports_a_record_in_doubt_and_an_unanswered_report_is_repeated() {
     let (files, disk, mut store) = written(5);
     store.close();
     drop(store);
@@ -185,7 +185,7 @@ fn refilling_ends_when_the_engine_says_so_and_stays_ended() {
 }
 
 #[test]
-fn refilling_does_not_end_before_what_came_is_durable() {
+fn a_rebuild_ends_only_when_the_received_records_are_durable() {
     let expecting = ShardOptions { expects_existing: true, ..options() };
     let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), expecting, 1).unwrap();
     store.put("k", "old");
@@ -316,7 +316,7 @@ fn a_lost_manifest_costs_the_marks_and_nothing_else() {
 }
 
 #[test]
-fn a_log_that_does_not_say_whose_it_is_is_not_opened_and_not_touched() {
+fn a_log_without_a_store_id_is_neither_opened_nor_changed() {
     let (files, disk, mut store) = written(20);
     store.close();
     drop(store);

@@ -61,7 +61,7 @@ fn a_write_that_comes_while_a_digest_is_looked_up_keeps_its_place_in_the_order()
 }
 
 #[test]
-fn rot_that_was_found_is_told_and_so_is_the_doubt_after_it_also_after_a_restart() {
+fn known_corruption_and_the_resulting_doubt_are_reported_across_restarts() {
     let (files, disk) = closed();
     let mut store = open(&files, &disk, 2);
     let set = store.get_set("k0").unwrap();

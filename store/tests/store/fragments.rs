@@ -111,7 +111,7 @@ fn a_repeated_seal_and_a_late_piece_change_nothing() {
 }
 
 #[test]
-fn what_contradicts_the_coding_or_an_earlier_piece_is_refused_and_harms_nothing() {
+fn a_write_that_contradicts_the_coding_or_an_earlier_piece_is_refused_without_effect() {
     let files = SimFiles::new();
     let mut holder = Holder::start(files.clone(), NARROW);
     let part = Part::new(0, SMALL, 1_500);
@@ -294,7 +294,7 @@ fn the_log_goes_on_when_fragments_have_taken_all_they_may() {
 }
 
 #[test]
-fn what_is_left_to_the_log_fits_the_disk() {
+fn the_reserve_for_the_log_scales_with_the_disk() {
     let kept = |disk_bytes| {
         let mut options = FragmentOptions::default();
         options.fit_to_disk(disk_bytes);

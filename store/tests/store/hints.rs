@@ -73,7 +73,7 @@ fn open() -> (SimFiles, MemoryDisk, Store) {
 }
 
 #[test]
-fn what_is_held_is_listed_for_its_owners_and_is_no_record_of_an_owner() {
+fn hints_are_listed_by_owner_and_kept_apart_from_owned_records() {
     let (_, _, mut store) = open();
     mint(&mut store, "one", &[A], "1", 1);
     mint(&mut store, "two", &[A, B], "2", 2);
@@ -157,7 +157,7 @@ fn a_write_that_is_known_already_may_be_held_for_one_owner_more_durably() {
 }
 
 #[test]
-fn what_is_spare_is_dropped_for_its_age_and_what_is_bearing_never() {
+fn best_effort_hints_expire_and_quorum_hints_do_not() {
     let (files, disk, mut store) = open();
     let change = update(Replaces::Latest, value("spare"), 1);
     hint(&mut store, "spare", &[A], true, change);
@@ -313,7 +313,7 @@ fn bug_21_a_file_that_cannot_be_read_says_nothing_about_a_hint() {
 }
 
 #[test]
-fn bug_21_a_spare_hint_whose_bytes_are_damaged_is_given_up() {
+fn bug_21_a_corrupt_best_effort_hint_is_discarded() {
     let (files, disk, name, offset) = closed_with(&["bad", "good"], true);
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 2).unwrap();
     assert_eq!(listed(&mut store, A), ["bad", "good"], "it is known to be spare");
@@ -329,7 +329,7 @@ fn bug_21_a_spare_hint_whose_bytes_are_damaged_is_given_up() {
 }
 
 #[test]
-fn a_listed_key_that_the_index_does_not_name_has_the_index_made_anew() {
+fn a_hint_missing_from_the_index_triggers_an_index_rebuild() {
     let (files, disk, ..) = closed_with(&["one", "two"], false);
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 2).unwrap();
     assert_eq!(listed(&mut store, A), ["one", "two"]);
@@ -351,7 +351,7 @@ fn a_listed_key_that_the_index_does_not_name_has_the_index_made_anew() {
 }
 
 #[test]
-fn what_the_log_does_not_hold_is_not_listed_after_the_index_was_made_anew() {
+fn a_hint_missing_from_the_log_is_unlisted_after_an_index_rebuild() {
     let (files, disk, name, offset) = closed_with(&["bad", "good"], false);
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 2).unwrap();
     assert_eq!(listed(&mut store, A), ["bad", "good"]);
@@ -370,7 +370,7 @@ fn what_the_log_does_not_hold_is_not_listed_after_the_index_was_made_anew() {
 }
 
 #[test]
-fn what_is_held_is_counted_for_each_owner_and_takes_its_room_before_it_is_read() {
+fn hints_are_counted_by_owner_and_unread_ones_count_towards_the_limit() {
     let (files, disk, mut store) = open();
     mint(&mut store, "one", &[A, B], "1", 1);
     store.settle();

@@ -54,7 +54,7 @@ fn a_record_is_followed_from_its_minting_to_the_disk_and_back_into_memory() {
 }
 
 #[test]
-fn tombstones_removals_and_what_is_held_for_others_are_told_apart() {
+fn tombstones_removals_and_hints_are_distinguished() {
     let mut store = opened(&SimFiles::new(), &MemoryDisk::new(), 1);
     store.put("a", "one");
     store.apply("a", update(Replaces::Latest, Change::Delete, 77));

@@ -219,7 +219,7 @@ fn what_a_checkpoint_lists_is_all_that_a_start_reads() {
 }
 
 #[test]
-fn when_something_listed_is_damaged_the_whole_log_is_asked() {
+fn a_corrupt_listed_frame_forces_a_full_replay() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = written(&files, &disk);
     checkpoint(&mut store);

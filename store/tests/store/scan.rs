@@ -210,7 +210,7 @@ fn siblings_that_have_expired_are_none_any_more() {
 }
 
 #[test]
-fn a_prefix_is_told_by_its_lowest_live_key_wherever_that_is() {
+fn a_prefix_is_represented_by_its_lowest_live_key() {
     let mut store =
         Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
     let witnesses = |store: &mut Store| {
@@ -244,7 +244,7 @@ fn a_prefix_is_told_by_its_lowest_live_key_wherever_that_is() {
 }
 
 #[test]
-fn a_page_ends_at_a_witness_that_only_its_record_shows_to_have_expired() {
+fn a_page_ends_at_a_representative_key_whose_expiry_only_its_record_shows() {
     let mut store =
         Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
     // The index knows no expiry of a key with an open upload.

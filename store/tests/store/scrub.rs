@@ -48,7 +48,7 @@ fn flip(files: &SimFiles, place: Location, kind: &str) {
 }
 
 #[test]
-fn a_flipped_byte_is_found_and_its_key_is_said() {
+fn a_flipped_byte_is_found_and_its_key_is_reported() {
     let (files, disk, mut store) = reopened(40);
     let run = store.opened.shard.run();
     flip(&files, place(&disk, &key("k7")), "main");
@@ -87,7 +87,7 @@ fn a_scrub_may_be_asked_for_when_there_is_room_for_nothing_else() {
 }
 
 #[test]
-fn what_memory_still_has_of_a_damaged_record_is_written_again() {
+fn a_corrupt_record_is_rewritten_from_memory() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let large = ShardOptions { table_bytes: 1 << 20, ..ShardOptions::small() };
     let mut store = Store::open(&files, &disk, large.clone(), 1).unwrap();
@@ -147,7 +147,7 @@ fn entries_that_the_index_lost_are_found_and_put_back() {
 }
 
 #[test]
-fn an_entry_that_says_what_is_not_so_is_found_and_mended() {
+fn a_wrong_index_entry_is_found_and_repaired() {
     let (_files, disk, mut store) = reopened(40);
     assert!(disk.misdescribe(&key("k9").to_index_bytes(), 77));
     scrub(&mut store);
@@ -208,7 +208,7 @@ fn a_scrub_keeps_to_its_rate_and_comes_when_it_is_due() {
 }
 
 #[test]
-fn a_scrub_waits_while_it_is_told_to_and_then_goes_on_where_it_was() {
+fn a_paused_scrub_resumes_where_it_stopped() {
     let (_, _, mut store) = reopened(100);
     let keep_up = |store: &mut Store, scrub_percent| {
         let upkeep = Upkeep { scrub_percent, ..Upkeep::default() };

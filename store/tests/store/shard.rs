@@ -279,7 +279,7 @@ fn next_batch(store: &mut Store, count: usize) -> Option<usize> {
 }
 
 #[test]
-fn after_a_crowd_a_batch_waits_for_company_and_has_a_deadline() {
+fn a_large_batch_is_followed_by_a_commit_delay_with_a_deadline() {
     let options =
         ShardOptions { paced_entries: 4, pace_ns: 1_000_000, pending_bytes: 1 << 20, ..patient() };
     let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();

@@ -62,7 +62,7 @@ fn without_compaction_the_log_grows_until_the_disk_is_full_and_no_further() {
 }
 
 #[test]
-fn a_lone_writer_waits_for_no_company_while_compaction_moves_records() {
+fn compaction_causes_no_commit_delay_for_a_single_writer() {
     let hour_ns = 3_600_000_000_000;
     let options = ShardOptions { paced_entries: 4, pace_ns: hour_ns, ..ShardOptions::small() };
     let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();

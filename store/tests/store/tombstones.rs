@@ -92,7 +92,7 @@ fn every_tombstone_is_listed_and_nothing_else_wherever_it_is() {
 }
 
 #[test]
-fn a_tombstone_is_reclaimed_only_as_what_it_was_and_never_returns() {
+fn a_tombstone_is_removed_only_if_unchanged_and_never_returns() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = open(&files, &disk, 1);
     store.put("k", "old");
@@ -158,7 +158,7 @@ fn a_spent_entry_of_a_clock_goes_with_the_mark_on_its_actor() {
 }
 
 #[test]
-fn whatever_is_to_be_held_for_an_owner_is_told_of_before_it_is_written() {
+fn a_queued_hint_is_reported_before_it_is_written() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = open(&files, &disk, 1);
     let hinted = key("k").in_space(Space::Hinted);

@@ -61,7 +61,7 @@ fn bug_16_a_clean_stop_loses_nothing_of_the_trees() {
 }
 
 #[test]
-fn bug_15_damaged_trees_are_counted_anew_and_keep_nothing_from_opening() {
+fn bug_15_corrupt_trees_are_recomputed_and_do_not_prevent_startup() {
     for slot in ["trees-a", "trees-b"] {
         for offset in [0, 9, 12, 40, 300] {
             let (files, disk, mut store) = fresh();
@@ -80,7 +80,7 @@ fn bug_15_damaged_trees_are_counted_anew_and_keep_nothing_from_opening() {
 }
 
 #[test]
-fn bug_55_what_a_start_lost_is_not_hidden_by_trees_that_were_saved_before() {
+fn bug_55_saved_trees_do_not_hide_records_lost_in_recovery() {
     lose_the_log(&ShardOptions::small()).unwrap_or_else(|what| panic!("{what}"));
 }
 
@@ -195,7 +195,7 @@ fn trees_for_which_there_is_no_space_hold_up_no_checkpoint() {
 }
 
 #[test]
-fn trees_made_under_another_key_are_counted_anew() {
+fn trees_saved_under_another_key_are_recomputed() {
     let (files, disk, mut store) = fresh();
     fill(&mut store);
     let before = store.tree(0);

@@ -138,7 +138,7 @@ fn an_upload_has_an_actor_of_its_own_and_ordinary_writes_go_on_under_theirs() {
 }
 
 #[test]
-fn what_ended_an_upload_ends_it_once() {
+fn ending_an_upload_is_idempotent() {
     let mut store = open(&SimFiles::new(), &MemoryDisk::new(), 1);
     let (one, other) = (begin(&mut store, "k", 1), begin(&mut store, "k", 2));
     assert!(write(&mut store, "k", finish(one), 3).unwrap().is_some());
