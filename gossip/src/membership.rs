@@ -86,7 +86,7 @@ pub enum MembershipOutput {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
     /// It came over one peer's connection and names another one as its source.
-    #[error("the datagram speaks in the name of {claimed}")]
+    #[error("the datagram claims to be from {claimed}, but another peer sent it")]
     Forged {
         /// The source that it names.
         claimed: NodeId,
@@ -95,7 +95,7 @@ pub enum DatagramError {
     #[error("the datagram does not decode: {0}")]
     Malformed(#[from] DecodeError),
     /// Its content is too large or does not decode. Members in front of the damage were merged.
-    #[error("the datagram was refused")]
+    #[error("the datagram was refused: it is too large or malformed")]
     Refused,
 }
 

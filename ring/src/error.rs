@@ -20,7 +20,7 @@ pub enum ValueError {
     #[error("n = {0}: must be from 1 to {max}", max = limits::MAX_REPLICAS)]
     Replicas(u8),
     /// A zone name is short and printable without quoting.
-    #[error("a zone name is 1 to {max} of a-z A-Z 0-9 - _ .", max = limits::MAX_ZONE_BYTES)]
+    #[error("a zone name is 1 to {max} characters from a-z A-Z 0-9 - _ .", max = limits::MAX_ZONE_BYTES)]
     Zone,
     /// A member's weight.
     #[error("weight {0}: must be from 1 to {max}", max = limits::MAX_WEIGHT)]
@@ -35,7 +35,7 @@ pub enum LayoutError {
     #[error("a layout needs at least one member")]
     NoMembers,
     /// More members than [`limits::MAX_MEMBERS`].
-    #[error("{0} members: at most {max}", max = limits::MAX_MEMBERS)]
+    #[error("{0} members: a layout can have at most {max}", max = limits::MAX_MEMBERS)]
     TooManyMembers(usize),
     /// The same node is listed twice.
     #[error("node {0} is listed twice")]
@@ -44,7 +44,7 @@ pub enum LayoutError {
     #[error("a layout needs at least one replication class")]
     NoClasses,
     /// More classes than [`limits::MAX_CLASSES`].
-    #[error("{0} replication classes: at most {max}", max = limits::MAX_CLASSES)]
+    #[error("{0} replication classes: a layout can have at most {max}", max = limits::MAX_CLASSES)]
     TooManyClasses(usize),
     /// The same class is listed twice.
     #[error("replication class {0} is listed twice")]

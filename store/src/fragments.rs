@@ -247,7 +247,7 @@ pub enum FragmentError {
     #[error("the fragment is damaged")]
     Damaged,
     /// The job contradicts the coding, or what was written before under this name. Nothing was changed, and repeating it will not help.
-    #[error("this does not fit the fragment")]
+    #[error("the request does not match the fragment's coding or its stored pieces")]
     Mismatch,
     /// The disk failed. A fragment that was being written or sealed is given up: write it again, here or elsewhere. A sealed one may be
     /// readable later.

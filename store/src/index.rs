@@ -163,7 +163,7 @@ pub enum IndexError {
     NoSpace,
     /// There is space again, but changes since the last flush may be lost. The index answers nothing until [`Index::catch_up`],
     /// after which it must be compared with the log.
-    #[error("the index is behind")]
+    #[error("the index may have lost recent changes while its disk was full")]
     Behind,
 }
 

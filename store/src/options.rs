@@ -133,7 +133,7 @@ pub enum OptionsError {
     #[error("{0} must be at least 1")]
     Zero(&'static str),
     /// Too few segments for compaction to move anything.
-    #[error("{0} segments at most: needs room for two active ones, the reserve and one more")]
+    #[error("a limit of {0} segments is too low: allow two active ones, the reserve and one more")]
     MaxSegments(usize),
 }
 

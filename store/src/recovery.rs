@@ -71,19 +71,19 @@ pub enum OpenError {
     #[error("the log cannot be opened: {0}")]
     File(#[from] FileError),
     /// Not even an empty index can be created.
-    #[error("the index cannot be made: {0}")]
+    #[error("the index cannot be created: {0}")]
     Index(#[from] IndexError),
     /// There are segments, but neither a manifest nor a readable segment header, so no frame can be checked. The files may be set
     /// aside and an empty store opened with `expects_existing`.
     #[error(
-        "the log cannot be read: neither its manifest nor any of its {segments} segments says whose it is"
+        "the log cannot be read: neither its manifest nor any of its {segments} segments has a readable store id"
     )]
     Unreadable {
         /// Files of segments.
         segments: usize,
     },
     /// The directory is of another shard, or the number of shards was changed.
-    #[error("the directory holds shard {shard} of {shards}")]
+    #[error("the directory holds shard {shard} of {shards}, which is not the configured shard")]
     OtherShard {
         /// Its number.
         shard: u16,

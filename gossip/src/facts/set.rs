@@ -142,16 +142,16 @@ const CHECKSUM_BYTES: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FactsFileError {
     /// Not a facts file.
-    #[error("not a facts file")]
+    #[error("the file is not a cluster metadata file")]
     Magic,
     /// Written by a later version.
-    #[error("facts file of format {0}; this version reads up to {FORMAT}")]
+    #[error("the cluster metadata file has format {0}, but this release reads only up to {FORMAT}")]
     Format(u8),
     /// The checksum does not match.
-    #[error("the facts file is damaged")]
+    #[error("the cluster metadata file is damaged")]
     Damaged,
     /// The checksum matches, but the content does not decode.
-    #[error("the facts file does not decode: {0}")]
+    #[error("cannot decode the cluster metadata file: {0}")]
     Content(#[from] DecodeError),
 }
 
