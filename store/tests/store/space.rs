@@ -4,10 +4,52 @@
 use kvorum_protocol::{Change, Replaces};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
-use kvorum_store::{Job, ShardOptions, StoreRefusal, StoreWrite, Upkeep};
+use kvorum_store::{Job, ShardOptions, StoreRefusal, StoreWrite, Token, Upkeep};
 
 use crate::support::history::{History, Mix, Rng};
 use crate::support::{Store, update};
+
+fn open(files: &SimFiles, options: ShardOptions, seed: u64) -> Store {
+    Store::open(files, &MemoryDisk::new(), options, seed).unwrap()
+}
+
+/// Writes `count` keys, each in its own batch.
+fn fill(store: &mut Store, prefix: &str, count: usize, text: &str) {
+    for number in 0..count {
+        store.put(&format!("{prefix}{number}"), text);
+        store.settle();
+    }
+}
+
+/// Writes keys that are never overwritten, so that compaction has to move them.
+fn write_kept_keys(store: &mut Store) {
+    for number in 0..20 {
+        store.put(&format!("kept{number}"), &format!("{number}"));
+        store.settle();
+    }
+}
+
+/// Writes a value on `peer` and submits its record to `store`, as replication does.
+fn merge(store: &mut Store, peer: &mut Store, name: &str, text: &str) -> Token {
+    let put = peer.put(name, text);
+    peer.settle();
+    store.apply(name, StoreWrite::Merge { set: peer.outcome(put).applied.unwrap() })
+}
+
+fn delete(store: &mut Store, name: &str, operation: u128) -> Token {
+    store.apply(name, update(Replaces::Latest, Change::Delete, operation))
+}
+
+fn is_disk_full(store: &Store, token: Token) -> bool {
+    store.outcome(token).refused == Some(StoreRefusal::DiskFull)
+}
+
+#[track_caller]
+fn assert_durable(store: &mut Store, token: Token) {
+    store.settle();
+    let outcome = store.outcome(token);
+    assert!(outcome.durable, "{outcome:?} {:?}", store.opened.shard.stats());
+}
 
 fn churn(store: &mut Store, rounds: usize) {
     for round in 0..rounds {
@@ -19,12 +61,8 @@ fn churn(store: &mut Store, rounds: usize) {
 
 #[test]
 fn overwriting_does_not_grow_the_log() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
-    for number in 0..20 {
-        store.put(&format!("kept{number}"), &format!("{number}"));
-        store.settle();
-    }
+    let mut store = open(&SimFiles::new(), ShardOptions::small(), 1);
+    write_kept_keys(&mut store);
     churn(&mut store, 150);
     let early = store.opened.shard.stats();
     churn(&mut store, 600);
@@ -43,12 +81,9 @@ fn overwriting_does_not_grow_the_log() {
 #[test]
 fn without_compaction_the_log_grows_until_the_disk_is_full_and_no_further() {
     let options = ShardOptions { max_segments: Some(40), ..ShardOptions::small() };
-    let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
+    let mut store = open(&SimFiles::new(), options, 1);
     store.opened.shard.keep_up(store.now, Upkeep { compacts: false, ..Upkeep::default() });
-    for number in 0..20 {
-        store.put(&format!("kept{number}"), &format!("{number}"));
-        store.settle();
-    }
+    write_kept_keys(&mut store);
     let mut most = 0;
     for round in 0..3_000 {
         let put = store.put(&format!("churn{}", round % 5), &"c".repeat(200));
@@ -65,11 +100,8 @@ fn without_compaction_the_log_grows_until_the_disk_is_full_and_no_further() {
 fn compaction_causes_no_commit_delay_for_a_single_writer() {
     let hour_ns = 3_600_000_000_000;
     let options = ShardOptions { paced_entries: 4, pace_ns: hour_ns, ..ShardOptions::small() };
-    let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
-    for number in 0..20 {
-        store.put(&format!("kept{number}"), &format!("{number}"));
-        store.settle();
-    }
+    let mut store = open(&SimFiles::new(), options, 1);
+    write_kept_keys(&mut store);
     for round in 0..600 {
         let put = store.put(&format!("churn{}", round % 5), &"c".repeat(200));
         store.settle();
@@ -90,8 +122,7 @@ fn what_was_removed_stays_removed_and_its_marker_goes_in_the_end() {
     store.settle();
     for number in 0..15 {
         let removed = store.remove(&format!("gone{number}"));
-        store.settle();
-        assert!(store.outcome(removed).durable);
+        assert_durable(&mut store, removed);
     }
     for round in 0..8 {
         // Bulk segments are made and freed, too.
@@ -120,9 +151,8 @@ fn what_was_removed_stays_removed_and_its_marker_goes_in_the_end() {
 
 #[test]
 fn a_full_disk_stops_clients_first_and_lets_deletes_make_room() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let options = ShardOptions { max_segments: Some(8), ..ShardOptions::small() };
-    let mut store = Store::open(&files, &disk, options, 1).unwrap();
+    let mut store = open(&SimFiles::new(), options, 1);
     let mut written = 0;
     loop {
         let put = store.put(&format!("k{written}"), &"v".repeat(300));
@@ -133,11 +163,10 @@ fn a_full_disk_stops_clients_first_and_lets_deletes_make_room() {
             Some(StoreRefusal::DiskFull) => break,
             Some(other) => panic!("{other}"),
         }
-        assert!(written < 1_000, "the limit is never felt");
+        assert!(written < 1_000, "the limit is never reached");
     }
     assert!(store.poisoned.is_none() && store.opened.shard.stats().disk_full);
-    let delete = update(Replaces::Latest, Change::Delete, 1);
-    let deleted = store.apply("k0", delete);
+    let deleted = delete(&mut store, "k0", 1);
     let merge = StoreWrite::Merge { set: store.get_set("k1").unwrap() };
     let merged = store.apply("k1", merge);
     store.settle();
@@ -156,13 +185,7 @@ fn a_full_disk_stops_clients_first_and_lets_deletes_make_room() {
         store.pass_ms(1_100);
     }
     let put = store.put("again", "v");
-    store.settle();
-    assert!(
-        store.outcome(put).durable,
-        "{:?} {:?}",
-        store.outcome(put),
-        store.opened.shard.stats()
-    );
+    assert_durable(&mut store, put);
 }
 
 #[test]
@@ -175,9 +198,8 @@ fn deletes_make_room_also_when_peers_have_used_up_their_part_of_the_reserve() {
             pending_bytes: 1024 * 1024,
             ..ShardOptions::small()
         };
-        let mut peer =
-            Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::default(), 9).unwrap();
-        let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
+        let mut peer = open(&SimFiles::new(), ShardOptions::default(), 9);
+        let mut store = open(&SimFiles::new(), options, 1);
         let value = "v".repeat(length);
         let fills = |store: &mut Store, token| {
             store.settle();
@@ -191,15 +213,9 @@ fn deletes_make_room_also_when_peers_have_used_up_their_part_of_the_reserve() {
         } {
             mine += 1;
         }
-        let merge = |store: &mut Store, peer: &mut Store, name: &str| {
-            let put = peer.put(name, &value);
-            peer.settle();
-            let set = peer.outcome(put).applied.unwrap();
-            store.apply(name, StoreWrite::Merge { set })
-        };
         let mut theirs = 0;
         while {
-            let merged = merge(&mut store, &mut peer, &format!("theirs{theirs}"));
+            let merged = merge(&mut store, &mut peer, &format!("theirs{theirs}"), &value);
             fills(&mut store, merged)
         } {
             theirs += 1;
@@ -207,11 +223,8 @@ fn deletes_make_room_also_when_peers_have_used_up_their_part_of_the_reserve() {
         assert!(mine > 5 && theirs > 0, "{mine} {theirs}");
         // Every segment keeps a live record, and peers go on writing.
         for number in (0..mine).filter(|number| number % 4 != 0) {
-            store.apply(
-                &format!("k{number}"),
-                update(Replaces::Latest, Change::Delete, number as u128 + 1),
-            );
-            merge(&mut store, &mut peer, "more");
+            delete(&mut store, &format!("k{number}"), number as u128 + 1);
+            merge(&mut store, &mut peer, "more", &value);
             store.settle();
             store.pass_ms(20);
         }
@@ -225,8 +238,8 @@ fn deletes_make_room_also_when_peers_have_used_up_their_part_of_the_reserve() {
 
 #[test]
 fn a_disk_without_any_room_refuses_and_recovers() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    let files = SimFiles::new();
+    let mut store = open(&files, ShardOptions::small(), 1);
     store.put("a", "1");
     store.settle();
     files.set_capacity(Some(files.used()));
@@ -235,24 +248,23 @@ fn a_disk_without_any_room_refuses_and_recovers() {
         let put = store.put(&format!("k{}", number % 7), &"v".repeat(300));
         store.settle();
         store.pass_ms(20);
-        refused += u32::from(store.outcome(put).refused == Some(StoreRefusal::DiskFull));
+        refused += u32::from(is_disk_full(&store, put));
     }
     assert!(refused > 0 && store.poisoned.is_none(), "{refused} refused, {:?}", store.poisoned);
     files.set_capacity(None);
     store.pass_ms(1_100);
     let put = store.put("b", "2");
-    store.settle();
-    assert!(store.outcome(put).durable);
+    assert_durable(&mut store, put);
     assert_eq!(store.get("a"), ["1"]);
 }
 
 #[test]
 fn where_overwriting_takes_space_a_full_disk_refuses_writes_lets_deletes_make_room_and_recovers() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let files = SimFiles::new();
     files.set_copies_on_write(true);
     let capacity = 20 * 8 * 1024;
     files.set_capacity(Some(capacity));
-    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    let mut store = open(&files, ShardOptions::small(), 1);
     let mut kept = Vec::new();
     let mut round = |store: &mut Store, number: usize| {
         let name = format!("k{number}");
@@ -274,8 +286,7 @@ fn where_overwriting_takes_space_a_full_disk_refuses_writes_lets_deletes_make_ro
     }
     let mut deleted = 0;
     for (number, name) in kept.iter().enumerate() {
-        let delete = update(Replaces::Latest, Change::Delete, number as u128 + 1);
-        let token = store.apply(name, delete);
+        let token = delete(&mut store, name, number as u128 + 1);
         store.settle();
         store.pass_ms(1_100);
         store.opened.shard.note_free(store.now, Some(capacity - files.used()));
@@ -283,42 +294,29 @@ fn where_overwriting_takes_space_a_full_disk_refuses_writes_lets_deletes_make_ro
     }
     assert!(deleted > kept.len() / 2, "{deleted} of {} were deleted", kept.len());
     let put = store.put("again", "v");
-    store.settle();
-    assert!(
-        store.outcome(put).durable,
-        "{:?} {:?}",
-        store.outcome(put),
-        store.opened.shard.stats()
-    );
+    assert_durable(&mut store, put);
 }
 
 #[test]
 fn what_peers_write_to_a_full_disk_leaves_room_for_deletes() {
     let options =
         ShardOptions { segment_bytes: 32 * 1024, compact_segments: 1_000, ..ShardOptions::small() };
-    let mut peer = Store::open(&SimFiles::new(), &MemoryDisk::new(), options.clone(), 9).unwrap();
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, options, 1).unwrap();
-    for number in 0..10 {
-        store.put(&format!("mine{number}"), "v");
-        store.settle();
-    }
+    let mut peer = open(&SimFiles::new(), options.clone(), 9);
+    let files = SimFiles::new();
+    let mut store = open(&files, options, 1);
+    fill(&mut store, "mine", 10, "v");
     store.pass_ms(20);
     files.set_capacity(Some(files.used()));
     let mut refused = 0;
     for number in 0..1_000 {
         let name = format!("theirs{number}");
-        let put = peer.put(&name, &"x".repeat(200));
-        peer.settle();
-        let set = peer.outcome(put).applied.unwrap();
-        let merged = store.apply(&name, StoreWrite::Merge { set });
+        let merged = merge(&mut store, &mut peer, &name, &"x".repeat(200));
         store.settle();
-        refused += u32::from(store.outcome(merged).refused == Some(StoreRefusal::DiskFull));
+        refused += u32::from(is_disk_full(&store, merged));
     }
     assert!(refused > 0);
     for number in 0..10 {
-        let delete = update(Replaces::Latest, Change::Delete, number + 1);
-        let deleted = store.apply(&format!("mine{number}"), delete);
+        let deleted = delete(&mut store, &format!("mine{number}"), number + 1);
         store.settle();
         assert!(store.outcome(deleted).durable, "{number}: {:?}", store.outcome(deleted));
     }
@@ -340,24 +338,19 @@ fn a_small_disk_gets_small_segments_and_a_large_one_those_that_were_set() {
 
 #[test]
 fn a_store_on_a_full_disk_starts_again_and_deletes_still_work() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let (mut files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
-    for number in 0..60 {
-        store.put(&format!("k{number}"), &"v".repeat(300));
-        store.settle();
-    }
+    fill(&mut store, "k", 60, &"v".repeat(300));
     store.pass_ms(1_100);
     drop(store);
     files.set_capacity(Some(files.used()));
-    let mut files = files;
     for start in 2..4 {
         files = files.crash(start);
         disk.crash(IndexDamage::None, start);
         let opened = Store::open(&files, &disk, ShardOptions::small(), start);
         let mut store = opened.unwrap_or_else(|error| panic!("start {start}: {error}"));
         assert_eq!(store.get("k59"), ["v".repeat(300)]);
-        let delete = update(Replaces::Latest, Change::Delete, start.into());
-        let deleted = store.apply(&format!("k{start}"), delete);
+        let deleted = delete(&mut store, &format!("k{start}"), start.into());
         store.settle();
         assert!(store.outcome(deleted).durable, "start {start}: {:?}", store.outcome(deleted));
         (0..5).for_each(|_| store.pass_ms(1_100));
@@ -366,8 +359,7 @@ fn a_store_on_a_full_disk_starts_again_and_deletes_still_work() {
 
 #[test]
 fn many_starts_leave_few_segments() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut files = files;
+    let (mut files, disk) = (SimFiles::new(), MemoryDisk::new());
     for start in 0..40 {
         let mut store = Store::open(&files, &disk, ShardOptions::small(), 10 + start).unwrap();
         store.put(&format!("k{start}"), "v");
@@ -424,9 +416,9 @@ fn a_full_disk_refuses_large_records_of_peers_before_it_stops_the_store() {
         pending_bytes: 1024 * 1024,
         ..ShardOptions::small()
     };
-    let mut peer = Store::open(&SimFiles::new(), &MemoryDisk::new(), options.clone(), 9).unwrap();
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, options, 1).unwrap();
+    let mut peer = open(&SimFiles::new(), options.clone(), 9);
+    let files = SimFiles::new();
+    let mut store = open(&files, options, 1);
     store.put("a", "1");
     store.settle();
     store.pass_ms(20);
@@ -434,20 +426,16 @@ fn a_full_disk_refuses_large_records_of_peers_before_it_stops_the_store() {
     let mut refused = 0;
     for number in 0..60 {
         let (name, small) = (format!("large{number}"), format!("small{number}"));
-        let put = peer.put(&name, &"x".repeat(100_000));
-        peer.settle();
-        let set = peer.outcome(put).applied.unwrap();
-        let merged = store.apply(&name, StoreWrite::Merge { set });
+        let merged = merge(&mut store, &mut peer, &name, &"x".repeat(100_000));
         store.put(&small, &"s".repeat(300));
         store.settle();
         store.pass_ms(20);
         assert_eq!(store.poisoned, None, "after {number} merges and {refused} refusals");
-        refused += u32::from(store.outcome(merged).refused == Some(StoreRefusal::DiskFull));
+        refused += u32::from(is_disk_full(&store, merged));
     }
     assert!(refused > 0);
-    let deleted = store.apply("a", update(Replaces::Latest, Change::Delete, 1));
-    store.settle();
-    assert!(store.outcome(deleted).durable, "{:?}", store.outcome(deleted));
+    let deleted = delete(&mut store, "a", 1);
+    assert_durable(&mut store, deleted);
 }
 
 #[test]
@@ -458,54 +446,45 @@ fn a_full_disk_refuses_merges_that_would_grow_large_before_they_stop_the_store()
         compact_segments: 1_000,
         ..ShardOptions::small()
     };
-    let mut peer = Store::open(&SimFiles::new(), &MemoryDisk::new(), options.clone(), 9).unwrap();
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, options, 1).unwrap();
-    for number in 0..61 {
-        store.put(&format!("k{number}"), &"x".repeat(40_000));
-        store.settle();
-    }
+    let mut peer = open(&SimFiles::new(), options.clone(), 9);
+    let files = SimFiles::new();
+    let mut store = open(&files, options, 1);
+    fill(&mut store, "k", 61, &"x".repeat(40_000));
     files.set_capacity(Some(files.used()));
     let mut refused = 0;
     // Every fifth, so that no segment becomes empty and is freed.
     for number in (0..60).step_by(5) {
         // Both records are small, and only their merge belongs to a bulk segment.
         let name = format!("k{number}");
-        let put = peer.put(&name, &"y".repeat(40_000));
-        peer.settle();
-        let set = peer.outcome(put).applied.unwrap();
-        let merged = store.apply(&name, StoreWrite::Merge { set });
+        let merged = merge(&mut store, &mut peer, &name, &"y".repeat(40_000));
         store.settle();
         assert_eq!(store.poisoned, None, "after {number} keys and {refused} refusals");
-        refused += u32::from(store.outcome(merged).refused == Some(StoreRefusal::DiskFull));
+        refused += u32::from(is_disk_full(&store, merged));
     }
     assert!(refused > 0);
 }
 
 #[test]
 fn a_full_disk_refuses_removals_before_they_stop_the_store() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let files = SimFiles::new();
     let options = ShardOptions { compact_segments: 1_000, ..ShardOptions::small() };
-    let mut store = Store::open(&files, &disk, options, 1).unwrap();
-    for number in 0..400 {
-        store.put(&format!("k{number}"), "v");
-        store.settle();
-    }
+    let mut store = open(&files, options, 1);
+    fill(&mut store, "k", 400, "v");
     files.set_capacity(Some(files.used()));
     let mut refused = 0;
     for number in (0..400).step_by(2) {
         let removed = store.remove(&format!("k{number}"));
         store.settle();
         assert_eq!(store.poisoned, None, "after {number} keys and {refused} refusals");
-        refused += u32::from(store.outcome(removed).refused == Some(StoreRefusal::DiskFull));
+        refused += u32::from(is_disk_full(&store, removed));
     }
     assert!(refused > 0);
 }
 
 #[test]
 fn a_full_disk_is_not_asked_again_and_again_while_the_compactor_is_at_work() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    let files = SimFiles::new();
+    let mut store = open(&files, ShardOptions::small(), 1);
     churn(&mut store, 20);
     files.set_capacity(Some(files.used()));
     let mut held = 0;
@@ -534,10 +513,9 @@ fn a_full_disk_is_not_asked_again_and_again_while_the_compactor_is_at_work() {
 
 #[test]
 fn large_values_are_refused_while_compaction_is_slow_and_taken_again_after() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let options =
         ShardOptions { segment_bytes: 64 * 1024, table_bytes: 64 * 1024, ..ShardOptions::small() };
-    let mut store = Store::open(&files, &disk, options, 1).unwrap();
+    let mut store = open(&SimFiles::new(), options, 1);
     let text = "v".repeat(4 * 1024);
     let (mut held, mut refused) = (None, None);
     for round in 0..400 {
@@ -563,5 +541,5 @@ fn large_values_are_refused_while_compaction_is_slow_and_taken_again_after() {
     store.settle();
     let put = store.put("after", &text);
     store.settle();
-    assert!(store.outcome(put).durable, "compaction has come on");
+    assert!(store.outcome(put).durable, "compaction has made progress");
 }
