@@ -77,7 +77,7 @@ pub const LOADS_PER_JOB: usize = 64;
 /// Entries of one index job. A checkpoint or a close waits for one at most.
 pub const INDEX_BATCH: usize = 4_096;
 
-/// Cold keys (written once) that are indexed together: few enough that their records are still in the CPU cache.
+/// One-off keys (written once) that are indexed together: few enough that their records are still in the CPU cache.
 pub const FED_EARLY: usize = 2_048;
 
 /// Portions in which a job's changes are applied. Lookups wait while the index takes one.

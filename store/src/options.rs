@@ -49,7 +49,7 @@ pub struct ShardOptions {
     pub queued_operations: usize,
     /// Entries of one index job.
     pub index_batch: usize,
-    /// The number of cold keys (written once) at which they are indexed without waiting for a sweep.
+    /// The number of one-off keys (written once) at which they are indexed without waiting for a sweep.
     pub fed_early: usize,
     /// Log bytes after which a checkpoint is due.
     pub checkpoint_bytes: u64,

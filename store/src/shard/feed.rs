@@ -6,7 +6,7 @@
 //! fills up, requests are refused, which slows writers to the speed of the index. An idle shard indexes everything. After a checkpoint, a
 //! busy shard indexes records that were not written recently, and removal markers, which may block the freeing of segments.
 //!
-//! **Cold keys**, written only once since they entered the table, are indexed early. When the keys outnumber the table's capacity, most are
+//! **One-off keys**, written only once since they entered the table, are indexed early. When not all keys fit in the table, most are
 //! not rewritten soon, and indexing is cheapest while their records are still in the CPU cache.
 //!
 //! **A checkpoint** lets recovery find every synced record, either in the index or at a location that the manifest lists. The index is
@@ -61,8 +61,8 @@ impl Sweep {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feed {
     sweep: Option<Sweep>,
-    /// The slots of cold keys, oldest first. A sweep may have indexed them already, and the slots may have been reused.
-    cold_keys: VecDeque<Slot>,
+    /// The slots of one-off keys, oldest first. A sweep may have indexed them already, and the slots may have been reused.
+    one_off_keys: VecDeque<Slot>,
     /// The highest synced sequence when the feed was last at the first key.
     began_at: u64,
     /// Every removal marker up to this sequence is indexed.
@@ -85,9 +85,9 @@ pub(crate) struct Feed {
 
 impl Feed {
     /// Queues a key whose first write is synced. If the queue is full, a sweep indexes it instead.
-    pub(super) fn note_cold_key(&mut self, slot: Slot, options: &ShardOptions) {
-        if self.cold_keys.len() < options.unindexed_records / 2 {
-            self.cold_keys.push_back(slot);
+    pub(super) fn note_one_off_key(&mut self, slot: Slot, options: &ShardOptions) {
+        if self.one_off_keys.len() < options.unindexed_records / 2 {
+            self.one_off_keys.push_back(slot);
         }
     }
 
@@ -124,7 +124,7 @@ impl Shard {
                 .or_else(|| if self.counts_next() { self.count_job() } else { None })
                 .or_else(|| self.feed_job())
                 .or_else(|| self.checkpoint_job())
-                .or_else(|| self.cold_keys_job())
+                .or_else(|| self.one_off_keys_job())
                 .or_else(|| self.count_job())
                 .or_else(|| self.scrub_index_job())?,
         };
@@ -188,12 +188,12 @@ impl Shard {
         None
     }
 
-    fn cold_keys_job(&mut self) -> Option<Indexing> {
-        let Feed { cold_keys, in_flight, changes, .. } = &mut self.feed;
-        if cold_keys.len() < self.options.fed_early {
+    fn one_off_keys_job(&mut self) -> Option<Indexing> {
+        let Feed { one_off_keys, in_flight, changes, .. } = &mut self.feed;
+        if one_off_keys.len() < self.options.fed_early {
             return None;
         }
-        let oldest = cold_keys.drain(..cold_keys.len().min(self.options.index_batch));
+        let oldest = one_off_keys.drain(..one_off_keys.len().min(self.options.index_batch));
         let waiting = oldest.filter_map(|slot| {
             let entry = self.table.get_mut(slot)?;
             (entry.noted.is_some() && entry.feeds_index()).then(|| (Region::of(&entry.key), slot))
@@ -286,7 +286,7 @@ impl Shard {
             let entry = self.table.entry_mut(slot);
             self.unindexed.fed(&entry.key, entry.indexed.is_some(), sent.is_some());
             entry.indexed = sent;
-            let is_cold = std::mem::replace(&mut entry.fed_by, self.feed.jobs) == 0;
+            let is_one_off = std::mem::replace(&mut entry.fed_by, self.feed.jobs) == 0;
             let is_forgotten = matches!(entry.body, Body::Gone) && sent.is_none();
             let forgotten = if is_forgotten { entry.sequence } else { 0 };
             let sequence = sent.map_or(forgotten, |sent| sent.sequence);
@@ -297,8 +297,8 @@ impl Shard {
             }
             if is_forgotten {
                 self.table.remove(slot);
-            } else if is_cold {
-                self.table.evict_cold_key(slot, self.pinned_from());
+            } else if is_one_off {
+                self.table.evict_one_off_key(slot, self.pinned_from());
             }
         }
         self.feed.in_flight = fed;

@@ -253,7 +253,7 @@ impl Shard {
             }
             (StoreRequest::Read { token, key }, Loaded::Found { logged, .. }) => {
                 let Logged::Record(record) = &**logged else { return false };
-                if record.in_doubt || key.space != Space::Owned || self.table.admits_cold_key() {
+                if record.in_doubt || key.space != Space::Owned || self.table.admits_one_off_key() {
                     return false;
                 }
                 let (result, refilling) = (Ok(Some(record.set.clone())), self.may_lack_writes(key));

@@ -2,7 +2,7 @@
 //!
 //! Every read-modify-write happens here. An entry tracks three versions: the newest (possibly unsynced), the newest synced, and the indexed
 //! one. It can be evicted only when all three agree, because only then can it be reloaded through the index. Eviction uses the CLOCK
-//! (second chance) algorithm. For scan resistance, a full table admits only a fraction of the *cold* keys, those used just once. A hot key
+//! (second chance) algorithm. For scan resistance, a full table admits only a fraction of the *one-off* keys, those used once. A hot key
 //! is still admitted soon, while a pass over all keys evicts little.
 
 use std::hash::{BuildHasher, Hasher};
@@ -253,7 +253,7 @@ pub(crate) struct Table {
     map: HashTable<u32>,
     hasher: Seeded,
     hand: usize,
-    /// Cold keys rejected since the last one was admitted.
+    /// One-off keys rejected since the last one was admitted.
     passed: usize,
     bytes: usize,
     budget: usize,
@@ -377,7 +377,7 @@ impl Table {
     }
 
     /// Whether to admit a record that was used only once.
-    pub(crate) fn admits_cold_key(&mut self) -> bool {
+    pub(crate) fn admits_one_off_key(&mut self) -> bool {
         if self.bytes <= self.budget - self.budget / 16 {
             return true;
         }
@@ -385,9 +385,9 @@ impl Table {
         self.passed == 0
     }
 
-    /// Evicts a cold key right after it was indexed, while that is cheap, unless it is pinned or admitted.
-    pub(crate) fn evict_cold_key(&mut self, slot: Slot, pinned_from: u64) {
-        if self.entry(slot).is_evictable(pinned_from) && !self.admits_cold_key() {
+    /// Evicts a one-off key right after it was indexed, while that is cheap, unless it is pinned or admitted.
+    pub(crate) fn evict_one_off_key(&mut self, slot: Slot, pinned_from: u64) {
+        if self.entry(slot).is_evictable(pinned_from) && !self.admits_one_off_key() {
             self.remove(slot);
         }
     }

@@ -756,7 +756,7 @@ impl Shard {
             entry.body = body.clone();
         }
         if entry.fed_by == 0 && entry.placed() == entry.indexed {
-            self.feed.note_cold_key(slot, &self.options);
+            self.feed.note_one_off_key(slot, &self.options);
         }
         if let Some(before) = entry.synced.replace(Synced { placed, body }) {
             self.segments.release(before.placed.location);

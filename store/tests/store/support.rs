@@ -75,7 +75,7 @@ pub(crate) struct Store {
     operations: u128,
 }
 
-/// Small options. With every other seed, cold keys do not wait for a sweep.
+/// Small options. With every other seed, one-off keys do not wait for a sweep.
 pub(crate) fn small_for(seed: u64) -> ShardOptions {
     let small = ShardOptions::small();
     if seed % 2 == 1 { ShardOptions { fed_early: 2, ..small } } else { small }
