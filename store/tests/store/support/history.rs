@@ -303,15 +303,6 @@ pub(crate) fn check_reopened(
     Ok(report)
 }
 
-/// Reads every key, so that the table is compared with the disk.
-pub(crate) fn read_all(store: &mut Store, names: &[String]) {
-    for name in names {
-        let key = key(name);
-        store.submit(|token| StoreRequest::Read { token, key });
-    }
-    store.settle();
-}
-
 /// Loses the index in a crash, and crashes again after each job of the rebuild that the open shard runs.
 pub(crate) fn crash_while_rebuilding(options: &ShardOptions, seed: u64) -> Result<(), String> {
     let options = ShardOptions { rebuilt_first_bytes: 0, ..options.clone() };
