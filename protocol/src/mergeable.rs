@@ -7,7 +7,7 @@
 //! **Why replicas agree.** Every event that a version's dot and clock cover is in the version's state, unless a covered event
 //! removed it. A state therefore contains every state that it replaced. Events are numbered by their dots, and [`counter`] and
 //! [`set`] keep one entry per actor, which only this actor writes: of two copies of an entry, the one with the newer event contains
-//! the other. So every join is commutative, associative and idempotent (`tests/mergeable.rs`).
+//! the other. So every join is commutative, associative and idempotent (`tests/protocol/mergeable.rs`).
 //!
 //! **An operation id counts once.** A retry that was minted a second time elsewhere leaves two events of one id. Neither can be
 //! dropped without coordination, so both stay, and a reader counts the id once. A counter remembers the ids of all events that it

@@ -15,7 +15,8 @@ use kvorum_protocol::{
 use kvorum_ring::{NodeId, Zone};
 
 use crate::fuzz::{Target, reads_back, reads_back_as_text};
-use crate::{body, samples};
+use crate::hostile_bytes::body;
+use crate::samples;
 
 #[test]
 fn fuzz_frames() {

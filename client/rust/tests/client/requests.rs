@@ -1,17 +1,14 @@
 //! What the client promises about requests, against nodes that follow a script.
-#![allow(clippy::disallowed_methods)] // Tests of a client that has deadlines.
-
-mod scripted;
 
 use std::time::{Duration, Instant};
 
+use crate::scripted::{Cluster, Reaction};
 use kvorum_client::{Client, Config, ConnectError, Endpoint, ErrorKind, OpenError};
 use kvorum_protocol::message::{
     ErrorClass, GetOutcome, PutItem, Request, RequestError, RequestOptions,
 };
 use kvorum_protocol::{Context, Key, Replaces};
 use kvorum_ring::NodeId;
-use scripted::{Cluster, Reaction};
 
 fn options(request: &Request) -> &RequestOptions {
     request.options().expect("a request for data")

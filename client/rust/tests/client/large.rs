@@ -1,7 +1,4 @@
 //! Values of any size go in and come out as they were, whatever is lost on the way.
-#![allow(clippy::disallowed_methods)] // Tests of a client that has deadlines.
-
-mod scripted;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,6 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{self, Poll};
 use std::time::Duration;
 
+use crate::scripted::model::{HOLDERS, Model};
+use crate::scripted::{Cluster, Reaction};
 use bytes::Bytes;
 use kvorum_client::large::{Cut, Progress, explain_read};
 use kvorum_client::{
@@ -22,8 +21,6 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{Context, Key, OperationId, Replaces, SessionToken};
 use kvorum_ring::NodeId;
-use scripted::model::{HOLDERS, Model};
-use scripted::{Cluster, Reaction};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
 const INLINE: usize = 10;

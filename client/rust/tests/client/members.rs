@@ -1,16 +1,13 @@
 //! A client follows its cluster through changes of members, and needs the endpoints of its settings only once.
-#![allow(clippy::disallowed_methods)] // Tests of a client that has deadlines.
-
-mod scripted;
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::scripted::{Cluster, Node, Reaction, Shape};
 use kvorum_client::{Client, Config, Endpoint};
 use kvorum_protocol::message::RequestError;
 use kvorum_ring::NodeId;
-use scripted::{Cluster, Node, Reaction, Shape};
 
 /// Far longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,7 +1,5 @@
 //! Names are valid or refused, and the order of index bytes is the order of record keys.
 
-mod samples;
-
 use bytes::Bytes;
 use kvorum_protocol::codec::{Invalid, decode, encode};
 use kvorum_protocol::limits::{BUCKET_NAME_BYTES, KEY_BYTES};
@@ -9,6 +7,8 @@ use kvorum_protocol::{BucketName, Key, RecordKey, Space};
 use kvorum_ring::{ClassId, KeyHash, PartitionCount, PartitionId};
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert_eq, proptest};
+
+use crate::samples;
 
 #[test]
 fn bucket_names_that_would_need_quoting_are_refused() {

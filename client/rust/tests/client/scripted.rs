@@ -5,9 +5,6 @@
 //!
 //! The nodes of a cluster that [stores](Cluster::storing) answer from a [`Model`] of what they all hold.
 
-#![allow(dead_code)] // Each test program uses a part of it.
-#![allow(clippy::disallowed_methods)] // Scripted nodes are tasks.
-
 pub(crate) mod model;
 
 use std::collections::VecDeque;

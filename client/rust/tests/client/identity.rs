@@ -1,12 +1,9 @@
 //! Over TLS and QUIC the client talks to the node it named, of the cluster whose certificates it holds, and to nobody else.
 
-#![allow(clippy::disallowed_methods)] // The nodes of these tests are tasks.
-
-mod scripted;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::scripted::{Node, Shape, speak};
 use kvorum_client::{ALPN, Client, Config, ConnectError, Endpoint, Identity, OpenError, Transport};
 use kvorum_protocol::CertificateFault;
 use kvorum_ring::NodeId;
@@ -15,7 +12,6 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair,
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
-use scripted::{Node, Shape, speak};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 

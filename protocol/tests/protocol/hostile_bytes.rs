@@ -1,18 +1,13 @@
 //! Cut, altered and oversized bytes are refused: no panic, and no memory for lengths that the frame cannot hold.
 
-#[path = "../../tests/fuzz/mod.rs"]
-mod fuzz;
-mod fuzzed;
-#[path = "../../tests/fuzz/planted.rs"]
-mod planted;
-mod samples;
-
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Invalid, Tagged, Wire, Writer, decode, encode};
 use kvorum_protocol::frame::{FrameDecoder, FrameError, read_message, write_frame, write_message};
 use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::{Greeting, Request, Response};
 use kvorum_protocol::{Actor, Clock, EncodedSet, Record, VersionSet};
+
+use crate::samples;
 
 /// Whether the bytes can be read.
 type Reads = fn(Bytes) -> bool;
@@ -35,7 +30,7 @@ fn reads<M: Tagged>(body: Bytes) -> bool {
     read_message::<M>(body).is_ok()
 }
 
-fn body<M: Tagged>(message: &M) -> Bytes {
+pub(crate) fn body<M: Tagged>(message: &M) -> Bytes {
     let mut out = Vec::new();
     write_message(&mut out, CLIENT_FRAME_BYTES, 7, message).expect("fits a frame");
     Bytes::from(out).slice(4..)

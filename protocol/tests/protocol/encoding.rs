@@ -1,7 +1,5 @@
 //! What is written reads back, old bytes read with defaults, and newer bytes lose nothing that is stored.
 
-mod samples;
-
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, WireFields, Writer, decode, encode};
 use kvorum_protocol::frame::{read_message, write_message};
@@ -16,6 +14,8 @@ use kvorum_protocol::{
 };
 use proptest::prelude::{Strategy, any, prop, proptest};
 use proptest::{prop_assert_eq, prop_oneof};
+
+use crate::samples;
 
 /// A message through a frame and back.
 fn round_trip<M: Tagged + PartialEq + std::fmt::Debug>(message: &M) {

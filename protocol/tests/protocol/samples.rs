@@ -1,7 +1,5 @@
 //! One value of every message and stored thing, for the tests of the encoding.
 
-#![allow(dead_code)] // Each test target uses a part.
-
 mod change;
 pub(crate) mod why;
 

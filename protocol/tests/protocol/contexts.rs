@@ -1,10 +1,10 @@
 //! A context opens for the key it was made for, in the cluster that made it, unaltered; and for nothing else.
 
-mod samples;
-
 use kvorum_protocol::limits::CONTEXT_BYTES;
 use kvorum_protocol::{Clock, Context, ContextError, ContextKeys};
 use kvorum_ring::KeyHash;
+
+use crate::samples;
 
 #[test]
 fn a_context_opens_to_the_clock_it_was_sealed_with() {

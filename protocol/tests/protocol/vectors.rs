@@ -2,10 +2,7 @@
 //!
 //! `vectors/` holds messages as JSON, readable and as bytes, and stored things as bytes alone; `vectors/README.md` says how
 //! they are made and when they may change. The values are those of `samples`. Write the bytes of new files with
-//! `KVORUM_WRITE_VECTORS=1 cargo test -p kvorum-protocol --test vectors`, which never changes a byte that is there.
-
-mod readable;
-mod samples;
+//! `KVORUM_WRITE_VECTORS=1 cargo test -p kvorum-protocol --test protocol vectors::`, which never changes a byte that is there.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -25,6 +22,7 @@ use kvorum_ring::{ClassId, KeyHash, Layout};
 use serde::Deserialize;
 
 use crate::readable::{Readable, unhex};
+use crate::samples;
 
 /// The files of `samples::requests`, in order.
 const REQUESTS: &[&str] = &[

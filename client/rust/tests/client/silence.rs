@@ -1,14 +1,11 @@
 //! A connection is given up when it says nothing at all, and for nothing less.
-#![allow(clippy::disallowed_methods)] // Tests of a client that has deadlines.
-
-mod scripted;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::scripted::{Cluster, Node, Reaction};
 use kvorum_client::bucket::Bucket;
 use kvorum_protocol::message::{ErrorClass, Request, RequestError};
-use scripted::{Cluster, Node, Reaction};
 use tokio::task::JoinSet;
 
 /// Half of it is an attempt's, which is long enough to call a connection silent.
