@@ -4,6 +4,7 @@
 mod identity;
 mod large;
 mod members;
+mod quick_start;
 mod requests;
 mod scripted;
 mod silence;
