@@ -1,35 +1,34 @@
-//! What is known about a value beside its bytes: when it was written, of what type it is, and the tags that its writer gave it.
+//! Value metadata: write time, content type and user-defined tags.
 //!
-//! Part of its version, fixed when that is minted, and of no effect on what the key holds. Whoever copies a value to another place hands on what was known
-//! about it.
+//! Metadata is an immutable part of a version and does not affect merging. Copying a value preserves it.
 
 use crate::limits;
 
 crate::wire_struct! {
-    /// What is known about a value.
+    /// The metadata of a value.
     #[derive(Default, PartialOrd, Ord)]
     pub struct About {
-        /// When it was written, in milliseconds since 1970 by the clock that most nodes share; of a large value, when its upload was begun. In a
-        /// request: only of a copy. Absent if a release wrote it that did not keep the time.
+        /// The write time in milliseconds since 1970, by cluster time; for a large value, the start of its upload. Requests set it only
+        /// when copying a value. Absent if an older release wrote the value.
         pub written_ms: Option<u64>,
-        /// What its writer says of it. Boxed, because few values have one.
+        /// The content type and tags. Boxed, because few values have them.
         pub description: Option<Box<Description>>,
     }
 }
 
 crate::wire_struct! {
-    /// What a writer says of a value. Up to [`limits::DESCRIPTION_BYTES`].
+    /// Metadata supplied by the writer, up to [`limits::DESCRIPTION_BYTES`].
     #[derive(Default, PartialOrd, Ord)]
     pub struct Description {
         /// Its media type, such as `image/png`.
         pub content_type: Option<String>,
-        /// Names with their values, ascending by name.
+        /// User-defined tags, sorted by name.
         pub tags: Vec<Tag>,
     }
 }
 
 crate::wire_struct! {
-    /// A name with a value, for whoever wrote it.
+    /// A user-defined name and value.
     #[derive(PartialOrd, Ord)]
     pub struct Tag {
         /// Its name, at least one character.
@@ -40,7 +39,7 @@ crate::wire_struct! {
 }
 
 impl About {
-    /// What a writer says of a new value. Tags as in [`Description::of_tags`].
+    /// Metadata for a new value. Tags are handled as in [`Description::of_tags`].
     pub fn described(
         content_type: Option<String>,
         tags: impl IntoIterator<Item = (String, String)>,
@@ -52,20 +51,19 @@ impl About {
         }
     }
 
-    /// Whether there is nothing to say.
+    /// Whether there is no metadata.
     pub fn is_empty(&self) -> bool {
         *self == About::default()
     }
 
-    /// Whether a value may be described like that: within the limits, no tag twice, and without control characters, so that it can be printed and put
-    /// into a header.
+    /// Checks the size limit and unique tag names, and rejects control characters so that the texts are safe to print or put in a header.
     pub fn is_valid(&self) -> bool {
         self.description.as_deref().is_none_or(Description::is_valid)
     }
 }
 
 impl Description {
-    /// Nothing but tags, in any order. Of two with one name the later one counts.
+    /// A description with only tags, given in any order. If a name repeats, the last value wins.
     pub fn of_tags(tags: impl IntoIterator<Item = (String, String)>) -> Description {
         let tags: std::collections::BTreeMap<String, String> = tags.into_iter().collect();
         let tags = tags.into_iter().map(|(name, value)| Tag { name, value }).collect();

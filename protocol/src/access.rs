@@ -1,12 +1,11 @@
-//! Access tokens: how a client without a certificate proves who it is, what it may do, and the messages that manage tokens.
+//! Access tokens: authentication without a client certificate, per-bucket rights, and the messages that manage tokens.
 //!
-//! A token is an id and a random secret of 256 bits, written `kvorum_<id>_<secret>` in hex. Its creator draws both and gives the
-//! cluster only a digest of the secret: BLAKE3 in its key derivation mode. A slow hash is not needed, because 256 random bits
-//! cannot be guessed. What nodes store and send therefore lets nobody in. A client shows its token in
-//! [`Hello::auth`](crate::message::Hello), as the bytes of its text.
+//! A token is an id and a random 256-bit secret, written `kvorum_<id>_<secret>` in hex. Its creator generates both and gives the cluster
+//! only a digest (BLAKE3 in key derivation mode), so data stored or sent by nodes cannot be used to log in. A slow hash is unnecessary,
+//! because 256 random bits cannot be guessed. A client sends the token's text in [`Hello::auth`](crate::message::Hello).
 //!
-//! **Rights** are given per bucket, and none implies another: a token that may write may not read. No token may create, list or
-//! revoke tokens, or read a diagnosis. That takes the operator's client certificate.
+//! **Rights** are granted per bucket and are independent: write does not imply read. Managing tokens and reading diagnostics require the
+//! operator's client certificate.
 //!
 //! **Invariants.** Digests are compared in constant time. Neither `Debug` nor `Display` prints a secret; only
 //! [`AccessToken::reveal`] returns it.
@@ -107,7 +106,7 @@ impl ShownToken {
     /// No token.
     pub const NOTHING: ShownToken = ShownToken(Bytes::new());
 
-    /// Whether nothing is shown.
+    /// Whether no token was sent.
     pub fn is_nothing(&self) -> bool {
         self.0.is_empty()
     }
@@ -115,7 +114,7 @@ impl ShownToken {
     /// The token.
     ///
     /// # Errors
-    /// [`Invalid::Token`] when it is none.
+    /// [`Invalid::Token`] if the bytes are not a token.
     pub fn token(&self) -> Result<AccessToken, Invalid> {
         std::str::from_utf8(&self.0).map_err(|_| Invalid::Token)?.parse()
     }
@@ -133,7 +132,7 @@ impl fmt::Debug for ShownToken {
     }
 }
 
-/// The digest of a token's secret. Equality takes the same time whatever differs.
+/// The digest of a token's secret. Compared in constant time.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenDigest(pub [u8; 32]);
 
@@ -203,7 +202,7 @@ impl Rights {
     /// All that this version knows.
     pub const ALL: Rights = Rights(7);
 
-    /// Whether all of `other`'s rights are in.
+    /// Whether this set includes all rights of `other`.
     pub fn contains(self, other: Rights) -> bool {
         self.0 & other.0 == other.0
     }
@@ -339,9 +338,9 @@ crate::wire_enum! {
 }
 
 crate::wire_struct! {
-    /// The terms of a token, as sent and as stored in cluster facts.
+    /// A token's definition, as sent and as stored in the cluster metadata.
     pub struct TokenTerms {
-        /// What people call it.
+        /// A human-readable name.
         pub name: TokenName,
         /// The digest of its secret, from [`AccessToken::digest`](crate::access::AccessToken::digest).
         pub digest: TokenDigest,
@@ -349,18 +348,17 @@ crate::wire_struct! {
         pub grants: Vec<Grant>,
         /// When it was created, in milliseconds since 1970 by its creator's clock.
         pub created_at_ms: u64,
-        /// From when on it is refused, in milliseconds since 1970 by each node's clock; never when absent.
+        /// The expiry in milliseconds since 1970, by each node's clock; `None` means never.
         pub expires_at_ms: Option<u64>,
-        /// Requests for data that one node serves at a time for all clients with this token, 1 or more; no such limit when absent. Items of
-        /// batches count singly.
+        /// The per-node limit on this token's concurrent data requests, counting each batch item. At least 1; `None` means unlimited.
         pub in_flight: Option<u32> = None,
-        /// Requests for data that one node accepts per second from all clients with this token, 1 or more; no such limit when absent.
+        /// The per-node limit on this token's data requests per second. At least 1; `None` means unlimited.
         pub rate: Option<u32> = None,
     }
 }
 
 crate::wire_struct! {
-    /// Creates a token. Only the digest of its secret is sent. Repeating it changes nothing.
+    /// Creates a token. Only the digest of its secret is sent. Idempotent.
     pub struct TokenCreate {
         /// The id, drawn at random.
         pub id: TokenId,
@@ -370,7 +368,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Revokes a token for good. Repeating it changes nothing.
+    /// Revokes a token permanently. Idempotent.
     pub struct TokenRevoke {
         /// The token's id.
         pub id: TokenId,
@@ -380,7 +378,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// The revocation of a token, as stored in cluster facts.
+    /// The revocation of a token, as stored in the cluster metadata.
     #[derive(Copy)]
     pub struct Revocation {
         /// When, in milliseconds since 1970 by the operator's clock.
@@ -393,13 +391,13 @@ crate::wire_struct! {
     pub struct ListedToken {
         /// Its id.
         pub id: TokenId,
-        /// What people call it.
+        /// A human-readable name.
         pub name: TokenName,
         /// What it allows.
         pub grants: Vec<Grant>,
         /// When it was created, in milliseconds since 1970.
         pub created_at_ms: u64,
-        /// From when on it is refused.
+        /// The expiry in milliseconds since 1970.
         pub expires_at_ms: Option<u64>,
         /// When it was revoked, if it was.
         pub revoked_at_ms: Option<u64>,

@@ -1,16 +1,16 @@
-//! What may be wrong with a certificate, in the words that clients and nodes share, and the messages that revoke one.
+//! Certificate faults, shared by clients and nodes, and the messages for revocation.
 //!
-//! The side that checks a certificate knows the exact fault. The other side receives a TLS alert, a number that covers several faults. Both
-//! are mapped to [`CertificateFault`], so that people read the same words on either side, and metrics use the same names.
+//! The side that verifies a certificate knows the exact fault. The other side receives only a TLS alert, which can cover several faults.
+//! Both are mapped to [`CertificateFault`], so that messages and metrics agree on both sides.
 
 use std::fmt;
 
 use bytes::Bytes;
 
 crate::wire_struct! {
-    /// Gives a node a certificate revocation list, which it stores and spreads. Repeating it changes nothing.
+    /// Gives a node a certificate revocation list, which it stores and spreads. Idempotent.
     pub struct CertificateRevoke {
-        /// An X.509 CRL in DER, signed by an authority of the cluster. Empty to ask only.
+        /// An X.509 CRL in DER, signed by a CA of the cluster. If empty, the request only returns the current lists.
         pub list: Bytes,
     }
 }
@@ -82,7 +82,7 @@ impl CertificateFault {
         CertificateFault::of_alert(u8::try_from(alert).ok()?)
     }
 
-    /// Its name in figures: one word or snake case, stable.
+    /// The stable metric label, in snake case.
     pub fn name(self) -> &'static str {
         match self {
             CertificateFault::Expired => "expired",
@@ -94,7 +94,7 @@ impl CertificateFault {
         }
     }
 
-    /// What to do about it, a sentence for people.
+    /// Advice for the operator.
     pub fn remedy(self) -> &'static str {
         match self {
             CertificateFault::Expired => {

@@ -1,10 +1,9 @@
 //! The encoding of everything on the wire and on disk.
 //!
-//! A value is a msgpack array `[field, ...]`, a choice between several kinds an array `[tag, field, ...]`. A tag is never reused,
-//! and fields are only appended. That is the whole rule of evolution:
-//! - A reader that finds fewer fields than it knows takes their defaults. A field without a default exists since the first
-//!   version; its absence is an error.
-//! - A reader that finds more fields skips them in a message, and keeps them in a record ([`Surplus`]).
+//! A struct is a msgpack array `[field, ...]`, and an enum is `[tag, field, ...]`. For compatibility, tags are never reused and fields are
+//! only appended:
+//! - A reader uses defaults for missing fields. A missing field without a default is an error.
+//! - A reader skips extra fields in a message, and preserves them in a record ([`Surplus`]).
 //!
 //! Derived serde code refuses surplus fields and writes enums by name. Hence this layer over `rmp`: [`Wire`] says how a type is
 //! written and read, [`Writer`] appends to a byte vector, [`Reader`] takes slices of a received frame without copying, and
@@ -30,7 +29,7 @@ pub trait Wire: Sized {
     /// Reads a value.
     ///
     /// # Errors
-    /// When the bytes at the reader's position are none.
+    /// If the bytes at the reader's position do not encode this type.
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 }
 
@@ -49,12 +48,12 @@ pub trait WireFields: Sized {
     fn read_fields(reader: &mut Reader, fields: &mut Fields) -> Result<Self, DecodeError>;
 }
 
-/// A choice between several kinds, each with a pinned tag: `[tag, field, ...]`, or `[tag, request id, field, ...]`.
+/// An enum with a fixed tag per variant: `[tag, field, ...]`, or `[tag, request id, field, ...]`.
 pub trait Tagged: Sized {
     /// The kind's tag.
     fn tag(&self) -> u32;
 
-    /// Appends the value, with a request id behind its tag if there is one.
+    /// Appends the value, with a request id after its tag if there is one.
     fn write_tagged(&self, request_id: Option<u64>, writer: &mut Writer<'_>);
 
     /// Reads the fields of the kind `tag`; the caller read the tag and the request id, and closes the array.
@@ -65,7 +64,7 @@ pub trait Tagged: Sized {
     -> Result<Self, DecodeError>;
 }
 
-/// The encoding of a value, in bytes of its own.
+/// Encodes a value into a new buffer.
 pub fn encode<T: Wire>(value: &T) -> Bytes {
     let mut out = Vec::new();
     value.write(&mut Writer::new(&mut out));
@@ -75,7 +74,7 @@ pub fn encode<T: Wire>(value: &T) -> Bytes {
 /// Decodes bytes that hold one value and nothing else.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes cannot be decoded.
 pub fn decode<T: Wire>(bytes: Bytes) -> Result<T, DecodeError> {
     let mut reader = Reader::new(bytes);
     let value = T::read(&mut reader)?;
@@ -116,7 +115,7 @@ impl<const N: usize> Wire for [u8; N] {
     }
 }
 
-/// Numbers of 128 bits are names, sums or digests: sixteen big-endian bytes.
+/// 128-bit ids, sums and digests are encoded as sixteen big-endian bytes.
 impl Wire for u128 {
     fn write(&self, writer: &mut Writer<'_>) {
         self.to_be_bytes().write(writer);
@@ -208,8 +207,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
 
 crate::wire_newtype!(NodeId, KeyHash, PartitionId, ClassId);
 
-/// Writes msgpack values behind what a byte vector already holds. Numbers take the shortest form, so that equal values
-/// have equal bytes.
+/// Appends msgpack values to a byte vector. Numbers use the shortest form, so equal values have equal bytes.
 #[derive(Debug)]
 pub struct Writer<'a> {
     out: &'a mut Vec<u8>,
@@ -234,7 +232,7 @@ impl<'a> Writer<'a> {
         rmp::encode::write_uint(self.out, number).expect(IN_MEMORY);
     }
 
-    /// A truth value.
+    /// A boolean.
     pub fn bool(&mut self, truth: bool) {
         rmp::encode::write_bool(self.out, truth).expect(IN_MEMORY);
     }
@@ -306,7 +304,7 @@ impl Reader {
         self.frame.slice(start..self.at)
     }
 
-    /// Ends the reading.
+    /// Checks that all bytes were consumed.
     ///
     /// # Errors
     /// [`DecodeError::TrailingBytes`] when anything is left.
@@ -319,7 +317,7 @@ impl Reader {
         self.step(|rest| rmp::decode::read_int(rest).map_err(number_error))
     }
 
-    /// A truth value.
+    /// A boolean.
     pub fn bool(&mut self) -> Result<bool, DecodeError> {
         self.step(|rest| rmp::decode::read_bool(rest).map_err(value_error))
     }
@@ -353,7 +351,7 @@ impl Reader {
     /// Enters an array.
     ///
     /// # Errors
-    /// When the next value is no array, has more elements than the frame has bytes, or nests too deep.
+    /// When the next value is not an array, has more elements than the frame has bytes, or nests too deep.
     pub fn open(&mut self) -> Result<Fields, DecodeError> {
         let left = self.step(|rest| rmp::decode::read_array_len(rest).map_err(value_error))?;
         if left as usize > self.rest().len() {
@@ -366,12 +364,12 @@ impl Reader {
         Ok(Fields { left })
     }
 
-    /// The next field, which has been there since the first version.
+    /// Reads the next required field.
     pub fn field<T: Wire>(&mut self, fields: &mut Fields) -> Result<T, DecodeError> {
         self.field_with(fields, T::read)
     }
 
-    /// The next field, which has been there since the first version, in an encoding other than its type's.
+    /// Reads the next required field with a custom decoder.
     pub fn field_with<T>(
         &mut self,
         fields: &mut Fields,
@@ -405,7 +403,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Leaves an array that never grows: it is part of stored data, which could not keep an unknown field.
+    /// Leaves an array that must never gain fields, because its stored type cannot preserve unknown ones.
     ///
     /// # Errors
     /// [`DecodeError::SurplusField`] when a field is left.
@@ -512,7 +510,7 @@ impl Reader {
         Ok(children)
     }
 
-    /// The big-endian length of `width` bytes behind the marker.
+    /// The big-endian length of `width` bytes after the marker.
     fn length_at(&self, width: usize) -> Result<u64, DecodeError> {
         let bytes = self.rest().get(1..1 + width).ok_or(DecodeError::Truncated)?;
         Ok(bytes.iter().fold(0, |length, byte| length << 8 | u64::from(*byte)))
@@ -566,10 +564,9 @@ fn number_error<E: RmpReadErr>(error: NumValueReadError<E>) -> DecodeError {
     }
 }
 
-/// Fields of a later version, kept byte for byte and written back with the value. So an older node never strips what a newer one
-/// stored.
+/// Unknown fields from a later release, preserved byte for byte so that an older node never strips them.
 ///
-/// Boxed, because nearly always there are none, and every stored version has one of these.
+/// Boxed, because every stored version has a `Surplus` and it is almost always empty.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Surplus(Option<Box<Kept>>);
 
@@ -594,7 +591,7 @@ impl Surplus {
         self.0.as_ref().map_or(0, |kept| kept.count)
     }
 
-    /// The fields, encoded one behind the other.
+    /// The fields, encoded consecutively.
     pub fn encoded(&self) -> &[u8] {
         self.0.as_ref().map_or(&[], |kept| &kept.encoded)
     }
@@ -630,7 +627,7 @@ pub enum DecodeError {
     /// A field that has no default is absent.
     #[error("a required field is missing")]
     MissingField,
-    /// A field too many in an array that never grows.
+    /// An extra field in a fixed-length array.
     #[error("a field too many")]
     SurplusField,
     /// A tag that this version does not know.
@@ -642,7 +639,7 @@ pub enum DecodeError {
     /// A list longer than its limit.
     #[error("a list of more than {limit} elements")]
     TooMany {
-        /// The most elements that this list may have.
+        /// The maximum number of elements that this list may have.
         limit: usize,
     },
     /// A stored format newer than this version reads.
@@ -665,7 +662,7 @@ pub enum Invalid {
     /// A bucket keeps 1 to [`limits::COPIES`] copies.
     #[error("a bucket keeps 1 to 5 copies")]
     Copies,
-    /// A record key starts with a space of keys that does not exist, or ends early.
+    /// A record key is truncated or has an unknown key space.
     #[error("not a record key")]
     RecordKey,
     /// A clock's entries ascend by actor.
@@ -683,10 +680,10 @@ pub enum Invalid {
     /// A list of operation ids is at most eight times sixteen bytes.
     #[error("not a list of operation ids")]
     OperationIds,
-    /// A mergeable value whose parts do not fit together: see [`State`](crate::mergeable::State).
+    /// A CRDT whose parts do not fit together: see [`State`](crate::mergeable::State).
     #[error("not the state of a mergeable value")]
     State,
-    /// See [`AccessToken`](crate::access::AccessToken): what it was is not said, since it may have been a secret.
+    /// See [`AccessToken`](crate::access::AccessToken). The input is omitted because it may contain a secret.
     #[error("not an access token")]
     Token,
     /// See [`TokenName`](crate::access::TokenName).

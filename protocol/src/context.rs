@@ -1,8 +1,8 @@
-//! The context: a sealed token by which a client says what it has read.
+//! Contexts: authenticated vector clocks that identify the versions a client has read.
 //!
-//! A put with a context replaces exactly the versions that the read returned. The context is opaque to clients. It holds the
-//! clock of the read, and a forged clock could cover writes that nobody has read. Hence it also holds the hash of its bucket and
-//! key, and a BLAKE3 tag under the cluster's context key.
+//! A put with a context replaces exactly the versions that the read returned. A forged clock could erase writes that no client has read, so
+//! the context is *sealed*: it includes the hash of its bucket and key, and a BLAKE3 MAC (the tag) under the cluster's context key. Clients
+//! treat it as opaque.
 //!
 //! Layout: version (1 byte), key hash (16), clock (msgpack), tag (16).
 //!
@@ -26,7 +26,7 @@ const TAG_BYTES: usize = 16;
 /// The empty context as text. An empty line would look like the output of a command that failed.
 const EMPTY_TEXT: &str = "none";
 
-/// What a client has read of one key, sealed. Dereferences to its bytes. Written as hex digits, the empty one as `none`.
+/// An opaque record of the versions read from one key. Dereferences to its bytes. Displayed in hex, or as `none` if empty.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Context(Bytes);
 

@@ -1,14 +1,14 @@
-//! What follows from the testimonies about a key: who is behind, by what, and why.
+//! Interprets the replica reports for a key: which owners are stale, which writes they lack, and why.
 //!
-//! [`explain`] is a pure function of a [`WhyDone`], shared by the command line, clients, and the simulator, which compares every reason
-//! with what really happened. It gives no advice. Ages are those of the testimonies.
+//! [`explain`] is a pure function of a [`WhyDone`]. The command line and clients use it, and the simulator checks its reasons against the
+//! true history. It gives no advice. Ages are relative to the reports.
 //!
-//! 1. All records that the testimonies describe are merged. The result is the true state of the key.
-//! 2. An owner whose clock does not cover an event of the merge is *behind* by this event.
-//! 3. For each such event, the node that minted it remembers which owners it left behind, and why. If that node does not answer or has
-//!    forgotten, the explanation names the nodes that may have minted the event.
+//! 1. Merge all reported records to get the true state of the key.
+//! 2. An owner is *behind* by each event of the merge that its clock does not cover.
+//! 3. The coordinator of that event records which owners did not acknowledge it, and why. If no report has that record, list the nodes that
+//!    may have been the coordinator.
 //!
-//! A difference that none of this explains is [`Reason::Unexplained`]. It contradicts the rules of the system and is worth a report.
+//! Any other difference is [`Reason::Unexplained`], which indicates a bug.
 
 use kvorum_ring::NodeId;
 
@@ -21,14 +21,14 @@ use crate::version::{Actor, Clock, Dot};
 #[cfg(test)]
 mod tests;
 
-/// The state of the key in short.
+/// A summary of the key's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// No owner or fallback holds anything. All of them answered, and none is being refilled.
+    /// No owner or fallback holds anything. All of them answered, and none is rebuilding.
     Nothing,
-    /// All owners answered and hold the same.
+    /// All owners responded and agree.
     Agree,
-    /// All owners that answered hold the same. Others did not answer, or have lost records.
+    /// All responding owners agree. Others did not respond or have lost records.
     AgreeAsFarAsKnown,
     /// All owners have the same live versions. Some have not seen an event that was replaced or deleted since.
     AgreeOnLive,
@@ -41,10 +41,10 @@ pub enum Verdict {
     Contradiction,
 }
 
-/// What follows from the testimonies.
+/// The conclusions drawn from the replica reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
-    /// The state of the key in short.
+    /// A summary of the key's state.
     pub verdict: Verdict,
     /// The live versions of the merge, and where they came from.
     pub siblings: Siblings,
@@ -59,7 +59,7 @@ pub enum Finding {
     Silent {
         /// The node.
         node: NodeId,
-        /// Why.
+        /// The reason.
         cause: OwnerCause,
         /// Its latest outage, as the nodes that answered saw it.
         seen: Option<Outage>,
@@ -68,15 +68,15 @@ pub enum Finding {
     Unread {
         /// The node.
         node: NodeId,
-        /// Why.
+        /// The reason.
         cause: OwnerCause,
     },
-    /// An owner's record is damaged; the next read, exchange or scrub repairs it.
+    /// An owner's record is corrupt. The next read, anti-entropy round or scrub repairs it.
     Damaged {
         /// The owner.
         node: NodeId,
     },
-    /// An owner has lost records and is being refilled.
+    /// An owner has lost records and is rebuilding.
     Refilling {
         /// The owner.
         node: NodeId,
@@ -99,16 +99,16 @@ pub enum Finding {
     },
     /// A node holds a hint for the key.
     Hint(Hint),
-    /// Two owners' hash trees differ in the key's leaf, but not because of this key.
+    /// Two owners' Merkle trees differ in the key's leaf, but not because of this key.
     TreesDiffer {
         /// One owner.
         left: NodeId,
         /// The other.
         right: NodeId,
     },
-    /// The key is deleted. Its tombstone stays until none of this holds.
+    /// The key is deleted, and its tombstone is still stored.
     Tombstone {
-        /// What prevents the reclaim.
+        /// The conditions that block tombstone GC.
         waits_for: Vec<WaitsFor>,
     },
 }
@@ -148,7 +148,7 @@ pub enum Reason {
     LeftBehind {
         /// The coordinator.
         by: NodeId,
-        /// Why.
+        /// The reason.
         cause: OwnerCause,
         /// How long ago the write ended.
         ago_ms: u64,
@@ -164,9 +164,9 @@ pub enum Reason {
     },
     /// The owner's record is damaged, or was and is not fully restored yet.
     Damaged,
-    /// The owner has lost records and is being refilled.
+    /// The owner has lost records and is rebuilding.
     Refilling,
-    /// The owner reclaimed its record.
+    /// Tombstone GC removed the owner's record.
     Reclaimed {
         /// How long ago.
         ago_ms: u64,
@@ -176,9 +176,9 @@ pub enum Reason {
         /// The nodes that may have minted it.
         suspects: Vec<Suspect>,
     },
-    /// The layout has changed since it was minted, or may have: its coordinator need not have known this owner.
+    /// The layout may have changed since the write, so its coordinator may not have known this owner.
     OwnersChanged,
-    /// By the coordinator's testimony, the owner should have seen it.
+    /// By the coordinator's replica report, the owner should have seen it.
     Unexplained,
 }
 
@@ -210,13 +210,13 @@ pub enum Forgotten {
         /// It had not seen the event when it answered: it has lost it, or minted it a moment later.
         lacks: bool,
     },
-    /// Its memory of events does not go back far enough.
+    /// Its event history does not go back far enough.
     Overwritten {
         /// How far.
         ago_ms: u64,
         /// Its record nevertheless names it as the writer.
         is_writer: bool,
-        /// As of [`Forgotten::Restarted`].
+        /// As for [`Forgotten::Restarted`].
         lacks: bool,
     },
 }
@@ -230,19 +230,19 @@ pub struct Outage {
     pub fell_ms: Option<u64>,
     /// How long ago it became reachable again; none if it did not.
     pub rose_ms: Option<u64>,
-    /// The observer's wall clock at its testimony.
+    /// The observer's wall clock at its replica report.
     pub now_ms: u64,
 }
 
-/// What will repair an owner that is behind.
+/// A mechanism that will repair a stale owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mending {
-    /// A hint with what it lacks.
+    /// Hinted handoff of the missing write.
     Hint {
         /// The node.
         node: NodeId,
     },
-    /// The next exchange with this owner.
+    /// The next anti-entropy round with another owner.
     Exchange {
         /// The other owner.
         with: NodeId,
@@ -282,11 +282,11 @@ pub enum WaitsFor {
     Behind(NodeId),
     /// An owner has lost records.
     Refilling(NodeId),
-    /// Only the next round of reclaiming.
+    /// Only the next tombstone GC round.
     Round,
 }
 
-/// See the module's page.
+/// Compares the replica reports and explains each difference.
 pub fn explain(done: &WhyDone) -> Explanation {
     let told = Told { done };
     let merged = Merged::of(&told);
@@ -304,7 +304,7 @@ pub fn explain(done: &WhyDone) -> Explanation {
     Explanation { verdict, siblings: Siblings::of(&told, &merged), findings }
 }
 
-/// The testimonies, with lookups.
+/// The replica reports, with lookups.
 #[derive(Clone, Copy)]
 struct Told<'a> {
     done: &'a WhyDone,
@@ -319,12 +319,12 @@ impl<'a> Told<'a> {
         self.done.owners.contains(&node)
     }
 
-    /// The testimonies of owners.
+    /// The replica reports of owners.
     fn owners(self) -> impl Iterator<Item = &'a Testimony> {
         self.testimonies().filter(move |told| self.is_owner(told.node))
     }
 
-    /// The testimony of the node that minted an event, with the event's age, if a node remembers.
+    /// The replica report of the node that minted an event, with the event's age, if a node remembers.
     fn minted(self, dot: Dot) -> Option<(&'a Testimony, u64, &'a Happened)> {
         self.testimonies().find_map(|told| {
             let minted = told.events.iter().find(
@@ -357,7 +357,6 @@ impl<'a> Told<'a> {
     }
 }
 
-/// The record of a copy, if there is one.
 fn record(copy: &KeptCopy) -> Option<&KeptRecord> {
     match copy {
         KeptCopy::Record(record) => Some(record),
@@ -373,7 +372,7 @@ fn names(told: &Testimony, actor: Actor) -> bool {
         .any(|record| record.actor == Some(actor))
 }
 
-/// The merge of all records in the testimonies, hints included.
+/// The merge of all records in the replica reports, hints included.
 struct Merged {
     /// Covers every event that a node has seen.
     clock: Clock,
@@ -435,14 +434,13 @@ fn shown(versions: &[KeptVersion]) -> impl Iterator<Item = &KeptVersion> {
     versions.iter().filter(|version| !version.open)
 }
 
-/// Whether a version is live in a record. If the testimony omits some of the record's versions, any may be.
+/// Whether a version is live in a record. If the replica report omits some of the record's versions, any may be.
 fn holds(record: &KeptRecord, dot: Dot) -> bool {
     record.versions.iter().any(|version| version.dot == dot)
         || (record.live as usize > record.versions.len())
 }
 
 impl Told<'_> {
-    /// Findings about nodes.
     fn about_nodes(self) -> Vec<Finding> {
         let layout = self.testimonies().map(|told| told.layout).max_by_key(|layout| {
             let name = (layout.lineage, layout.version);
@@ -488,7 +486,7 @@ impl Told<'_> {
                 let differs = |dot: Dot| seen.clock.covers(dot) && !holds(seen, dot);
                 // An owner that replaced it has seen an event that the holder has not.
                 let excused = !held.clock.descends(&seen.clock);
-                // Expiry removes a version without an event, and so does whoever aborts an upload.
+                // Expiry and aborted uploads remove a version without an event.
                 let lasts = shown(&held.versions).filter(|version| version.expires_at_ms.is_none());
                 let of = lasts.filter(|version| !excused && differs(version.dot));
                 findings.extend(of.map(|version| Finding::Contradiction {
@@ -501,7 +499,6 @@ impl Told<'_> {
         findings
     }
 
-    /// The hints for the key.
     fn hints(self) -> Vec<Finding> {
         let hints = self.testimonies().filter_map(|told| {
             let held = record(&told.hinted)?;
@@ -536,7 +533,7 @@ impl Told<'_> {
         findings
     }
 
-    /// What prevents the reclaim of a tombstone.
+    /// The conditions that block the removal of a tombstone.
     fn waits_for(self, findings: &[Finding]) -> Vec<WaitsFor> {
         let waits = findings.iter().filter_map(|finding| match finding {
             Finding::Silent { node, .. } => Some(WaitsFor::Silent(*node)),
@@ -551,7 +548,7 @@ impl Told<'_> {
     }
 }
 
-/// The outage of a node that this testimony reports, if any.
+/// The outage of a node that this replica report reports, if any.
 fn outage(told: &Testimony, node: NodeId) -> Option<Outage> {
     let sight = told.peers.iter().find(|sight| sight.node == node)?;
     let is_known = sight.fell_ms.is_some() || !sight.up;
@@ -613,9 +610,9 @@ impl Told<'_> {
         let reclaimed = owner.events.iter().rev();
         let mut reclaimed = reclaimed.filter(|event| event.what == Happened::Reclaimed);
         match (reclaimed.next(), &owner.owned) {
-            // Writes after the reclaim began a new clock, which covers nothing from before.
+            // Writes after tombstone GC start a new clock, which covers no earlier event.
             (Some(event), _) if !live => return Reason::Reclaimed { ago_ms: event.ago_ms },
-            // Just reclaimed; the removal is not synced yet. A node that owned the key before has such a marker, too.
+            // The tombstone was just removed, and the removal is not synced yet. A former owner has the same marker.
             (None, KeptCopy::Removed { .. }) if self.done.unchanged_ms.is_none() => {
                 return Reason::Reclaimed { ago_ms: 0 };
             }
@@ -632,7 +629,7 @@ impl Told<'_> {
                     {
                         Reason::OwnersChanged
                     }
-                    // It may have reclaimed the record before its memory begins.
+                    // Tombstone GC may have removed the record before its event history starts.
                     Reason::Unexplained if !live && owner.remembers_ms < ago_ms => {
                         Reason::Reclaimed { ago_ms: owner.remembers_ms }
                     }
@@ -643,7 +640,7 @@ impl Told<'_> {
         }
     }
 
-    /// Whether owners may have changed since so long ago. The nodes have learned of it at different times.
+    /// Whether ownership may have changed in the last `ago_ms`, given that nodes learn of a change at different times.
     fn has_changed_within(self, ago_ms: u64) -> bool {
         let ago_ms = ago_ms + ENDING_MS + u64::from(self.done.took_ms);
         self.done.unchanged_ms.is_some_and(|unchanged_ms| unchanged_ms <= ago_ms)
@@ -670,7 +667,7 @@ impl Told<'_> {
         }
         let Happened::Minted { within_ms, .. } = minted else { return Reason::Unexplained };
         let within_ms = u64::from(*within_ms) + ENDING_MS;
-        // The owner may have testified earlier than the writer, by up to `took_ms`.
+        // The owner's report may be up to `took_ms` older than the writer's.
         if ago_ms <= within_ms + u64::from(self.done.took_ms) {
             return Reason::UnderWay { by: writer.node, left_ms: within_ms.saturating_sub(ago_ms) };
         }
@@ -740,7 +737,7 @@ impl Told<'_> {
             other.node != owner.node && lacks.iter().any(|lack| lack.holders.contains(&other.node))
         };
         for other in self.owners().filter(knows) {
-            // The owner with the lower id begins exchanges.
+            // The owner with the lower id starts anti-entropy.
             let (asking, asked) = match owner.node < other.node {
                 true => (owner, other),
                 false => (other, owner),

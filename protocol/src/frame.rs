@@ -19,7 +19,7 @@ pub enum FrameError {
     TooLong {
         /// Bytes of the frame.
         length: usize,
-        /// The most that are allowed.
+        /// The limit.
         limit: usize,
     },
 }
@@ -45,7 +45,7 @@ pub fn write_frame(
     Ok(())
 }
 
-/// Cuts frames out of a stream of bytes.
+/// Splits a byte stream into frames.
 #[derive(Debug)]
 pub struct FrameDecoder {
     buffer: BytesMut,
@@ -87,7 +87,7 @@ impl FrameDecoder {
         Ok(Some(self.buffer.split_to(length).freeze()))
     }
 
-    /// Bytes that the frame which has begun still lacks, as far as its length is known and allowed.
+    /// Bytes still needed to complete the current frame, if its length is known and within the limit.
     pub fn missing(&self) -> usize {
         let length = self.buffer.first_chunk().map(|head| u32::from_be_bytes(*head) as usize);
         let length = length.filter(|length| *length <= self.limit);
@@ -126,7 +126,7 @@ pub fn write_message<M: Tagged>(
 /// Decodes the content of a client frame.
 ///
 /// # Errors
-/// [`BadMessage`]: the frame itself was whole, so the connection can go on.
+/// [`BadMessage`]: the frame itself was whole, so the connection can continue.
 pub fn read_message<M: Tagged>(body: Bytes) -> Result<(u64, M), BadMessage> {
     let mut reader = Reader::new(body);
     let (tag, request_id, fields) =

@@ -140,7 +140,7 @@ pub enum Space {
     /// Held as an owner.
     #[default]
     Owned,
-    /// Held as a hint, for owners that were away.
+    /// Held as a hint, for owners that were unreachable.
     Hinted,
 }
 
@@ -172,7 +172,7 @@ impl Wire for Space {
 }
 
 /// The key of a stored record. Ordered like its index bytes: by space, class, partition, length of the bucket's name, bucket and key. So
-/// a bucket's records of one partition are neighbours, in key order. Never grows a field.
+/// a bucket's records of one partition are neighbours, in key order. Its encoding must never gain a field.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct RecordKey {
     /// Whether the node holds it as an owner.
@@ -328,11 +328,11 @@ pub struct Record {
     pub key: RecordKey,
     /// What the key holds.
     pub set: EncodedSet,
-    /// The actor to go on minting under, if any.
+    /// The actor that this node may reuse for its next write, if any.
     pub mark: Option<Mark>,
-    /// Of a hint: the owners that it is for.
+    /// For a hint: the owners that it is for.
     pub hinted_for: Vec<NodeId>,
-    /// Of a hint: enough owners have the same versions, so that it may be lost.
+    /// For a hint: whether it is a best-effort hint, which may be lost because enough owners have its versions.
     pub spare: bool,
     /// An earlier record of the key was damaged, and not every other owner has been asked since. So this record may lack a write that the
     /// node had acknowledged, and a quorum must count it like a missing one.

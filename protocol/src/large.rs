@@ -1,4 +1,4 @@
-//! Large values: what their manifest says, and how their bytes are cut.
+//! Manifests and Reed-Solomon erasure coding of large values.
 //!
 //! ```text
 //!   value      one or more *parts*, 64 MiB each but the last
@@ -6,11 +6,11 @@
 //!   piece      k *fragments* of equal length, and m more that are computed from them: any k give the piece back
 //! ```
 //!
-//! A node that holds a fragment of a part holds that fragment of each of its pieces, in one file. The first k fragments of a piece are its
-//! own bytes in order, so a range is read from as few nodes as it lies on, and nothing is decoded while they answer.
+//! A holder stores the same fragment index of all pieces of a part in one file. The code is systematic: the first k fragments are the
+//! piece's own bytes. A range read therefore touches only the nodes that store the range, and needs no decoding while they are up.
 //!
-//! A value's parts belong to its *upload*: an actor of its key's record that nobody else uses. Its first event is "open", its second the
-//! [`Manifest`]. See [`Large`].
+//! The parts belong to an *upload*, identified by a dedicated actor in the key's record. The actor's first event opens the upload, and its
+//! second stores the [`Manifest`]. See [`Large`].
 
 use bytes::{Bytes, BytesMut};
 use kvorum_ring::{NodeId, PartitionId};
@@ -18,11 +18,11 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 
 use crate::limits;
 
-/// The random name of one attempt to store one part. A part that is sent again has another name, so nothing is ever written twice under one.
+/// The random id of one attempt to store a part. A resent part gets a new id, so no id is ever written twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartId(pub u64);
 
-/// BLAKE3-128 of a piece; and of a part the same of the hashes of its pieces, in order.
+/// BLAKE3-128 of a piece's bytes, or of the concatenated piece hashes of a part.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ContentHash(pub [u8; 16]);
 
@@ -34,7 +34,7 @@ impl ContentHash {
         ContentHash::of_slices([bytes])
     }
 
-    /// The hash of a piece that consists of these bytes, one behind the other.
+    /// The hash of the piece formed by concatenating these slices.
     pub fn of_slices<'a>(slices: impl IntoIterator<Item = &'a [u8]>) -> ContentHash {
         let mut hasher = blake3::Hasher::new();
         for slice in slices {
@@ -53,12 +53,12 @@ impl ContentHash {
 }
 
 crate::wire_struct! {
-    /// How the pieces of a part are cut.
+    /// The erasure coding parameters of a part.
     #[derive(Copy, PartialOrd, Ord)]
     pub struct Coding {
-        /// Fragments that hold the bytes themselves: k, at least 1.
+        /// Data fragments: k, at least 1.
         pub data: u8,
-        /// Fragments that are computed: m. Any k of all k + m give a piece back.
+        /// Parity fragments: m. Any k of the k + m fragments can restore a piece.
         pub parity: u8,
         /// Bytes of each piece but the last.
         pub piece_bytes: u32,
@@ -69,13 +69,13 @@ crate::wire_struct! {
     /// A stored part of a large value.
     #[derive(Copy, PartialOrd, Ord)]
     pub struct Part {
-        /// Its name.
+        /// The part's id.
         pub id: PartId,
         /// The partition whose owners and fallbacks in class 0 hold its fragments.
         pub partition: PartitionId,
-        /// How it is cut.
+        /// Its erasure coding parameters.
         pub coding: Coding,
-        /// Its bytes, up to [`limits::PART_BYTES`].
+        /// Its length, up to [`limits::PART_BYTES`].
         pub length: u32,
         /// The hash of its content.
         pub hash: ContentHash,
@@ -83,7 +83,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Where the bytes of a large value are.
+    /// The list of parts that make up a large value.
     #[derive(PartialOrd, Ord)]
     pub struct Manifest {
         /// The parts in their order, at most [`limits::PARTS`].
@@ -97,13 +97,13 @@ impl Manifest {
         self.parts.iter().map(|part| u64::from(part.length)).sum()
     }
 
-    /// Whether another one stands for the same bytes, wherever these are stored.
+    /// Whether both manifests describe the same content, regardless of placement.
     pub fn is_same_value(&self, other: &Manifest) -> bool {
         let content = |part: &Part| (part.length, part.hash);
         self.parts.iter().map(content).eq(other.parts.iter().map(content))
     }
 
-    /// About how many bytes it takes in a record, rounded up.
+    /// An upper estimate of its encoded size in a record.
     pub fn record_bytes(&self) -> usize {
         const OF_A_PART: usize = limits::INLINE_VALUE_BYTES / limits::PARTS;
         self.parts.len() * OF_A_PART
@@ -111,13 +111,12 @@ impl Manifest {
 }
 
 crate::wire_enum! {
-    /// What a version holds in place of a value's bytes.
+    /// The content of a version whose bytes are not stored inline.
     ///
-    /// Part of a record, which older releases read and write again: neither it nor anything in it ever grows a field. What comes later is a
-    /// field of the version.
+    /// Older releases decode and re-encode records, so this type and its contents must never gain fields. Add new fields to the version.
     #[derive(PartialOrd, Ord)]
     pub enum Large {
-        /// An upload that has not ended, and no value yet.
+        /// An unfinished upload.
         1 = Open {
             /// When it was begun, in milliseconds since 1970 by its coordinator's clock.
             begun_ms: u64,
@@ -128,33 +127,33 @@ crate::wire_enum! {
 }
 
 crate::wire_struct! {
-    /// Where a part is being stored. Every piece of it is sent with this.
+    /// The placement of a part, sent with each of its pieces.
     pub struct PartPlace {
-        /// Its name.
+        /// The part's id.
         pub id: PartId,
-        /// Its place in the value, from 0.
+        /// Its index in the value, from 0.
         pub number: u32,
         /// As in [`Part::partition`].
         pub partition: PartitionId,
-        /// How it is cut.
+        /// Its erasure coding parameters.
         pub coding: Coding,
         /// The holder of each fragment, in the order of the fragments; one node may hold several.
         pub holders: Vec<NodeId>,
     }
 }
 
-/// The bytes of a range that lie in one fragment of one piece.
+/// The portion of a range that falls in one fragment of one piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slice {
-    /// The piece's place in the part.
+    /// The piece's index in the part.
     pub piece: u32,
     /// The fragment: one of the first k.
     pub index: u8,
-    /// Where they begin in the fragment.
+    /// The start offset in the fragment.
     pub from: u32,
-    /// Where they end in it.
+    /// The end offset in the fragment.
     pub to: u32,
-    /// They reach to the fragment's last byte that belongs to the piece.
+    /// Whether the slice reaches the end of the fragment, excluding padding.
     pub is_end: bool,
 }
 
@@ -187,7 +186,7 @@ impl Part {
 }
 
 impl Coding {
-    /// Whether pieces can be cut like that.
+    /// Whether the parameters are within the supported limits.
     pub fn is_valid(&self) -> bool {
         self.data > 0
             && self.fragments() <= limits::FRAGMENTS
@@ -199,8 +198,8 @@ impl Coding {
         usize::from(self.data) + usize::from(self.parity)
     }
 
-    /// How many pieces a part of this length has; none if pieces have no bytes. Manifests and peers may name any coding, so no length
-    /// that is computed here needs a valid one.
+    /// The number of pieces in a part; 0 if `piece_bytes` is 0. Manifests and peers may supply any coding, so all length calculations must
+    /// tolerate invalid ones.
     pub fn pieces(&self, part_length: u32) -> u32 {
         if self.piece_bytes == 0 { 0 } else { part_length.div_ceil(self.piece_bytes) }
     }
@@ -217,7 +216,7 @@ impl Coding {
         length.saturating_add(1) & !1
     }
 
-    /// The fragments of a piece. Those that hold its own bytes share its memory, but for the end of the last one.
+    /// Erasure-codes a piece. Data fragments share the piece's memory unless they need padding.
     pub fn encode(&self, piece: &Bytes) -> Vec<Bytes> {
         let (data, parity) = (usize::from(self.data), usize::from(self.parity));
         let length = self.fragment_length(piece.len() as u32) as usize;
@@ -260,10 +259,10 @@ impl Coding {
         fragments
     }
 
-    /// The bytes that the first k fragments have where `found` have theirs: the same range of at least k, by their indices. The range begins at
-    /// a multiple of [`limits::CELL_BYTES`], and ends at one or at the fragment's end. `None` if fewer than k were found or their lengths differ.
+    /// Reconstructs a range of the k data fragments from the same range of any k fragments, given with their indices. The range starts at a
+    /// multiple of [`limits::CELL_BYTES`] and ends at one or at the fragment's end. Returns `None` for too few or unequal inputs.
     ///
-    /// To set up a decoding takes longer than to decode a cell. The code works on each 64 bytes by themselves, so one serves all cells.
+    /// Setting up a decoder costs more than decoding a cell. The code treats each 64 bytes independently, so one decoder handles all cells.
     pub fn restore(&self, found: &[(u8, Bytes)]) -> Option<Vec<Bytes>> {
         let (data, parity) = (usize::from(self.data), usize::from(self.parity));
         let length = found.first()?.1.len();

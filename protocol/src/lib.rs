@@ -1,17 +1,16 @@
-//! Stored and sent data: keys, version sets, records, contexts, and the messages between clients and nodes.
+//! Kvorum's data model and client protocol.
 //!
-//! - [`version`]: dotted version vector sets, how a write is minted and under which actor, and how replicas merge.
-//! - [`mergeable`]: values that merge themselves: counters, sets, registers, maps.
-//! - [`context`]: the sealed token by which a write says what it replaces; [`session`]: the token by which a client reads its own writes.
-//! - [`key`]: buckets, keys, and what a store keeps for one key. [`large`]: how large values are cut. [`about`]: what is known about a value.
-//! - [`rollup`]: how a listing with a delimiter rolls keys up.
-//! - [`access`]: access tokens and their rights.
-//! - [`codec`]: the encoding of all this; [`frame`]: messages in a stream.
-//! - [`certificate`]: what may be wrong with a certificate; [`text`]: settings and secrets as editors save them.
-//! - [`message`]: requests and answers; [`explain`]: why a key holds what it holds.
+//! - [`version`]: vector clocks (dotted version vector sets), and how versions are created (*minted*) and merged.
+//! - [`mergeable`]: CRDTs: counters, sets, registers and maps.
+//! - [`context`]: identifies the versions that a write replaces. [`session`]: read-your-writes and monotonic reads.
+//! - [`key`]: buckets, keys and stored records. [`large`]: erasure coding. [`about`]: value metadata.
+//! - [`message`]: requests and responses. [`codec`]: their encoding. [`frame`]: their framing.
+//! - [`rollup`]: common prefixes in listings. [`explain`]: diagnosis of stale replicas.
+//! - [`access`]: access tokens. [`certificate`]: certificate faults. [`text`]: lenient decoding of settings and secrets.
 //!
-//! This crate is pure: no clock, no socket, no random number. Messages between nodes are in the node's crate, and the log's framing in the
-//! store's.
+//! An *owner* is a replica of a key, and *cluster time* is the wall-clock time on which most nodes agree.
+//!
+//! The crate uses no clock, socket or randomness. Messages between nodes are in the node crate, and log framing is in the store crate.
 
 pub mod about;
 pub mod access;

@@ -1,4 +1,4 @@
-//! Bounds on everything in this crate that could grow, each with its reason.
+//! The size and time limits of the protocol, each with its reason.
 
 /// Longest key in bytes. A key is an index entry and part of every message about it; longer data belongs in the value.
 pub const KEY_BYTES: usize = 4 * 1024;
@@ -6,40 +6,36 @@ pub const KEY_BYTES: usize = 4 * 1024;
 /// Longest bucket name in bytes: short enough to precede every key of the index, long enough for a descriptive name.
 pub const BUCKET_NAME_BYTES: usize = 64;
 
-/// Largest value that is stored inside its record. It passes through every replica's memory and log as one piece; above it a value is cut
-/// into stripes.
+/// Largest value stored inside its record, which every replica holds in memory and logs as a whole. Larger values are erasure-coded.
 pub const INLINE_VALUE_BYTES: usize = 1024 * 1024;
 
-/// What a writer may say of a value, in bytes of its texts together. It is part of every copy of the value's record, which is meant for the value.
+/// Total bytes of a value's content type and tags. Small, because every copy of the record includes them.
 pub const DESCRIPTION_BYTES: usize = 4 * 1024;
 
-/// Bytes of each part of a large value but the last. One that was interrupted is sent again as a whole; each costs six files and an entry of
-/// the manifest.
+/// The size of each part except the last. An interrupted part is resent in full, but each part costs six files and a manifest entry.
 pub const PART_BYTES: u32 = 64 * 1024 * 1024;
 
-/// Bytes of each piece of a part but the last: one request. A few under way fill a fast network, and a node's memory stays small.
+/// The size of each piece except the last: one request. A few in flight saturate a fast network with little memory.
 pub const PIECE_BYTES: u32 = 4 * 1024 * 1024;
 
 /// Parts of one value: 1 TiB. With more its manifest would outgrow [`INLINE_VALUE_BYTES`].
 pub const PARTS: usize = 16 * 1024;
 
-/// Fragments of one part. Six are made; more would be more files and messages for each part, and longer to compute.
+/// Maximum fragments per part. Six is usual; more cost more files, messages and CPU time.
 pub const FRAGMENTS: usize = 32;
 
-/// Entries of a key's clock from which on it takes no further upload. Each upload leaves one until the next round that reclaims, for which a node
-/// that is away may keep everybody waiting: this is a new value every minute for eleven days. Ordinary writes go on, far from
-/// [`CLOCK_ENTRIES`].
+/// The clock size at which a key rejects new uploads. Each upload leaves an entry until the next tombstone GC round, which a down node can
+/// block. This allows one upload per minute for eleven days. It is far below [`CLOCK_ENTRIES`], so ordinary writes still work.
 pub const UPLOAD_CLOCK_ENTRIES: usize = 16 * 1024;
 
-/// Bytes that are coded, and checked on a disk, as one. A range is read from disks in whole cells.
+/// The unit of erasure coding and of checksums on disk. Ranges are read in whole cells.
 pub const CELL_BYTES: usize = 64 * 1024;
 
-/// Live versions from which on a coordinator refuses a put that replaces none of them. Merging never refuses: an existing version must be
-/// able to reach every owner.
+/// The sibling count at which a coordinator rejects a put that replaces none of them. Merges are never rejected, because an existing
+/// version must be able to reach every owner.
 pub const SIBLINGS: usize = 64;
 
-/// Bytes of live values from which on a coordinator refuses a put that replaces none of them, so that one key's reply
-/// stays far below a frame.
+/// The total size of siblings at which a put that replaces none of them is rejected. Keeps a key's response far below the frame limit.
 pub const SIBLING_BYTES: usize = 4 * 1024 * 1024;
 
 /// Operation ids of replaced writes that a version remembers, and concurrent deletes that a coordinator keeps. A retry is recognised
@@ -92,47 +88,46 @@ pub const SESSION_VERSIONS: usize = 32;
 /// Length of a session's token: the most versions with the longest names, and room for fields of later versions.
 pub const SESSION_BYTES: usize = 4 * 1024;
 
-/// Longest deadline of a request in milliseconds. The reclaim of a tombstone waits for the longest request that may still be in flight, so
-/// this limits that wait.
+/// Longest request deadline in milliseconds. It bounds how long tombstone GC must wait for requests in flight.
 pub const DEADLINE_MAX_MS: u32 = 60_000;
 
-/// Deadline of a request that names none, in milliseconds.
+/// The default request deadline in milliseconds.
 pub const DEADLINE_DEFAULT_MS: u32 = 10_000;
 
-/// How long a retry of an operation is promised to be recognised, in milliseconds.
+/// How long deduplication of retries is guaranteed, in milliseconds.
 pub const RETRY_WINDOW_MS: u32 = 60_000;
 
-/// How long a why request waits for the testimony of one node, in milliseconds, and at most for half of its deadline. Longer than a disk
-/// takes; then the node is reported as silent. Two testimonies are at most this far apart.
+/// How long a why request waits for the replica report of one node, in milliseconds, and at most for half of its deadline. Longer than a
+/// disk takes; then the node is reported as silent. Two replica reports are at most this far apart.
 pub const WHY_PATIENCE_MS: u32 = 2_000;
 
-/// Live versions of one record that a testimony names. A coordinator refuses more than [`SIBLINGS`], so only concurrent coordinators can
-/// create more.
+/// Live versions of one record that a replica report names. A coordinator refuses more than [`SIBLINGS`], so only concurrent coordinators
+/// can create more.
 pub const WHY_VERSIONS: usize = 256;
 
-/// Events of one key in a testimony: days for a key that is written by hand, the last second for a busy counter.
+/// Events of one key in a replica report: days for a key that is written by hand, the last second for a busy counter.
 pub const WHY_EVENTS: usize = 128;
 
 /// Longest text in a message: a section of a diagnosis. Names and addresses are far shorter.
 pub const TEXT_BYTES: usize = 4 * 1024 * 1024;
 
-/// Buckets of one cluster: each is a cluster fact that every node holds in memory and gossips.
+/// Buckets per cluster. Each is an entry of the cluster metadata, which every node keeps in memory and gossips.
 pub const BUCKETS: usize = 4_096;
 
-/// Most copies of a bucket's keys. Each number costs a table in the layout, and five copies keep a majority when two machines are lost.
+/// The highest replication factor. Each factor needs a layout table, and five copies keep a majority after losing two machines.
 pub const COPIES: u8 = 5;
 
-/// Fewest copies of a bucket that takes large values. Their fragments outlive two lost disks, and so must the record that names them.
+/// The lowest replication factor for large values. Their fragments survive two lost disks, so the manifest must too.
 pub const LARGE_VALUE_COPIES: u8 = 3;
 
 /// Longest name of an access token in bytes.
 pub const TOKEN_NAME_BYTES: usize = 64;
 
-/// Grants of one access token: even with the longest names, its fact is small enough to be sent to all peers at once.
+/// Grants per access token. Even with the longest names, its metadata entry is small enough to send to all peers at once.
 pub const TOKEN_GRANTS: usize = 32;
 
-/// Access tokens of one cluster, revoked ones included: a revocation must never be forgotten, so neither is removed. Together with their
-/// revocations and the most buckets and members, they fit into the cluster facts that a node holds.
+/// Access tokens per cluster, including revoked ones, which are never removed because a revocation must not be forgotten. They fit in the
+/// cluster metadata together with their revocations and the maximum number of buckets and members.
 pub const TOKENS: usize = 2_048;
 
 /// Length of a client's first frame, which is read before the client is authenticated: a greeting with an access token, and room for fields
@@ -145,18 +140,16 @@ pub const HINTED_FOR: usize = 64;
 /// Version sets up to this many bytes are copied when they are read, so that they do not keep the received frame in memory.
 pub const COPIED_SET_BYTES: usize = 4 * 1024;
 
-/// Increments that a counter keeps unfolded, with the operation ids by which it recognises retries, in equal shares for each actor and at
-/// least [`REMEMBERED_EVENTS`] per actor. Every write of the counter carries them, at 18 bytes or more each. The shares shrink with more
-/// actors, because nobody may fold the slot of an ended actor: so a counter survives some 2,000 restarts of its coordinators before it
-/// fills [`INLINE_VALUE_BYTES`]. With a fixed thousand per actor it would survive 57.
+/// Increments that a counter stores individually, with their operation ids, to detect retries. Actors get equal shares, each at least
+/// [`REMEMBERED_EVENTS`]. Every write carries them, at 18 bytes or more each. Shares shrink as actors are added, because other actors
+/// cannot fold a retired actor's slot before tombstone GC. A counter thus survives about 2,000 coordinator restarts before it reaches
+/// [`INLINE_VALUE_BYTES`]. With a fixed 1,000 per actor it would survive 57.
 pub const UNFOLDED_INCREMENTS: usize = 512;
 
-/// Events of one actor whose operation ids a set or a map remembers, and a counter at least: twice [`SUPERSEDED_IDS`], the later writes
-/// within which a retry is promised to be recognised.
+/// Operation ids per actor that a set or map remembers, and the minimum for a counter: twice the guaranteed [`SUPERSEDED_IDS`].
 pub const REMEMBERED_EVENTS: usize = 16;
 
-/// Elements of a set, or fields of a map, from which on an operation that adds one is refused. The join of two concurrent sets of this size
-/// still fits into one answer.
+/// The size at which a set or map rejects additions. The join of two concurrent sets of this size still fits in one response.
 pub const SET_ELEMENTS: usize = 32_768;
 
 /// Longest element of a set in bytes: an element is a name, like a key.
@@ -168,7 +161,7 @@ pub const FIELD_NAME_BYTES: usize = 256;
 /// Elements or fields that one operation names: as many as a batch has items.
 pub const OPERATION_ITEMS: usize = 1_024;
 
-/// Elements of one list in the state of a mergeable value. It only limits hostile input: a state is at most [`INLINE_VALUE_BYTES`] long
+/// Elements of one list in the state of a CRDT. It only limits hostile input: a state is at most [`INLINE_VALUE_BYTES`] long
 /// when it is written, and a join of a few is not much longer.
 pub const STATE_ITEMS: usize = 1 << 24;
 

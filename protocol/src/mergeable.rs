@@ -1,8 +1,8 @@
-//! Values that merge themselves: counters, add-wins sets, registers, maps of these, and the stamped values of `lossy-lww`.
+//! State-based CRDTs (counters, add-wins sets, registers and maps), and the timestamped values of `lossy-lww`.
 //!
-//! In a mergeable bucket the value of a version is a *state*, and clients send operations. The coordinator joins the states of all
-//! live versions that it holds, applies the operation to the join, and stores the result as one new version that replaces them.
-//! Replicas merge version sets as ever and never look into a state. A reader is shown the join of what is live.
+//! In a CRDT bucket, each version holds a *state*, and clients send operations. The coordinator joins the states of its live versions,
+//! applies the operation, and stores the result as one new version that replaces them. Replicas merge version sets as usual and never
+//! inspect a state. A read returns the join of the live versions.
 //!
 //! **Why replicas agree.** Every event that a version's dot and clock cover is in the version's state, unless a covered event
 //! removed it. A state therefore contains every state that it replaced. Events are numbered by their dots, and [`counter`] and
@@ -14,15 +14,13 @@
 //! has not folded, a set and a map those of each actor's last [`limits::REMEMBERED_EVENTS`]. If the two events meet only after one
 //! of them was forgotten, the operation counts twice.
 //!
-//! **Deletes** remove the versions that they saw, as in any bucket. An operation concurrent with a delete restores the value that it
-//! was based on. Of that value, the part of an actor that has seen the delete disappears again with the actor's next operation,
-//! whose entry replaces the older one.
+//! **Deletes** remove the versions that they saw, as in any bucket. A concurrent operation brings back the state that it was based on. If
+//! an actor saw the delete, its share of that state disappears again with its next operation, whose entry replaces the older one.
 //!
-//! **The state of an export** joins like that of another replica, any number of times ([`Operation::Join`]). Actors are random
-//! numbers, so two clusters never share one. After a delete, however, an actor's new entry would hide its older one from the
-//! export. As long as the live state remembers the event with which the actor began anew, the older entry joins under another
-//! actor name, which follows from the actor and this event and is therefore always the same. Afterwards it joins as it is. A register
-//! takes nothing back: a later assignment has replaced it.
+//! **An exported state** joins idempotently, like another replica's ([`Operation::Join`]). Actors are random, so clusters never share one.
+//! After a delete, however, an actor's new entry would hide its exported entry. So while the live state remembers the actor's first event
+//! after the delete, the exported entry joins under a different actor id, derived deterministically from that event. Later it joins
+//! unchanged. A register does not recover its exported value, because a later assignment has replaced it.
 //!
 //! The types are from Shapiro, Preguiça, Baquero and Zawirski, "Conflict-free replicated data types" (2011); the set without
 //! tombstones is from Bieniusa and others, "An optimized conflict-free replicated set" (2012).
@@ -51,14 +49,14 @@ pub use stamped::Stamped;
 /// reader refuses any other number.
 pub const STATE_FORMAT: u8 = 1;
 
-/// The state of a mergeable value.
+/// The state of a CRDT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum State {
-    /// A number that is added to.
+    /// A counter that can be incremented and decremented.
     Counter(Counter),
     /// A set in which an add wins against a concurrent remove.
     Set(AddWinsSet),
-    /// A value that assignments replace; concurrent ones all stay.
+    /// A multi-value register, which keeps all concurrent assignments.
     Register(Register),
     /// Named counters, sets and registers.
     Map(Map),
@@ -69,7 +67,7 @@ pub enum State {
 pub struct Event {
     /// The dot of the version that will hold the result.
     pub dot: Dot,
-    /// The client's name for the operation.
+    /// The client's operation id.
     pub operation: OperationId,
 }
 
@@ -77,7 +75,7 @@ impl State {
     /// The empty state to which an operation is applied when nothing is live.
     ///
     /// # Errors
-    /// The operation fits no state, or brings bytes that are none.
+    /// The operation applies to no CRDT, or contains an invalid state.
     pub fn before(operation: &Operation) -> Result<State, OperationRefusal> {
         Ok(match operation {
             Operation::Increment { .. } | Operation::Decrement { .. } => {
@@ -92,7 +90,7 @@ impl State {
         })
     }
 
-    /// The state that a client handed in.
+    /// Decodes a state supplied by a client.
     fn given(state: &Bytes) -> Result<State, OperationRefusal> {
         State::decode(state.clone()).map_err(|_| OperationRefusal::Unreadable)
     }
@@ -100,7 +98,7 @@ impl State {
     /// The join of the states of a set's live versions; `None` when nothing is live.
     ///
     /// # Errors
-    /// [`OperationRefusal::Unreadable`] when a value is no state, or when two are of different kinds.
+    /// [`OperationRefusal::Unreadable`] when a value is not a state, or when two are of different kinds.
     pub fn of(set: &VersionSet) -> Result<Option<State>, OperationRefusal> {
         let mut joined: Option<State> = None;
         for (_, version) in set.versions() {
@@ -147,7 +145,7 @@ impl State {
         Ok(state)
     }
 
-    /// Folds the increments of actors that have ended for good.
+    /// Folds the increments of actors that have ended permanently.
     fn fold_ended(&mut self, has_ended: impl Fn(Actor) -> bool) {
         match self {
             State::Counter(counter) => counter.fold_ended(has_ended),
@@ -166,7 +164,7 @@ impl State {
         }
     }
 
-    /// What a reader is shown.
+    /// The value that a read returns.
     pub fn shown(&self) -> Joined {
         match self {
             State::Counter(counter) => counter.shown(),
@@ -206,7 +204,7 @@ impl State {
     /// its announced length.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes cannot be decoded.
     pub fn decode(mut bytes: Bytes) -> Result<State, DecodeError> {
         let format = *bytes.first().ok_or(DecodeError::Truncated)?;
         if format != STATE_FORMAT {
@@ -233,7 +231,7 @@ const SET: u64 = 3;
 const MAP: u64 = 4;
 const REGISTER: u64 = 6;
 
-/// The state that an operation leaves: the join of what is live, with the operation applied, encoded.
+/// Joins the live versions, applies the operation and encodes the result.
 ///
 /// # Errors
 /// Why it was not applied; [`OperationRefusal::TooLarge`] when the result exceeds [`limits::INLINE_VALUE_BYTES`] and is no smaller than
@@ -246,7 +244,7 @@ pub fn operate(
     let before = State::of(set)?.map_or_else(|| State::before(operation), Ok)?;
     let mut after = before.applied(event, operation)?;
     if !matches!(operation, Operation::Join { .. }) {
-        // Only a reclaim round removes an actor from a clock. An actor of another cluster was never in it and counts as ended.
+        // Only tombstone GC removes an actor from a clock. An actor of another cluster was never in it and counts as ended.
         after.fold_ended(|actor| actor != event.dot.actor && set.clock().get(actor) == 0);
     }
     let after = after.encode();
@@ -264,50 +262,50 @@ pub fn remembering(set: &VersionSet, operation: OperationId) -> Option<Dot> {
 }
 
 crate::wire_enum! {
-    /// An operation on a mergeable value. It fits one kind of bucket, or one kind of field of a map.
+    /// An operation on a CRDT. It fits one kind of bucket, or one kind of field of a map.
     pub enum Operation {
-        /// Of a counter: add.
+        /// For a counter: add.
         1 = Increment {
             /// How much, at most 2^63 - 1.
             by: u64,
         },
-        /// Of a counter: subtract.
+        /// For a counter: subtract.
         2 = Decrement {
             /// How much, at most 2^63.
             by: u64,
         },
-        /// Of a set: add these elements. Wins against concurrent removes.
+        /// For a set: add these elements. Wins against concurrent removes.
         3 = Add {
             /// Up to [`OPERATION_ITEMS`](crate::limits::OPERATION_ITEMS).
             elements: Vec<Bytes>,
         },
-        /// Of a set: remove these elements, as far as the coordinator knows their adds.
+        /// For a set: removes the adds of these elements that the coordinator has seen.
         4 = Remove {
             /// Up to [`OPERATION_ITEMS`](crate::limits::OPERATION_ITEMS).
             elements: Vec<Bytes>,
         },
-        /// Of a register: replace the value.
+        /// For a register: replace the value.
         5 = Assign {
             /// The new value.
             value: Bytes,
         },
-        /// Of a map: change some fields, all or none.
+        /// For a map: change some fields, all or none.
         6 = Fields {
             /// Each field once, up to [`OPERATION_ITEMS`](crate::limits::OPERATION_ITEMS).
             changes: Vec<FieldChange>,
         },
-        /// Of a field of a map: remove it, as far as the coordinator knows its changes.
+        /// For a map field: removes the changes that the coordinator has seen.
         7 = Clear,
-        /// Of a whole value: join this state, as from an export. Changes nothing if the value has seen all of it.
+        /// For a whole value: join this state, as from an export. Changes nothing if the value has seen all of it.
         8 = Join {
             /// The encoding of a [`State`] of the bucket's kind.
             state: Bytes,
         },
-        /// Of a value of a `lossy-lww` bucket: write with this stamp, which loses against every later one.
+        /// For a `lossy-lww` bucket: writes a value with its original timestamp, so it loses to every later write.
         9 = Restore {
             /// The encoding of a [`Stamped`] value.
             stamped: Bytes,
-            /// Wall-clock time in milliseconds since 1970 from which on it reads as deleted.
+            /// The expiry in milliseconds since 1970. An expired value reads as deleted.
             expires_at_ms: Option<u64> = None,
         },
     }
@@ -341,18 +339,18 @@ crate::wire_struct! {
 }
 
 crate::wire_enum! {
-    /// A mergeable value as a reader sees it.
+    /// A CRDT as a reader sees it.
     pub enum Joined {
         /// A counter.
         2 = Counter {
             /// Whether it is below zero.
             negative: bool,
-            /// The distance from zero, limited to 64 bits.
+            /// The absolute value, saturated at 64 bits.
             magnitude: u64,
         },
         /// A set.
         3 = Set {
-            /// What is in it, ascending.
+            /// The elements, sorted.
             elements: Vec<Bytes>,
         },
         /// A map.
@@ -405,13 +403,13 @@ pub enum OperationRefusal {
     /// The value, or the field, is of another kind.
     #[error("an operation on a value of another kind")]
     WrongType,
-    /// It names nothing.
+    /// The operation has no elements or fields.
     #[error("an operation that names nothing")]
     Empty,
     /// It names a field twice, or one without a name.
     #[error("a field that is named twice, or not at all")]
     FieldTwice,
-    /// The counter would leave what 64 bits with a sign can hold.
+    /// The counter would overflow a signed 64-bit integer.
     #[error("a counter beyond 64 bits")]
     OutOfRange,
     /// The value, an element or a name would be too long.
@@ -419,7 +417,7 @@ pub enum OperationRefusal {
     TooLarge {
         /// How long it would be.
         bytes: u64,
-        /// The most that is allowed.
+        /// The limit.
         limit: u64,
     },
     /// More elements or fields than one operation may name, or one value may have.
@@ -427,19 +425,19 @@ pub enum OperationRefusal {
     TooMany {
         /// How many there would be.
         items: u64,
-        /// The most that is allowed.
+        /// The limit.
         limit: u64,
     },
-    /// What is stored is no mergeable value.
+    /// The stored value is not a valid CRDT.
     #[error("what is stored is no mergeable value")]
     Unreadable,
 }
 
 impl State {
-    /// The join with a state that is no replica's, but from an export.
+    /// Joins an exported state, including entries that a delete has since removed.
     ///
     /// # Errors
-    /// As of [`State::join`].
+    /// As for [`State::join`].
     pub fn taking_in(&self, given: &State) -> Result<State, OperationRefusal> {
         let begun = match (self, given) {
             (State::Counter(live), State::Counter(given)) => live.begun_after(given),
@@ -463,14 +461,14 @@ impl State {
     }
 }
 
-/// The name for what an actor did before an event.
+/// Derives an actor id for an actor's history before the event `first`.
 fn before(first: Dot) -> Actor {
     let hash = KeyHash::of(&first.actor.0.to_be_bytes(), &first.counter.to_be_bytes());
     Actor((hash.0 >> 64) as u64)
 }
 
 impl Register {
-    /// The same with other names for its actors.
+    /// A copy with the actor ids mapped through `name`.
     fn renamed(&self, name: impl Fn(Actor) -> Actor) -> Register {
         let dot = |dot: Dot| Dot::new(name(dot.actor), dot.counter);
         let clock = self.assigned.clock().iter().map(|(actor, counter)| (name(actor), counter));
@@ -481,7 +479,7 @@ impl Register {
         deletions.iter_mut().for_each(|entry| entry.0 = dot(entry.0));
         deletions.sort_by_key(|entry| entry.0);
         let set = VersionSet::from_parts(Clock::of(clock), versions, deletions, Surplus::NONE);
-        // Two names become one only in forged states.
+        // Actor ids collide only in forged states.
         Register { assigned: set.unwrap_or_else(|_| self.assigned.clone()) }
     }
 }

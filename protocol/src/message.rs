@@ -1,4 +1,4 @@
-//! What clients ask and what nodes answer.
+//! The messages between clients and nodes.
 //!
 //! A connection begins with one [`Greeting`] in each direction. After that every client frame is a [`Request`], and every answer a
 //! [`Response`] with the request's id. Tags are never reused, and fields are only appended.
@@ -53,9 +53,9 @@ pub use why::{
     PeerSight, Testimony, Way, Why, WhyDone, WriteMode,
 };
 
-/// [`Replaces`] in a request, by its name in released programs.
+/// The released name of [`Replaces`] in a request.
 pub type Replacing = Replaces<Context>;
 
-/// [`cluster`] by its name in released programs.
+/// The released name of [`cluster`].
 #[doc(hidden)]
 pub use cluster as topology;

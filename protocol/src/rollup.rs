@@ -1,8 +1,8 @@
-//! Listings with a delimiter: keys that go on alike up to a delimiter are *rolled up* into that prefix, as in Amazon S3.
+//! Listings with a delimiter: keys that are equal up to the delimiter are *rolled up* into a common prefix, as in Amazon S3.
 //!
-//! Owners and the coordinator deal in keys alone. A prefix is represented by its *witness*, the lowest live key in it, and the others are skipped.
-//! A witness may turn out to be deleted. The listing then goes on behind it, inside the prefix, and there it looks at every key: where one was out
-//! of date many are, and one page for each would take too long.
+//! Owners and the coordinator exchange only keys. Each prefix has a *representative key*, its lowest live key, and the rest are skipped. If
+//! the representative turns out to be deleted, the listing resumes after it and examines every key of that prefix. One stale key usually
+//! means many, and fetching a page for each would be too slow.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::limits;
 /// How the keys of one page are rolled up.
 #[derive(Clone, Debug)]
 pub struct Rollup {
-    /// What all listed keys begin with. A delimiter in it does not count.
+    /// The listing's prefix. A delimiter inside it is ignored.
     listed: Bytes,
     delimiter: Bytes,
     /// The prefix inside which the page begins.
@@ -22,7 +22,7 @@ pub struct Rollup {
 }
 
 impl Rollup {
-    /// Of the keys behind `after` that begin with `listed`. An empty delimiter rolls nothing up.
+    /// For the keys after `after` that start with `listed`. An empty delimiter disables grouping.
     pub fn new(listed: &Bytes, delimiter: &Bytes, after: Option<&Key>) -> Rollup {
         let rollup = Rollup { listed: listed.clone(), delimiter: delimiter.clone(), entered: None };
         Rollup { entered: after.and_then(|after| rollup.prefix_of(after)), ..rollup }
@@ -38,22 +38,22 @@ impl Rollup {
         Key::new(key.to_bytes().slice(..self.listed.len() + at + self.delimiter.len())).ok()
     }
 
-    /// Whether a key reads like the prefix that it is rolled up into.
+    /// Whether a key equals its own common prefix.
     pub fn is_prefix(&self, key: &Key) -> bool {
         self.prefix_of(key).as_ref() == Some(key)
     }
 
-    /// The prefix of which a live key can be the witness.
+    /// The prefix that this live key can represent.
     pub fn witnessed_by(&self, key: &Key) -> Option<Key> {
         self.prefix_of(key).filter(|prefix| Some(prefix) != self.entered.as_ref())
     }
 
-    /// The prefix of a key, if one of the `live` keys up to this one is its witness: the rest of it can be skipped.
+    /// The key's prefix, if a `live` key up to this one already represents it. The rest of that prefix can be skipped.
     pub fn skipped<V>(&self, live: &BTreeMap<Key, V>, key: &Key) -> Option<Key> {
         self.witnessed_by(key).filter(|prefix| live.range(prefix..=key).next().is_some())
     }
 
-    /// Whether a live key belongs among these: not behind a lower witness of its prefix. A higher one is removed.
+    /// Whether to add `key` to `live`: false if a lower key represents its prefix. Removes a higher representative.
     pub fn make_room<V>(&self, live: &mut BTreeMap<Key, V>, key: &Key) -> bool {
         let Some(prefix) = self.witnessed_by(key) else { return true };
         let Some(next) = live.range(&prefix..).next().map(|(next, _)| next.clone()) else {

@@ -1,14 +1,13 @@
-//! A client's session: the versions that it has seen and that some owner may lack.
+//! Session tokens, which provide read-your-writes and monotonic reads through any node.
 //!
-//! A session reads its own writes, and nothing older than what it has read, through any node. For that it carries a token that lists
-//! versions by the hash of their key and their dot. A version that all owners hold durably needs no entry, since a read of any owner
-//! finds it. So in a healthy cluster the token lists nothing.
+//! A token lists the versions that the session has seen and that an owner may lack, by key hash and dot. A version that is durable on all
+//! owners needs no entry, so in a healthy cluster the list is empty.
 //!
 //! The token is opaque to clients. A client begins with an empty one and returns the one that it received last; only nodes change it.
 //! It is not sealed: a forged token harms only its own session, whose reads wait for versions that do not exist.
 //!
-//! A token lists at most [`limits::SESSION_VERSIONS`]. For a version beyond that, the node first makes sure that so many owners hold it
-//! that every strict read finds it. From then on all reads of the session are strict.
+//! A token lists at most [`limits::SESSION_VERSIONS`]. Before omitting a further version, the node ensures that enough owners hold it for
+//! every strict read to find it. All later reads of the session are strict.
 
 use std::fmt;
 use std::str::FromStr;
@@ -51,7 +50,7 @@ impl fmt::Debug for SessionToken {
     }
 }
 
-/// The text is no token.
+/// The text is not a session token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a session's token")]
 pub struct NotAToken;
@@ -85,7 +84,7 @@ crate::wire_struct! {
     pub struct Seen {
         /// The hash of its bucket and key.
         pub key: KeyHash,
-        /// Its name.
+        /// The version's dot.
         pub dot: Dot,
     }
 }
@@ -107,7 +106,7 @@ impl Session {
     /// Reads a token.
     ///
     /// # Errors
-    /// What is wrong with its bytes.
+    /// If the bytes cannot be decoded.
     pub fn open(token: &SessionToken) -> Result<Session, DecodeError> {
         let Some((version, content)) = token.0.split_first() else { return Ok(Session::default()) };
         if *version != VERSION {
@@ -130,7 +129,7 @@ impl Session {
         SessionToken(out.into())
     }
 
-    /// Whether versions are missing from the list for want of room, so that all reads have to be strict.
+    /// Whether versions are missing from the list for lack of room, so that all reads have to be strict.
     pub fn is_strict(&self) -> bool {
         self.strict
     }

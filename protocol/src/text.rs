@@ -1,4 +1,4 @@
-//! Text as editors save it and people paste it: with a byte order mark, as UTF-16, in quotes, with blanks around it.
+//! Lenient decoding of edited or pasted text: byte order marks, UTF-16, quotes and surrounding whitespace.
 //!
 //! Settings, tokens and certificates all accept these forms. Line ends are kept, because TOML and PEM allow both kinds.
 
@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Bytes that are no text.
+/// The bytes are not text in a supported encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not text: save it as UTF-8")]
 pub struct NotText;
@@ -42,8 +42,7 @@ pub fn bare(text: &str) -> &str {
     inside('"').or_else(|| inside('\'')).map_or(text, |inside| inside.trim_matches(is_blank))
 }
 
-/// PEM in the form that parsers accept, from a file or variable that may be indented, in quotes, or on one line with `\n` or blanks for
-/// line ends. Bytes that are no text are returned unchanged.
+/// Normalises PEM that is indented, quoted, or on one line with `\n` or spaces as line ends. Binary input is returned unchanged.
 pub fn pem(bytes: &[u8]) -> Cow<'_, [u8]> {
     const MARK: &str = "-----";
     let Ok(text) = decode(bytes) else { return Cow::Borrowed(bytes) };

@@ -1,14 +1,13 @@
-//! Versions: what a key holds, and which writes a write replaced.
+//! Vector clocks and siblings: the versions of a key and their causal order.
 //!
 //! A key holds a *dotted version vector set* (Preguiça, Baquero and others, "Dotted version vectors", 2012): the live versions, each
 //! named by its *dot* (an actor and a counter), and one clock that covers every event the set has seen. A version was replaced if
 //! the clock covers its dot and the set does not hold it. Sets merge by this rule alone, so replicas agree in whatever order messages
 //! arrive. Concurrent writes stay side by side as siblings until a client that has read them replaces them.
 //!
-//! A large value is uploaded under an actor of its own, and its record tells at any time what became of it (`upload.rs`).
+//! Creating a version with a new dot is called *minting*. Each upload has its own actor, so the record tracks its state (`upload.rs`).
 //!
-//! Nothing here draws an actor, reads a clock or knows which node it runs on. [`choose_actor`] says when a node may use an actor
-//! again.
+//! This module uses no randomness, wall clock or node id. [`choose_actor`] decides when a node may reuse an actor.
 
 mod clock;
 mod mint;

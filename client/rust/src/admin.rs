@@ -1,6 +1,6 @@
-//! Administration: the figures of nodes, the members, buckets, access tokens, and repair.
+//! Administration: node status, membership, buckets, access tokens and repair.
 //!
-//! What is said to be the operator's needs the operator's certificate, and is refused to holders of tokens.
+//! Methods marked "operator only" require the operator's certificate. No access token permits them.
 
 use std::time::{Duration, Instant};
 
@@ -23,24 +23,24 @@ use crate::limits;
 use crate::nodes::Insistence;
 use crate::transport::Purpose;
 
-/// The members of a cluster, its layout, and how far a change is, as one node knows them.
+/// One node's view of the members, the layout and the progress of a layout change.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// That node.
+    /// The responding node.
     pub told_by: NodeId,
-    /// Grows with everything that the members agree on. Of two answers the one with the higher epoch is the later one.
+    /// Increases with each change that the members agree on, so a higher epoch means a newer view.
     pub epoch: u64,
-    /// The lineage of the next layout.
+    /// The generation of the next layout.
     pub lineage: u64,
     /// The version of the next layout.
     pub next_version: u64,
-    /// Whether a change is under way.
+    /// The phase of the current layout change.
     pub phase: ChangePhase,
-    /// The layout in force.
+    /// The active layout.
     pub layout: Layout,
-    /// While copying the layout that is moved to, while handing over the one before.
+    /// While copying, the new layout. While handing over, the previous or cancelled one.
     pub other: Option<Layout>,
-    /// So many of the new owners are lost that the change has to be cancelled.
+    /// Too many new owners are lost for the change to finish. It must be cancelled.
     pub is_stuck: bool,
     /// All members, also those without partitions and those that are gone.
     pub members: Vec<ClusterMember>,
@@ -65,12 +65,12 @@ impl Cluster {
         })
     }
 
-    /// The layout that is being copied for, and is not in force yet.
+    /// The new layout while data is being copied to it and it is not yet active.
     pub fn target(&self) -> Option<&Layout> {
         self.other.as_ref().filter(|_| self.phase == ChangePhase::Copying)
     }
 
-    /// The layout that data moves from, and the one that it moves to. At rest both are the one in force.
+    /// The source and destination layouts of the current change. Without a change, both are the active layout.
     pub fn course(&self) -> (&Layout, &Layout) {
         match self.target() {
             Some(target) => (&self.layout, target),
@@ -78,7 +78,7 @@ impl Cluster {
         }
     }
 
-    /// Whether one of these two layouts has a node.
+    /// Whether the node is in either layout of [`Cluster::course`].
     pub fn places(&self, node: NodeId) -> bool {
         let (from, to) = self.course();
         from.member(node).or(to.member(node)).is_some()
@@ -95,17 +95,17 @@ impl Cluster {
     }
 }
 
-/// The step that begins the move to a layout. Plan it from [`Cluster::layout`], with [`Cluster::lineage`] and [`Cluster::next_version`].
+/// The step that starts rebalancing to `layout`. Plan it from [`Cluster::layout`], [`Cluster::lineage`] and [`Cluster::next_version`].
 pub fn move_to(layout: &Layout) -> ChangeStep {
     let layout = rmp_serde::to_vec(layout).expect("a layout can be written to memory");
     ChangeStep::Move { layout: layout.into() }
 }
 
 impl Client {
-    /// The members, the layout, and how far a change is, from any node. The operator's.
+    /// Fetches the members, the layout and the progress of a change from any node. Operator only.
     ///
     /// # Errors
-    /// [`OperationError`]; [`Forbidden`](kvorum_protocol::RequestError::Forbidden) to holders of tokens.
+    /// [`OperationError`]; [`Forbidden`](kvorum_protocol::RequestError::Forbidden) if the client uses a token.
     pub async fn cluster(&self) -> Result<Cluster, OperationError> {
         let request = |options| Request::Cluster(ClusterAsk { options });
         let Reply { answer, node, attempts, operation } =
@@ -119,8 +119,7 @@ impl Client {
         })
     }
 
-    /// Has the members agree on a step of a change. It returns when they have, not when the data has moved. A step may be repeated. The
-    /// operator's.
+    /// Proposes a step of a change. Returns once the members agree, before the data has moved. Idempotent. Operator only.
     ///
     /// # Errors
     /// As for [`Client::cluster`]; [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when the step does not fit the
@@ -131,7 +130,7 @@ impl Client {
         self.ask_with_options(request, true, accept).await
     }
 
-    /// The figures of one node, from that node.
+    /// Fetches the status of one node.
     ///
     /// # Errors
     /// [`OperationError`] when it cannot be reached or does not answer.
@@ -139,7 +138,7 @@ impl Client {
         self.ask_node(node, Request::Status(Nothing {}), only!(Response::Status)).await
     }
 
-    /// A diagnosis of one node, from that node. `sections` selects parts of it; empty stands for all.
+    /// Fetches a diagnostic report from one node. An empty `sections` selects all sections.
     ///
     /// # Errors
     /// [`OperationError`] when it cannot be reached or does not answer.
@@ -152,7 +151,7 @@ impl Client {
         self.ask_node(node, Request::Diag(Diag { sections }), only!(Response::Diag)).await
     }
 
-    /// [`Bucket::why`](crate::Bucket::why) as one node sees it, which waits for the others for half of `deadline`.
+    /// Like [`Bucket::why`](crate::Bucket::why), but coordinated by `node`, which waits up to half of `deadline` for the others.
     ///
     /// # Errors
     /// [`OperationError`] when it cannot be reached or does not answer.
@@ -168,12 +167,11 @@ impl Client {
         self.ask_node(node, Request::Why(Why { bucket, key, options }), only!(Response::Why)).await
     }
 
-    /// The hints that one node holds for owners that were down. `paused` makes it keep them back from now on (`true`) or deliver them at once
-    /// (`false`). The operator's.
+    /// Lists one node's hints. `Some(true)` pauses hinted handoff, and `Some(false)` resumes it immediately. Operator only.
     ///
     /// # Errors
     /// [`OperationError`] when it cannot be reached or does not answer;
-    /// [`Forbidden`](kvorum_protocol::RequestError::Forbidden) to holders of tokens.
+    /// [`Forbidden`](kvorum_protocol::RequestError::Forbidden) if the client uses a token.
     pub async fn hints_of(
         &self,
         node: NodeId,
@@ -182,7 +180,7 @@ impl Client {
         self.ask_node(node, Request::Hints(HintsAsk { paused }), only!(Response::Hints)).await
     }
 
-    /// The background work of one node, which `ask` may pause or resume. The operator's.
+    /// The background work of one node, which `ask` may pause or resume. Operator only.
     ///
     /// # Errors
     /// As for [`Client::hints_of`].
@@ -190,7 +188,7 @@ impl Client {
         self.ask_node(node, Request::Tasks(ask), only!(Response::Tasks)).await
     }
 
-    /// The tombstones of one node that wait for reclaim, and why they wait. The operator's.
+    /// Lists one node's tombstones and what blocks their removal. Operator only.
     ///
     /// # Errors
     /// As for [`Client::hints_of`].
@@ -199,7 +197,7 @@ impl Client {
     }
 
     /// A page of the large values that one node counts as below full redundancy or lost. Begin with `None`, and continue with
-    /// [`AtRiskPage::next`]. The operator's.
+    /// [`AtRiskPage::next`]. Operator only.
     ///
     /// # Errors
     /// As for [`Client::hints_of`].
@@ -216,8 +214,8 @@ impl Client {
     ///
     /// # Errors
     /// [`OperationError`]; [`BucketExists`](kvorum_protocol::RequestError::BucketExists) when there is one of this name;
-    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when it is the first with this number of copies, and the cluster cannot
-    /// change its layout now.
+    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when it is the first with this number of copies, and the cluster
+    /// cannot change its layout now.
     pub async fn create_bucket(
         &self,
         name: BucketName,
@@ -261,10 +259,10 @@ impl Client {
         AccessToken::new(TokenId(rand::random()), rand::random())
     }
 
-    /// Makes an access token known to the cluster, which gets only a digest of the secret. The operator's.
+    /// Registers an access token. The cluster receives only a digest of the secret. Operator only.
     ///
     /// # Errors
-    /// [`OperationError`]; [`Forbidden`](kvorum_protocol::RequestError::Forbidden) to holders of tokens.
+    /// [`OperationError`]; [`Forbidden`](kvorum_protocol::RequestError::Forbidden) if the client uses a token.
     pub async fn create_token(
         &self,
         id: TokenId,
@@ -273,7 +271,7 @@ impl Client {
         self.tokens(Request::TokenCreate(TokenCreate { id, terms }), true).await
     }
 
-    /// All access tokens, including revoked and expired ones, without their secrets. The operator's.
+    /// All access tokens, including revoked and expired ones, without their secrets. Operator only.
     ///
     /// # Errors
     /// As for [`Client::create_token`].
@@ -281,8 +279,8 @@ impl Client {
         self.tokens(Request::TokenList(Nothing {}), false).await
     }
 
-    /// Revokes an access token for good. Nodes connected to the answering one refuse it after a round trip, all others within seconds after
-    /// they can be reached. `now_ms` is recorded for people to read. The operator's.
+    /// Permanently revokes an access token. Nodes connected to the responding node reject it after one round trip, and the others within
+    /// seconds of becoming reachable. `now_ms` is informational. Operator only.
     ///
     /// # Errors
     /// As for [`Client::create_token`]; [`NoSuchToken`](kvorum_protocol::RequestError::NoSuchToken) when there is none.
@@ -294,8 +292,8 @@ impl Client {
         self.tokens(Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms }), true).await
     }
 
-    /// Gives one node a certificate revocation list in DER, which it stores and spreads; an empty `list` asks only. The answer has the
-    /// lists that the node enforces. Repeat the call until the new one is among them. The operator's.
+    /// Sends one node a DER certificate revocation list to store and distribute; an empty `list` changes nothing. Returns the lists that
+    /// the node enforces. Repeat the call until they include the new one. Operator only.
     ///
     /// # Errors
     /// As for [`Client::hints_of`]; [`InvalidArgument`](kvorum_protocol::RequestError::InvalidArgument) when no authority of the cluster
@@ -309,7 +307,7 @@ impl Client {
         self.ask_node(node, request, only!(Response::RevocationLists)).await
     }
 
-    /// Repairs one key: afterwards all its owners hold the same, durably. Needs the right to write in the bucket.
+    /// Durably synchronises the replicas of one key. Requires the write right on the bucket.
     ///
     /// # Errors
     /// [`OperationError`] when no owner answers. The answer names owners that are down.
@@ -326,12 +324,12 @@ impl Client {
         self.shared.call(call, only!(Response::Repair)).await
     }
 
-    /// Repairs a part of a partition, coordinated by one of its owners: the keys from the hash `from` on, as many as one step takes. Begin
-    /// with the hash 0 and go on with [`RepairDone::next`]. No node keeps state between steps, so a repair may stop after any of them and
-    /// be continued later, by any client. The operator's.
+    /// Runs one step of a partition repair on `node`, which must be an owner. Start with the hash 0 and continue with [`RepairDone::next`].
+    /// Nodes keep no state between steps, so any client can resume the repair later. Operator only.
     ///
     /// # Errors
-    /// [`OperationError`] when that node cannot be reached, does not answer, or is no owner. The answer names other owners that are down.
+    /// [`OperationError`] when that node cannot be reached, does not answer, or is not an owner. The answer names other owners that are
+    /// down.
     pub async fn repair_step(
         &self,
         node: NodeId,
@@ -339,7 +337,7 @@ impl Client {
         partition: PartitionId,
         from: KeyHash,
     ) -> Result<RepairDone, OperationError> {
-        // A long step uses all of its time, and its answer still has to arrive.
+        // A busy step uses its whole deadline, so leave time for the response to arrive.
         let deadline = (self.shared.deadline / 5 * 4).max(Duration::from_millis(1));
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         let options = RequestOptions {
@@ -367,7 +365,6 @@ impl Client {
         self.ask_any(request, is_write, only!(Response::Buckets)).await
     }
 
-    /// Asks any node.
     async fn ask_any<T>(
         &self,
         request: Request,
@@ -393,8 +390,8 @@ impl Client {
         self.shared.call(call, accept).await
     }
 
-    /// Asks this node something that may be asked twice. It is asked again only when the connection ends first: any other request may give
-    /// that up while the node is busy.
+    /// Sends an idempotent request to one node. Retries only if the connection closes first, which can happen when another request abandons
+    /// the connection to a busy node.
     async fn ask_node<T>(
         &self,
         node: NodeId,

@@ -1,10 +1,10 @@
-//! Requests on the keys of a bucket. Counters, sets, registers and maps have their own: [`crate::merged`].
+//! Get, put, delete and list the keys of a bucket. For CRDTs see [`crate::merged`].
 //!
-//! Each request is a builder: what is not set is the bucket's default. Nothing is sent before `send`.
+//! Each request is a builder that does nothing until `send`. Unset options use the bucket's defaults.
 //!
-//! Every read returns a context, and for a key that was never written [`Context::EMPTY`]. A write with the context of a read replaces
-//! exactly what that read returned. So two clients that both create a key make siblings, and neither overwrites the other. A put returns a
-//! context, too; after concurrent writes it is empty, and the next put with it overwrites nothing.
+//! Every read returns a context, which is [`Context::EMPTY`] if the key was never written. A write with that context replaces exactly the
+//! versions read, so two clients that create a key concurrently produce siblings. A put also returns a context. After concurrent writes
+//! that context is empty, and a put with it overwrites nothing.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl Bucket {
         &self.name
     }
 
-    /// Stores a value of any size. By default it replaces what the coordinator holds.
+    /// Stores a value of any size. Without a context, it replaces the versions that the coordinator holds.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
         PutRequest {
             bucket: self.clone(),
@@ -48,16 +48,15 @@ impl Bucket {
         }
     }
 
-    /// Reads a key with all its siblings. One above 1 MiB is an error, [`RequestError::LargeValue`], unless
-    /// [`any_size`](GetRequest::any_size) is asked for.
+    /// Reads all siblings of a key. A value over 1 MiB fails with [`RequestError::LargeValue`] unless [`GetRequest::any_size`] is set.
     pub fn get(&self, key: impl Into<Bytes>) -> GetRequest {
         let settings = Settings::new(&self.client);
         let (any_size, about_only) = (false, false);
         GetRequest { bucket: self.clone(), key: key.into(), any_size, about_only, settings }
     }
 
-    /// Reads what is known about the values of a key, whatever their size, without their bytes. [`GetValue::size`] tells how long they are, and
-    /// [`GetValue::about`] the rest. Values that merge themselves are read by [`Bucket::read`].
+    /// Reads the metadata of a key's values, of any size, without their bytes: see [`GetValue::size`] and [`GetValue::about`]. For CRDTs
+    /// use [`Bucket::read`].
     ///
     /// [`GetValue::size`]: kvorum_protocol::message::GetValue::size
     /// [`GetValue::about`]: kvorum_protocol::message::GetValue::about
@@ -75,19 +74,20 @@ impl Bucket {
         }
     }
 
-    /// Stores several values. Each succeeds or fails by itself; a retry follows only when the whole batch failed. At most
-    /// [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS).
+    /// Stores up to [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS) values. Each succeeds or fails independently. The client retries
+    /// only if the whole batch fails.
     pub fn put_batch(&self, items: Vec<PutItem>) -> BatchPutRequest {
         BatchPutRequest { bucket: self.clone(), items, settings: Settings::new(&self.client) }
     }
 
-    /// Reads several keys. Each succeeds or fails by itself, one above 1 MiB with [`RequestError::LargeValue`]. At most [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS).
+    /// Reads up to [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS) keys. Each succeeds or fails independently. A value over 1 MiB
+    /// fails with [`RequestError::LargeValue`].
     pub fn get_batch(&self, keys: Vec<Key>) -> BatchGetRequest {
         let settings = Settings::new(&self.client);
         BatchGetRequest { bucket: self.clone(), keys, about_only: false, settings }
     }
 
-    /// As [`Bucket::stat`], of several keys. Each succeeds or fails by itself. Of values that merge themselves it is all that a read tells.
+    /// Like [`Bucket::stat`] for several keys. Each succeeds or fails independently. CRDTs are returned in full.
     pub fn stat_batch(&self, keys: Vec<Key>) -> BatchGetRequest {
         BatchGetRequest { about_only: true, ..self.get_batch(keys) }
     }
@@ -108,8 +108,8 @@ impl Bucket {
 
     /// Reads a key as it is stored, to copy it to another cluster.
     ///
-    /// Of a counter, set, register or map that is what [`Operation::Join`] takes, and of a `lossy-lww` bucket what
-    /// [`Operation::Restore`] takes. Of all other buckets it is what [`Bucket::get`] returns.
+    /// A CRDT bucket returns the input for [`Operation::Join`], and a `lossy-lww` bucket the input for [`Operation::Restore`]. Other
+    /// buckets return the same as [`Bucket::get`].
     ///
     /// [`Operation::Join`]: kvorum_protocol::mergeable::Operation::Join
     /// [`Operation::Restore`]: kvorum_protocol::mergeable::Operation::Restore
@@ -118,8 +118,8 @@ impl Bucket {
         StoredRequest { bucket: self.clone(), key: key.into(), any_size: false, settings }
     }
 
-    /// Collects what each owner and fallback of a key knows about it;
-    /// [`explain`](kvorum_protocol::explain::explain) draws the conclusion. Needs the right to read the bucket.
+    /// Collects a report on the key from each owner and fallback, for [`explain`](kvorum_protocol::explain::explain) to interpret. Requires
+    /// the read right on the bucket.
     ///
     /// # Errors
     /// [`OperationError`] when no node answers. The answer names the nodes that are down.
@@ -130,8 +130,8 @@ impl Bucket {
         settings.read(self, Request::Why(why), only!(Response::Why)).send().await
     }
 
-    /// Lists the keys that hold siblings, in order, after the key `after`, at most `limit` of them. Expired siblings do not count, and
-    /// buckets of counters, sets, registers and maps have none. With `partial` the answer may lack partitions, which it names.
+    /// Lists up to `limit` keys that have siblings, in order, starting after `after`. Expired siblings do not count, and CRDT buckets have
+    /// none. With `partial`, unreachable partitions are skipped and listed in the response.
     ///
     /// # Errors
     /// [`OperationError`].
@@ -183,7 +183,7 @@ impl Settings {
         })
     }
 
-    /// A complete read. `accept` takes the kind of answer that belongs to it.
+    /// Prepares a read. `accept` extracts the expected response type.
     pub(crate) fn read<T>(
         &self,
         bucket: &Bucket,
@@ -195,7 +195,7 @@ impl Settings {
         Ready { client: bucket.client.clone(), call, accept }
     }
 
-    /// The same for a write.
+    /// Prepares a write.
     pub(crate) fn write<T>(
         &self,
         bucket: &Bucket,
@@ -207,13 +207,13 @@ impl Settings {
     }
 }
 
-/// Gives a request those of the shared options that it has.
+/// Adds builder methods for the listed options to each request type.
 macro_rules! settings {
     ($($request:ident: $($setting:ident)+;)+) => {
         $(impl $request { $(settings!(@$setting);)+ })+
     };
     (@strict) => {
-        /// Counts owners only, no fallbacks. A read then repairs before it answers.
+        /// Uses a strict quorum: fallbacks do not count, and a read completes read repair before it returns.
         pub fn strict(mut self) -> Self {
             self.settings.options.strict = true;
             self
@@ -227,14 +227,14 @@ macro_rules! settings {
         }
     };
     (@r) => {
-        /// How many nodes must answer for each key.
+        /// The read quorum: how many nodes must respond for each key.
         pub fn r(mut self, r: u8) -> Self {
             self.settings.options.r = Some(r);
             self
         }
     };
     (@w) => {
-        /// How many nodes must hold each write durably.
+        /// The write quorum: how many nodes must store each write durably.
         pub fn w(mut self, w: u8) -> Self {
             self.settings.options.w = Some(w);
             self
@@ -248,44 +248,43 @@ macro_rules! settings {
         }
     };
     (@retry) => {
-        /// The same operation was sent before, perhaps by another process: the coordinator first checks whether it was applied.
+        /// Marks a resend of the same operation, perhaps from another process. The coordinator first checks whether it was applied.
         pub fn retry(mut self) -> Self {
             self.settings.options.retry = true;
             self
         }
     };
     (@context) => {
-        /// Replaces exactly what was read together with this context; with the empty one, nothing.
+        /// Replaces exactly the versions read with this context. The empty context replaces nothing.
         pub fn context(mut self, context: Context) -> Self {
             self.replaces = Replaces::Context { context };
             self
         }
     };
     (@sibling) => {
-        /// Replaces nothing: the value becomes a sibling of what is there.
+        /// Replaces nothing: the value becomes a sibling of the existing versions.
         pub fn sibling(mut self) -> Self {
             self.replaces = Replaces::Nothing;
             self
         }
     };
     (@expiry) => {
-        /// From this moment on, in wall-clock milliseconds since 1970, the value reads as deleted.
+        /// The expiry time in milliseconds since 1970. An expired value reads as deleted.
         pub fn expires_at_ms(mut self, at_ms: u64) -> Self {
             self.expires_at_ms = Some(at_ms);
             self
         }
 
-        /// The value reads as deleted this long after the write, by the clock of the coordinator. Zero stands for never, whatever the
-        /// bucket's default is.
+        /// Expires the value this long after the write, by cluster time. Zero means never, regardless of the bucket's default.
         pub fn ttl(mut self, ttl: Duration) -> Self {
-            // Less than a millisecond must not become zero, which is never.
+            // Round up, because zero means "never expires".
             let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
             self.ttl_ms = Some(if ttl.is_zero() { 0 } else { ms.max(1) });
             self
         }
     };
     (@about) => {
-        /// What is said about the value: its type, tags, and of a copy when it was written. Reads tell it:
+        /// Sets the metadata: content type, tags and, for a copied value, the original write time. Reads return it in
         /// [`GetValue::about`](kvorum_protocol::message::GetValue::about).
         pub fn about(mut self, about: About) -> Self {
             self.about = about;
@@ -305,7 +304,7 @@ settings! {
     StoredRequest: r strict deadline;
 }
 
-/// On the wire a write that replaces nothing has no context, not the empty one.
+/// Converts the empty context, which is invalid on the wire, to [`Replaces::Nothing`].
 pub(crate) fn exactly(replaces: Replaces<Context>) -> Replaces<Context> {
     match replaces {
         Replaces::Context { context } if context.is_empty() => Replaces::Nothing,
@@ -313,7 +312,7 @@ pub(crate) fn exactly(replaces: Replaces<Context>) -> Replaces<Context> {
     }
 }
 
-/// On the wire an empty context is left out. Programs get one always.
+/// Converts an absent context to the empty one, so that callers always get a context.
 pub(crate) fn context(told: Option<Context>) -> Option<Context> {
     told.or(Some(Context::EMPTY))
 }
@@ -345,7 +344,7 @@ pub struct PutRequest {
 }
 
 impl PutRequest {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     /// [`OperationError`]; [`is_not_applied`](OperationError::is_not_applied) says whether it is certain that nothing was
@@ -357,7 +356,7 @@ impl PutRequest {
         }
     }
 
-    /// Whether it takes more than one request.
+    /// Whether the value needs a multipart upload.
     pub(crate) fn is_large(&self) -> bool {
         self.value.len() > self.bucket.client.shared.cut.inline_bytes
     }
@@ -397,14 +396,14 @@ pub struct GetRequest {
 }
 
 impl GetRequest {
-    /// Finds large values, too. Such a one has [`large`](kvorum_protocol::message::GetValue::large) and an empty `value`:
-    /// [`Bucket::open`] reads it.
+    /// Also returns large values. These have a manifest in [`large`](kvorum_protocol::message::GetValue::large) and an empty `value`. Read
+    /// them with [`Bucket::open`].
     pub fn any_size(mut self) -> GetRequest {
         self.any_size = true;
         self
     }
 
-    /// Sends it. No value is a success: see [`GetDone::is_found`] and [`GetDone::complete`].
+    /// Sends the request. A missing key is not an error: see [`GetDone::is_found`] and [`GetDone::complete`].
     ///
     /// # Errors
     /// [`OperationError`].
@@ -436,7 +435,7 @@ pub struct DeleteRequest {
 }
 
 impl DeleteRequest {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     /// [`OperationError`]; of class `NotFound` when there is nothing to delete.
@@ -465,7 +464,7 @@ pub struct BatchPutRequest {
 }
 
 impl BatchPutRequest {
-    /// Sends them.
+    /// Sends the batch.
     ///
     /// # Errors
     /// [`OperationError`] when the whole batch failed. Each of its puts may then have been applied, unless the error says that none was.
@@ -502,7 +501,7 @@ pub struct BatchGetRequest {
 }
 
 impl BatchGetRequest {
-    /// Sends them.
+    /// Sends the batch.
     ///
     /// # Errors
     /// [`OperationError`] when the whole batch failed.
@@ -536,7 +535,7 @@ fn has_to_be_opened(value: &GetValue) -> bool {
     is_large(value) && value.left_out.is_none()
 }
 
-/// A page of keys that has not been asked for.
+/// A listing that has not been sent.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before `send`"]
 pub struct ListRequest {
@@ -557,31 +556,31 @@ impl ListRequest {
         self
     }
 
-    /// The most keys in the page, up to [`LIST_PAGE_ITEMS`](kvorum_protocol::limits::LIST_PAGE_ITEMS).
+    /// The maximum number of keys in the page, up to [`LIST_PAGE_ITEMS`](kvorum_protocol::limits::LIST_PAGE_ITEMS).
     pub fn limit(mut self, limit: u32) -> ListRequest {
         self.limit = limit;
         self
     }
 
-    /// Rolls keys up that have this behind the prefix: what they begin with, up to there, is among the [`prefixes`](ListDone::prefixes) once.
+    /// Groups keys that contain `delimiter` after the prefix into common [`prefixes`](ListDone::prefixes), as in S3.
     pub fn delimiter(mut self, delimiter: impl Into<Bytes>) -> ListRequest {
         self.delimiter = delimiter.into();
         self
     }
 
-    /// Asks a quorum of owners, and so shows what was just written, and not what was just deleted.
+    /// Queries a quorum of owners, so that the listing reflects recent writes and deletes.
     pub fn quorum(mut self) -> ListRequest {
         self.quorum = true;
         self
     }
 
-    /// The answer may lack partitions that cannot be read, and names them.
+    /// Skips unreachable partitions instead of failing. The response lists them.
     pub fn partial(mut self) -> ListRequest {
         self.partial = true;
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     /// [`OperationError`]; [`Uncovered`](kvorum_protocol::RequestError::Uncovered) when the page would have gaps.
@@ -600,7 +599,7 @@ impl ListRequest {
     }
 }
 
-/// A read of what is stored that has not been sent.
+/// A [`Bucket::get_stored`] request that has not been sent.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before `send`"]
 pub struct StoredRequest {
@@ -617,7 +616,7 @@ impl StoredRequest {
         self
     }
 
-    /// Sends it. No value is a success: see [`GetDone::complete`].
+    /// Sends the request. A missing key is not an error: see [`GetDone::complete`].
     ///
     /// # Errors
     /// [`OperationError`]; [`UnknownRequest`](kvorum_protocol::message::ArgumentKind::UnknownRequest) from a node of an older

@@ -1,16 +1,16 @@
-//! One operation, from its first attempt to its verdict.
+//! Runs one operation with retries, backoff and hedging.
 //!
-//! The deadline of the caller covers everything: connecting, waiting, pauses and retries. Each attempt gets half of the time that is
-//! left, so that another node can be tried when one hangs. The last attempt gets all of it.
+//! The caller's deadline covers connecting, waiting, backoff and retries. Each attempt gets half of the remaining time, so that another
+//! node can be tried if one hangs. The last attempt gets all of it.
 //!
-//! An attempt that takes much longer than usual is hedged: the operation is sent to another node as well, under the same id, and the
-//! first good answer counts ("The Tail at Scale", Dean and Barroso 2013).
+//! An unusually slow attempt is hedged: the operation is also sent to another node with the same id, and the first success wins ("The Tail
+//! at Scale", Dean and Barroso 2013).
 //!
-//! Requests of large transfers are patient: `Overloaded` costs them no attempt, and after a timeout they give the node a longer deadline. So a
-//! busy cluster slows a transfer down and does not fail it.
+//! In a large transfer, `Overloaded` does not count as an attempt, and a timeout extends the deadline. A busy cluster therefore slows a
+//! transfer down instead of failing it.
 //!
-//! In the order in which things happen: [`Shared::call`] runs the attempts, [`CallState`] chooses nodes and times, [`Attempts`] says
-//! what may be retried and what is certain, [`Hedging`] says when to hedge, and [`InFlight`] holds the attempts without an answer.
+//! [`Shared::call`] is the main loop. [`CallState`] chooses nodes and timeouts, [`Attempts`] decides whether to retry and tracks whether a
+//! write may have been applied, [`Hedging`] decides when to hedge, and [`InFlight`] holds the pending attempts.
 
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -43,20 +43,20 @@ const WHOLE_BELOW: Duration = Duration::from_millis(500);
 const WITH_FRESH_TOPOLOGY: Next =
     Next::Again { at_least: Duration::ZERO, refresh: true, elsewhere: false };
 
-/// Another node may serve what this one did not.
+/// Retry at another node.
 const ELSEWHERE: Next = Next::Again { at_least: Duration::ZERO, refresh: false, elsewhere: true };
 
 /// How a node refuses a request that does not fit the merge rule of its bucket.
 const WRONG_RULE: RequestError = RequestError::InvalidArgument { argument: ArgumentKind::Rule };
 
-/// An answer, with how it came about. Dereferences to the answer.
+/// A response, with the node and the attempts that produced it. Dereferences to the response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reply<T> {
-    /// What the node answered.
+    /// The response.
     pub answer: T,
     /// The node that answered; for a request on a key, its coordinator.
     pub node: NodeId,
-    /// How often the request was sent.
+    /// The number of attempts.
     pub attempts: u32,
     /// The operation's id.
     pub operation: OperationId,
@@ -79,18 +79,18 @@ pub(crate) struct Call {
     pub(crate) is_write: bool,
     /// An earlier call sent the same operation.
     pub(crate) is_retry: bool,
-    /// The caller knows what to do with a large value. To any other it would look like an empty one, so it gets an error.
+    /// The caller accepts large values. Other callers get an error, because they would mistake a large value for an empty one.
     pub(crate) any_size: bool,
-    /// The connections that it takes.
+    /// Selects the connection pool.
     pub(crate) purpose: Purpose,
     /// The node that can serve it from its own disk, and is asked first.
     pub(crate) holder: Option<NodeId>,
-    /// It is about a place that certain nodes hold. When these cannot be reached, another place is better than another attempt.
+    /// The request targets specific fragment holders. If they are unreachable, the part should be placed again instead of retrying.
     pub(crate) is_placed: bool,
 }
 
 impl Call {
-    /// A read of what is small, sent for the first time.
+    /// A call with the defaults: a read of small values that is not a retry.
     pub(crate) fn new(request: Request, operation: OperationId, deadline: Duration) -> Call {
         Call {
             request,
@@ -106,7 +106,7 @@ impl Call {
     }
 }
 
-/// A call that can be sent, and the kind of answer that belongs to it.
+/// A prepared call and the function that extracts its response.
 pub(crate) struct Ready<T> {
     pub(crate) client: Client,
     pub(crate) call: Call,
@@ -114,19 +114,19 @@ pub(crate) struct Ready<T> {
 }
 
 impl<T> Ready<T> {
-    /// It moves megabytes, over a line or to disks, which may be slow. The node still has to answer each attempt within the deadline.
+    /// Marks a bulk transfer, which may be slow on the network or disk. The node must still answer each attempt within the deadline.
     pub(crate) fn with_megabytes(mut self) -> Ready<T> {
         self.call.purpose = Purpose::Bulk;
         self
     }
 
-    /// It is about a fragment of this node.
+    /// Tries the fragment's holder first.
     pub(crate) fn at(mut self, holder: Option<NodeId>) -> Ready<T> {
         self.call.holder = holder;
         self
     }
 
-    /// It stores something at a place that can be changed.
+    /// Sets [`Call::is_placed`].
     pub(crate) fn placed(mut self) -> Ready<T> {
         self.call.is_placed = true;
         self
@@ -149,7 +149,7 @@ macro_rules! only {
 pub(crate) use only;
 
 impl Shared {
-    /// Carries out a call. `accept` takes the kind of answer that belongs to it.
+    /// Runs a call to completion. `accept` extracts the expected response type.
     pub(crate) async fn call<T>(
         self: &Arc<Self>,
         call: Call,
@@ -187,7 +187,7 @@ impl Shared {
                                 (state.attempts.made(), state.call.operation);
                             return Ok(Reply { answer, node, attempts, operation });
                         }
-                        // The bucket has another merge rule than this kind of read is for.
+                        // This type of read does not match the bucket's merge rule.
                         None if is_read && !state.call.is_write => {
                             Outcome::Answered(node, WRONG_RULE)
                         }
@@ -275,7 +275,7 @@ impl Shared {
     }
 }
 
-/// An operation between its first attempt and its verdict.
+/// The state of an operation in progress.
 struct CallState {
     call: Call,
     begun: Instant,
@@ -333,7 +333,6 @@ impl CallState {
         request
     }
 
-    /// Notes a failed attempt.
     fn fail(&mut self, outcome: Outcome) -> Next {
         let (node, is_behind) = (outcome.node(), self.is_bucket_known && lacks_bucket(&outcome));
         let is_misplaced = self.call.is_placed && lacks_holders(&outcome);
@@ -387,7 +386,7 @@ impl CallState {
     }
 }
 
-/// The deadline of a transfer after nodes were too slow for this one.
+/// The longer deadline that a transfer uses after a timeout.
 pub(crate) fn extended(deadline: Duration) -> Duration {
     let longest = Duration::from_millis(DEADLINE_MAX_MS.into());
     deadline.saturating_mul(limits::TRANSFER_DEADLINE_GROWTH).min(longest)
@@ -448,8 +447,8 @@ pub(crate) fn is_large(value: &GetValue) -> bool {
     value.large.is_some()
 }
 
-/// Whether two nodes may carry out a request at once: it has an operation id and is not expensive. Of an upload that is begun twice one would be
-/// left over, and two nodes that propose one change get in each other's way.
+/// Whether a request is idempotent and cheap enough to hedge. A duplicate `BeginUpload` would leave an orphaned upload, and duplicate
+/// proposals of a change would compete.
 fn can_be_hedged(request: &Request) -> bool {
     let is_expensive =
         matches!(request, Request::Repair(_) | Request::Why(_) | Request::Conflicts(_));
@@ -458,7 +457,6 @@ fn can_be_hedged(request: &Request) -> bool {
     request.options().is_some() && !is_for_one
 }
 
-/// The bucket that a request names.
 fn bucket_of(request: &Request) -> Option<&BucketName> {
     match request.bare() {
         Request::Put(put) => Some(&put.bucket),
@@ -483,13 +481,13 @@ fn lacks_bucket(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Answered(_, error) if *error.of_attempt() == RequestError::NoSuchBucket)
 }
 
-/// Whether the node may be a member no more. One that was removed and has not heard of it reaches nobody.
+/// Whether the error suggests that the node was removed from the cluster: such a node cannot reach any peer.
 fn may_be_removed(outcome: &Outcome) -> bool {
     let Outcome::Answered(_, error) = outcome else { return false };
     matches!(error.of_attempt(), RequestError::Unavailable { .. } | RequestError::Stopping)
 }
 
-/// Whether too few of the nodes that were to store something can. Holders that are only overloaded are asked again.
+/// Whether too few fragment holders are available. Holders that are merely overloaded are retried.
 fn lacks_holders(outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Answered(_, RequestError::Unavailable { causes, .. }) => {
@@ -536,7 +534,7 @@ pub(crate) enum Next {
     },
 }
 
-/// The attempts of one operation. Pure: it is told when each begins and fails, and says whether to retry and what is certain.
+/// Tracks the attempts of one operation, decides whether to retry, and determines the final error. Does no I/O.
 ///
 /// Once a write *may* have been applied, no later answer proves the opposite: "not applied" from a second coordinator is about the second
 /// attempt only. So the first uncertain outcome is kept, and every later attempt is marked as a retry, for which the coordinator looks
@@ -547,7 +545,7 @@ pub(crate) enum Next {
 pub(crate) struct Attempts {
     is_write: bool,
     made: u32,
-    /// The most attempts allowed.
+    /// The maximum number of attempts allowed.
     most: u32,
     /// Nodes that have not answered yet.
     in_flight: Vec<NodeId>,
@@ -559,13 +557,11 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// No attempt yet, of at most `most`.
     pub(crate) fn new(is_write: bool, most: u32) -> Attempts {
         let in_flight = Vec::new();
         Attempts { is_write, made: 0, most, in_flight, full: 0, uncertain: None, last: None }
     }
 
-    /// The number of attempts.
     pub(crate) fn made(&self) -> u32 {
         self.made
     }
@@ -585,16 +581,16 @@ impl Attempts {
         self.in_flight.contains(&node)
     }
 
-    /// The coordinator that may have applied an earlier attempt. It knows the operation, so a retry goes there first.
+    /// The coordinator that may have applied an earlier attempt. A retry goes there first, because it may know the operation.
     fn first_coordinator(&self) -> Option<NodeId> {
         self.uncertain.as_ref().map(|(node, _)| *node)
     }
 
-    /// An attempt failed.
+    /// Records a failed attempt and returns the next step.
     pub(crate) fn failed(&mut self, outcome: Outcome) -> Next {
         self.in_flight.retain(|node| *node != outcome.node());
         let next = next_after(&outcome);
-        // Whether earlier attempts are in doubt is known here: only what the node says of this one counts.
+        // The client tracks earlier attempts itself, so use only the error of this attempt.
         let outcome = match outcome {
             Outcome::Answered(node, error) => Outcome::Answered(node, error.of_attempt().clone()),
             other => other,
@@ -612,7 +608,7 @@ impl Attempts {
         if is_over { Next::GiveUp } else { next }
     }
 
-    /// The first doubt stays, but "applied at k of w" replaces "unknown": it says more.
+    /// Keeps the first uncertain outcome, except that the more informative `AppliedBelowW` replaces "unknown".
     fn remember_doubt(&mut self, node: NodeId, kind: ErrorKind) {
         let says_more =
             matches!(&kind, ErrorKind::Answered { error: RequestError::AppliedBelowW { .. }, .. });
@@ -652,7 +648,7 @@ fn next_after(outcome: &Outcome) -> Next {
         Outcome::Answered(_, error) => match error.retry() {
             Retry::No => Next::GiveUp,
             Retry::After { ms } => again(u64::from(ms), false, is_of_one_node(error)),
-            // If a fresh topology prefers the same node, it is that node which is behind.
+            // If a fresh topology still prefers this node, then the node's own layout is stale.
             Retry::AfterTopology => again(0, true, true),
         },
         Outcome::Unexpected(_) | Outcome::Silent(_, NoAnswer::TooLong(_)) => Next::GiveUp,
@@ -688,7 +684,7 @@ fn class_of(kind: &ErrorKind) -> ErrorClass {
     }
 }
 
-/// When to hedge, for all operations of one purpose. Pure: times come in as arguments.
+/// Decides when to hedge, for all operations of one connection pool. Reads no clock.
 ///
 /// In an overloaded cluster all answers are slow, and hedging everything would double the load. So the delay grows with the slowest
 /// recent answers, up to a bound, and a budget allows a few hedges in a hundred operations.
@@ -704,7 +700,7 @@ impl Hedging {
     /// The delay is this many times the slowest recent answer.
     const TIMES: u32 = 3;
 
-    /// With each answer the slowest time shrinks by one part in so many.
+    /// Each response reduces the slowest time by 1/`MEMORY`.
     const MEMORY: u32 = 64;
 
     pub(crate) fn new() -> Hedging {
@@ -716,7 +712,7 @@ impl Hedging {
         (self.slowest * Hedging::TIMES).clamp(limits::SILENCE, limits::PATIENCE_LONGEST)
     }
 
-    /// Notes the time of a good answer.
+    /// Records the latency of a successful attempt.
     fn note(&mut self, took: Duration) {
         self.slowest = took.max(self.slowest - self.slowest / Hedging::MEMORY);
         self.budget = (self.budget + limits::HEDGE_PERCENT).min(limits::HEDGES_SAVED * 100);
@@ -778,7 +774,7 @@ impl InFlight {
         .await
     }
 
-    /// The connections over which no byte has come since their attempt began, [`limits::SILENCE`] ago or longer.
+    /// The connections that have received nothing since their attempt started, at least [`limits::SILENCE`] ago.
     fn silent(&self) -> impl Iterator<Item = &Arc<Connection>> {
         let is_silent = |attempt: &&Attempt| {
             attempt.begun.elapsed() >= limits::SILENCE

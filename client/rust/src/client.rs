@@ -1,8 +1,7 @@
-//! A client of one cluster: its settings, its handle, and the topology by which it chooses nodes.
+//! The client handle, its configuration, and routing by the cluster topology.
 //!
-//! The endpoints of the settings are needed once. From then on the client follows the members by itself, also while no request is made, so it
-//! outlives every machine that it was told of. A node that was removed may still tell the members of its day: those of the newest layout are
-//! remembered, and asked first.
+//! The configured endpoints are needed only to connect. The client then tracks the membership, even when idle, so it survives the
+//! replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -30,7 +29,7 @@ use crate::limits;
 use crate::nodes::{Insistence, Nodes};
 use crate::transport::{Dialler, Purpose};
 
-/// Where the cluster is, the credentials, and how long a request may take.
+/// The endpoints, credentials and timeouts of a client.
 ///
 /// ```
 /// use std::time::Duration;
@@ -56,7 +55,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The nodes to ask first. One that answers is enough: it names all others.
+    /// Sets the seed nodes. One reachable node is enough to discover the others.
     pub fn new(endpoints: impl IntoIterator<Item = Endpoint>) -> Config {
         let deadline = Duration::from_millis(u64::from(DEADLINE_DEFAULT_MS));
         Config {
@@ -73,15 +72,14 @@ impl Config {
         }
     }
 
-    /// The client's certificate, or with a token the authority alone. Needed for every address that is not loopback.
+    /// The TLS identity: the CA and, unless a token is used, a client certificate. Required for all addresses except loopback.
     #[must_use]
     pub fn identity(mut self, identity: Identity) -> Config {
         self.identity = Some(identity);
         self
     }
 
-    /// The access token to send. The rights are then those of the token, whatever the certificate. It is sent to other machines over TLS and
-    /// QUIC only.
+    /// The access token, whose rights override those of any certificate. It is sent to other machines only over TLS or QUIC.
     #[must_use]
     pub fn token(mut self, token: AccessToken) -> Config {
         self.token = Some(token);
@@ -103,41 +101,41 @@ impl Config {
         self
     }
 
-    /// How often a request is sent at most: from once to [`limits::ATTEMPTS`](crate::limits::ATTEMPTS) times, the default. With one attempt
-    /// the caller sees every refusal and every timeout.
+    /// The maximum attempts per request, from 1 to the default [`limits::ATTEMPTS`](crate::limits::ATTEMPTS). With one attempt, the caller
+    /// sees every rejection and timeout.
     #[must_use]
     pub fn attempts(mut self, attempts: u32) -> Config {
         self.attempts = attempts.clamp(1, limits::ATTEMPTS);
         self
     }
 
-    /// The most requests in flight on the connection to one node, at least one. Further requests wait within their own deadlines. The
-    /// default is [`limits::IN_FLIGHT`](crate::limits::IN_FLIGHT), as many as a node works on at a time. With more, the node refuses what is
-    /// too much as overloaded, at once.
+    /// The maximum requests in flight per node, at least 1. Further requests wait, within their deadlines. The default,
+    /// [`limits::IN_FLIGHT`](crate::limits::IN_FLIGHT), is the node's own limit: it rejects any excess as overloaded.
     #[must_use]
     pub fn in_flight(mut self, requests: usize) -> Config {
         self.in_flight = requests.clamp(1, limits::IN_FLIGHT_MAX);
         self
     }
 
-    /// Whether large values go to their holders and come from them directly, which is the default. That spares the nodes a hop, and has this client
-    /// send one and a half times a value's size: switch it off where the line to the cluster is slow.
+    /// Whether to transfer large values directly to and from the fragment holders (the default). This saves a hop, but the client sends
+    /// parity too, 1.5 times the value's size in total. Disable it on a slow link.
     #[must_use]
     pub fn direct(mut self, is_direct: bool) -> Config {
         self.is_direct = is_direct;
         self
     }
 
-    /// The age at which the topology is fetched again, whether or not requests are made: [`limits::TOPOLOGY_AGE`](crate::limits::TOPOLOGY_AGE)
-    /// by default, and at least [`limits::TOPOLOGY_PAUSE`](crate::limits::TOPOLOGY_PAUSE). A client loses its cluster if all members that it
-    /// knows are replaced and switched off within this time.
+    /// The age at which the topology is fetched again, whether or not requests are made:
+    /// [`limits::TOPOLOGY_AGE`](crate::limits::TOPOLOGY_AGE) by default, and at least
+    /// [`limits::TOPOLOGY_PAUSE`](crate::limits::TOPOLOGY_PAUSE). A client loses its cluster if all members that it knows are replaced and
+    /// switched off within this time.
     #[must_use]
     pub fn topology_age(mut self, age: Duration) -> Config {
         self.topology_age = age.max(limits::TOPOLOGY_PAUSE);
         self
     }
 
-    /// Cuts values elsewhere. For tests: nodes expect the default.
+    /// Overrides the size thresholds for large values. For tests only: nodes expect the defaults.
     #[doc(hidden)]
     #[must_use]
     pub fn cut(mut self, cut: Cut) -> Config {
@@ -165,7 +163,7 @@ pub(crate) struct Shared {
     known: Mutex<Known>,
     topology_age: Duration,
     refreshing: Arc<AsyncMutex<()>>,
-    /// Shifts the order of nodes for requests that may go to any of them.
+    /// Round-robin counter for requests that any node can serve.
     spread: AtomicUsize,
     /// A node could not be reached since the topology was fetched, which may list it as up.
     doubted: AtomicBool,
@@ -177,7 +175,7 @@ pub(crate) struct Shared {
 #[derive(Debug, Clone)]
 struct Known {
     topology: Arc<Topology>,
-    /// The same, unless one with a later layout was fetched before.
+    /// The topology with the newest layout seen so far.
     newest: Arc<Topology>,
     since: Instant,
     /// The transport that the seed demands, or plaintext. It is used for all other nodes, too.
@@ -223,7 +221,7 @@ impl Client {
         Ok(self.bucket_named(name.parse()?))
     }
 
-    /// The same with a parsed name.
+    /// Like [`Client::bucket`], with an already parsed name.
     pub fn bucket_named(&self, name: BucketName) -> Bucket {
         Bucket { client: self.clone(), name }
     }
@@ -248,8 +246,8 @@ impl Client {
         Ok(self.topology())
     }
 
-    /// Closes all connections of this handle and its clones. Await it before the program ends: otherwise nodes that were reached over QUIC keep
-    /// the connection for half a minute. Requests in flight fail. Later requests connect again.
+    /// Closes all connections of this handle and its clones. Await it before the program ends: otherwise nodes that were reached over QUIC
+    /// keep the connection for half a minute. Requests in flight fail. Later requests connect again.
     pub async fn close(&self) {
         self.shared.is_closed.store(true, Ordering::Relaxed);
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
@@ -266,8 +264,8 @@ impl Shared {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The topology for a request. One that is old or doubted is fetched again in the background, and the request goes on with it: it is only
-    /// a hint. With `refresh` the request waits for a new one until `end`, unless the known one was fetched a moment ago.
+    /// The topology for routing a request. A stale or suspect one is still used, and refreshed in the background. With `refresh`, waits
+    /// until `end` for a new one, unless the current one was just fetched.
     pub(crate) async fn topology(self: &Arc<Self>, refresh: bool, end: Instant) -> Arc<Topology> {
         if self.is_closed.load(Ordering::Relaxed) {
             self.is_closed.store(false, Ordering::Relaxed);
@@ -295,7 +293,7 @@ impl Shared {
         known.topology
     }
 
-    /// A connection that finds its node too old knows it by its id alone.
+    /// Replaces the node id in an `OldNode` error with the node's name, which the connection does not know.
     pub(crate) fn named(&self, id: NodeId, error: RequestError) -> RequestError {
         match error {
             RequestError::OldNode { node } if node == id.to_string() => {
@@ -309,7 +307,7 @@ impl Shared {
         self.spread.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A node could not be reached, or could not reach others: the next request has the topology fetched again.
+    /// Makes the next request refresh the topology. Called when a node is unreachable or cannot reach its peers.
     pub(crate) fn doubt_topology(&self) {
         self.doubted.store(true, Ordering::Relaxed);
     }
@@ -348,8 +346,8 @@ impl Shared {
         }
     }
 
-    /// Fetches the topology from any member that can be reached, else from the seeds. An older layout than the newest is taken only if nobody
-    /// tells better. The guard keeps out others that would fetch it.
+    /// Fetches the topology from any reachable member, or else from the seeds. Accepts an outdated layout only if no member has a current
+    /// one. The guard excludes concurrent fetches.
     async fn fetch_alone(&self, _alone: OwnedMutexGuard<()>) -> Result<(), OpenError> {
         self.doubted.store(false, Ordering::Relaxed);
         let known = self.known();
@@ -383,7 +381,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Goes by this topology from now on, and lets go of the connections to nodes that are members no more.
+    /// Switches to this topology and drops the connections to former members.
     fn remember(&self, mut fresh: Known) {
         let newest = self.known().newest;
         if fresh.topology.is_behind(&newest) {
@@ -494,14 +492,14 @@ fn endpoint_of(node: &TopologyNode, transport: Option<Transport>) -> Option<Endp
     Some(Endpoint { node: Some(node.id), transport, ..address })
 }
 
-/// The cluster as one node knew it a moment ago.
+/// One node's recent view of the cluster.
 ///
-/// Only a hint for routing: a node forwards requests that it should not coordinate, so an old topology costs a hop and never a wrong answer.
+/// Used only for routing. Nodes forward misrouted requests, so a stale topology costs a hop but never causes a wrong result.
 #[derive(Clone, Debug)]
 pub struct Topology {
     /// The cluster's name.
     pub cluster: String,
-    /// The node that gave it.
+    /// The responding node.
     pub told_by: NodeId,
     /// All members, ascending by id.
     pub nodes: Vec<TopologyNode>,
@@ -520,9 +518,9 @@ pub struct Place {
     pub partition: PartitionId,
     /// The replication class of the bucket.
     pub class: ClassId,
-    /// The owners, in the order in which they coordinate.
+    /// The replicas, in preference list order.
     pub owners: Vec<NodeId>,
-    /// The fallbacks, which come after them.
+    /// The rest of the preference list, used by sloppy quorums.
     pub fallbacks: Vec<NodeId>,
 }
 
@@ -574,9 +572,9 @@ impl Topology {
     }
     /// All nodes, in the order in which a request should try them.
     ///
-    /// A request for a key goes to the first reachable node of its preference list, which coordinates it; any other node would forward it.
-    /// Requests without a key are spread over all nodes, shifted by `spread`. A retry of what may have been applied goes to `first`, its
-    /// first coordinator, which knows the operation. All that is about one part of a large value goes to one node, and the parts to all.
+    /// A request for a key follows the key's preference list, which avoids forwarding. Other requests rotate over all nodes by `spread`. A
+    /// retry of a write in doubt starts at `first`, the coordinator that may know the operation. All requests for one part of a large value
+    /// go to the same node, and different parts to different nodes.
     pub(crate) fn order(
         &self,
         request: &Request,
@@ -605,7 +603,7 @@ impl Topology {
     }
 }
 
-/// A number for the part of a large value that a request carries or reads, the same for all requests about it.
+/// A routing number shared by all requests for the same part of a large value.
 fn part_of(request: &Request) -> Option<u64> {
     let stored = |upload: Actor, number: u32| upload.0.wrapping_add(u64::from(number));
     match request {

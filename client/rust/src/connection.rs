@@ -1,12 +1,13 @@
-//! One connection to one node: a greeting, then requests and answers in any order.
+//! A pipelined connection to one node: a greeting, then requests whose responses arrive in any order.
 //!
-//! A caller encodes its own frame, registers a slot for the answer, and hands the frame to the writing task, which writes all waiting frames at
-//! once. The reading task splits the stream into frames and fills the slots. When either task ends, all slots are dropped, and their requests
-//! fail as lost.
+//! A caller encodes its own frame, registers a slot for the answer, and hands the frame to the writing task, which writes all waiting
+//! frames at once. The reading task splits the stream into frames and fills the slots. When either task ends, all slots are dropped, and
+//! their requests fail as lost.
 //!
 //! Invariants:
 //! - A request that was handed to the writing task never counts as unsent. The opposite can happen: a frame in the queue counts as sent.
-//! - A connection is silent only if no byte has come over it while a request waited. One unanswered request proves nothing about the others.
+//! - A connection is silent only if no byte has come over it while a request waited. One unanswered request proves nothing about the
+//!   others.
 //! - Late answers are dropped.
 
 #[cfg(test)]
@@ -61,7 +62,7 @@ pub(crate) struct Connection {
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NoAnswer {
-    /// It was not sent: the connection was closed, or others held all places until the deadline.
+    /// Not sent: the connection was closed, or stayed at its in-flight limit until the deadline.
     NotSent,
     /// It does not fit into a frame.
     TooLong(FrameError),
@@ -99,27 +100,24 @@ impl Connection {
         })
     }
 
-    /// The node that answered.
     pub(crate) fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The cluster of that node.
     pub(crate) fn cluster(&self) -> &Arc<str> {
         &self.cluster
     }
 
-    /// The transport of the frames.
     pub(crate) fn transport(&self) -> Transport {
         self.transport
     }
 
-    /// How often bytes have come: any bytes, even parts of an answer.
+    /// Counts the reads that returned bytes, including partial responses.
     pub(crate) fn heard(&self) -> u64 {
         self.pending.heard()
     }
 
-    /// All requests without an answer fail as lost.
+    /// Fails all pending requests as lost.
     pub(crate) fn give_up(&self) {
         self.pending.close();
     }
@@ -129,7 +127,7 @@ impl Connection {
         !self.pending.is_closed()
     }
 
-    /// Sends a request and waits for its answer, at most `patience` in all. A node that would drop a part of the request is not asked.
+    /// Sends a request and waits up to `patience` in total. Does not send it if the node lacks a feature that it needs.
     pub(crate) async fn ask(
         &self,
         request: &Request,
@@ -159,7 +157,7 @@ impl Connection {
             Ok(Some(response)) => Ok(response),
             Ok(None) => Err(NoAnswer::Lost),
             Err(_) if left < limits::SILENCE || !slot.heard_nothing() => Err(NoAnswer::TimedOut),
-            // If this process got no processor time, an answer may have come that the reading task has not read yet.
+            // If the process was starved of CPU, the response may have arrived without being read yet.
             Err(_) => match timeout(limits::LAST_LOOK, slot.answer()).await {
                 Ok(Some(response)) => Ok(response),
                 Ok(None) => Err(NoAnswer::Lost),
@@ -178,7 +176,7 @@ impl Drop for Connection {
     }
 }
 
-/// The node's error for a request with too many items. The node itself cannot give it for a list that is too long to be decoded.
+/// Checks item limits locally, because a node cannot report `TooLarge` for a list that is too long to decode.
 fn too_large(request: &Request) -> Option<RequestError> {
     let (what, size, limit) = match request {
         Request::InSession { request, .. } => return too_large(request),
@@ -206,7 +204,7 @@ fn longest_list(change: &Operation) -> usize {
     }
 }
 
-/// The estimated length of a request's frame, rather too much than too little, so that the buffer is allocated once.
+/// A generous estimate of the frame length, so that the buffer is allocated only once.
 fn about_bytes(request: &Request) -> usize {
     const HEADS: usize = 128;
     let key =
@@ -280,7 +278,7 @@ fn check(greeting: Greeting, expected: &Expected) -> Result<Welcome, ConnectErro
     Ok(welcome)
 }
 
-/// Slots for answers, by request id. Closed for good when the connection ends.
+/// Slots for answers, by request id. Closed permanently when the connection ends.
 #[derive(Debug, Default)]
 struct Pending {
     table: Mutex<Table>,
@@ -295,7 +293,7 @@ struct Table {
     slots: BTreeMap<u64, oneshot::Sender<Response>>,
 }
 
-/// The place of one answer. After it is dropped, the answer is discarded.
+/// Receives one response. If the slot is dropped first, the response is discarded.
 #[derive(Debug)]
 struct Slot {
     id: u64,
@@ -332,7 +330,7 @@ impl Pending {
         self.heard.load(Ordering::Relaxed)
     }
 
-    /// Fills the slot of a request. A missing slot is no error: the request may have timed out.
+    /// Fills the slot of a request. A missing slot is not an error: the request may have timed out.
     fn fill(&self, id: u64, response: Response) {
         let slot = self.table().slots.remove(&id);
         if let Some(slot) = slot {
@@ -436,7 +434,7 @@ async fn read(
     }
 }
 
-/// An answer that does not decode fails only its own request, because the frame was whole. A write then counts as perhaps applied.
+/// An undecodable response fails only its own request, since the framing is intact. A write is then in doubt.
 fn deliver(pending: &Pending, body: Bytes) {
     match read_message::<Response>(body) {
         Ok((id, response)) => pending.fill(id, response),

@@ -1,8 +1,7 @@
-//! Where a node listens for clients, and how its certificate is named there.
+//! Node addresses: parsing, and the choice of transport.
 //!
-//! The name in a node's certificate is made from the node's id, not from its address. With `ID@HOST:PORT` only that node is
-//! accepted. `HOST:PORT` alone is a plaintext port on loopback, as `kv dev` opens them, or any node of the client's CA. The topology gives the
-//! ids of all other nodes.
+//! A node's certificate contains its id, not its address. `ID@HOST:PORT` accepts only that node. `HOST:PORT` accepts a plaintext loopback
+//! port, as used by `kv dev`, or any node certified by the client's CA. The topology supplies the ids of the other nodes.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -35,8 +34,8 @@ impl Transport {
 
 /// The address of a node: `[quic://|tls://|plain://][ID@]HOST:PORT`.
 ///
-/// Without a scheme, an endpoint with an id is tried over QUIC, then TLS; one without an id is tried in plaintext on loopback, then over TLS
-/// if the client has an [`Identity`](crate::Identity).
+/// Without a scheme, an endpoint with an id is tried over QUIC, then TLS; one without an id is tried in plaintext on loopback, then over
+/// TLS if the client has an [`Identity`](crate::Identity).
 ///
 /// Blanks, quotes and slashes around it are ignored, and so is the case of scheme and id.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
@@ -57,7 +56,7 @@ impl Endpoint {
         Endpoint { transport: None, node: None, host: "127.0.0.1".to_owned(), port }
     }
 
-    /// Stands in error messages for an address that does not parse.
+    /// A placeholder in error messages for an address that cannot be parsed.
     pub(crate) fn unknown() -> Endpoint {
         Endpoint { transport: None, node: None, host: "?".to_owned(), port: 0 }
     }
@@ -112,16 +111,16 @@ impl fmt::Display for Endpoint {
 /// Why a text is not an [`Endpoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EndpointError {
-    /// What stands before `://` is not a transport.
+    /// The scheme is unknown.
     #[error("the scheme must be quic://, tls:// or plain://, or none, as in 10.0.0.1:7401")]
     Scheme,
-    /// What stands before `@` is not a node id.
+    /// The text before `@` is not a node id.
     #[error("what stands before '@' must be a node id of 32 hex digits: ID@HOST:PORT")]
     Node,
     /// There is no port, or it is not from 1 to 65535.
     #[error("an endpoint ends in ':' and a port from 1 to 65535, as in 10.0.0.1:7401")]
     Port,
-    /// The host is empty or contains what no host name contains.
+    /// The host is empty or contains invalid characters.
     #[error(
         "the host must be a DNS name, an IPv4 address, or an IPv6 address in brackets, as in [::1]:7401"
     )]

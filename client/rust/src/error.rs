@@ -1,7 +1,7 @@
-//! Errors: what failed, what it did to the data, and what the caller may do.
+//! The client's error types.
 //!
-//! The error of a node is kept as it came over the wire. The others are found by the client: no node could be reached, or none answered. Every
-//! error says whether it is *certain* that nothing was applied.
+//! An error from a node is passed on unchanged. The client adds its own for connection failures and timeouts.
+//! [`OperationError::is_not_applied`] says whether it is *certain* that nothing was written.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use kvorum_ring::NodeId;
 
 use crate::endpoint::Endpoint;
 
-/// Why one endpoint could not be used. Nothing was sent but a greeting.
+/// Why connecting to an endpoint failed. At most a greeting was sent.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The host name could not be resolved.
@@ -44,10 +44,10 @@ pub enum ConnectError {
         /// What is wrong with it, as far as the node's alert tells.
         fault: CertificateFault,
     },
-    /// The TLS handshake failed for another reason than a certificate.
+    /// The TLS handshake failed for a reason other than a certificate.
     #[error("TLS: {0}")]
     Tls(Arc<str>),
-    /// The QUIC connection failed for another reason than a certificate.
+    /// The QUIC connection failed for a reason other than a certificate.
     #[error("QUIC: {0}")]
     Quic(quinn::ConnectionError),
     /// The identity cannot be used for QUIC, or the address cannot be dialled.
@@ -70,7 +70,7 @@ pub enum ConnectError {
     /// The connection ended during the greeting.
     #[error("the connection ended during the greeting ({0})")]
     Greeting(io::ErrorKind),
-    /// The answer is no frame: another program listens there, or the port expects TLS.
+    /// The response is not a frame: the port belongs to another program, or expects TLS.
     #[error(
         "what answers there does not speak our protocol this way (if it wants TLS, name the cluster's CA certificate in the config)"
     )]
@@ -81,13 +81,13 @@ pub enum ConnectError {
     /// The node refused the connection.
     #[error("refused: {0}")]
     Refused(RequestError),
-    /// Another node than the expected one answered.
+    /// The node has a different id than expected.
     #[error("another node answered: {0}")]
     WrongNode(NodeId),
     /// A node of another cluster answered.
     #[error("a node of another cluster answered: {0}")]
     WrongCluster(Arc<str>),
-    /// It could not be reached a moment ago and is not tried again yet.
+    /// The node was unreachable a moment ago, and the client is backing off.
     #[error("it could not be reached a moment ago")]
     Resting,
 }
@@ -117,7 +117,7 @@ pub enum TopologyError {
     /// The node did not answer.
     #[error("no answer")]
     NoAnswer,
-    /// The node answered something else.
+    /// The response has an unexpected type.
     #[error("an answer of another kind")]
     UnexpectedAnswer,
     /// The layout does not decode: the node is of a later version.
@@ -129,12 +129,11 @@ pub enum TopologyError {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{kind}")]
 pub struct OperationError {
-    /// The operation: under this id it may be retried, and takes effect once.
+    /// The operation id. Retry with it so that the write takes effect once.
     pub operation: OperationId,
-    /// How often it was sent.
+    /// The number of attempts.
     pub attempts: u32,
-    /// The write is a retry: an earlier call may have applied it. Where `kind` says that nothing was applied, that is true of this call
-    /// only.
+    /// The write was a retry, so an earlier call may have applied it. `kind` describes only this call.
     pub retried: bool,
     /// What went wrong.
     pub kind: ErrorKind,
@@ -174,7 +173,7 @@ pub enum ErrorKind {
     TooLong(FrameError),
 }
 
-/// The error as a sentence for users of this client, which does know large values.
+/// Formats a node's error. Replaces the advice to upgrade the client, since this client supports large values.
 fn said(error: &RequestError) -> String {
     match error {
         RequestError::LargeValue => {
@@ -184,7 +183,7 @@ fn said(error: &RequestError) -> String {
     }
 }
 
-/// Why a value was not stored from what it was to be read from.
+/// Why storing a value from a [`Source`](crate::Source) failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PutError {
     /// A request failed. Its error says whether the key may hold the value.

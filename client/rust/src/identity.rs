@@ -17,7 +17,7 @@ use crate::verifier::Verifier;
 /// The protocol's name in the TLS handshake, for clients.
 pub const ALPN: &[u8] = b"kvorum-client/1";
 
-/// The cluster's CA, together with a client's certificate and key or, for a client with an access token, without.
+/// The cluster's CA, and optionally a client certificate and key. A client with an access token needs only the CA.
 #[derive(Clone)]
 pub struct Identity {
     tls: Arc<rustls::ClientConfig>,
@@ -31,7 +31,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// Why PEM files do not make an [`Identity`].
+/// Why an [`Identity`] could not be loaded from PEM.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The CA file holds no readable certificate.
@@ -43,7 +43,7 @@ pub enum IdentityError {
     /// The key file holds no readable private key.
     #[error("there is no private key in it: {KEY} is expected")]
     Key(pem::Error),
-    /// TLS does not accept the parts together: the key belongs to another certificate, for instance.
+    /// The TLS library rejected the files, for example because the key does not match the certificate.
     #[error("TLS does not accept them together: {0}")]
     Tls(#[from] rustls::Error),
 }
@@ -87,8 +87,8 @@ fn trusting(ca: &[u8]) -> Result<(Builder, Arc<WebPkiServerVerifier>), IdentityE
 }
 
 impl Identity {
-    /// Reads the contents of three PEM files, in whatever text encoding: the cluster's CA (every certificate in it is trusted), the client's
-    /// certificate chain, and its private key.
+    /// Reads the contents of three PEM files, in whatever text encoding: the cluster's CA (every certificate in it is trusted), the
+    /// client's certificate chain, and its private key.
     ///
     /// # Errors
     /// [`IdentityError`] names the part that is wrong.
@@ -100,8 +100,8 @@ impl Identity {
         Ok(Identity::of(builder.with_client_auth_cert(chain, key)?, verifier))
     }
 
-    /// Reads the cluster's CA alone, for a client with an access token ([`Config::token`](crate::Config::token)) in place of a certificate. Nodes
-    /// are verified all the same.
+    /// Reads the cluster's CA alone, for a client with an access token ([`Config::token`](crate::Config::token)) in place of a certificate.
+    /// Nodes are verified all the same.
     ///
     /// # Errors
     /// [`IdentityError::Ca`] when it cannot be read.
@@ -110,8 +110,8 @@ impl Identity {
         Ok(Identity::of(builder.with_no_client_auth(), verifier))
     }
 
-    /// The same identity, which also refuses the nodes on these revocation lists: the contents of `revoked.pem` of the authority. The
-    /// lists are trusted like the CA file, so their signatures and dates are not checked.
+    /// Returns a copy that also rejects the nodes on these revocation lists (the CA's `revoked.pem`). The lists are trusted like the CA
+    /// file, so their signatures and dates are not checked.
     ///
     /// # Errors
     /// The text holds no list, or one that cannot be read.

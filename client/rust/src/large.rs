@@ -1,7 +1,7 @@
-//! Values of any size: stored from what can be read, and read as something that can be read.
+//! Streaming upload and download of large values.
 //!
-//! A value above 1 MiB travels in pieces of a few megabytes, several at a time, so memory stays at some 32 MiB whatever its size. In all else
-//! it is a value like any other: it has siblings, a context and an expiry, and the key shows it whole or not at all.
+//! A value over 1 MiB is transferred in concurrent pieces of a few megabytes, using about 32 MiB of memory regardless of its size. It has
+//! siblings, a context and an expiry like any value, and becomes visible atomically.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,9 +23,8 @@
 //! # }
 //! ```
 //!
-//! Code map: [`source`] is what a value is stored from. `store` begins a put, `resume` finds what an interrupted one has stored, and `sending`
-//! brings the rest. [`reader`] reads a value. Both leave the way of each piece to `piece`.
-//! `uploads` lists and ends what was begun and not ended.
+//! Code map: [`source`] reads the input, `store` starts a put, `resume` finds reusable parts of an interrupted upload, and `sending`
+//! uploads the rest. [`reader`] downloads. `piece` routes pieces in both directions. `uploads` lists and aborts unfinished uploads.
 
 mod piece;
 pub mod reader;
@@ -41,7 +40,7 @@ pub use reader::{OpenRequest, Reader, explain_read};
 pub use source::Source;
 pub use store::{Progress, PutFromRequest};
 
-/// Where values are cut. Tests set it lower.
+/// The size thresholds for splitting values. Tests lower them.
 #[derive(Clone, Copy, Debug)]
 pub struct Cut {
     /// The largest value that is stored by an ordinary put.

@@ -1,8 +1,8 @@
 //! An async client of a Kvorum cluster.
 //!
-//! It connects to any known node, fetches the other nodes and the layout from there, and sends each request to the node that should
-//! coordinate it. Requests share one connection to each node and may be answered in any order. Failed requests are retried where that is
-//! safe, under the same operation id and within the deadline. An uncertain outcome is never reported as a failure.
+//! The client discovers the cluster through any known node and sends each request to a replica of its key. Requests are pipelined over one
+//! connection per node. Failed requests are retried when that is safe, with the same operation id and within the deadline. Every error says
+//! whether a write may still have been applied.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,18 +17,17 @@
 //!     println!("{:?}", sibling.value);
 //! }
 //! if let Some(context) = read.context.clone() {
-//!     // Replaces exactly what was read. What was written meanwhile stays as a sibling.
+//!     // Replaces exactly the versions read. A concurrent write survives as a sibling.
 //!     carts.put("cart/17", "milk, eggs").context(context).send().await?;
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Values above 1 MiB are stored from a file or a stream, and read as one: [`large`].
+//! Values over 1 MiB can be streamed in both directions: see [`large`].
 //!
-//! Code map: a program calls [`bucket`], [`large`], [`merged`] and [`admin`]; [`session`] adds sessions. `call` takes one operation from its first attempt
-//! to its verdict. `client` holds the topology and chooses nodes, `nodes` keeps one connection to each, `connection` carries requests over it,
-//! and `transport` opens its stream.
+//! Code map: the public API is in [`bucket`], [`large`], [`merged`] (CRDTs), [`session`] and [`admin`]. `call` handles retries and hedging,
+//! `client` routes by the topology, `nodes` is the connection pool, `connection` pipelines requests, and `transport` opens streams.
 #![allow(clippy::disallowed_methods)] // A client has deadlines and starts tasks. The simulator does not use it.
 
 pub mod admin;
@@ -63,6 +62,6 @@ pub mod topology {
     pub use crate::client::{Place, Topology};
 }
 
-// Programs may name these paths.
+// Aliases that keep released module paths working.
 #[doc(hidden)]
 pub use {admin as repair, bucket as stored};

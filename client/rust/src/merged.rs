@@ -1,7 +1,7 @@
-//! Counters, sets, registers and maps: buckets whose merge rule joins concurrent changes.
+//! CRDTs: counters, sets, registers and maps that merge concurrent updates automatically.
 //!
-//! Such a bucket takes operations in place of puts. Concurrent operations are all kept, whichever nodes coordinate them, and one that is
-//! retried takes effect once. A read returns the joined value.
+//! A CRDT bucket accepts operations instead of puts. Concurrent operations all take effect, whichever nodes coordinate them, and a retried
+//! operation takes effect once. A read returns the merged value.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -74,7 +74,7 @@ pub struct UpdateRequest {
 }
 
 impl UpdateRequest {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     /// [`OperationError`]; [`is_not_applied`](OperationError::is_not_applied) says whether it is certain that nothing was
@@ -102,7 +102,7 @@ pub struct ReadRequest {
 }
 
 impl ReadRequest {
-    /// Sends it. No value is a success: see [`MergedDone::complete`].
+    /// Sends the request. A missing key is not an error: see [`MergedDone::complete`].
     ///
     /// # Errors
     /// [`OperationError`]; of class `Usage` where the bucket has another merge rule.

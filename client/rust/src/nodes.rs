@@ -1,8 +1,7 @@
-//! One connection to each node, opened when first needed and again after it is lost.
+//! The connection pool: one connection per node, opened on demand and reopened after a failure.
 //!
-//! Concurrent requests share one attempt to connect. A request that another node could serve waits for it only briefly; the attempt goes on in
-//! the background, for later requests. After a failed attempt the node rests for a moment, and until it is reached again, requests pass it
-//! over at once.
+//! Concurrent requests share one connection attempt. A request that another node could serve waits only briefly, while the attempt
+//! continues in the background. After a failure the pool backs off, and such requests skip the node until it is reachable again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,7 +45,7 @@ struct LinkState {
 /// Whether another node could serve the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Insistence {
-    /// It could: a node that is resting is passed over.
+    /// Any node will do, so a node in backoff is skipped.
     AnyNode,
     /// The request is for this node.
     ThisNode,
@@ -58,7 +57,7 @@ pub(crate) struct Nodes {
     dialler: Arc<Dialler>,
     cluster: Mutex<Option<Arc<str>>>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-    /// The most requests in flight on one connection.
+    /// The maximum number of requests in flight on one connection.
     in_flight: usize,
     hedging: Mutex<Hedging>,
 }
@@ -83,7 +82,7 @@ impl Nodes {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Forgets all other nodes. The connection to each ends when the requests in flight on it have.
+    /// Drops all nodes except `members`. Their connections close once the requests in flight have finished.
     pub(crate) fn keep(&self, members: &BTreeSet<NodeId>) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|node, _| members.contains(node));
@@ -94,7 +93,7 @@ impl Nodes {
         self.dialler.close().await;
     }
 
-    /// The connection to `node` if it is open and not being replaced. Nearly every request takes this way.
+    /// The fast path: the connection to `node`, if it is open and not being replaced.
     pub(crate) fn open_connection(&self, node: NodeId) -> Option<Arc<Connection>> {
         let link = self.link(node);
         let state = link.state.try_lock().ok()?;
@@ -125,8 +124,7 @@ impl Nodes {
         })
     }
 
-    /// Closes a silent connection and lets its node rest. Requests that wait for answers on it fail at once. Nothing happens when another
-    /// connection has taken its place: that one may be fine.
+    /// Closes a silent connection, fails its pending requests and starts the node's backoff. A newer connection to the node is left alone.
     pub(crate) fn abandon(&self, silent: &Arc<Connection>) {
         let link = self.link(silent.node());
         // The lock is held only while a new connection is being opened.
@@ -159,7 +157,7 @@ impl Nodes {
         Ok((self.adopt(connection).await, seed))
     }
 
-    /// Keeps a connection under the node that answered on it.
+    /// Adds a connection to the pool under the id from its greeting.
     async fn adopt(&self, connection: Connection) -> Arc<Connection> {
         let connection = Arc::new(connection);
         self.cluster
@@ -169,7 +167,7 @@ impl Nodes {
         let link = self.link(connection.node());
         let mut state = link.state.lock().await;
         state.rests_until = None;
-        // Requests may be waiting for answers on an open one.
+        // Keep an open connection, since requests may be pending on it.
         if !state.connection.as_ref().is_some_and(|current| current.is_open()) {
             state.connection = Some(Arc::clone(&connection));
         }
@@ -187,7 +185,7 @@ impl Link {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
-    /// The open connection, or the result of `dialling`, which goes on in the background when this future is dropped.
+    /// The open connection, or the result of `dialling`, which continues in the background when this future is dropped.
     async fn connect(
         self: &Arc<Link>,
         dialling: impl Future<Output = Result<Connection, ConnectError>> + Send + 'static,
@@ -196,7 +194,7 @@ impl Link {
         let failure = self.failure().filter(|_| insistence == Insistence::AnyNode);
         let state = match (Arc::clone(&self.state).try_lock_owned(), &failure) {
             (Ok(state), _) => state,
-            // Another request retries what just failed. Do not wait for the same failure.
+            // Another request is already reconnecting after a failure. Do not wait for it to fail again.
             (Err(_), Some(failure)) => return Err(failure.clone()),
             (Err(_), None) => Arc::clone(&self.state).lock_owned().await,
         };
@@ -282,8 +280,8 @@ fn is_final(error: &ConnectError) -> bool {
     )
 }
 
-/// The result of the first attempt that succeeds, or why each failed, in the order in which they did. The next attempt begins when one fails,
-/// or after `stagger`. A success cancels the others.
+/// The result of the first attempt that succeeds, or why each failed, in the order in which they did. The next attempt begins when one
+/// fails, or after `stagger`. A success cancels the others.
 async fn race<T, E, A>(
     attempts: impl IntoIterator<Item = A, IntoIter: ExactSizeIterator>,
     stagger: Duration,

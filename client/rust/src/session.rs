@@ -1,8 +1,7 @@
-//! Sessions: a program reads its own writes, and nothing older than what it has read, through any node.
+//! Sessions: read-your-writes and monotonic reads through any node.
 //!
-//! Without a session a read may miss a write that was acknowledged a moment ago: its coordinator may be down, and other owners may not have
-//! it yet. A session is a small token that each request carries and changes. It can be stored and handed to another process, in a cookie for
-//! instance.
+//! Without a session, a read may miss a recently acknowledged write if its coordinator is down and other owners lack it. A session is a
+//! small token that each request carries and updates. It can be passed to another process, for example in a cookie.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,9 +22,9 @@
 //! # }
 //! ```
 //!
-//! When the nodes that hold what the session has seen are down, a read fails with
-//! [`SessionUnmet`](kvorum_protocol::RequestError::SessionUnmet) instead of returning something older. The requests of a session are sent one
-//! after the other: use a batch, or several sessions, to send more at once. Listings have no session.
+//! If all nodes with the versions that the session has seen are down, a read fails with
+//! [`SessionUnmet`](kvorum_protocol::RequestError::SessionUnmet) instead of returning stale data. A session sends one request at a time;
+//! use a batch or several sessions for concurrency. Listings cannot be part of a session.
 
 use kvorum_protocol::SessionToken;
 use kvorum_protocol::message::{
@@ -56,10 +55,10 @@ impl<T> Ready<T> {
 }
 
 impl PutRequest {
-    /// Sends it as the next request of a session. When it fails, the token stays as it was.
+    /// Sends the request in a session and updates the token. On failure the token is unchanged.
     ///
     /// # Errors
-    /// As of [`send`](PutRequest::send).
+    /// As for [`send`](PutRequest::send).
     pub async fn send_in(
         self,
         session: &mut SessionToken,
@@ -71,14 +70,14 @@ impl PutRequest {
     }
 }
 
-/// The requests that a session can have.
+/// Adds `send_in` to the request types that support sessions.
 macro_rules! in_session {
     ($($request:ident: $done:ident),*) => {$(
         impl $request {
-            /// Sends it as the next request of a session. When it fails, the token stays as it was.
+            /// Sends the request in a session and updates the token. On failure the token is unchanged.
             ///
             /// # Errors
-            /// As of `send`; a read also with [`SessionUnmet`](kvorum_protocol::RequestError::SessionUnmet).
+            /// As for `send`; a read also with [`SessionUnmet`](kvorum_protocol::RequestError::SessionUnmet).
             pub async fn send_in(
                 self,
                 session: &mut SessionToken,

@@ -34,14 +34,14 @@ pub(crate) struct Stream {
 /// What a connection is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Purpose {
-    /// Everything but the bytes of large values.
+    /// All traffic except the data of large values.
     #[default]
     Requests,
-    /// These bytes. On one stream with them, small requests would wait for megabytes.
+    /// The data of large values, kept separate so that it does not block small requests.
     Bulk,
 }
 
-/// What opening a stream may need.
+/// The credentials, sockets and resolver used to open streams.
 #[derive(Debug, Default)]
 pub(crate) struct Dialler {
     purpose: Purpose,
@@ -60,7 +60,7 @@ impl Dialler {
         Dialler { purpose, identity, token, ..Dialler::default() }
     }
 
-    /// The transports to try, in order. Megabytes cost both sides less processor time over TCP, whose packets the system cuts and joins.
+    /// The transports to try, in order. Bulk data prefers TCP, which uses less CPU because the kernel does the segmentation.
     pub(crate) fn transports(&self, endpoint: &Endpoint) -> Vec<Transport> {
         let mut transports = endpoint.transports().to_vec();
         // Plaintext is for loopback only. Anywhere else, and where the port wants TLS, the CA is enough to verify a node.

@@ -1,8 +1,8 @@
 //! Verifies a node's certificate.
 //!
-//! The standard verifier always checks chain, dates, usage and name. For an endpoint that is only `HOST:PORT`, the node's name is read from the
-//! certificate first. So any node of the cluster's CA is accepted, and nothing else: the same CA also signs the certificates of clients, which
-//! have other names.
+//! The standard verifier always checks chain, dates, usage and name. For an endpoint that is only `HOST:PORT`, the node's name is read from
+//! the certificate first. So any node of the cluster's CA is accepted, and nothing else: the same CA also signs the certificates of
+//! clients, which have other names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl ServerCertVerifier for Verifier {
             EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let name = parsed.valid_dns_names().find(|name| NodeId::from_dns_name(name).is_ok());
         let name = name.filter(|_| self.any_node).and_then(|name| ServerName::try_from(name).ok());
-        // The name that was asked for is that of a node, so a certificate without one fails with the usual error.
+        // If the certificate has no node name, fall back to the requested one, which fails with the usual error.
         let name = name.as_ref().unwrap_or(asked_for);
         let verified = self.standard.verify_server_cert(
             certificate,

@@ -1,4 +1,4 @@
-//! What follows from testimonies that are made up: one for each thing that can be said.
+//! Tests each finding against synthetic replica reports.
 
 use kvorum_ring::{NodeId, PartitionId};
 

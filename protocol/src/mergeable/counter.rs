@@ -1,16 +1,16 @@
-//! A counter: for each actor, what it added.
+//! A counter CRDT that stores each actor's contribution and deduplicates retried increments.
 //!
 //! **Slots.** An actor's *slot* holds its increments, numbered by their dots, each with its operation id. The actor folds the oldest
 //! increments into a sum and forgets their ids. A counter keeps [`limits::UNFOLDED_INCREMENTS`], in equal shares for each actor and at
 //! least [`limits::REMEMBERED_EVENTS`] per actor. A field of a map keeps the increments among the actor's last
 //! [`limits::REMEMBERED_EVENTS`] events in the whole map. The newest increment is never folded.
 //!
-//! Only the actor itself writes its slot, when it mints, and it always holds its latest copy. So of two copies, the one with the newer
-//! increment has seen the other and replaces it as a whole; of equal ones, that with more folded. A rule that only compared folds would
-//! restore deleted increments from an older copy, because an actor's slot begins anew after a delete.
+//! An actor writes its own slot when it mints, and always holds the latest copy. A join therefore keeps the copy with the newer increment
+//! or, on a tie, the one with more folded. Comparing only folds would restore deleted increments from an older copy, because a slot starts
+//! empty after a delete.
 //!
-//! **An operation id counts once.** A retry through another coordinator leaves increments of one id in two slots. Of unfolded ones, the
-//! lowest actor's counts. Folding has to decide for good which sum contains the increment:
+//! **An operation id counts once.** A retry through another coordinator puts the same id in two slots. While both are unfolded, the lower
+//! actor's increment counts. Folding must decide permanently which sum contains it:
 //!
 //! - If a lower actor's slot has the id, the folding actor adds nothing: the lower one counts it.
 //! - Otherwise it adds the increment, and keeps the id as *claimed* while a higher slot holds it unfolded. A claimed id counts nowhere
@@ -21,11 +21,10 @@
 //! recognised. A counter keeps as many more as its size allows: a coordinator that is cut off accepts writes for a second or two until
 //! the cut is noticed, and all of these are retried elsewhere.
 //!
-//! **An actor that may go on is folded only by itself.** Two others that folded its slot would each count a retried id of which the other
-//! does not know. An ended actor's slot, some 300 bytes, stays until a reclaim round has dropped the actor from the key's clock. By then
-//! all owners had the slot, no older copy exists, and no id in it can be retried. The next mint folds it, except for the newest
-//! increment, and only up to the first id that another slot holds too, since the two slots would have to agree on who counts it. Some
-//! 40 bytes remain.
+//! **No other actor may fold an active actor's slot.** If two folded it, each could count a retried id unknown to the other. An
+//! ended actor's slot (about 300 bytes) stays until tombstone GC drops the actor from the key's clock. By then all owners have the slot, no
+//! older copy exists, and none of its ids can be retried. The next write folds it down to about 40 bytes. It keeps the newest increment,
+//! and stops at the first id that another slot also holds, since both slots would have to agree on which one counts it.
 
 use super::events::{fold_sign, read_ids, read_numbers, unfold_sign, write_ids, write_numbers};
 use super::{Event, Joined, Operation, OperationRefusal};
@@ -82,7 +81,7 @@ impl Slot {
         self.total_of(self.unfolded.len())
     }
 
-    /// The sum with so many of the unfolded increments.
+    /// The sum including the `oldest` unfolded increments.
     fn total_of(&self, oldest: usize) -> i128 {
         let unfolded = self.unfolded[..oldest].iter().map(|increment| i128::from(increment.by));
         i128::from(self.sum) + unfolded.sum::<i128>()
@@ -96,12 +95,11 @@ impl Slot {
     }
 }
 
-/// The nearest number that 64 bits hold.
 fn saturated(sum: i128) -> i64 {
     i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// A number that many add to.
+/// A counter that supports concurrent increments and decrements.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Counter {
     /// Ascending by actor.
@@ -109,7 +107,7 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// For each actor the slot that it wrote later.
+    /// Keeps the newer slot of each actor.
     pub fn join(&self, other: &Counter) -> Counter {
         let mut slots = self.slots.clone();
         for (actor, theirs) in &other.slots {
@@ -172,7 +170,7 @@ impl Counter {
         let sum = sum.map_err(|_| OperationRefusal::OutOfRange)?;
         let by = i64::try_from(most).map_err(|_| OperationRefusal::OutOfRange)?;
         if slot.newest() >= event.dot.counter {
-            // The actor's own coordinator knows that this is wrong.
+            // The slot already covers this new dot, so the state is corrupt.
             return Err(OperationRefusal::Unreadable);
         }
         slot.sum = sum;
@@ -215,7 +213,7 @@ impl Counter {
         slot.unfolded.drain(..excess);
     }
 
-    /// Folds the slots of actors that have ended for good: see the module's page.
+    /// Folds the slots of actors that tombstone GC has dropped from the key's clock.
     pub(super) fn fold_ended(&mut self, has_ended: impl Fn(Actor) -> bool) {
         for place in 0..self.slots.len() {
             let (actor, slot) = &self.slots[place];
@@ -235,7 +233,7 @@ impl Counter {
         }
     }
 
-    /// The first events of the actors whose slots here began after those of an earlier counter had ended.
+    /// The first event of each slot that was restarted after its last event in `earlier`.
     pub(super) fn begun_after(&self, earlier: &Counter) -> Vec<Dot> {
         let begun = |(actor, slot): &(Actor, Slot)| {
             let place = earlier.slots.binary_search_by_key(actor, |slot| slot.0).ok()?;
@@ -245,7 +243,7 @@ impl Counter {
         self.slots.iter().filter_map(begun).collect()
     }
 
-    /// The same with other names for its actors.
+    /// A copy with the actor ids mapped through `name`.
     pub(super) fn renamed(&self, name: impl Fn(Actor) -> Actor) -> Counter {
         let renamed = |(actor, slot): &(Actor, Slot)| (name(*actor), slot.clone());
         let mut slots: Vec<(Actor, Slot)> = self.slots.iter().map(renamed).collect();

@@ -1,4 +1,4 @@
-//! Which events a mergeable value has seen, with the operation ids of each actor's last ones.
+//! The causal history of a CRDT: a version vector with the operation ids of each actor's recent events.
 //!
 //! Numbers and ids are encoded as columns: one byte string of a thousand ids decodes much faster than a thousand short ones.
 
@@ -47,7 +47,7 @@ impl Events {
         Events { lines }
     }
 
-    /// The first events of the actors whose lines here began after those of an earlier set had ended.
+    /// The first event of each line that was restarted after its last event in `earlier`.
     pub(super) fn begun_after(&self, earlier: &Events) -> Vec<Dot> {
         let begun = |(actor, line): &(Actor, Line)| {
             let newest = earlier.line(*actor)?.newest();
@@ -58,7 +58,7 @@ impl Events {
         self.lines.iter().filter_map(begun).collect()
     }
 
-    /// The same with other names for its actors.
+    /// A copy with the actor ids mapped through `name`.
     pub(super) fn renamed(&self, name: impl Fn(Actor) -> Actor) -> Events {
         let renamed = |(actor, line): &(Actor, Line)| (name(*actor), line.clone());
         let mut lines: Vec<(Actor, Line)> = self.lines.iter().map(renamed).collect();
@@ -71,7 +71,7 @@ impl Events {
         self.line(dot.actor).is_some_and(|line| line.newest() >= dot.counter)
     }
 
-    /// Adds an actor's next event. Refused if the state already covers it: the actor's own coordinator knows that this is wrong.
+    /// Adds an actor's next event. Fails if the state already covers it, which means that the state is corrupt.
     pub(super) fn note(
         &mut self,
         dot: Dot,
@@ -168,7 +168,6 @@ impl Wire for Events {
     }
 }
 
-/// Bytes of one id.
 const WIDTH: usize = 16;
 
 /// Operation ids, sixteen big-endian bytes each, as one byte string.
@@ -178,7 +177,7 @@ pub(super) fn write_ids(writer: &mut Writer<'_>, ids: impl ExactSizeIterator<Ite
     writer.bytes(&bytes);
 }
 
-/// What [`write_ids`] wrote.
+/// The inverse of [`write_ids`].
 pub(super) fn read_ids(reader: &mut Reader) -> Result<Vec<OperationId>, DecodeError> {
     let bytes: Bytes = reader.bytes()?;
     let (ids, rest) = bytes.as_chunks::<WIDTH>();
@@ -188,7 +187,7 @@ pub(super) fn read_ids(reader: &mut Reader) -> Result<Vec<OperationId>, DecodeEr
     Ok(ids.iter().map(|id| OperationId(u128::from_be_bytes(*id))).collect())
 }
 
-/// Ascending event numbers, each as its distance from the one before.
+/// Delta-encodes ascending event numbers.
 pub(super) fn write_numbers(writer: &mut Writer<'_>, numbers: impl ExactSizeIterator<Item = u64>) {
     writer.array(numbers.len() as u32);
     let mut before = 0;
@@ -214,12 +213,12 @@ pub(super) fn read_numbers(reader: &mut Reader) -> Result<Vec<u64>, DecodeError>
     Ok(numbers)
 }
 
-/// A signed number as an unsigned one, small when it is near zero.
+/// Zigzag encoding: maps signed numbers near zero to small unsigned ones.
 pub(super) fn fold_sign(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)) as u64
 }
 
-/// What [`fold_sign`] folded.
+/// The inverse of [`fold_sign`].
 pub(super) fn unfold_sign(number: u64) -> i64 {
     (number >> 1) as i64 ^ -((number & 1) as i64)
 }

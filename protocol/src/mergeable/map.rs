@@ -1,4 +1,4 @@
-//! A map of named counters, sets and registers.
+//! A map CRDT whose fields are counters, sets and registers.
 //!
 //! The fields are joined one by one. An add-wins set of names says which fields exist, and every change of a field adds its name. So a
 //! field that is cleared and concurrently changed stays, with just that change.
@@ -6,9 +6,9 @@
 //! The kind is part of a field's name. A change for another kind is refused. Concurrent changes can create one name with two kinds; these
 //! are two fields, and both are shown.
 //!
-//! A cleared field leaves a remainder, or an older copy would restore it. For each actor that changed it, a counter leaves some 50 bytes
-//! (up to 300 until the actor has made sixteen more operations in the map) and a set some 300 bytes. A register leaves some 200 bytes.
-//! So a map suits some hundreds of lasting names, not thousands of short-lived ones.
+//! A cleared field leaves metadata behind, or an older copy would restore it. Per actor, a counter leaves about 50 bytes (up to 300 until
+//! the actor's next sixteen operations on the map) and a set about 300. A register leaves about 200 bytes. A map therefore suits hundreds
+//! of long-lived fields, but not thousands of short-lived ones.
 
 use std::collections::BTreeMap;
 
@@ -71,12 +71,12 @@ impl Map {
         }
     }
 
-    /// The first events of the actors that began anew after an earlier map.
+    /// The first event of each actor whose history was restarted after `earlier`.
     pub(super) fn begun_after(&self, earlier: &Map) -> Vec<Dot> {
         self.names.begun_after(&earlier.names)
     }
 
-    /// The same with other names for its actors.
+    /// A copy with the actor ids mapped through `name`.
     pub(super) fn renamed(&self, name: impl Fn(Actor) -> Actor) -> Map {
         Map {
             names: self.names.renamed(&name),
@@ -148,7 +148,7 @@ impl Map {
         Ok(())
     }
 
-    /// Folds what actors that have ended for good added to counters.
+    /// Folds the counter slots of ended actors.
     pub(super) fn fold_ended(&mut self, has_ended: impl Fn(Actor) -> bool) {
         self.counters.values_mut().for_each(|one| one.fold_ended(&has_ended));
     }

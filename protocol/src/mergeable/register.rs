@@ -1,8 +1,6 @@
-//! A value that assignments replace. Concurrent assignments all stay, like siblings, until the next one. No clock decides which is
-//! lost.
+//! A multi-value register CRDT. Concurrent assignments all remain, like siblings, until the next one. No wall clock is involved.
 //!
-//! A register is a version set inside the state, with the dots of the versions around it. Merging and retries therefore work as in
-//! [`VersionSet`].
+//! The state is a nested [`VersionSet`] that reuses the dots of the enclosing versions, so merging and retries work in the same way.
 
 use bytes::Bytes;
 
@@ -12,7 +10,7 @@ use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::limits;
 use crate::version::{Content, OperationId, Replaces, VersionSet};
 
-/// A value, or those that were assigned concurrently.
+/// A register with one value, or several after concurrent assignments.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Register {
     pub(super) assigned: VersionSet,
@@ -45,7 +43,7 @@ impl Register {
     fn write(&mut self, event: Event, content: Content) -> Result<(), OperationRefusal> {
         let Event { dot, operation } = event;
         if self.assigned.clock().covers(dot) {
-            // The actor's own coordinator knows that this is wrong.
+            // The register already covers this new dot, so the state is corrupt.
             return Err(OperationRefusal::Unreadable);
         }
         // Only a delete of a register without a value is refused, and it changes nothing.
@@ -55,7 +53,7 @@ impl Register {
         Ok(())
     }
 
-    /// What is assigned, ascending by dot: one value, or those of concurrent assignments.
+    /// The current values, sorted by dot. There are several after concurrent assignments.
     pub fn values(&self) -> Vec<Bytes> {
         self.assigned.values().map(|(_, version)| version.value.clone()).collect()
     }

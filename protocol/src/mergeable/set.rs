@@ -1,4 +1,4 @@
-//! A set in which an add wins against a concurrent remove.
+//! An observed-remove set CRDT: an add wins over a concurrent remove.
 //!
 //! Each element has the dots of its adds that were not removed. If only one side of a join holds a dot, it was removed if the other side
 //! has seen its event, and is new otherwise. So a remove affects only the adds that its coordinator has seen, and leaves no tombstone
@@ -23,7 +23,7 @@ use crate::version::{Actor, Dot, OperationId};
 /// The adds of one element that were not removed, ascending; never empty.
 type Dots = SmallVec<[Dot; 1]>;
 
-/// Elements, each once.
+/// A set of byte strings in which an add wins over a concurrent remove.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct AddWinsSet {
     /// Covers every dot of every element.
@@ -57,12 +57,12 @@ impl AddWinsSet {
         AddWinsSet { events: self.events.join(&other.events), elements }
     }
 
-    /// The first events of the actors that began anew after an earlier set.
+    /// The first event of each actor whose history was restarted after `earlier`.
     pub(super) fn begun_after(&self, earlier: &AddWinsSet) -> Vec<Dot> {
         self.events.begun_after(&earlier.events)
     }
 
-    /// The same with other names for its actors.
+    /// A copy with the actor ids mapped through `name`.
     pub(super) fn renamed(&self, name: impl Fn(Actor) -> Actor) -> AddWinsSet {
         let renamed = |(element, dots): (&Bytes, &Dots)| {
             let mut dots: Dots =

@@ -1,4 +1,4 @@
-//! Values of `lossy-lww` buckets: of concurrent writes, the last one by the coordinators' clocks wins, and the others are lost.
+//! Last write wins (`lossy-lww`): the coordinators' clocks choose among concurrent writes, and the losers are discarded.
 //!
 //! A write is stamped with the wall-clock time of its coordinator, or with the millisecond after the newest stamp that it replaces, if
 //! that is later. Replicas keep concurrent versions side by side as in any bucket. A reader is shown the version with the highest
@@ -39,7 +39,7 @@ impl Stamped {
     /// Decodes bytes that hold one stamped value and nothing else.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes cannot be decoded.
     pub fn decode(mut bytes: Bytes) -> Result<Stamped, DecodeError> {
         let format = *bytes.first().ok_or(DecodeError::Truncated)?;
         if format != STAMP_FORMAT {
@@ -55,8 +55,7 @@ impl Stamped {
     }
 }
 
-/// The winner among the live versions, with its dot and its version; `None` when nothing is live, or nothing that is a stamped
-/// value.
+/// The winning live version with its dot; `None` if no live version is a stamped value.
 pub fn winner(set: &VersionSet) -> Option<(Dot, Stamped, &Version)> {
     let stamped = |(dot, version): &(Dot, Version)| {
         Some((*dot, Stamped::decode(version.value.clone()).ok()?))
@@ -69,7 +68,7 @@ pub fn winner(set: &VersionSet) -> Option<(Dot, Stamped, &Version)> {
     Some((dot, stamped, set.version(dot)?))
 }
 
-/// The later one of a stamped value and the set's winner, as it is stored, with its expiry. With equal stamps the winner stays.
+/// The stored form and expiry of `stamped` or the set's winner, whichever is later. The set's winner wins a tie.
 pub fn later(set: &VersionSet, stamped: Bytes, expires_at_ms: Option<u64>) -> (Bytes, Option<u64>) {
     match later_than(set, &stamped) {
         Some(winner) => (winner.value.clone(), winner.expires_at_ms),
@@ -77,7 +76,7 @@ pub fn later(set: &VersionSet, stamped: Bytes, expires_at_ms: Option<u64>) -> (B
     }
 }
 
-/// The set's winner, if it also wins against a stamped value. With equal stamps it does.
+/// The set's winner, if its timestamp is at least that of `stamped`.
 pub(crate) fn later_than<'a>(set: &'a VersionSet, stamped: &Bytes) -> Option<&'a Version> {
     let at_ms = Stamped::decode(stamped.clone()).map_or(0, |stamped| stamped.at_ms);
     let (_, shown, version) = winner(set)?;

@@ -1,6 +1,6 @@
-//! What an operator asks about the cluster's members and layout, and how they are changed.
+//! Messages for inspecting and changing the membership and the layout.
 //!
-//! Whoever orders a move has planned it: the request carries the new layout, so what is committed is what was shown.
+//! The client plans a rebalancing and sends the new layout, so the cluster commits exactly the plan that the operator saw.
 
 use bytes::Bytes;
 use kvorum_ring::NodeId;
@@ -8,41 +8,41 @@ use kvorum_ring::NodeId;
 use super::request::RequestOptions;
 
 crate::wire_struct! {
-    /// Ask for the epoch, and how far each member is with its duty in it.
+    /// Requests the current epoch and each member's migration progress.
     pub struct ClusterAsk {
-        /// Only the deadline counts. Members that stay silent are waited for a part of it.
+        /// Only the deadline is used. The node waits for part of it for unresponsive members.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// Have the members agree on the next epoch. A step that was taken already succeeds again.
+    /// Proposes the next epoch. Repeating a step that was already taken succeeds.
     pub struct ChangeAsk {
-        /// What is to change.
+        /// The proposed change.
         pub step: ChangeStep,
-        /// Only the operation and the deadline count.
+        /// Only the operation id and the deadline are used.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_enum! {
-    /// What an operator can order.
+    /// A membership or layout change.
     pub enum ChangeStep {
-        /// Move the data to another layout. Members that it does not name any more leave the cluster.
+        /// Rebalances to a new layout. Members dropped from the layout leave the cluster.
         1 = Move {
-            /// As in the topology. It has the lineage and the next version of [`ClusterDone`], and the partitions and classes of today's.
+            /// Encoded as in the topology. Must use `lineage` and `next_version` of [`ClusterDone`], and keep the partitions and classes.
             layout: Bytes,
         },
-        /// Go back to the layout that serves, while the data is still being copied.
+        /// Returns to the active layout. Possible only while copying.
         2 = Cancel,
-        /// These members will never come back, and nobody is to wait for them. A member that holds nothing may be running.
+        /// Declares members permanently lost, so that no node waits for them. Only a member without data may still be running.
         3 = Lose {
             /// The members.
             nodes: Vec<NodeId>,
-            /// Begin a new lineage, which needs no majority but every member that is left.
+            /// Forced recovery: starts a new generation, which needs all remaining members instead of a majority.
             anew: bool,
         },
-        /// Give the layout a table for buckets with so many copies.
+        /// Adds a layout table for another replication factor.
         4 = AddClass {
             /// Owners of each partition.
             n: u8,
@@ -51,14 +51,14 @@ crate::wire_enum! {
 }
 
 crate::wire_enum! {
-    /// Where a change of the layout stands.
+    /// The phase of a layout change.
     #[derive(Copy)]
     pub enum ChangePhase {
-        /// There is none.
+        /// Stable: no change is in progress.
         1 = Resting,
-        /// New owners copy what the old ones hold. Requests need a quorum of both.
+        /// Data is streamed to the new owners. Requests need a quorum in both layouts.
         2 = Copying,
-        /// One layout serves alone again, and nodes hand over what they do not own by it.
+        /// A single layout is active again. Nodes hand over the records that they do not own under it.
         3 = HandingOver,
     } else {
         /// A phase that a later version added.
@@ -67,60 +67,60 @@ crate::wire_enum! {
 }
 
 crate::wire_struct! {
-    /// The epoch of the node that was asked, and what the members told it.
+    /// The responding node's epoch and the progress reported by the members.
     pub struct ClusterDone {
-        /// The epoch's number; 0 while nothing was ever changed.
+        /// The epoch number; 0 before the first change.
         pub epoch: u64,
-        /// The lineage of the next layout.
+        /// The generation of the next layout.
         pub lineage: u64,
         /// The version of the next layout.
         pub next_version: u64,
-        /// Where a change stands.
+        /// The phase of the current change.
         pub phase: ChangePhase,
-        /// The layout that serves, as in the topology.
+        /// The active layout, encoded as in the topology.
         pub layout: Bytes,
-        /// While copying the new layout; while handing over the one that was left, or cancelled.
+        /// While copying, the new layout. While handing over, the previous or cancelled one.
         pub other: Option<Bytes>,
-        /// So many of the new owners are lost that the change cannot end. It has to be cancelled.
+        /// Too many new owners are lost for the change to finish. It must be cancelled.
         pub is_stuck: bool,
-        /// All members that there are and were, ascending by id.
+        /// All current and former members, sorted by id.
         pub members: Vec<ClusterMember>,
     }
 }
 
 crate::wire_struct! {
-    /// A member of the cluster. One that no layout names holds nothing, and passes requests on.
+    /// A member of the cluster. A member that is in no layout stores nothing and forwards requests.
     pub struct ClusterMember {
         /// The node.
         pub id: NodeId,
         /// Its name.
         pub name: String,
-        /// Its zone by the layout, or the one that it was invited with.
+        /// Its zone, from the layout or else from its invitation.
         pub zone: String,
-        /// The same of its weight.
+        /// Its weight, from the same source.
         pub weight: u16,
         /// `host:port` at which clients reach it.
         pub client_address: String,
-        /// Whether it stays.
+        /// Its membership state.
         pub state: MemberState,
-        /// The node that was asked can reach it.
+        /// Whether the responding node can reach it.
         pub up: bool,
         /// It runs a release that can change the layout.
         pub can_change: bool,
-        /// What it said; nothing if it did not answer.
+        /// Its migration progress; `None` if it did not respond.
         pub duty: Option<Duty>,
     }
 }
 
 crate::wire_enum! {
-    /// Whether a member stays.
+    /// The membership state of a node.
     #[derive(Copy)]
     pub enum MemberState {
-        /// It does.
+        /// A regular member.
         1 = Member,
-        /// It owns no partition any more, and goes when it holds nothing.
+        /// It owns no partitions and leaves once it is empty.
         2 = Leaving,
-        /// It has left, or was named lost.
+        /// It has left or was declared lost.
         3 = Gone,
     } else {
         /// A state that a later version added.
@@ -129,20 +129,20 @@ crate::wire_enum! {
 }
 
 crate::wire_struct! {
-    /// How far a member is with what its epoch asks of it.
+    /// A member's migration progress in the current epoch.
     #[derive(Copy, Default)]
     pub struct Duty {
         /// It has copied, or handed over, all records.
         pub done: bool,
-        /// Partitions that it has gone through. While copying each counts once for every old owner.
+        /// Partitions completed. While copying, a partition counts once per old owner.
         pub partitions_done: u64,
-        /// Those that it has to.
+        /// Total partitions to process.
         pub partitions: u64,
-        /// Records that it has taken or given up in this phase, since its process started.
+        /// Records received or handed over in this phase, since the process started.
         pub records: u64,
         /// Their bytes.
         pub bytes: u64,
-        /// Its fragments of large values; nothing until it has looked at them in this phase.
+        /// Progress on fragments; `None` until the node has scanned them in this phase.
         pub fragments: Option<FragmentsLeft>,
     }
 }
@@ -151,9 +151,9 @@ crate::wire_struct! {
     /// The fragments of large values on one node.
     #[derive(Copy)]
     pub struct FragmentsLeft {
-        /// Those that it holds.
+        /// Fragments stored.
         pub held: u64,
-        /// Those that it has yet to hand over, or to compute anew.
+        /// Fragments still to hand over or reconstruct.
         pub to_move: u64,
     }
 }
@@ -171,7 +171,7 @@ crate::wire_enum! {
         /// No data is being copied.
         #[error("there is no change that could be cancelled")]
         3 = NothingToCancel,
-        /// Too few of those who choose the next epoch can be reached.
+        /// Too few voting members are reachable.
         #[error("{needed} members have to agree, and {got} can")]
         4 = NoMajority {
             /// Members that have to agree.
@@ -179,19 +179,19 @@ crate::wire_enum! {
             /// Those that can be reached and have not lost their disk since the last epoch.
             got: u32,
         },
-        /// It names a node that is no member, or none that stays.
+        /// The node is not a member, or is leaving.
         #[error("{node} is not a member that stays")]
         5 = NoMember {
             /// The node's name, or its id.
             node: String,
         },
-        /// A node that holds data is not lost while it runs.
+        /// A running node that holds data cannot be declared lost.
         #[error("{node} is running: have it leave, or stop it first")]
         6 = Running {
             /// The node's name.
             node: String,
         },
-        /// The layout cannot be read, or has other partitions or classes than today's; or a number of copies is out of range.
+        /// The layout is undecodable or changes the partitions or classes, or a replication factor is out of range.
         #[error("that is no layout for this cluster")]
         7 = BadLayout,
         /// A bucket's requests would wait for more owners than there are.
@@ -208,7 +208,7 @@ crate::wire_enum! {
             /// The node's name.
             node: String,
         },
-        /// Nobody who holds data would be left.
+        /// No member with data would remain.
         #[error("no member that holds data would be left")]
         10 = NobodyLeft,
     } else {

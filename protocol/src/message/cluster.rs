@@ -1,10 +1,9 @@
-//! The cluster itself: its members and layout, how each node is doing, and its background work.
+//! Messages for topology, node status, background tasks and repair.
 //!
-//! [`TopologyDone`] is all that a client needs to send a request straight to its coordinator. The rest is for operators.
+//! Clients need only [`TopologyDone`], for routing. The rest is for operators.
 //!
-//! **Repair on demand.** A repair makes the owners of a key or partition hold the same, and tells who held what. A partition is
-//! repaired in steps, each a request with a deadline of its own. The answer names the hash at which the next step begins, so that a
-//! repair can be watched, stopped after any step, and resumed. Nodes keep no state between two steps.
+//! A repair synchronises the replicas of a key or partition and reports their differences. A partition is repaired in steps, one request
+//! each. The response gives the hash at which to continue, so a repair can be stopped and resumed without any state on the nodes.
 
 use bytes::Bytes;
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
@@ -33,7 +32,7 @@ crate::wire_struct! {
         pub client_address: String,
         /// `host:port` of its administration page.
         pub admin_address: String,
-        /// Whether the answering node believes it up.
+        /// Whether the responding node considers it up.
         pub up: bool,
     }
 }
@@ -42,9 +41,9 @@ crate::wire_struct! {
     /// A layout's name.
     #[derive(Copy)]
     pub struct LayoutLabel {
-        /// Counts the times that a majority was given up for lost.
+        /// The generation, raised by each forced recovery.
         pub lineage: u64,
-        /// Counts the layouts within the lineage.
+        /// The version within the generation.
         pub version: u64,
         /// The hash of its body.
         pub hash: LayoutHash,
@@ -56,11 +55,11 @@ crate::wire_struct! {
 pub struct LayoutHash(pub [u8; 32]);
 
 crate::wire_struct! {
-    /// The cluster as the answering node knows it.
+    /// The cluster as the responding node knows it.
     pub struct TopologyDone {
         /// The cluster's name.
         pub cluster_name: String,
-        /// The node that answers.
+        /// The responding node.
         pub node: NodeId,
         /// All members, ascending by id.
         pub nodes: Vec<TopologyNode>,
@@ -82,7 +81,7 @@ impl std::fmt::Debug for LayoutHash {
 crate::wire_newtype!(LayoutHash);
 
 crate::wire_struct! {
-    /// A peer as the answering node sees it.
+    /// A peer as the responding node sees it.
     pub struct PeerStatus {
         /// The peer.
         pub node: NodeId,
@@ -90,15 +89,15 @@ crate::wire_struct! {
         pub name: String,
         /// Whether it is believed up.
         pub up: bool,
-        /// The 95th percentile of its answers, in microseconds; 0 until it has answered often enough.
+        /// The 95th percentile of its response time in microseconds; 0 until there are enough samples.
         pub p95_us: u64 = 0,
-        /// Hints that the answering node holds for it.
+        /// Hints that the responding node holds for it.
         pub hinted_keys: u64 = 0,
         /// The age of the oldest of them, in milliseconds.
         pub hinted_ms: u64 = 0,
-        /// The answering node already held records when the peer became reachable the last time: the peer may lack them.
+        /// The responding node already held records when the peer became reachable the last time: the peer may lack them.
         pub may_lack: bool = false,
-        /// The two have not completed an exchange since then. Only the one with the lower id knows; the other always says false.
+        /// The two have not completed anti-entropy since then. Reported only by the node with the lower id.
         pub uncompared: bool = false,
     }
 }
@@ -111,7 +110,7 @@ crate::wire_enum! {
         1 = Enough,
         /// Writes are accepted, but may soon be refused.
         2 = Low,
-        /// Writes are refused for want of space.
+        /// Writes are refused for lack of space.
         3 = Full,
     } else {
         /// Not known (0), or a state that a later version added.
@@ -156,13 +155,13 @@ crate::wire_struct! {
         pub total: u64,
         /// Whether it is paused.
         pub paused: bool,
-        /// The name of the node without which it cannot go on, if that is away.
+        /// The name of an unreachable node that blocks the task.
         pub waits_for: Option<String> = None,
     }
 }
 
 crate::wire_struct! {
-    /// One node's figures.
+    /// One node's status and metrics.
     pub struct NodeStatus {
         /// The node.
         pub node: NodeId,
@@ -174,8 +173,7 @@ crate::wire_struct! {
         pub run: u64,
         /// Milliseconds since it started.
         pub uptime_ms: u64,
-        /// Records in its index, tombstones included. Some of the `index_backlog` are new keys, the others later versions of these
-        /// records.
+        /// Records in its index, including tombstones. Entries of `index_backlog` may be new keys or newer versions of these.
         pub keys: u64,
         /// Bytes of its log.
         pub log_bytes: u64,
@@ -183,7 +181,7 @@ crate::wire_struct! {
         pub live_bytes: u64,
         /// Records that are not in the index yet.
         pub index_backlog: u64,
-        /// Whether the node has lost records and is being refilled by its peers. Until then its "not found" does not count.
+        /// Whether the node is rebuilding from its peers after data loss. Meanwhile its "not found" does not count.
         pub refilling: bool,
         /// Client requests answered since the start.
         pub requests: u64,
@@ -196,13 +194,13 @@ crate::wire_struct! {
         pub disk_free_bytes: u64 = 0,
         /// Whether that is enough.
         pub disk: DiskRoom = DiskRoom::Unknown(0),
-        /// How far its wall clock is ahead of the one that most nodes share; 0 when it agrees or that is not known.
+        /// How far its wall clock is ahead of cluster time; 0 if in sync or unknown.
         pub clock_ahead_ms: u64 = 0,
-        /// How far its wall clock is behind the one that most nodes share; 0 when it agrees or that is not known.
+        /// How far its wall clock is behind cluster time; 0 if in sync or unknown.
         pub clock_behind_ms: u64 = 0,
         /// The memory that its index takes.
         pub index_bytes: u64 = 0,
-        /// From so many `index_bytes` on it refuses new keys; 0 when there is no limit or that is not known.
+        /// The index size at which it rejects new keys; 0 if unlimited or unknown.
         pub index_limit_bytes: u64 = 0,
         /// Why it cannot store fragments of large values; `None` when it can or that is not known.
         pub disk_fault: Option<DiskFault> = None,
@@ -212,9 +210,9 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// The figures of the node that answers, its view of its peers, and its tasks.
+    /// The responding node's status, its view of its peers, and its tasks.
     pub struct StatusDone {
-        /// Its figures.
+        /// Its own status.
         pub node: NodeStatus,
         /// Its peers, ascending by id.
         pub peers: Vec<PeerStatus>,
@@ -233,29 +231,29 @@ crate::wire_enum! {
     /// A kind of background work.
     #[derive(Copy, PartialOrd, Ord)]
     pub enum TaskKind {
-        /// Hints are delivered to their owners.
+        /// Hinted handoff: delivers hints to their owners.
         1 = Hints,
-        /// Owners compare what they hold, and each gets what it lacks.
+        /// Anti-entropy: replicas compare Merkle trees and exchange the records that differ.
         2 = Exchanges,
         /// Partitions are repaired on an operator's request.
         3 = Repairs,
-        /// Tombstones that are no longer needed are removed.
+        /// Tombstone GC: removes tombstones that are no longer needed.
         4 = Reclaims,
-        /// A node that has lost records receives all records of every other owner.
+        /// Rebuild: a node that lost data fetches its records from the other owners.
         5 = Refills,
         /// All stored records are read to find damage.
         6 = Scrubs,
         /// Live records of old log segments are rewritten, so that the segments can be deleted.
         7 = Compactions,
-        /// Damaged records are restored from other owners.
+        /// Corruption repair: restores damaged records from other owners.
         8 = Healings,
         /// A damaged index is rebuilt from the log. The node serves no requests meanwhile, so this cannot be paused.
         9 = Rebuilds,
-        /// The space of large values that were replaced or given up is given back.
+        /// Fragment GC: frees the space of replaced large values and aborted uploads.
         10 = Collections,
-        /// Fragments of large values that nobody holds any more are computed from the others.
+        /// Fragment reconstruction: recomputes lost fragments from the remaining ones.
         11 = Mendings,
-        /// Data goes to where a new layout wants it.
+        /// Rebalancing: moves data to its owners under a new layout.
         12 = Moves,
     } else {
         /// A kind that a later version added.
@@ -280,7 +278,7 @@ impl TaskKind {
         TaskKind::Moves,
     ];
 
-    /// Its name, as it is typed and shown.
+    /// The stable name of the kind.
     pub fn name(self) -> &'static str {
         match self {
             TaskKind::Hints => "hints",
@@ -321,13 +319,13 @@ crate::wire_enum! {
     pub enum TaskState {
         /// There is nothing to do.
         1 = Idle,
-        /// It works.
+        /// It is running.
         2 = Running,
-        /// It is slowed down, because clients' requests take longer than usual.
+        /// It is throttled because client latency has risen.
         3 = Yielding,
         /// It is paused.
         4 = Paused,
-        /// It has work with a node that cannot be reached.
+        /// It is waiting for an unreachable node.
         5 = Waiting,
     } else {
         /// A state that a later version added.
@@ -346,7 +344,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A background task of the answering node.
+    /// A background task of the responding node.
     pub struct Task {
         /// What it does.
         pub kind: TaskKind,
@@ -356,9 +354,9 @@ crate::wire_struct! {
         pub peer_name: String,
         /// What it is doing.
         pub state: TaskState,
-        /// How much of the whole is done: hints delivered, partitions of an exchange or a refill, bytes of a scrub or a compaction.
+        /// Progress: hints delivered, partitions for anti-entropy or a node rebuild, bytes for a scrub or compaction.
         pub done: u64,
-        /// The whole, as far as it is known; 0 while it is not.
+        /// The total in the same unit; 0 if unknown.
         pub total: u64,
         /// Steps since it began: records given, received or compared one by one.
         pub steps: u64,
@@ -397,13 +395,13 @@ crate::wire_struct! {
         pub node: NodeId,
         /// Its name.
         pub name: String,
-        /// Whether the answering node believes it up.
+        /// Whether the responding node considers it up.
         pub up: bool,
         /// Hinted keys.
         pub keys: u64,
         /// Approximate bytes of them, in the log and in memory.
         pub bytes: u64,
-        /// Those that count as copies, because too few owners have them.
+        /// Quorum hints, which count as copies because too few owners have the write.
         pub bearing: u64,
         /// The age of the oldest in milliseconds, at most that of the process.
         pub oldest_ms: u64,
@@ -417,19 +415,19 @@ crate::wire_struct! {
         pub paused: bool,
         /// Hinted keys, each counted once.
         pub keys: u64,
-        /// Those that have not been read since the start, so that their owners are not known yet.
+        /// Hints not read since startup, whose target owners are still unknown.
         pub unread: u64,
-        /// Those that count as copies, because too few owners have them.
+        /// Quorum hints, which count as copies because too few owners have the write.
         pub bearing: u64,
-        /// Approximate bytes of these.
+        /// Approximate bytes of quorum hints.
         pub bearing_bytes: u64,
-        /// Approximate bytes of the others.
+        /// Approximate bytes of best-effort hints.
         pub spare_bytes: u64,
         /// Hints delivered.
         pub delivered: u64,
-        /// Hints dropped for their age; enough owners had them.
+        /// Best-effort hints dropped because of their age.
         pub dropped: u64,
-        /// Hints refused for want of room that would have counted as copies.
+        /// Quorum hints rejected for lack of space.
         pub refused: u64,
         /// Hints lost to damage: unreadable ones that enough owners had, and ones missing from a damaged log.
         pub damaged: u64,
@@ -439,24 +437,24 @@ crate::wire_struct! {
         pub unreadable: u64 = 0,
         /// Bytes of unread hints, and of unreadable ones that may count as copies.
         pub unread_bytes: u64 = 0,
-        /// Hints refused for want of room that would not have counted as copies.
+        /// Best-effort hints rejected for lack of space.
         pub spare_refused: u64 = 0,
     }
 }
 
 crate::wire_enum! {
-    /// How far the reclaim of a partition's tombstones is at one of its owners.
+    /// The state of tombstone GC for a partition at one owner.
     pub enum ReclaimState {
-        /// Tombstones were found; the next round reclaims them.
+        /// Tombstones were found and await the next round.
         1 = Found,
         /// An earlier owner in the preference list leads the rounds. If it does not, this one takes over after a while.
         2 = LeftTo {
             /// That owner.
             node: NodeId,
         },
-        /// The owners are repaired until all hold the same, durably.
+        /// The owners are being durably synchronised.
         3 = Confirming,
-        /// All owners have them. They stay as long as a write that they deleted may be retried.
+        /// All owners have the tombstones, which must stay while a write that they deleted can still be retried.
         4 = Resting {
             /// Milliseconds left.
             left_ms: u64,
@@ -465,29 +463,29 @@ crate::wire_enum! {
         5 = Settling,
         /// The tombstones are being removed.
         6 = Dropping,
-        /// The last round was broken off: this node cannot be reached.
+        /// The last round was aborted: this node cannot be reached.
         7 = Away {
             /// The node.
             node: NodeId,
         },
-        /// The last round was broken off: this node did not answer in time.
+        /// The last round was aborted: this node did not answer in time.
         8 = Silent {
             /// The node.
             node: NodeId,
         },
-        /// The last round was broken off: this node holds hints of the partition that must be delivered first.
+        /// The last round was aborted: this node holds hints of the partition that must be delivered first.
         9 = Hinted {
             /// The node.
             node: NodeId,
             /// The owners that they are for, as far as known.
             targets: Vec<NodeId>,
         },
-        /// The last round was broken off: this node received a hint meanwhile, lost records, or is overloaded.
+        /// The last round was aborted: this node received a hint meanwhile, lost records, or is overloaded.
         10 = Disturbed {
             /// The node.
             node: NodeId,
         },
-        /// The last round could not make all owners hold the same.
+        /// The last round could not synchronise all owners.
         11 = Unconfirmed {
             /// An owner that may differ.
             node: Option<NodeId>,
@@ -511,7 +509,7 @@ crate::wire_struct! {
         pub more: bool,
         /// Milliseconds for which every listing has found some.
         pub for_ms: u64,
-        /// How far their reclaim is, or what it waits for.
+        /// The progress of tombstone GC, or what blocks it.
         pub state: ReclaimState,
     }
 }
@@ -519,13 +517,13 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// A node's tombstones. Counters count from its start.
     pub struct TombstonesDone {
-        /// No new round is begun.
+        /// Whether new GC rounds are paused.
         pub paused: bool,
-        /// Tombstones that were reclaimed here.
+        /// Tombstones removed on this node.
         pub reclaimed: u64,
         /// Rounds that this node led and completed.
         pub rounds: u64,
-        /// Rounds that were broken off.
+        /// Rounds that were aborted.
         pub broken_off: u64,
         /// Partitions with tombstones, ascending.
         pub partitions: Vec<WaitingTombstones>,
@@ -555,17 +553,17 @@ crate::wire_enum! {
 }
 
 crate::wire_struct! {
-    /// Makes the owners of a key or partition hold the same.
+    /// Synchronises the replicas of a key or partition.
     pub struct Repair {
         /// What is repaired.
         pub target: RepairTarget,
-        /// Only the deadline counts. What is not done by then is left to the next step.
+        /// Only the deadline is used. Unfinished work is left for the next step.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_enum! {
-    /// What an owner holds of a key.
+    /// The state of a key at one owner.
     #[derive(Copy)]
     pub enum RepairHolding {
         /// No record.
@@ -592,27 +590,27 @@ crate::wire_struct! {
         pub node: NodeId,
         /// For a key: what the owner held before; nil if it did not answer.
         pub before: Option<RepairHolding>,
-        /// Keys of which it received something that it lacked, and has it durably.
+        /// Keys for which it received and durably stored missing data.
         pub given: u64,
         /// Bytes of their records.
         pub bytes: u64,
-        /// Why it may differ from the others; nil if it holds the same, durably.
+        /// Why it may still differ from the others; nil if it is durably in sync.
         pub cause: Option<OwnerCause>,
     }
 }
 
 crate::wire_struct! {
-    /// Whether the bytes of a large value are whole, when its key was repaired.
+    /// The state of a large value's fragments, as found by a repair of its key.
     pub struct RepairedValue {
         /// The value.
         pub dot: Dot,
         /// Its parts.
         pub parts: u32,
-        /// Parts of which nobody who answered has some fragment. These are computed from the others from now on.
+        /// Parts with a fragment that no responding node has. Reconstruction starts now.
         pub lacking: u32,
-        /// Those of them of which too little was found for that.
+        /// Those parts that have too few fragments for reconstruction.
         pub unreadable: u32,
-        /// Members that did not say what they hold, and may have what is missing.
+        /// Members that did not respond and may hold the missing fragments.
         pub silent: Vec<NodeId>,
     }
 }
@@ -622,23 +620,23 @@ crate::wire_struct! {
     pub struct RepairDone {
         /// Each owner, in preference order.
         pub owners: Vec<RepairedOwner>,
-        /// For a key: what every owner without a cause holds now, or more after concurrent writes. Nil for a partition.
+        /// For a key: the state of every owner without a `cause`, unless there were concurrent writes. Nil for a partition.
         pub after: Option<RepairHolding>,
         /// Keys that were compared.
         pub compared: u64,
-        /// Those that owners held differently.
+        /// Keys that differed between owners.
         pub differing: u64,
         /// Those that may still differ.
         pub left: u64,
         /// The hash at which the next step begins; nil after the last key.
         pub next: Option<KeyHash>,
-        /// The large values of a key. Nil for a partition, or if they could not be found out.
+        /// The key's large values. Nil for a partition, or if they could not be determined.
         pub large: Option<Vec<RepairedValue>> = None,
     }
 }
 
 impl RepairDone {
-    /// Whether all owners are known to hold the same, durably, in the repaired range.
+    /// Whether all owners are known to be durably in sync in the repaired range.
     pub fn all_agree(&self) -> bool {
         self.left == 0 && self.owners.iter().all(|owner| owner.cause.is_none())
     }

@@ -1,6 +1,6 @@
-//! Why a request was not carried out, what became of it, and what the client may do.
+//! Request errors, their effect on the data, and retry advice.
 //!
-//! Every detail of an error is a choice to which later versions may add.
+//! Later versions may add variants to every enum that is sent.
 
 use kvorum_ring::NodeId;
 
@@ -18,7 +18,7 @@ crate::wire_enum! {
         /// Too few nodes could be reached. Nothing was applied. In the answer to a read of a large value, the numbers count fragments.
         #[error("too few nodes are available: got {got} of the {needed} answers needed")]
         1 = Unavailable {
-            /// Answers that were asked for.
+            /// The required number of responses.
             needed: u8,
             /// Nodes that could be reached.
             got: u8,
@@ -28,7 +28,7 @@ crate::wire_enum! {
         /// The write has fewer durable copies than asked, and may still get more. Retry with the same operation.
         #[error("applied at {got} of {needed}; retry operation {operation}")]
         2 = AppliedBelowW {
-            /// Durable copies that were asked for.
+            /// The write quorum.
             needed: u8,
             /// Durable copies that were confirmed.
             got: u8,
@@ -52,7 +52,7 @@ crate::wire_enum! {
         /// The context was not accepted. Nothing was applied. Read again.
         #[error("bad context: {reason}")]
         5 = BadContext {
-            /// Why.
+            /// The reason.
             reason: ContextError,
         },
         /// The bucket does not exist. Nothing was applied.
@@ -61,7 +61,7 @@ crate::wire_enum! {
         /// The bucket exists already. Nothing was applied.
         #[error("the bucket exists already")]
         7 = BucketExists,
-        /// The request is wrong in itself. Nothing was applied.
+        /// The request is invalid. Nothing was applied.
         #[error("invalid: {argument}")]
         8 = InvalidArgument {
             /// Which argument.
@@ -74,7 +74,7 @@ crate::wire_enum! {
             what: LimitKind,
             /// Its size.
             size: u64,
-            /// The most that is allowed.
+            /// The limit.
             limit: u64,
         },
         /// The key has too many siblings for a write that replaces none of them. Nothing was applied. Read the key and put
@@ -120,7 +120,7 @@ crate::wire_enum! {
         /// connection's token has expired or was revoked. Connect again with a valid token or certificate.
         #[error("not let in: {reason}")]
         20 = Unauthenticated {
-            /// Why.
+            /// The reason.
             reason: AccessRefusal,
         },
         /// The client's token does not allow this. Nothing was applied. Use a token with the rights that `needed` names.
@@ -159,31 +159,31 @@ crate::wire_enum! {
             /// Why each of the others did not.
             causes: Vec<OwnerFailure>,
         },
-        /// The value is large, and the client has not greeted as one that knows large values. Use a newer client.
+        /// The value is large, and the client did not request that feature in its greeting. Use a newer client.
         #[error("the value is large: a newer client can read it")]
         26 = LargeValue,
         /// The upload was aborted, has ended with another value, or never began. Nothing was applied. Begin another one.
         #[error("there is no such upload")]
         27 = NoSuchUpload,
-        /// Too little of these parts is durable. Nothing was applied. Send them again, and then end the upload with the same operation.
+        /// These parts have too few durable fragments. Nothing was applied. Resend them, then finish with the same operation id.
         #[error("{} parts have to be sent again", numbers.len())]
         28 = PartsMissing {
-            /// Their places in the value, from 0.
+            /// The zero-based part numbers.
             numbers: Vec<u32>,
         },
         /// The value was replaced or deleted while it was read. Read the key again.
         #[error("the value was replaced while it was read")]
         29 = Replaced,
-        /// A member of the cluster runs a release that does not know large values. Nothing was applied. Update that node.
+        /// A member runs a release that does not support the request. Nothing was applied. Upgrade that node.
         #[error("node {node} runs a release that cannot do this: update it")]
         30 = OldNode {
             /// The node's name.
             node: String,
         },
-        /// The members or the layout cannot be changed like this now. Nothing was applied.
+        /// The membership or layout change is not possible now. Nothing was applied.
         #[error("not changed: {reason}")]
         31 = ChangeRefused {
-            /// Why.
+            /// The reason.
             reason: ChangeRefusal,
         },
         /// The key is new, and its coordinator has no memory for another one. Nothing was applied. Keys that exist are still written.
@@ -201,13 +201,13 @@ crate::wire_enum! {
 pub enum ErrorClass {
     /// Something that the request names does not exist.
     NotFound,
-    /// The request is wrong in itself.
+    /// The request is invalid.
     Usage,
-    /// Not applied, because too little of the cluster can serve it now.
+    /// Not applied, because too few nodes can serve it now.
     Unavailable,
     /// It conflicts with the stored state: read again and decide.
     Conflict,
-    /// The node will not do it, now or ever.
+    /// The node refuses the request, for example for lack of rights or space.
     Refused,
     /// It was or may have been applied, but not as asked: retry with the same operation id.
     Unknown,
@@ -281,7 +281,7 @@ impl RequestError {
         self.class() != ErrorClass::Unknown
     }
 
-    /// The error as the answer to a retry of `operation`: an earlier attempt may have been applied.
+    /// Wraps the error for a retry of `operation`, since an earlier attempt may have been applied.
     pub fn of_retry(self, operation: OperationId) -> RequestError {
         match self.is_not_applied() {
             true => RequestError::EarlierAttemptUnknown { operation, refusal: Box::new(self) },
@@ -360,7 +360,7 @@ impl From<ContextError> for RequestError {
 }
 
 crate::wire_enum! {
-    /// Why an owner's answer does not count.
+    /// Why an owner does not count towards the quorum.
     #[derive(Copy, thiserror::Error)]
     pub enum OwnerCause {
         /// It is believed down, or the connection to it broke.
@@ -375,7 +375,7 @@ crate::wire_enum! {
         /// Its copy is damaged and being repaired.
         #[error("damaged copy")]
         4 = Damaged,
-        /// It has lost records, and its "not found" does not count yet.
+        /// It is rebuilding after data loss, so its "not found" does not count yet.
         #[error("refilling")]
         5 = Refilling,
         /// It has another layout.
@@ -407,12 +407,12 @@ crate::wire_enum! {
 }
 
 crate::wire_struct! {
-    /// An owner whose answer does not count.
+    /// An owner that does not count towards the quorum.
     #[derive(Copy)]
     pub struct OwnerFailure {
         /// The owner.
         pub node: NodeId,
-        /// Why.
+        /// The reason.
         pub cause: OwnerCause,
     }
 }
@@ -463,7 +463,7 @@ crate::wire_enum! {
         /// A token's limit of 0.
         #[error("a limit of an access token is 1 or more")]
         14 = TokenLimit,
-        /// A request that does not fit the bucket's merge rule: a put into a mergeable bucket, or an operation of another kind.
+        /// A request that does not fit the bucket's merge rule: a put into a CRDT bucket, or an operation of another kind.
         #[error("the request does not fit the bucket's merge rule")]
         15 = Rule,
         /// The field of a map is of another kind than the operation.
@@ -475,13 +475,13 @@ crate::wire_enum! {
         /// The counter would exceed a signed 64-bit number.
         #[error("a counter beyond 64 bits")]
         18 = Amount,
-        /// Not a session's token, or a request that no session can have.
+        /// The session token is invalid, or the request cannot be part of a session.
         #[error("not a session's token, or a request that belongs to no session")]
         19 = Session,
-        /// A piece, part or range that does not fit where it is said to belong.
+        /// A piece, part or range has an invalid position or length.
         #[error("a piece, part or range that does not fit")]
         20 = Part,
-        /// What is said about the value is too long, names a tag twice or not at all, or holds control characters.
+        /// The metadata is too long, or has an empty content type, an empty or duplicate tag name, or control characters.
         #[error("a description over 4 KiB, with an empty type, a tag twice or without a name, or control characters")]
         21 = About,
         /// An upload into a bucket that keeps fewer than [`limits::LARGE_VALUE_COPIES`] copies.

@@ -1,4 +1,4 @@
-//! The first frame of a connection, in both directions.
+//! The handshake: the first frame that each side sends.
 //!
 //! The client names the protocol versions that it speaks and the features that it wants. The node picks the highest common version and
 //! the common features; both hold for the whole connection.
@@ -30,25 +30,25 @@ impl Features {
     /// No optional feature.
     pub const NONE: Features = Features(0);
 
-    /// The client knows large values. To any other a get of one is answered with an error.
+    /// The client supports large values. Without this, a get of one returns an error.
     pub const LARGE_VALUES: Features = Features(1);
 
-    /// The node keeps what a write says about its value. Any other would drop it.
+    /// The node stores value metadata. An older node would drop it.
     pub const ABOUT: Features = Features(2);
 
-    /// The node lists with a delimiter, and from a quorum. Any other would give a plain listing instead.
+    /// The node supports listings with a delimiter or a quorum. An older node would ignore both.
     pub const LISTINGS: Features = Features(4);
 
-    /// The node takes part in changes of the layout. Any other would go on by the first one.
+    /// The node supports layout changes. An older node would keep using the initial layout.
     pub const EPOCHS: Features = Features(8);
 
-    /// The node places large values by zone and by their bucket's N, and reports their redundancy. Any other would move fragments back.
+    /// The node places large values by zone and by the bucket's N, and reports their redundancy. An older node would move fragments back.
     pub const REDUNDANCY: Features = Features(16);
 
     /// All that this version knows.
     pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16);
 
-    /// Whether all of `other`'s features are in.
+    /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {
         self & other == other
     }
@@ -93,7 +93,7 @@ crate::wire_struct! {
         pub protocol: u16,
         /// The features that may be used on it.
         pub features: Features,
-        /// Who answers.
+        /// The responding node.
         pub node: NodeId,
         /// The cluster it belongs to.
         pub cluster_name: String,
@@ -109,7 +109,7 @@ crate::wire_enum! {
         2 = Welcome(welcome: Welcome),
         /// The node does not accept and closes the connection.
         3 = Refused {
-            /// Why.
+            /// The reason.
             error: RequestError,
         },
     }
@@ -126,7 +126,7 @@ impl Hello {
         }
     }
 
-    /// The same greeting of a client with an access token.
+    /// Adds an access token.
     pub fn with_token(self, token: &AccessToken) -> Hello {
         Hello { auth: token.into(), ..self }
     }
@@ -137,7 +137,7 @@ impl Hello {
 #[error("no common protocol version")]
 pub struct NoCommonVersion;
 
-/// What two sides speak: the highest common version and the common features. `ours` are the versions that this side speaks.
+/// Picks the highest common version and the common features. `ours` are the versions that this side supports.
 ///
 /// # Errors
 /// [`NoCommonVersion`] when the ranges do not meet; answer [`RequestError::UnsupportedVersion`] and close.

@@ -1,7 +1,6 @@
-//! What a node reports about the redundancy of large values.
+//! Reports on the redundancy of erasure-coded values.
 //!
-//! Every holder of a value's fragments checks that value, so several nodes know of the same risk. One of them counts the value: the sum over all
-//! nodes counts each value once.
+//! Every fragment holder checks a value, so several nodes know of the same risk. Only one counts it, so the counts can be summed.
 
 use bytes::Bytes;
 
@@ -47,11 +46,11 @@ impl LargeValueStatus {
 }
 
 crate::wire_struct! {
-    /// Lists the large values that the answering node counts as below full redundancy or lost.
+    /// Lists the large values that the responding node counts as below full redundancy or lost.
     pub struct ListAtRisk {
         /// Where the page begins: [`AtRiskPage::next`] of the page before, nil for the first.
         pub after: Option<Bytes>,
-        /// Only the deadline counts.
+        /// Only the deadline is used.
         pub options: RequestOptions,
     }
 }

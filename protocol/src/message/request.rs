@@ -1,4 +1,4 @@
-//! What a client asks, and the settings of buckets.
+//! Client requests and bucket settings.
 
 use bytes::Bytes;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
@@ -26,18 +26,18 @@ use crate::session::SessionToken;
 use crate::version::{OperationId, Replaces};
 
 crate::wire_struct! {
-    /// How a request wants to be served.
+    /// The quorum, deadline and retry options of a request.
     pub struct RequestOptions {
-        /// The client's name for the operation, the same in every retry.
+        /// The client's operation id, the same in every retry.
         pub operation: OperationId,
         /// Answers that a read waits for; the bucket's setting when absent.
         pub r: Option<u8> = None,
         /// Durable copies that a write waits for; the bucket's setting when absent. A strict read may miss a write with fewer copies
         /// than the bucket's setting, so a strict write may not ask for fewer. Ignored by reads.
         pub w: Option<u8> = None,
-        /// Only owners count, and a read repairs before it answers.
+        /// Strict quorum: only owners count, and a read completes read repair before it returns.
         pub strict: bool = false,
-        /// Fallbacks may stand in for owners that are away. Without effect in a strict request.
+        /// Sloppy quorum: fallbacks may take the place of unreachable owners. Ignored in a strict request.
         pub sloppy: bool = true,
         /// Milliseconds that remain when the request is sent; at most [`limits::DEADLINE_MAX_MS`].
         pub deadline_ms: u32 = limits::DEADLINE_DEFAULT_MS,
@@ -70,16 +70,15 @@ crate::wire_struct! {
         pub key: Key,
         /// The value, up to [`limits::INLINE_VALUE_BYTES`].
         pub value: Bytes,
-        /// What it replaces.
+        /// The versions to replace.
         pub replaces: Replaces<Context>,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
-        /// Wall-clock time in milliseconds since 1970 from which on the value reads as deleted.
+        /// The expiry in milliseconds since 1970. An expired value reads as deleted.
         pub expires_at_ms: Option<u64> = None,
-        /// The same in milliseconds after the write, by the clock that most nodes share; 0 for never. Without either, the bucket's setting
-        /// counts.
+        /// Time to live in milliseconds, by cluster time; 0 means never. If neither expiry is set, the bucket's setting applies.
         pub ttl_ms: Option<u64> = None,
-        /// What is said about the value.
+        /// The value's metadata.
         pub about: About = About::default(),
     }
 }
@@ -91,23 +90,23 @@ crate::wire_struct! {
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
-        /// Only tell about the values, and leave their bytes out. Without effect on values that merge themselves.
+        /// Return metadata without the value bytes. Ignored for CRDTs.
         pub about_only: bool = false,
     }
 }
 
 crate::wire_struct! {
-    /// Deletes what a key holds.
+    /// Deletes a key.
     pub struct Delete {
         /// The bucket.
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
-        /// What it replaces.
+        /// The versions to replace.
         pub replaces: Replaces<Context>,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
@@ -119,18 +118,18 @@ crate::wire_struct! {
         pub bucket: BucketName,
         /// Only keys that start with this; empty for all.
         pub prefix: Bytes,
-        /// Only keys behind this one: the page token is the last key of the page before.
+        /// Only keys after this one, usually `next` from the previous page.
         pub after: Option<Key>,
-        /// The most keys in the page; at most [`limits::LIST_PAGE_ITEMS`].
+        /// The maximum number of keys in the page; at most [`limits::LIST_PAGE_ITEMS`].
         pub limit: u32,
         /// Answer even if some partitions have no owner that can be asked; the answer names these partitions.
         pub partial: bool,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
-        /// Keys that have these bytes behind `prefix` are rolled up into what they begin with, up to there; empty for none. If `after` is
-        /// such a prefix, the page begins behind all of its keys.
+        /// Groups keys that contain these bytes after `prefix` into common prefixes; empty for none. If `after` is a common prefix, the
+        /// page starts after all of its keys.
         pub delimiter: Bytes = Bytes::new(),
-        /// Ask so many owners that the page shows every write and delete that owners have acknowledged under the bucket's `w`.
+        /// Query enough owners to reflect every write and delete acknowledged by the bucket's `w` owners.
         pub quorum: bool = false,
     }
 }
@@ -142,7 +141,7 @@ crate::wire_struct! {
         pub key: Key,
         /// The value.
         pub value: Bytes,
-        /// What it replaces.
+        /// The versions to replace.
         pub replaces: Replaces<Context>,
         /// This put's own operation.
         pub operation: OperationId,
@@ -154,27 +153,27 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Stores several values. Each succeeds or fails by itself.
+    /// Stores several values. Each succeeds or fails independently.
     pub struct BatchPut {
         /// The bucket.
         pub bucket: BucketName,
         /// At most [`limits::BATCH_ITEMS`].
         pub items: Vec<PutItem>,
-        /// How they want to be served; the items name the operations.
+        /// Options for all items. Each item has its own operation id.
         pub options: RequestOptions,
-        /// What is said about the values, in the order of the items; nothing about those behind its end.
+        /// Metadata in item order. Items beyond the end of this list have none.
         pub about: Vec<About> = Vec::new(),
     }
 }
 
 crate::wire_struct! {
-    /// Reads several keys. Each succeeds or fails by itself.
+    /// Reads several keys. Each succeeds or fails independently.
     pub struct BatchGet {
         /// The bucket.
         pub bucket: BucketName,
         /// At most [`limits::BATCH_ITEMS`].
         pub keys: Vec<Key>,
-        /// How they want to be served.
+        /// Options for all keys.
         pub options: RequestOptions,
         /// As in [`Get::about_only`].
         pub about_only: bool = false,
@@ -182,17 +181,17 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Applies an operation to a mergeable value.
+    /// Applies an operation to a CRDT.
     pub struct Update {
         /// The bucket, whose rule the operation has to fit.
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
-        /// What is done.
+        /// The operation to apply.
         pub change: Operation,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
-        /// What is known about a copy that is joined or restored.
+        /// The metadata of an imported value, for a join or restore.
         pub about: About = About::default(),
     }
 }
@@ -214,7 +213,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Asks for a diagnosis of the node that answers.
+    /// Asks for a diagnosis of the responding node.
     pub struct Diag {
         /// The sections wanted, by name; none for all.
         pub sections: Vec<String>,
@@ -222,14 +221,13 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A request that needs no more than its tag.
+    /// A message without fields.
     #[derive(Copy, Default)]
     pub struct Nothing {}
 }
 
-/// Requests that ask for nothing but what every one of their kind says.
 impl Put {
-    /// A put that expires as the bucket says.
+    /// A put without metadata, with the bucket's default expiry.
     pub fn new(
         bucket: BucketName,
         key: Key,
@@ -264,7 +262,7 @@ impl BatchGet {
 }
 
 impl BatchPut {
-    /// Several puts that say nothing about their values.
+    /// A batch without metadata.
     pub fn new(bucket: BucketName, items: Vec<PutItem>, options: RequestOptions) -> BatchPut {
         BatchPut { bucket, items, options, about: Vec::new() }
     }
@@ -292,7 +290,7 @@ crate::wire_enum! {
         14 = BatchPut(batch: BatchPut),
         /// Read several keys. Answered by `BatchGet`.
         15 = BatchGet(batch: BatchGet),
-        /// Apply an operation to a mergeable value. Answered by `Update`.
+        /// Apply an operation to a CRDT. Answered by `Update`.
         16 = Update(update: Update),
         /// Carry out a request for data, other than a listing, as the next one of a session. Answered by `InSession`.
         18 = InSession {
@@ -305,41 +303,41 @@ crate::wire_enum! {
         19 = GetStored(get: Get),
         /// Nodes, their addresses and the layout. Answered by `Topology`.
         20 = Topology(nothing: Nothing),
-        /// Figures of the node that answers. Answered by `Status`.
+        /// The status of the responding node. Answered by `Status`.
         21 = Status(nothing: Nothing),
-        /// A diagnosis of the node that answers. Answered by `Diag`.
+        /// A diagnosis of the responding node. Answered by `Diag`.
         22 = Diag(diag: Diag),
-        /// List, pause or resume the background tasks of the node that answers. Answered by `Tasks`. The operator's.
+        /// List, pause or resume the background tasks of the responding node. Answered by `Tasks`. Operator only.
         23 = Tasks(ask: TasksAsk),
-        /// Make the owners of a key or a partition hold the same. Answered by `Repair`. Of a partition the operator's.
+        /// Synchronise the replicas of a key, or of a partition (operator only). Answered by `Repair`.
         24 = Repair(repair: Repair),
-        /// List the hints of the node that answers, and pause or resume their delivery. Answered by `Hints`. The operator's.
+        /// List the hints of the responding node, and pause or resume their delivery. Answered by `Hints`. Operator only.
         25 = Hints(ask: HintsAsk),
-        /// Tombstones that wait to be reclaimed at the node that answers, and for what. Answered by `Tombstones`. The operator's.
+        /// List the node's tombstones and what blocks their removal. Answered by `Tombstones`. Operator only.
         26 = Tombstones(nothing: Nothing),
-        /// Why a key holds what it holds. Answered by `Why`.
+        /// Collect the replica reports for a key. Answered by `Why`.
         28 = Why(why: Why),
         /// List the keys that hold siblings. Answered by `Conflicts`.
         29 = Conflicts(list: List),
-        /// Create a bucket. Answered by `Buckets` with it.
+        /// Create a bucket. Answered by `Buckets`.
         30 = BucketCreate(set: BucketSet),
-        /// Change a bucket's settings. Answered by `Buckets` with it.
+        /// Change a bucket's settings. Answered by `Buckets`.
         31 = BucketSet(set: BucketSet),
-        /// Show a bucket. Answered by `Buckets` with it.
+        /// Show a bucket. Answered by `Buckets`.
         32 = BucketShow(bucket: BucketRequest),
         /// All buckets. Answered by `Buckets`.
         33 = BucketList(nothing: Nothing),
-        /// The members, and where a change of the layout stands. Answered by `Cluster`. The operator's.
+        /// The members and the progress of a layout change. Answered by `Cluster`. Operator only.
         34 = Cluster(ask: ClusterAsk),
-        /// Change the layout or the members. Answered by `Done` when they have agreed on it. The operator's.
+        /// Change the layout or the members. Answered by `Done` when they have agreed on it. Operator only.
         35 = Change(ask: ChangeAsk),
-        /// Make an access token known. Answered by `Tokens` with it. The operator's.
+        /// Register an access token. Answered by `Tokens`. Operator only.
         40 = TokenCreate(create: TokenCreate),
-        /// All access tokens. Answered by `Tokens`. The operator's.
+        /// All access tokens. Answered by `Tokens`. Operator only.
         41 = TokenList(nothing: Nothing),
-        /// End an access token for good. Answered by `Tokens` with it. The operator's.
+        /// Revoke an access token permanently. Answered by `Tokens`. Operator only.
         42 = TokenRevoke(revoke: TokenRevoke),
-        /// Give the cluster a certificate revocation list. Answered by `RevocationLists`. The operator's.
+        /// Give the cluster a certificate revocation list. Answered by `RevocationLists`. Operator only.
         43 = CertificateRevoke(revoke: CertificateRevoke),
         /// Begin to store a large value. Answered by `Put`, whose dot names the upload.
         50 = BeginUpload(begin: BeginUpload),
@@ -359,15 +357,15 @@ crate::wire_enum! {
         57 = GetRange(range: GetRange),
         /// List the keys that have open uploads. Answered by `Uploads`.
         58 = Uploads(list: List),
-        /// Give an upload the parts of a broken one. Answered by `UploadedParts` with all that it has.
+        /// Adopt the parts of an interrupted upload. Answered by `UploadedParts` with all parts of the new upload.
         59 = TakeParts(take: TakeParts),
         /// Store a fragment of a piece. Answered by `Done`.
         80 = PutFragment(fragment: PutFragment),
         /// Ask who holds the fragments of a part. Answered by `PartHolders`.
         81 = LocatePart(locate: LocatePart),
-        /// List the large values that the node counts as below full redundancy or lost. Answered by `AtRisk`. The operator's.
+        /// List the large values that the node counts as below full redundancy or lost. Answered by `AtRisk`. Operator only.
         82 = AtRisk(list: ListAtRisk),
-        /// Remove the parts of an open upload whose end was never sent. Answered by `Done`.
+        /// Remove the parts of an upload for which `FinishUpload` was never sent. Answered by `Done`.
         83 = DiscardParts(upload: UploadRequest),
     }
 }
@@ -452,7 +450,7 @@ impl Request {
         }
     }
 
-    /// Whether it may change what keys hold.
+    /// Whether the request may modify a key.
     pub fn is_write(&self) -> bool {
         matches!(
             self.bare(),
@@ -466,7 +464,7 @@ impl Request {
         )
     }
 
-    /// What a node has to know to carry it out whole. Any other would leave something out without a word, or refuse it without saying who is old.
+    /// The features that a node needs for this request. An older node would silently ignore part of it, or fail without naming the cause.
     pub fn needs(&self) -> Features {
         let says_something = match self.bare() {
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
@@ -488,8 +486,7 @@ impl Request {
         options.map(|options| options.operation)
     }
 
-    /// The answer to a request that is refused before it is begun. If it is a retried write, an earlier attempt may have been applied, and
-    /// the answer says so.
+    /// The error for a request rejected before it started. For a retried write, it says that an earlier attempt may have been applied.
     pub fn refused(&self, error: RequestError) -> RequestError {
         match self.retried() {
             Some(operation) => error.of_retry(operation),
@@ -529,7 +526,7 @@ crate::wire_enum! {
     /// How concurrent versions are merged.
     #[derive(Copy, Default)]
     pub enum MergeRule {
-        /// They stay side by side until a client that read them replaces them.
+        /// Keep them as siblings until a client reads and replaces them.
         #[default]
         1 = Siblings,
         /// Every value is a counter.
@@ -568,7 +565,7 @@ impl MergeRule {
         }
     }
 
-    /// Whether values are states that operations change, instead of clients' bytes.
+    /// Whether values are CRDTs instead of opaque bytes.
     pub fn is_mergeable(self) -> bool {
         !matches!(self, MergeRule::Siblings | MergeRule::LossyLww)
     }
@@ -600,23 +597,23 @@ impl MergeRule {
 /// The settings of a bucket. Fields of later versions are kept, so that an older node does not strip a setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct BucketSettings {
-    /// The replication class: how many owners its keys have ([`BucketSettings::with_n`]). Fixed when the bucket is made.
+    /// The replication class, which sets the replication factor ([`BucketSettings::with_n`]). Fixed at creation.
     pub class: ClassId,
     /// How concurrent versions are merged. Fixed when the bucket is made.
     pub rule: MergeRule,
-    /// Answers that a read waits for when the request does not say; a majority of the owners when absent.
+    /// The default read quorum; `None` means a majority of the owners.
     pub r: Option<u8>,
-    /// Durable copies that a write waits for when the request does not say; a majority of the owners when absent. A strict "not found"
-    /// relies on it, so a higher value holds only for later writes.
+    /// The default write quorum; `None` means a majority of the owners. A strict "not found" relies on it, so raising it strengthens the
+    /// guarantee only for later writes.
     pub w: Option<u8>,
-    /// Milliseconds after which a value expires when its put does not say. Only where values are clients' bytes.
+    /// The default time to live in milliseconds. Not available for CRDTs.
     pub ttl_ms: Option<u64>,
     /// Settings of a later version.
     pub surplus: Surplus,
 }
 
 impl BucketSettings {
-    /// The same with `n` copies of each key. A cluster with fewer members keeps one on each, and more as it grows.
+    /// Sets the replication factor. A cluster with fewer than `n` members keeps one copy on each, and adds copies as it grows.
     ///
     /// ```
     /// let settings = kvorum_protocol::BucketSettings::default();
@@ -640,7 +637,7 @@ impl BucketSettings {
         }
     }
 
-    /// The encoding, which is the body of a cluster fact.
+    /// Encodes the settings for the cluster metadata.
     pub fn to_bytes(&self) -> Bytes {
         codec::encode(self)
     }
@@ -648,7 +645,7 @@ impl BucketSettings {
     /// The settings that [`BucketSettings::to_bytes`] wrote.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes cannot be decoded.
     pub fn from_bytes(bytes: Bytes) -> Result<BucketSettings, DecodeError> {
         codec::decode(bytes)
     }

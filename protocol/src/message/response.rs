@@ -1,4 +1,4 @@
-//! What a node answers.
+//! Responses from a node to a client.
 
 use bytes::Bytes;
 use kvorum_ring::PartitionId;
@@ -21,10 +21,10 @@ use crate::session::SessionToken;
 use crate::version::{Actor, Dot};
 
 crate::wire_struct! {
-    /// A put or delete is durable in as many places as was asked.
+    /// A put or delete is durable on the requested number of nodes.
     pub struct PutDone {
-        /// Covers exactly the write and what it replaced, so that the next put with it replaces just these. Absent if no clock can say
-        /// that, because of concurrent writes that this client has not read. Then read again before replacing.
+        /// Covers exactly this write and the versions it replaced, for use in the next put. Absent if concurrent writes make such a context
+        /// impossible: read the key before replacing it.
         pub context: Option<Context>,
         /// The write's dot.
         pub dot: Dot,
@@ -34,10 +34,9 @@ crate::wire_struct! {
         pub acked_owners: u8,
         /// Fallbacks that have it durably.
         pub acked_fallbacks: u8,
-        /// Durable copies that were asked for.
+        /// The write quorum.
         pub needed: u8,
-        /// False only for a retry of which it is not known whether an earlier attempt was applied: the operation may then have been applied
-        /// twice.
+        /// False if this was a retry and the node could not rule out an earlier attempt. The operation may then have been applied twice.
         pub retry_checked: bool = true,
     }
 }
@@ -49,32 +48,32 @@ crate::wire_struct! {
         pub dot: Dot,
         /// Its value.
         pub value: Bytes,
-        /// Wall-clock time in milliseconds since 1970 from which on it reads as deleted.
+        /// The expiry in milliseconds since 1970. An expired value reads as deleted.
         pub expires_at_ms: Option<u64> = None,
-        /// Of a large value: where its bytes are. `value` is empty then, and the dot's actor is its upload. Only told to a client that
-        /// greeted with [`Features::LARGE_VALUES`](super::Features::LARGE_VALUES).
+        /// The manifest of a large value. `value` is then empty, and the dot's actor is the upload id. Sent only to clients with
+        /// [`Features::LARGE_VALUES`](super::Features::LARGE_VALUES).
         pub large: Option<Manifest> = None,
-        /// What is known about it.
+        /// The value's metadata.
         pub about: About = About::default(),
-        /// Its length in bytes, if the request wanted them left out: `value` is empty then.
+        /// The value's length, if the request asked only for metadata. `value` is then empty.
         pub left_out: Option<u64> = None,
     }
 }
 
 impl GetValue {
-    /// A value of which nothing more is known.
+    /// A small value without expiry or metadata.
     pub fn new(dot: Dot, value: Bytes) -> GetValue {
         let about = About::default();
         GetValue { dot, value, expires_at_ms: None, large: None, about, left_out: None }
     }
 
-    /// The value's length in bytes, wherever they are.
+    /// The value's length in bytes, whether inline or large.
     pub fn size(&self) -> u64 {
         let large = || self.large.as_ref().map_or(self.value.len() as u64, Manifest::size);
         self.left_out.unwrap_or_else(large)
     }
 
-    /// Leaves its bytes out.
+    /// Drops the bytes and keeps their length.
     pub fn leave_out(&mut self) {
         self.left_out = Some(self.size());
         self.value = Bytes::new();
@@ -82,21 +81,21 @@ impl GetValue {
 }
 
 crate::wire_struct! {
-    /// What a read found. No values: not found.
+    /// The result of a get. An empty `values` means "not found".
     pub struct GetDone {
         /// The live versions, ascending by dot; several are siblings.
         pub values: Vec<GetValue>,
         /// Covers what was read, for a later put. Absent if the key was never written, as far as the nodes that answered know. After a
         /// delete there is a context without values.
         pub context: Option<Context>,
-        /// Whether all nodes answered that could know more: every owner and fallback; for a strict get, enough owners to find every write
-        /// that owners acknowledged under the bucket's `w`. If false, "not found" is not certain.
+        /// If false, "not found" is uncertain. True if every owner and fallback responded or, for a strict get, enough owners to find every
+        /// write acknowledged by the bucket's `w` owners.
         pub complete: bool,
         /// Owners that answered.
         pub owners: u8,
         /// Fallbacks that answered.
         pub fallbacks: u8,
-        /// Answers that were asked for.
+        /// The required number of responses.
         pub needed: u8,
     }
 }
@@ -109,7 +108,7 @@ impl GetDone {
 }
 
 crate::wire_struct! {
-    /// An operation is durable in as many places as was asked.
+    /// A CRDT operation is durable on the requested number of nodes.
     pub struct UpdateDone {
         /// The dot of the version that holds its effect.
         pub dot: Dot,
@@ -117,7 +116,7 @@ crate::wire_struct! {
         pub acked_owners: u8,
         /// Fallbacks that have it durably.
         pub acked_fallbacks: u8,
-        /// Durable copies that were asked for.
+        /// The write quorum.
         pub needed: u8,
         /// As in [`PutDone::retry_checked`].
         pub retry_checked: bool = true,
@@ -127,9 +126,9 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// What a read of a mergeable value found.
+    /// The result of reading a CRDT.
     pub struct MergedDone {
-        /// The join of what the owners that answered hold. Absent: not found.
+        /// The merged state of the responding owners; `None` means "not found".
         pub value: Option<Joined>,
         /// Covers what was read, for a later delete. As in [`GetDone::context`].
         pub context: Option<Context>,
@@ -139,7 +138,7 @@ crate::wire_struct! {
         pub owners: u8,
         /// Fallbacks that answered.
         pub fallbacks: u8,
-        /// Answers that were asked for.
+        /// The required number of responses.
         pub needed: u8,
         /// When it was last written. As in [`About::written_ms`].
         pub written_ms: Option<u64> = None,
@@ -151,7 +150,7 @@ crate::wire_struct! {
     pub struct ListItem {
         /// The key.
         pub key: Key,
-        /// Live versions that the answering owner holds, at least one.
+        /// Live versions that the responding owner holds, at least one.
         pub siblings: u32,
         /// Bytes of their values.
         pub value_bytes: u64,
@@ -187,30 +186,30 @@ crate::wire_struct! {
     pub struct ListDone {
         /// The keys.
         pub items: Vec<ListItem>,
-        /// Where the next page begins, to be given as `after`; `None` behind the last page.
+        /// The `after` for the next page; `None` on the last page.
         pub next: Option<Key>,
         /// Partitions without an owner that could be asked; only if the request allowed a partial answer.
         pub uncovered: Vec<PartitionId>,
-        /// What keys were rolled up into, in order, each with the delimiter at its end. They count for the page's limit.
+        /// The common prefixes in order, each ending in the delimiter. They count towards the page limit.
         pub prefixes: Vec<Key> = Vec::new(),
     }
 }
 
 crate::wire_enum! {
-    /// What became of one put of a batch.
+    /// The outcome of one put of a batch.
     pub enum PutOutcome {
         /// It is durable.
         1 = Done(done: PutDone),
         /// It failed.
         2 = Failed {
-            /// Why.
+            /// The reason.
             error: RequestError,
         },
     }
 }
 
 crate::wire_struct! {
-    /// What became of a batch of puts, in the order of its items.
+    /// The outcome of a batch of puts, in the order of its items.
     pub struct BatchPutDone {
         /// One for each item.
         pub outcomes: Vec<PutOutcome>,
@@ -218,22 +217,22 @@ crate::wire_struct! {
 }
 
 crate::wire_enum! {
-    /// What became of one get of a batch.
+    /// The outcome of one get of a batch.
     pub enum GetOutcome {
         /// It was read.
         1 = Done(done: GetDone),
         /// It failed.
         2 = Failed {
-            /// Why.
+            /// The reason.
             error: RequestError,
         },
-        /// It was read, and is a mergeable value.
+        /// It was read, and is a CRDT.
         3 = Merged(done: MergedDone),
     }
 }
 
 crate::wire_struct! {
-    /// What became of a batch of gets, in the order of its keys.
+    /// The outcome of a batch of gets, in the order of its keys.
     pub struct BatchGetDone {
         /// One for each key.
         pub outcomes: Vec<GetOutcome>,
@@ -269,16 +268,16 @@ crate::wire_struct! {
 crate::wire_enum! {
     /// A node's answer.
     pub enum Response {
-        /// The request was not carried out, or not as asked; the error says what became of it.
+        /// The request failed. The error says whether it may have been applied.
         1 = Error {
-            /// Why.
+            /// The reason.
             error: RequestError,
         },
         /// Done, without a result.
         2 = Done(nothing: Nothing),
         /// A put or a delete.
         10 = Put(done: PutDone),
-        /// A get of a value that does not merge itself.
+        /// A get in a bucket without CRDTs.
         11 = Get(done: GetDone),
         /// A listing.
         13 = List(done: ListDone),
@@ -286,23 +285,22 @@ crate::wire_enum! {
         14 = BatchPut(done: BatchPutDone),
         /// A batch of gets.
         15 = BatchGet(done: BatchGetDone),
-        /// An operation on a mergeable value.
+        /// An operation on a CRDT.
         16 = Update(done: UpdateDone),
-        /// A get of a mergeable value.
+        /// A get of a CRDT.
         17 = Merged(done: MergedDone),
-        /// A request of a session succeeded. When one fails, the session is what it was.
+        /// A request in a session succeeded. Errors are not wrapped and leave the token unchanged.
         18 = InSession {
             /// The token for the session's next request.
             session: SessionToken,
             /// The answer.
             response: Box<Response>,
         },
-        /// A get of what is stored: the joined state of a mergeable value, the winner with its stamp of a `lossy-lww` bucket, otherwise the
-        /// values as of any get.
+        /// A value in stored form: a CRDT's merged state, a `lossy-lww` winner with its timestamp, or otherwise the same as a get.
         19 = Stored(done: GetDone),
         /// Nodes and layout.
         20 = Topology(done: TopologyDone),
-        /// A node's figures.
+        /// A node's status.
         21 = Status(done: StatusDone),
         /// A diagnosis.
         22 = Diag(done: Diagnosis),
@@ -312,15 +310,15 @@ crate::wire_enum! {
         24 = Repair(done: RepairDone),
         /// A node's hints.
         25 = Hints(done: HintsDone),
-        /// Tombstones that wait to be reclaimed, and for what.
+        /// A node's tombstones and what blocks their removal.
         26 = Tombstones(done: TombstonesDone),
-        /// Why a key holds what it holds.
+        /// The replica reports for a key.
         28 = Why(done: WhyDone),
         /// A listing of keys that hold siblings.
         29 = Conflicts(done: ListDone),
         /// One bucket or all.
         30 = Buckets(done: Buckets),
-        /// The members, and where a change of the layout stands.
+        /// The members and the progress of a layout change.
         34 = Cluster(done: ClusterDone),
         /// One access token or all.
         40 = Tokens(done: Tokens),

@@ -1,7 +1,7 @@
-//! Requests by which large values are stored and read.
+//! Messages for multipart uploads and range reads of large values.
 //!
-//! An upload begins, its parts are sent and sealed, and with its end the key shows the value. Parts and ranges travel in ordinary requests of
-//! a few megabytes, several of them under way: that bounds memory, and needs nothing that small values do not need.
+//! A client begins an upload, sends and seals its parts, and finishes it to make the value visible. The data travels in ordinary concurrent
+//! requests of a few megabytes, which bounds memory and needs no streaming protocol.
 
 use bytes::Bytes;
 use kvorum_ring::NodeId;
@@ -14,13 +14,13 @@ use crate::large::{ContentHash, Part, PartPlace};
 use crate::version::{Actor, Replaces};
 
 crate::wire_struct! {
-    /// Begins an upload. The key shows nothing of it before its end.
+    /// Begins an upload, which stays invisible to readers until it is finished.
     pub struct BeginUpload {
         /// The bucket.
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
@@ -34,9 +34,9 @@ crate::wire_struct! {
         pub key: Key,
         /// The upload.
         pub upload: Actor,
-        /// The part's place in the value, from 0.
+        /// The part's index in the value, from 0.
         pub number: u32,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
@@ -52,18 +52,18 @@ crate::wire_struct! {
         pub upload: Actor,
         /// Where the part is stored.
         pub place: PartPlace,
-        /// The piece's place in the part, from 0.
+        /// The piece's index in the part, from 0.
         pub piece: u32,
         /// Its bytes: as many as the part's coding says, fewer in the last piece of a value.
         pub bytes: Bytes,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// Stores one fragment of a piece that the client has cut itself. All of them together do what a [`PutPiece`] does. A node that is not the
-    /// fragment's holder passes it on.
+    /// Stores one fragment of a piece that the client has erasure-coded. Sending all fragments is equivalent to a [`PutPiece`]. A node that
+    /// is not the fragment's holder forwards it.
     pub struct PutFragment {
         /// The bucket.
         pub bucket: BucketName,
@@ -73,7 +73,7 @@ crate::wire_struct! {
         pub upload: Actor,
         /// Where the part is stored.
         pub place: PartPlace,
-        /// The piece's place in the part, from 0.
+        /// The piece's index in the part, from 0.
         pub piece: u32,
         /// The piece's length in bytes.
         pub piece_length: u32,
@@ -83,13 +83,13 @@ crate::wire_struct! {
         pub index: u8,
         /// The fragment, as [`Coding::encode`](crate::Coding::encode) gives it.
         pub bytes: Bytes,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
 
 impl PutPiece {
-    /// The requests that do the same, one for each fragment. `piece_hash` is the hash of the piece's bytes.
+    /// Erasure-codes the piece into one request per fragment. `piece_hash` is the hash of the piece's bytes.
     pub fn fragments(&self, piece_hash: ContentHash) -> Vec<PutFragment> {
         let fragment = |(bytes, index)| {
             let PutPiece { bucket, key, upload, place, piece, options, .. } = self.clone();
@@ -131,7 +131,7 @@ crate::wire_struct! {
         pub place: PartPlace,
         /// Its length in bytes.
         pub length: u32,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
@@ -145,30 +145,30 @@ crate::wire_struct! {
         pub key: Key,
         /// The upload.
         pub upload: Actor,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// Gives an upload the durable parts of a broken one of the same key, which keeps them, too. An upload belongs to the client that began it:
-    /// whoever goes on with somebody else's begins another one.
+    /// Adopts the durable parts of an interrupted upload of the same key, which also keeps them. An upload belongs to the client that began
+    /// it, so resuming always uses a new upload.
     pub struct TakeParts {
         /// The bucket.
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
-        /// The upload that goes on.
+        /// The new upload.
         pub upload: Actor,
-        /// The broken one.
+        /// The interrupted upload.
         pub from: Actor,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// Ends an upload with its value. A put in all else.
+    /// Finishes an upload and makes its value visible. Otherwise behaves like a put.
     pub struct FinishUpload {
         /// The bucket.
         pub bucket: BucketName,
@@ -178,9 +178,9 @@ crate::wire_struct! {
         pub upload: Actor,
         /// The parts of the value in their order, as they were sealed.
         pub parts: Vec<Part>,
-        /// What it replaces.
+        /// The versions to replace.
         pub replaces: Replaces<Context>,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
         /// As in [`Put::expires_at_ms`](super::request::Put::expires_at_ms).
         pub expires_at_ms: Option<u64> = None,
@@ -206,13 +206,13 @@ crate::wire_struct! {
         pub offset: u32,
         /// Its length, up to [`limits::PIECE_BYTES`](crate::limits::PIECE_BYTES).
         pub length: u32,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// Asks who holds the fragments of a part, in order to ask each for the ranges that lie on its own disk.
+    /// Looks up the fragment holders of a part, so that the client can read from them directly.
     pub struct LocatePart {
         /// The bucket.
         pub bucket: BucketName,
@@ -222,15 +222,15 @@ crate::wire_struct! {
         pub upload: Actor,
         /// The part, as the value's manifest names it.
         pub part: Part,
-        /// How it wants to be served.
+        /// The quorum, deadline and retry options.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// Who held the fragments of a part lately. Only a hint: any node answers any range.
+    /// The recently known fragment holders of a part. Only an optimisation: any node can serve any range.
     pub struct PartHolders {
-        /// In the order of the fragments; absent where nobody who can be reached is known to hold one.
+        /// In fragment order; `None` where no reachable holder is known.
         pub holders: Vec<Option<NodeId>>,
     }
 }
@@ -246,7 +246,7 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// A piece is stored, and not durable yet.
     pub struct PieceDone {
-        /// The hash of what came.
+        /// The hash of the received bytes.
         pub hash: ContentHash,
     }
 }
@@ -254,7 +254,7 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// A part is durable, and survives the failures that its bucket survives.
     pub struct Sealed {
-        /// To be named by the upload's end.
+        /// The entry to pass to [`FinishUpload`].
         pub part: Part,
     }
 }
@@ -262,7 +262,7 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// A part that an upload has.
     pub struct UploadedPart {
-        /// Its place in the value, from 0. Several may have the same.
+        /// The zero-based part number. A part that was sent twice may appear twice.
         pub number: u32,
         /// The part.
         pub part: Part,

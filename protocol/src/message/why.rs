@@ -1,9 +1,8 @@
-//! Why a key holds what it holds: the question, and the testimony of each node.
+//! Messages for `kv key why`: one replica report ([`Testimony`]) per owner and fallback of a key.
 //!
-//! The node that is asked collects the testimonies of the key's owners and fallbacks and draws no conclusions. Readers of the answer
-//! draw them with [`explain`](crate::explain). Values are not sent.
+//! The coordinator only collects the reports, which contain no values. The client interprets them with [`explain`](crate::explain).
 //!
-//! Times are ages: milliseconds before the testimony, by a monotonic clock. Only `now_ms` is wall-clock time.
+//! Times are ages in milliseconds before the report, by a monotonic clock. Only `now_ms` and expiries are wall-clock times.
 
 use kvorum_ring::{NodeId, PartitionId};
 
@@ -15,57 +14,57 @@ use crate::limits::WHY_PATIENCE_MS;
 use crate::version::{Actor, Clock, Dot, OperationId};
 
 crate::wire_struct! {
-    /// Asks why a key holds what it holds.
+    /// Requests the replica reports for a key.
     pub struct Why {
         /// The bucket.
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
-        /// Only the deadline counts.
+        /// Only the deadline is used.
         pub options: RequestOptions,
     }
 }
 
 crate::wire_struct! {
-    /// What the owners and fallbacks of a key testify.
+    /// The reports of a key's owners and fallbacks.
     pub struct WhyDone {
         /// The key's partition.
         pub partition: PartitionId,
-        /// Its owners in preference order, by the layout of the node that answers.
+        /// Its owners in preference order, by the layout of the responding node.
         pub owners: Vec<NodeId>,
         /// Its fallbacks in their order.
         pub fallbacks: Vec<NodeId>,
-        /// The testimonies of those that answered.
+        /// The replica reports of those that answered.
         pub testimonies: Vec<Testimony>,
         /// Those that did not answer, and why.
         pub silent: Vec<OwnerFailure>,
-        /// How long the collection took, in milliseconds: the largest time between two testimonies.
+        /// How long the collection took, in milliseconds: the largest time between two replica reports.
         pub took_ms: u32 = WHY_PATIENCE_MS,
-        /// No key's owners have changed for so many milliseconds; 0 during a change. Absent if they never have.
+        /// Milliseconds since any ownership last changed; 0 during a layout change, `None` if there never was one.
         pub unchanged_ms: Option<u64> = None,
     }
 }
 
 crate::wire_struct! {
-    /// What one node knows of a key, and of the others.
+    /// A replica report: one node's state and history of a key, and its view of its peers.
     pub struct Testimony {
         /// The node.
         pub node: NodeId,
         /// Its wall clock in milliseconds since 1970.
         pub now_ms: u64,
-        /// The age of its process.
+        /// Its uptime.
         pub up_ms: u64,
-        /// How far its memory of events goes back. Later events of the key are complete.
+        /// How far back its event history is complete.
         pub remembers_ms: u64,
         /// The layout that it uses.
         pub layout: LayoutLabel,
-        /// Whether it has lost records and is being refilled. Until then its "not found" does not count.
+        /// Whether it is rebuilding after data loss. Meanwhile its "not found" does not count.
         pub refilling: bool,
         /// What it holds as an owner.
         pub owned: KeptCopy,
         /// What it holds as a hint.
         pub hinted: KeptCopy,
-        /// The sum of the key's leaf in its hash tree; absent if it is no owner or does not know the sum.
+        /// The hash of the key's leaf in its Merkle tree; `None` if unknown or if the node is not an owner.
         pub leaf: Option<LeafSum>,
         /// How it sees the others.
         pub peers: Vec<PeerSight>,
@@ -84,7 +83,7 @@ crate::wire_enum! {
             /// The marker's sequence.
             sequence: u64,
         },
-        /// A record whose bytes cannot be read. It counts as missing, and heals with the next merge.
+        /// A corrupt record. It counts as missing, and the next merge repairs it.
         3 = Damaged {
             /// The record's sequence.
             sequence: u64,
@@ -93,9 +92,9 @@ crate::wire_enum! {
         },
         /// A record.
         4 = Record(record: KeptRecord),
-        /// The store did not look.
+        /// The store did not perform the read.
         5 = Unread {
-            /// Why.
+            /// The reason.
             cause: OwnerCause,
         },
     } else {
@@ -129,11 +128,11 @@ crate::wire_struct! {
         pub indexed: bool,
         /// The actor that the node minted under last, as far as the record tells.
         pub actor: Option<Actor>,
-        /// Of a hint: the owners that it is for.
+        /// For a hint: the owners that it is for.
         pub held_for: Vec<NodeId>,
-        /// Of a hint: whether enough owners have it, so that it may be dropped.
+        /// For a hint: whether it is a best-effort hint, which may be dropped because enough owners have the write.
         pub spare: bool,
-        /// Of a hint: its age, as far as the process knows.
+        /// For a hint: its age, as far as the process knows.
         pub held_ms: Option<u64>,
     }
 }
@@ -148,7 +147,7 @@ crate::wire_struct! {
         pub operation: OperationId,
         /// Bytes of its value.
         pub bytes: u64,
-        /// Wall-clock time in milliseconds since 1970 from which on it reads as deleted.
+        /// The expiry in milliseconds since 1970. An expired value reads as deleted.
         pub expires_at_ms: Option<u64>,
         /// Whether it is an open upload, of which readers see nothing.
         pub open: bool = false,
@@ -197,7 +196,7 @@ crate::wire_struct! {
         pub fell_ms: Option<u64>,
         /// How long ago it last became reachable.
         pub rose_ms: Option<u64>,
-        /// How long ago this node last completed an exchange that it had begun with the other.
+        /// How long ago this node last completed an anti-entropy round that it had started with the peer.
         pub compared_ms: Option<u64>,
     }
 }
@@ -208,7 +207,7 @@ crate::wire_struct! {
     pub struct KeyEvent {
         /// How long ago.
         pub ago_ms: u64,
-        /// What.
+        /// The event.
         pub what: Happened,
     }
 }
@@ -238,7 +237,7 @@ crate::wire_enum! {
         2 = Merged {
             /// Who sent it.
             from: NodeId,
-            /// By which way it came.
+            /// The mechanism that sent it.
             way: Way,
             /// Live versions after the merge.
             live: u32,
@@ -256,9 +255,9 @@ crate::wire_enum! {
         4 = Refused {
             /// Who sent it.
             from: NodeId,
-            /// By which way it came.
+            /// The mechanism that sent it.
             way: Way,
-            /// Why.
+            /// The reason.
             cause: OwnerCause,
         },
         /// A hint was delivered: its owner has it durably.
@@ -270,14 +269,14 @@ crate::wire_enum! {
         6 = HintUndelivered {
             /// The owner.
             to: NodeId,
-            /// Why.
+            /// The reason.
             cause: OwnerCause,
         },
         /// A hint was dropped for its age; enough owners had it.
         7 = HintDropped,
         /// The record could not be read.
         8 = FoundDamaged,
-        /// The record was a tombstone and was reclaimed.
+        /// Tombstone GC removed the record.
         9 = Reclaimed,
         /// A write that the node coordinated ended before its own store answered. It may have been minted later.
         10 = Unanswered {
@@ -307,14 +306,14 @@ crate::wire_enum! {
 }
 
 crate::wire_enum! {
-    /// The way by which a record came to a node.
+    /// The mechanism by which a record reached a node.
     #[derive(Copy)]
     pub enum Way {
         /// Replication: the coordinator sent a write.
         1 = Write,
         /// Read repair: a read found the owner behind.
         2 = ReadRepair,
-        /// Anti-entropy: an exchange found a difference.
+        /// Anti-entropy found a difference.
         3 = Exchange,
         /// Hinted handoff: a hint for this owner was delivered.
         4 = Hint,
@@ -324,13 +323,13 @@ crate::wire_enum! {
         6 = Retry,
         /// Hand-over: a former owner gave it to this one.
         7 = HandOver,
-        /// The node read it from another owner after it had lost records.
+        /// Rebuild: the node fetched it from another owner after data loss.
         8 = Rebuild,
-        /// The node read it from an old owner, to become a new one.
+        /// Streaming: a new owner fetched it from an old owner.
         9 = Streaming,
         /// An operator ordered a repair.
         10 = Repair,
-        /// Tombstone GC made the owners equal before it removes anything.
+        /// Tombstone GC synchronised the owners before removing tombstones.
         11 = TombstoneGc,
     } else {
         /// A way that a later version added, or one that the sender did not name.

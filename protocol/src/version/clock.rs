@@ -1,5 +1,4 @@
-//! The names of writes, and clocks: who minted a version ([`Actor`]), which of its writes it is ([`Dot`]), which client operation
-//! caused it ([`OperationId`]), and which writes are known ([`Clock`]).
+//! Vector clocks ([`Clock`]) and the ids of writers ([`Actor`]), writes ([`Dot`]) and client operations ([`OperationId`]).
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,8 +8,8 @@ use smallvec::SmallVec;
 use crate::codec::{DecodeError, Fields, Invalid, Reader, Wire, WireFields, Writer};
 use crate::limits;
 
-/// A random name under which a node mints versions of **one key**. It is not the node's name: a node that restarted, or that does
-/// not find its record, draws a fresh actor ([`choose_actor`](super::choose_actor)).
+/// A random id under which a node writes **one key**. It is not the node id: after a restart, or if the record is missing, the node picks a
+/// new actor ([`choose_actor`](super::choose_actor)).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u64);
 
@@ -54,7 +53,7 @@ impl fmt::Display for Dot {
     }
 }
 
-/// The name of a client's operation: 128 random bits, the same in every retry. Written as 32 hex digits.
+/// The id of a client operation: 128 random bits, the same in every retry. Written as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(pub u128);
 
@@ -99,10 +98,10 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// The clock that knows nothing.
+    /// The empty clock.
     pub const EMPTY: Clock = Clock { entries: SmallVec::new_const() };
 
-    /// A clock of these entries; of several for one actor the highest counts, and zeros count as absent.
+    /// Builds a clock, keeping the highest counter per actor and ignoring zeros.
     pub fn of(entries: impl IntoIterator<Item = (Actor, u64)>) -> Clock {
         let mut clock = Clock::EMPTY;
         for (actor, counter) in entries {
@@ -117,7 +116,7 @@ impl Clock {
         Clock { entries }
     }
 
-    /// Up to which counter the actor's events are known; 0 when none is.
+    /// The actor's counter; 0 if it has no entry.
     pub fn get(&self, actor: Actor) -> u64 {
         match self.find(actor) {
             Ok(index) => self.entries[index].1,
@@ -149,7 +148,7 @@ impl Clock {
         }
     }
 
-    /// The clock that covers what either covers.
+    /// The pointwise maximum of both clocks.
     pub fn merge(&self, other: &Clock) -> Clock {
         let mut merged = Entries::with_capacity(self.len().max(other.len()));
         let (mut left, mut right) = (self.entries.as_slice(), other.entries.as_slice());
@@ -172,7 +171,7 @@ impl Clock {
         Clock { entries: merged }
     }
 
-    /// The clock that knows nothing of some actors, which are asked for in ascending order.
+    /// A copy without the selected actors. The predicate is called in ascending actor order.
     pub(super) fn without(&self, mut is_left_out: impl FnMut(Actor) -> bool) -> Clock {
         let entries = self.iter().filter(|(actor, _)| !is_left_out(*actor)).collect();
         Clock { entries }

@@ -1,10 +1,9 @@
-//! How a coordinator mints a version, and under which actor.
+//! Minting: how a coordinator creates a version with a new dot, and which actor it uses.
 //!
-//! **The actor rule.** A dot that is given twice, or that a clock covers although its write was never seen, silently erases an
-//! acknowledged write. A node may therefore continue an actor only if its own record of the key holds every event that this
-//! actor ever minted. The proof is a [`Mark`] in the record, set by the node's own minting during the current run of the process.
-//! Without one (no record, a restart, a wiped, restored or copied disk) the node draws a fresh actor. No such fault needs to be
-//! detected.
+//! **The actor rule.** Reusing a dot, or covering the dot of an unseen write, silently erases an acknowledged write. A node may therefore
+//! reuse an actor only if its record of the key has seen every event of that actor. The proof is a [`Mark`] that the node put in the record
+//! during the current run of its process. Without one, the node picks a new actor. This handles a missing record, a restart, and a wiped,
+//! restored or copied disk without having to detect any of them.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -23,8 +22,8 @@ use crate::mergeable::{self, Event, Operation, OperationRefusal, Stamped, stampe
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Run(pub u64);
 
-/// The actor that this node minted under last, and in which run. Local to the node: a mark is never sent, and nothing received sets
-/// one. Never grows a field. See the module's page.
+/// The actor of this node's last write to a key, and the run that made it. A mark is local: it is never sent or set from received data. Its
+/// encoding must never gain a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
     /// The actor.
@@ -59,21 +58,20 @@ pub fn choose_actor(mark: Option<Mark>, run: Run, draw: impl FnOnce() -> Actor) 
     }
 }
 
-/// The mark that remains when a record with the clock `own` merges one with the clock `incoming`. An incoming clock that is ahead in
-/// the mark's actor proves that somebody else went on minting under it; the mark is dropped.
+/// The mark to keep after merging `incoming` into `own`. If `incoming` is ahead in the mark's actor, that actor has writes that this record
+/// never saw, so the mark is dropped.
 pub fn mark_after_merge(mark: Option<Mark>, own: &Clock, incoming: &Clock) -> Option<Mark> {
     mark.filter(|mark| incoming.get(mark.actor) <= own.get(mark.actor))
 }
 
-/// What a write replaces. A request names the read by its sealed [`Context`](crate::Context); the coordinator opens it, and from
-/// there on the context is the clock of that read.
+/// The versions that a write replaces. In a request `C` is a sealed [`Context`](crate::Context), which the coordinator opens to a clock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Replaces<C = Clock> {
-    /// What the coordinator holds when it mints.
+    /// The versions that the coordinator holds at the time of the write.
     Latest,
     /// Nothing: the write adds a sibling.
     Nothing,
-    /// What was read with this context.
+    /// The versions read with this context.
     Context {
         /// The context of that read.
         context: C,
@@ -115,7 +113,7 @@ pub enum Change {
     Value {
         /// The value, up to [`limits::INLINE_VALUE_BYTES`].
         bytes: Bytes,
-        /// Wall-clock time in milliseconds since 1970 from which on the version reads as deleted.
+        /// The expiry in milliseconds since 1970. An expired value reads as deleted.
         expires_at_ms: Option<u64>,
     },
     /// Stores a value of a `lossy-lww` bucket, stamped when it is minted. Always replaces the latest. See
@@ -127,7 +125,7 @@ pub enum Change {
     Delete,
     /// Begins an upload, and replaces nothing.
     Begin {
-        /// When that is, in milliseconds since 1970.
+        /// The start time in milliseconds since 1970.
         begun_ms: u64,
     },
     /// Ends an upload with its value.
@@ -145,7 +143,7 @@ impl Change {
         matches!(self, Change::Operation(_) | Change::Stamped(_))
     }
 
-    /// Of the end of an upload: its dot, wherever it is minted. An abort has that of the beginning.
+    /// The dot of a finish or abort, which is the same on every node. An abort reuses the dot that opened the upload.
     pub fn end_dot(&self) -> Option<Dot> {
         match self {
             Change::Finish(finish) => Some(finish.dot()),
@@ -167,7 +165,7 @@ pub struct Stamping {
     pub bytes: Bytes,
     /// The coordinator's wall clock in milliseconds since 1970.
     pub wall_ms: u64,
-    /// As of a plain value.
+    /// The expiry in milliseconds since 1970.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -194,7 +192,7 @@ pub enum MintRefusal {
     /// The upload to end is not open here.
     #[error("there is no such upload")]
     NoSuchUpload,
-    /// The key's clock is too long for another upload. Rounds that reclaim shorten it.
+    /// The key's clock has too many entries for another upload. Tombstone GC shortens it.
     #[error("the key has had too many uploads lately")]
     TooManyUploads,
     /// The operation does not fit what is stored, or its result is too large.
@@ -222,7 +220,7 @@ impl VersionSet {
         self.mint_about(actor, replaces, change, operation, About::default())
     }
 
-    /// As [`VersionSet::mint`], with what is known about the value, if the change has one.
+    /// Like [`VersionSet::mint`], with metadata for the value, if the change has one.
     ///
     /// # Errors
     /// A [`MintRefusal`]; nothing was minted.
@@ -255,7 +253,7 @@ impl VersionSet {
         self.mint_as(dot, replaces, content, operation)
     }
 
-    /// Mints a write under a dot that nothing here has seen, nor any later one of its actor.
+    /// Mints a write under `dot`, which must be newer than all events of its actor in this set.
     pub(crate) fn mint_as(
         &self,
         dot: Dot,
@@ -270,9 +268,9 @@ impl VersionSet {
             Replaces::Nothing => Clock::EMPTY,
         };
         let (mut replaced, versions) = split(&self.versions, &covered);
-        // A context covers an upload only if that was aborted elsewhere: no value, and nothing that this write has replaced.
+        // A context covers an open upload only if it was aborted elsewhere, so do not report it as replaced.
         replaced.retain(|(_, version)| !version.is_open());
-        // A context may cover versions that other replicas hold. The latest is in this set, or nothing is.
+        // A context may cover versions held only by other replicas, whereas "latest" refers only to this set.
         let deletes_nothing = covered.is_empty() || (replaced.is_empty() && !names_reads);
         self.check(&content, deletes_nothing, replaced.is_empty())?;
         let (undone, deletions) = split(&self.deletions, &covered);
@@ -324,7 +322,7 @@ impl VersionSet {
         Content::of_bytes(stamped.encode(), expires_at_ms, about)
     }
 
-    /// What an operation makes of the join of what is live.
+    /// Applies a CRDT operation to the join of the live versions.
     fn operated(
         &self,
         applied: Operation,
@@ -343,7 +341,7 @@ impl VersionSet {
         }
         let event = Event { dot, operation };
         let bytes = mergeable::operate(self, event, &applied).map_err(MintRefusal::Operation)?;
-        // What is joined may be a copy of something older than what is here.
+        // An imported state may be older than the current one.
         let written_ms = about.written_ms.max(self.written_ms());
         Ok(Content::of_bytes(bytes, None, About { written_ms, description: None }))
     }
@@ -406,8 +404,8 @@ fn split<'a, T: Clone>(
     (replaced, stay)
 }
 
-/// The ids of what is replaced, then the ids that those versions remember, one of each in turn: the most recent first. If the minting
-/// set does not know all that the write covers, the unknown id stands for the rest.
+/// Lists the replaced operations, then interleaves the ids that they had superseded, most recent first. Adds the unknown id if the write
+/// covers versions that this set has not seen.
 fn superseded_ids(
     versions: &[&(Dot, Version)],
     deletions: &[&(Dot, Deletion)],

@@ -1,23 +1,22 @@
-//! The version set of a key: what it holds, how two replicas' sets merge, and its encoding.
+//! The dotted version vector set of a key: its siblings, its merge rule and its encoding.
 //!
 //! **Merging.** A version or delete that only one side holds stays unless the other side's clock covers its dot: covered and absent
 //! means replaced.
 //!
-//! A retry that was minted a second time elsewhere leaves two live versions of one operation id. Both stay. A reader is shown
-//! one of them ([`VersionSet::values`]), and a write with that reader's context replaces both. A merge that dropped the higher dot
-//! would lose data: of two operations that were both retried, each can have replaced the other on some branch. A replica
-//! that dropped one version in favour of its twin, and then saw the twin replaced, would take the dropped one for replaced too, and
-//! two such replicas together would keep neither.
+//! **Duplicate retries.** A retry minted again on another node leaves two live versions with one operation id. Both are kept. Readers see
+//! one ([`VersionSet::values`]), and their context replaces both. Dropping the higher dot would lose data: two retried operations can each
+//! replace the other on different branches. A replica that dropped one duplicate and then saw the other replaced would treat both as
+//! replaced, and merging two such replicas would lose both operations.
 //!
 //! **Spent clock entries.** A coordinator that restarts draws a new actor for each key that it writes. The old actor's clock entry
 //! stays, because it keeps replaced versions from coming back. Once no replica holds anything that could come back, and nobody
 //! mints under the actor, the entry can go ([`VersionSet::without`]). Merging with a set that still has it brings it back, which is
 //! harmless.
 //!
-//! **Encoding**, the same on the wire and in the log: a set is `[clock, versions, deletions]`; a clock `[actor, counter, actor,
-//! counter, ...]`; a version `[actor, counter, operation, superseded, value, expiry or nil]`, behind it what stands for a large value, when it was written
-//! and what its writer says of it, as far as there is any; a deletion `[actor, counter, operation, superseded]`. Fields of later versions are kept. A set is
-//! encoded once ([`EncodedSet`]): the same bytes go to every replica, into the log and into a repair.
+//! **Encoding** is the same on the wire and in the log. Unknown fields are preserved, and a set is encoded only once ([`EncodedSet`]).
+//! - Set: `[clock, versions, deletions]`. Clock: `[actor, counter, actor, counter, ...]`.
+//! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time and description.
+//! - Deletion: `[actor, counter, operation, superseded]`.
 
 use std::cmp::Ordering;
 use std::ops::Deref;
@@ -34,7 +33,7 @@ use crate::codec::{
 use crate::large::{Large, Manifest};
 use crate::limits;
 
-/// A live version. Everything in it was fixed when it was minted.
+/// A live version. Immutable once minted.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Version {
     /// The client operation that made it.
@@ -43,23 +42,23 @@ pub struct Version {
     pub superseded: SupersededIds,
     /// The value, up to [`limits::INLINE_VALUE_BYTES`](crate::limits::INLINE_VALUE_BYTES).
     pub value: Bytes,
-    /// Wall-clock time in milliseconds since 1970 from which on the version reads as deleted. It stays live for merging.
+    /// The expiry in milliseconds since 1970. An expired value reads as deleted. It stays live for merging.
     pub expires_at_ms: Option<u64>,
-    /// Of a large value or an open upload, whose `value` is empty. Boxed, because it is rare.
+    /// Set for a large value or an open upload; `value` is then empty. Boxed, because it is rare.
     pub large: Option<Box<Large>>,
-    /// What is known about the value.
+    /// The value's metadata.
     pub about: About,
     /// Fields of a later version of this format.
     pub surplus: Surplus,
 }
 
 impl Version {
-    /// Whether it is an upload that has not ended, and no value yet.
+    /// Whether this is an unfinished upload.
     pub fn is_open(&self) -> bool {
         matches!(self.large.as_deref(), Some(Large::Open { .. }))
     }
 
-    /// Of a large value: where its bytes are.
+    /// The manifest, if the value is large.
     pub fn manifest(&self) -> Option<&Manifest> {
         match self.large.as_deref() {
             Some(Large::Whole(manifest)) => Some(manifest),
@@ -67,19 +66,18 @@ impl Version {
         }
     }
 
-    /// The value's length in bytes, wherever they are.
+    /// The value's length in bytes, whether inline or large.
     pub fn size(&self) -> u64 {
         self.manifest().map_or(self.value.len() as u64, Manifest::size)
     }
 
-    /// Bytes that the value takes in its record, about.
+    /// The value's approximate size in its record.
     fn record_bytes(&self) -> usize {
         self.manifest().map_or(self.value.len(), Manifest::record_bytes)
     }
 }
 
-/// A delete that nothing has replaced yet. Of it only operation ids are kept, so that a retry of the delete, or of what it deleted, is
-/// recognised and not applied again.
+/// A delete that has not been replaced. It keeps only operation ids, to detect retries of the delete or of the deleted writes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Deletion {
     /// The client operation that deleted.
@@ -90,14 +88,14 @@ pub struct Deletion {
     pub surplus: Surplus,
 }
 
-/// How a set knows an operation.
+/// The result of looking up an operation id in a set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
     /// It made this live version.
     Live(Dot),
     /// It deleted, and nothing has replaced the delete.
     Deleted(Dot),
-    /// What it made was replaced, and the version or delete of this dot remembers it.
+    /// Its version was replaced, and a later write remembers its id.
     Superseded {
         /// The write that remembers the operation.
         by: Dot,
@@ -159,7 +157,7 @@ impl VersionSet {
         &self.clock
     }
 
-    /// The live versions, ascending by dot, open uploads among them. Others are siblings, unless one operation made them.
+    /// The live versions sorted by dot, including open uploads and duplicates from retries.
     pub fn versions(&self) -> &[(Dot, Version)] {
         &self.versions
     }
@@ -174,8 +172,7 @@ impl VersionSet {
         self.versions.iter().filter(|(_, version)| !version.is_open())
     }
 
-    /// The live versions as a reader sees them, ascending by dot: one for each operation that was not replaced. Of an open upload a reader
-    /// sees nothing.
+    /// The versions visible to readers, sorted by dot: one per unreplaced operation, without open uploads.
     ///
     /// A retry that was minted elsewhere gives its operation a second dot. Of two live versions of one operation, only the one with the
     /// lower dot is shown. If a write has replaced one of them, as its superseded ids tell, the other is not shown beside that write:
@@ -261,12 +258,12 @@ impl VersionSet {
         (all_have && !self.versions.is_empty()).then(tombstone)
     }
 
-    /// Bytes that the live versions' values take in the record, about.
+    /// The approximate size of the live values in the record.
     pub fn value_bytes(&self) -> usize {
         self.versions.iter().map(|(_, version)| version.record_bytes()).sum()
     }
 
-    /// How the set knows the operation, if it does. Not what began an upload: begun again, it is another one.
+    /// Looks up an operation id. Ignores open uploads, because a repeated begin starts a new upload.
     pub fn find_operation(&self, operation: OperationId) -> Option<Found> {
         let live = self.written().find(|(_, version)| version.operation == operation);
         if let Some((dot, _)) = live {
@@ -297,7 +294,6 @@ impl VersionSet {
     }
 }
 
-/// How many bytes one id takes.
 const WIDTH: usize = 16;
 
 /// The operations that a version replaced: up to [`limits::SUPERSEDED_IDS`] ids, the most recently replaced first.
@@ -382,7 +378,7 @@ impl std::fmt::Debug for SupersededIds {
 }
 
 impl VersionSet {
-    /// The set of a replica that has seen what either has seen.
+    /// Merges two replicas' sets.
     pub fn merge(&self, other: &VersionSet) -> VersionSet {
         if other.overtakes(self) {
             return other.clone();
@@ -472,7 +468,7 @@ impl VersionSet {
         VersionSet { clock, ..self.clone() }
     }
 
-    /// Whether a live version or an unreplaced delete is of the event's actor.
+    /// Whether the event's actor has a live version or an unreplaced delete.
     fn names(&self, event: Dot) -> bool {
         self.versions().iter().any(|(dot, _)| dot.actor == event.actor)
             || self.deletions().iter().any(|(dot, _)| dot.actor == event.actor)
@@ -561,7 +557,7 @@ impl Wire for (Dot, Version) {
     fn write(&self, writer: &mut Writer<'_>) {
         let (dot, version) = self;
         let About { written_ms, description } = &version.about;
-        // None is written behind the last one that says something.
+        // Omit trailing empty fields.
         let appended = match version {
             _ if version.surplus.count() > 0 || description.is_some() => 3,
             _ if written_ms.is_some() => 2,
@@ -672,8 +668,8 @@ struct Whole {
     digest: OnceLock<SetDigest>,
 }
 
-/// BLAKE3-128 of a set's encoding, by which two owners compare whole records. Sets with equal digests are equal. Equal sets could have
-/// different bytes and digests, but no writer of this version makes such.
+/// BLAKE3-128 of a set's encoding, used to compare whole records. Equal digests imply equal sets. The converse holds for the encodings that
+/// this version writes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct SetDigest(pub [u8; 16]);
 
@@ -702,7 +698,7 @@ impl EncodedSet {
     /// Decodes a set and keeps the bytes; its values are slices of them.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes cannot be decoded.
     pub fn decode(encoded: Bytes) -> Result<EncodedSet, DecodeError> {
         let set = decode(encoded.clone())?;
         Ok(EncodedSet::of(set, encoded, false))

@@ -1,23 +1,21 @@
-//! Uploads of large values, each an entry of its key's record under an actor that nobody else uses.
+//! Tracks uploads in a key's version set. Each upload has a dedicated actor `u`.
 //!
 //! | clock | live | the upload |
 //! |---|---|---|
 //! | u:1 | u:1 | is open |
 //! | u:2 | u:2 | is a value |
 //! | u:2 | nothing of u | was a value, and was replaced or deleted |
-//! | u:1 | nothing of u | was aborted; an end may still be under way somewhere |
+//! | u:1 | nothing of u | was aborted; a finish may still be in flight |
 //!
-//! So merging alone makes every replica know what became of it, and whoever stores its parts can ask. What follows from that:
+//! Ordinary merging therefore tells every replica the state of an upload, and fragment holders can query it. The rules are:
 //!
-//! - **An open upload is no value.** Readers, siblings, contexts and "the latest" pass it over. If a context covered it, any put to the key
-//!   would end the uploads under way.
-//! - **An end has one dot.** Repeated anywhere, it makes the same u:2. A second dot could show a value again whose parts have gone since the
-//!   first was replaced.
-//! - **An end has one past.** "The latest" that it replaces is what the key held when the upload was begun, which the open version has in
-//!   place of a value. If each coordinator took what it holds at the end, two uploads that are both ended twice could replace each other,
-//!   and merging would leave neither.
-//! - **An abort never covers u:2**, so an end at the same time wins.
-//! - **When it was begun** is there for people, and for giving it up after weeks. Nothing else reads it.
+//! - **An open upload is not a value.** Reads, sibling counts, contexts and "latest" ignore it. Otherwise any put would cancel it.
+//! - **A finish always has the dot u:2**, wherever it is retried. A second dot could resurrect a replaced value whose parts are gone.
+//! - **A finish always replaces the same versions.** "Latest" means the versions present when the upload began, whose clock the open
+//!   version stores as its value. If each coordinator used its current versions, two uploads that are both finished twice could replace
+//!   each other, and merging would lose both.
+//! - **An abort never covers u:2**, so a concurrent finish wins.
+//! - **The start time** does not affect merging. It is shown to users and used to abort abandoned uploads.
 
 use bytes::Bytes;
 
@@ -44,21 +42,21 @@ crate::wire_struct! {
     /// An upload that has not ended.
     #[derive(Copy, PartialOrd, Ord)]
     pub struct Upload {
-        /// Its name.
+        /// The upload id.
         pub id: Actor,
         /// When it was begun, in milliseconds since 1970.
         pub begun_ms: u64,
     }
 }
 
-/// The end of an upload with its value.
+/// The change that finishes an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finish {
     /// The upload.
     pub upload: Actor,
     /// The value.
     pub manifest: Manifest,
-    /// As of a plain value.
+    /// The expiry in milliseconds since 1970.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -69,7 +67,6 @@ impl Finish {
     }
 }
 
-/// What the set says of uploads.
 impl VersionSet {
     /// The uploads that are open, ascending.
     pub fn uploads(&self) -> impl Iterator<Item = Upload> {
@@ -79,13 +76,13 @@ impl VersionSet {
         })
     }
 
-    /// The events that a reader has seen once it was shown this set: all but those of open uploads.
+    /// The clock for a reader's context, which excludes open uploads.
     pub fn visible_clock(&self) -> Clock {
         let mut uploads = self.uploads().map(|upload| upload.id).peekable();
         if uploads.peek().is_none() {
             return self.clock().clone();
         }
-        // Both ascend, and every upload has its entry. A peer may send a set in which one is open twice.
+        // Both lists are sorted, and every upload has a clock entry. A set from a peer may list an upload twice.
         self.clock().without(|actor| {
             let same = std::iter::from_fn(|| uploads.next_if_eq(&actor));
             same.count() > 0
@@ -106,7 +103,6 @@ impl VersionSet {
     }
 }
 
-/// Minting.
 impl VersionSet {
     /// Opens an upload under a fresh actor.
     pub(super) fn begin(
@@ -145,7 +141,7 @@ impl VersionSet {
         if let Replaces::Context { context: clock } = &replaces
             && clock.covers(dot)
         {
-            // The client has read the value, and this set has yet to hear of it.
+            // The client has already read the finished value, which has not reached this replica yet.
             return Err(MintRefusal::NoSuchUpload);
         }
         let Finish { upload, manifest, expires_at_ms } = finish;
@@ -154,7 +150,7 @@ impl VersionSet {
             (replaces, _) => replaces,
         };
         let large = Some(Box::new(Large::Whole(manifest)));
-        // Ended again elsewhere, the same dot must have the same time.
+        // Use the start time, so that a retry on another node gives the same dot the same time.
         let begun = self.uploads().find(|open| open.id == upload);
         let written_ms = about.written_ms.or(begun.map(|upload| upload.begun_ms));
         let about = About { written_ms, ..about };
@@ -162,7 +158,7 @@ impl VersionSet {
         self.closed(upload)?.mint_as(dot, replaces, content, operation)
     }
 
-    /// Covers what the key held when an open upload was begun, as far as the clock has not forgotten it since.
+    /// The key's clock when the upload began, without entries that have since been pruned.
     fn held_at_beginning(&self, upload: Actor) -> Option<Clock> {
         let tips: Vec<Dot> = codec::decode(self.version(beginning(upload))?.value.clone()).ok()?;
         let mut held = Clock::EMPTY;

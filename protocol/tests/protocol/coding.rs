@@ -1,4 +1,4 @@
-//! Pieces of large values are cut and put together again.
+//! Erasure coding: encoding, reconstruction, and pinned parity bytes.
 
 use bytes::Bytes;
 use kvorum_protocol::limits::CELL_BYTES;

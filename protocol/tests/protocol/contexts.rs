@@ -1,4 +1,4 @@
-//! A context opens for the key it was made for, in the cluster that made it, unaltered; and for nothing else.
+//! A context is accepted only unaltered, for its own key and in its own cluster.
 
 use kvorum_protocol::limits::CONTEXT_BYTES;
 use kvorum_protocol::{Clock, Context, ContextError, ContextKeys};

@@ -1,4 +1,4 @@
-//! What is written reads back, old bytes read with defaults, and newer bytes lose nothing that is stored.
+//! Round trips and compatibility: missing fields get defaults, and unknown stored fields are preserved.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, WireFields, Writer, decode, encode};
@@ -36,7 +36,7 @@ fn every_message_reads_back_as_it_was_written() {
 
 #[test]
 fn every_kind_of_message_has_a_sample_and_a_tag_of_its_own() {
-    // What the samples do not contain, no test of the encoding sees.
+    // The encoding tests cover only the samples, so these must be complete.
     let tags = |tags: Vec<u32>| tags.into_iter().collect::<std::collections::BTreeSet<u32>>();
     let requests = tags(samples::requests().iter().map(Tagged::tag).collect());
     assert_eq!(requests, tags(known::<Request>()));
@@ -145,7 +145,7 @@ fn a_newer_writers_field_is_kept_in_what_is_stored() {
 
 #[test]
 fn a_newer_writers_field_of_a_version_survives_mint_and_merge() {
-    // The last field that this version knows is written of described values alone.
+    // The last known field is written only for values with a description.
     let (dot, version) = samples::uploads().versions()[1].clone();
     let pair = with_surplus(&encode(&(dot, version)));
     let (dot, version) =
@@ -249,7 +249,7 @@ fn a_reason_of_a_later_version_is_still_an_error() {
     assert_eq!(decode(later.clone()), Ok(ArgumentKind::Other(250)));
     assert_eq!(decode(later.clone()), Ok(OwnerCause::Other(250)));
     assert_eq!(decode(later.clone()), Ok(ContextError::Other(250)));
-    // What must be understood to be acted on is refused instead.
+    // An unknown tag is an error if the receiver would have to act on it.
     assert_eq!(decode::<Request>(later.clone()), Err(DecodeError::UnknownTag(250)));
     assert_eq!(decode::<MergeRule>(later), Err(DecodeError::UnknownTag(250)));
 }

@@ -1,7 +1,7 @@
-//! Counters whose coordinators restart: what reclaim rounds let others fold counts just as it did, whatever happens beside it.
+//! Counters whose coordinators restart: folding an ended actor's slot after tombstone GC never changes the value.
 //!
-//! A *round* finds all owners with the same record and nothing older anywhere, and names the clock entries that are spent. Each owner
-//! drops them by itself: at once, later, or never.
+//! A GC *round* confirms that all owners have the same record and that no older copy exists, and identifies the spent clock entries. Each
+//! owner drops them independently: immediately, later or never.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +51,7 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 #[derive(Clone, Default)]
 struct Owner {
     set: VersionSet,
-    /// Under which it goes on.
+    /// The owner's current actor.
     actor: Option<Actor>,
     /// What the last round lets it drop.
     spent: Vec<Dot>,

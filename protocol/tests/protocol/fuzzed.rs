@@ -1,4 +1,4 @@
-//! Fuzz targets for all that this crate parses. `tests/fuzz/driver.rs` says how they run.
+//! Fuzz targets for every parser in this crate. See `tests/fuzz/driver.rs` for how to run them.
 
 use std::fmt::Debug;
 
@@ -124,7 +124,7 @@ fn fuzz_version_sets() {
             assert_eq!(EncodedSet::new(&merged).live_digest(), merged.live_digest());
         }
         for change in [samples::value("next"), Change::Delete] {
-            // An actor that the set knows, so that its counter goes on from there.
+            // An actor that the set knows, so that its counter continues from there.
             let actor = set.clock().iter().next().map_or(Actor(1), |(actor, _)| actor);
             if let Ok(minted) = set.mint(actor, Replaces::Latest, change, samples::OPERATION) {
                 // The store refuses a write whose counter is beyond the limit.
@@ -139,7 +139,7 @@ fn fuzz_version_sets() {
     });
 }
 
-/// Records as the log has them. One that names whom it is held for is a hint.
+/// Records in log format, including hints.
 #[test]
 fn fuzz_records() {
     let encoded = |record: &Record| {
@@ -165,7 +165,7 @@ fn fuzz_index_keys() {
     });
 }
 
-/// A client may send any state to be joined. Whatever comes of it is stored, and has to be read again.
+/// A client may send any state to join. The result is stored, so it must decode again.
 #[test]
 fn fuzz_mergeable_values() {
     let states: Vec<State> = samples::states().into_iter().map(|(_, state)| state).collect();
@@ -218,7 +218,7 @@ fn fuzz_manifests_of_large_values() {
             let last = coding.piece_length(*length, coding.pieces(*length).saturating_sub(1));
             assert!(coding.fragment_length(last).is_multiple_of(2));
         }
-        // Readers check as much before they cut a part.
+        // Readers make the same check before slicing a part.
         let parts = manifest.parts.iter().filter(|part| part.length <= PART_BYTES);
         for part in parts.filter(|part| part.coding.is_valid()) {
             let length = part.length.min(100);
@@ -231,7 +231,7 @@ fn fuzz_manifests_of_large_values() {
     });
 }
 
-/// What is typed or pasted. Every parser gets the texts of all.
+/// Parsers of user input. Each also gets the samples of the others.
 #[test]
 fn fuzz_names_and_tokens() {
     let samples = [

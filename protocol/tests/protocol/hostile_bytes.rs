@@ -1,4 +1,4 @@
-//! Cut, altered and oversized bytes are refused: no panic, and no memory for lengths that the frame cannot hold.
+//! Truncated, altered and oversized input is rejected without panics or excessive allocation.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Invalid, Tagged, Wire, Writer, decode, encode};

@@ -1,5 +1,4 @@
-//! What another cluster, or an earlier day, held joins like what another replica holds: once, however often it comes, and
-//! without taking anything away.
+//! Importing a CRDT state from another cluster or an old export is idempotent and removes nothing.
 
 use bytes::Bytes;
 use kvorum_protocol::mergeable::{
@@ -151,7 +150,7 @@ proptest! {
     }
 }
 
-/// The same coordinators go on after the delete, so their newer entries would stand for what they did before.
+/// The same coordinators write after the delete, so their new entries would hide the exported ones.
 #[test]
 fn a_value_that_was_deleted_and_begun_anew_gets_back_what_it_was_deleted_with_and_once() {
     let older = [Operation::Increment { by: 7 }, Operation::Increment { by: 20 }];

@@ -1,4 +1,4 @@
-//! Names are valid or refused, and the order of index bytes is the order of record keys.
+//! Validation of bucket names and keys, and the sort order of encoded record keys.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{Invalid, decode, encode};
@@ -56,7 +56,7 @@ fn bytes_that_are_no_record_key_are_refused() {
     assert_eq!(RecordKey::from_index_bytes(&bad_name.into()), Err(Invalid::BucketName));
 }
 
-/// Few different parts, so that keys often agree in front.
+/// Uses few distinct components, so that keys often share a prefix.
 fn record_key() -> impl Strategy<Value = RecordKey> {
     let key = vec(0u8..3, 1..4);
     (any::<bool>(), 0u8..2, 0u32..3, "[ab]{1,3}", key).prop_map(

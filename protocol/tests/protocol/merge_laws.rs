@@ -1,4 +1,4 @@
-//! What holds of every merge, over random histories of four replicas.
+//! The algebraic laws of merging version sets, over random histories of four replicas.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{decode, encode};
@@ -145,7 +145,7 @@ proptest! {
     }
 }
 
-/// Found by the simulator: each of two retried operations replaced the other somewhere, and all of the key was lost.
+/// Two retried operations each replace the other on some replica. The merge must not lose both.
 #[test]
 fn retries_that_replaced_each_other_on_two_branches_lose_nothing() {
     let mint = |set: &VersionSet, actor, operation| {

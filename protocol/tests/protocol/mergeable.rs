@@ -1,5 +1,4 @@
-//! Mergeable values over random histories of four replicas: their joins are joins, they agree with plain models, and an
-//! operation id counts once.
+//! CRDTs over random histories of four replicas: joins obey the merge laws, values match simple models, and retries count once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What a write replaces, what it remembers, and when it is refused.
+//! Minting: which versions a write replaces, which operation ids it keeps, and when it is rejected.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::Surplus;
@@ -54,7 +54,7 @@ fn a_context_that_knows_more_than_the_coordinator_raises_its_clock() {
         3,
     );
     assert_eq!(minted.set.clock(), &Clock::of([(A, 1), (B, 2)]));
-    // What it replaced, without ever having held it, does not stand beside it when it arrives.
+    // A replaced version that arrives late does not become a sibling.
     assert_eq!(minted.set.merge(&elsewhere.set).versions().len(), 1);
 }
 
@@ -284,7 +284,7 @@ fn the_end_of_an_upload_replaces_as_a_put_does_and_its_value_counts_by_its_parts
     assert_eq!((sizes, finished.set.uploads().count()), (vec![9], 0));
     let beside = end(&begun, finish(9), Replaces::Nothing).expect("finished").set;
     assert_eq!(beside.values().count(), 2);
-    // A value whose parts lie elsewhere is another record, and owners notice.
+    // A different placement of the parts changes the digest, so owners detect it.
     let other = Finish { upload: UPLOAD, ..finish(8) };
     let other = end(&begun, other, Replaces::Latest).expect("finished").set;
     assert_ne!(other.live_digest(), finished.set.live_digest());
@@ -303,7 +303,7 @@ fn an_upload_ends_once_and_the_same_end_is_known_again() {
     let deleted = delete(&finished, A, Replaces::Latest, 60).set;
     assert!(deleted.has_finished(&finish(8), operation(50)), "the delete remembers it");
     assert!(!deleted.has_finished(&finish(9), operation(51)));
-    // A context that covers the value was read after the end, of which this replica has not heard.
+    // The context was read after the finish, which has not reached this replica.
     let context = finished.visible_clock();
     let late = end(&begun, finish(9), Replaces::Context { context });
     assert_eq!(late.err(), Some(MintRefusal::NoSuchUpload));

@@ -1,4 +1,4 @@
-//! The readable form of a message: JSON from which its bytes follow without knowing any type.
+//! The readable form of a message: JSON that can be encoded without a schema.
 //!
 //! An object is an array of its values, in their order; a string says what it stands for (`bytes:`, `hex:`, `text:`, and
 //! `uint:` for numbers beyond 2^53, which JavaScript's numbers cannot hold). A program in any language can encode it

@@ -1,4 +1,4 @@
-//! One value of every message and stored thing, for the tests of the encoding.
+//! A sample of every message and stored type, for the encoding tests.
 
 mod change;
 pub(crate) mod why;
@@ -62,7 +62,7 @@ pub(crate) fn value(text: &'static str) -> Change {
 
 pub(crate) const WRITTEN_MS: u64 = 1_750_000_000_000;
 
-/// Everything that can be known about a value.
+/// Metadata with every field set.
 pub(crate) fn about() -> About {
     let tags = [("place", "Lisbon"), ("year", "2024")];
     let tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -446,7 +446,7 @@ fn of_uploads() -> Vec<Request> {
     ]
 }
 
-/// Their answers, but for those that a put has, too.
+/// The responses to those requests, except `PutDone`.
 fn answers_of_uploads() -> Vec<Response> {
     let mut large = get_done();
     large.values[0].value = Bytes::new();

@@ -1,16 +1,15 @@
-//! Every short history of one key, checked against causal histories.
+//! Exhaustively checks all short histories of one key against a model of causal histories.
 //!
-//! Three replicas, a client that may hold an old context, and these operations: put with `latest`, `none` or the old
-//! context; delete with `latest` or the old context; read (which is where the old context comes from); merge one replica's
-//! set into another's; restart (the record stays, its mark is no longer trusted); crash (the replica's last mint, which others
-//! may have heard of, was not synced and is gone); wipe (the record is lost). All sequences up to a fixed length are run,
-//! states that were seen before once only. So are those that begin with an open upload, which replicas end with what is the latest or with
-//! the old context, or abort.
+//! There are three replicas and a client that may hold an old context. The steps are:
+//! - put (replacing `latest`, `none` or the old context), delete (`latest` or the old context), and read, which sets that context;
+//! - merge one replica's set into another's;
+//! - restart (the mark becomes invalid), crash (the last unsynced write is lost, though peers may have it), and wipe (the record is lost);
+//! - finish or abort, in histories that start with an open upload.
 //!
-//! The judge is a second model that knows no clocks: it keeps the set of events that each replica has heard of, and for each
-//! event the set of events that it replaced. What must be live is what no other known event replaced.
+//! The search visits each state once, up to a fixed depth. The model has no clocks: it tracks the events that each replica has seen and the
+//! events that each one replaced. An event must be live unless a seen event replaced it.
 //!
-//! A judge that accepts everything proves nothing, so the same search runs over six wrong rules and must refuse each.
+//! To show that the model can fail, the same search runs on six faulty rules and must reject each.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +84,7 @@ struct Replica {
     synced: Option<Box<Replica>>,
 }
 
-/// What the judge knows of one event.
+/// The model's record of one event.
 #[derive(Clone)]
 struct Event {
     number: u32,
@@ -286,7 +285,7 @@ impl World {
         steps
     }
 
-    /// Whether the numbers of events suffice for the step, of which a long history could need more.
+    /// Whether enough event numbers remain for the step. A long history can exhaust them.
     fn has_numbers_for(&self, step: Step) -> bool {
         match step {
             Step::Restart(at) | Step::Crash(at) | Step::Wipe(at) => {

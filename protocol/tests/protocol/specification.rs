@@ -1,4 +1,4 @@
-//! The specification says what the code does, where a machine can tell: its codes, its fields, its limits, its examples.
+//! Checks the error codes, fields, limits and examples in the specification against the code.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +21,7 @@ fn read(name: &str) -> String {
     fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// The codes that this version knows: of any other, decoding makes `Other`.
+/// The error codes that do not decode to `Other`.
 fn codes() -> Vec<u32> {
     let is_known = |code: &u32| {
         let mut reader = Reader::new(bytes::Bytes::from_static(&[0x90]));
@@ -45,7 +45,7 @@ fn every_error_code_has_a_row_of_its_own() {
     assert_eq!(told, codes());
 }
 
-/// The kinds of a choice that has no fields, as `1 Unreachable`: those that decoding does not make `Other`.
+/// The known variants of a fieldless enum, formatted as `1 Unreachable`.
 fn kinds<T: Tagged + Wire + std::fmt::Debug>() -> Vec<String> {
     let kind = |tag: u8| match decode::<T>(encode(&vec![u64::from(tag)])) {
         Ok(kind) => Some(format!("{tag} {kind:?}")).filter(|kind| !kind.contains("Other(")),

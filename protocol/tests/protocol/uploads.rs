@@ -1,15 +1,15 @@
 //! Random histories of one key with uploads, on several nodes, checked against what clients know.
 //!
-//! Nodes put, delete, begin uploads and end them, with what is the latest or with an old context, and merge each other's sets in any order.
-//! Clients repeat the end of an upload anywhere, abort what others finish, and go on after aborting. Now and then everybody has heard
-//! everything, and entries that are spent are forgotten; then the parts of an upload may be gone.
+//! Nodes put, delete, begin and finish uploads (replacing the latest or an old context), and merge in any order. Clients retry a finish at
+//! any node, abort uploads that others finish, and continue after aborting. Occasionally all replicas converge and spent clock entries are
+//! pruned, after which an upload's parts may be deleted.
 //!
 //! - A value that no write replaced is live once all sets are merged, and nothing else is.
 //! - An upload that nobody ended is open still, whatever was put to the key.
 //! - However often an upload is ended, its value has one dot.
 //! - No value is shown whose parts may be gone.
 //!
-//! The judge knows no clocks: each node has the set of writes that it has heard of. It must refuse four wrong rules, each of which would lose data.
+//! The reference model uses sets of seen writes instead of clocks. It must reject four faulty rules, each of which would lose data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ const UPLOADS: u64 = 100;
 
 type Mint = fn(&VersionSet, Actor, Replaces, Change, OperationId) -> Option<Minted>;
 
-/// As the store does it: what was done before is not done again.
+/// Skips operations that were already applied, as the store does.
 fn right(
     set: &VersionSet,
     actor: Actor,
@@ -63,7 +63,7 @@ struct Upload {
     heard: BTreeSet<Dot>,
     is_aborted: bool,
     dots: BTreeSet<Dot>,
-    /// Nobody knows it any more.
+    /// No replica has a clock entry for it any more.
     is_forgotten: bool,
 }
 
@@ -153,7 +153,7 @@ impl World {
 
     fn begin(&mut self, at: usize) {
         let upload = Actor(UPLOADS + self.uploads.len() as u64);
-        // The client reuses its id. What began an upload is no write that a retry could find.
+        // The client reuses its operation id. The retry lookup must not match the begin of the upload.
         let operation = OperationId(upload.0.into());
         let set = &self.nodes[at].set;
         let begun = set
@@ -193,7 +193,7 @@ impl World {
         if dots.len() > 1 { Err(format!("{upload} has the dots {dots:?}")) } else { Ok(()) }
     }
 
-    /// Everybody hears everything, and spent entries of uploads go. Then their parts may go, too.
+    /// Synchronises all replicas and prunes spent upload entries. Their parts may then be deleted.
     fn forget(&mut self) {
         let all = self.merged();
         let mut spent = all.set.spent();
@@ -205,7 +205,7 @@ impl World {
             set: all.set.without(&spent),
             heard: all.heard.clone(),
         });
-        // A round waits until nobody is under way with a context from before.
+        // A GC round waits for all requests with an older context.
         self.context = None;
     }
 

@@ -1,8 +1,7 @@
-//! The bytes of the stored and the spoken formats never change: what an older version wrote is read by every later one.
+//! Golden vectors: wire and disk formats never change, and every release reads the bytes of older ones.
 //!
-//! `vectors/` holds messages as JSON, readable and as bytes, and stored things as bytes alone; `vectors/README.md` says how
-//! they are made and when they may change. The values are those of `samples`. Write the bytes of new files with
-//! `KVORUM_WRITE_VECTORS=1 cargo test -p kvorum-protocol --test protocol vectors::`, which never changes a byte that is there.
+//! Compares `vectors/` (see its README) with `samples`. This command fills in new files and never changes existing bytes:
+//! `KVORUM_WRITE_VECTORS=1 cargo test -p kvorum-protocol --test protocol vectors::`
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -150,7 +149,7 @@ const RESPONSES: &[&str] = &[
 /// The files of `samples::greetings`, in order.
 const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 
-/// Messages that were appended to since a release, with the number of their newest file.
+/// Messages that gained fields after a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
     ("status-response", 6),
     ("why-response", 4),
@@ -185,7 +184,7 @@ fn newest(name: &str) -> u32 {
     APPENDED.iter().find(|(appended, _)| *appended == name).map_or(1, |(_, number)| *number)
 }
 
-/// The request id of every vector that is no greeting.
+/// The request id of every vector that is not a greeting.
 const REQUEST_ID: u64 = 258;
 
 /// A message's file.
@@ -295,7 +294,7 @@ fn framed(frame: &Readable, surplus: bool) -> Vec<u8> {
     out
 }
 
-/// A vector says the same in words, in bytes, and in the type that Rust has for it; with surplus fields, too.
+/// Checks that a vector's readable form, bytes and Rust value agree, with and without extra fields.
 fn check<M: Tagged + PartialEq + Debug>(
     kind: &str,
     name: &str,
@@ -322,7 +321,7 @@ fn check<M: Tagged + PartialEq + Debug>(
     }
 }
 
-/// Settings of a later version are kept, because buckets are stored: they are taken off to compare.
+/// Bucket settings preserve unknown fields, so strip them before comparing.
 fn plain_request(mut request: Request) -> Request {
     if let Request::BucketCreate(set) | Request::BucketSet(set) = &mut request {
         set.bucket.settings.surplus = Surplus::NONE;
@@ -393,7 +392,7 @@ fn what_was_stored_when_the_format_was_new_is_read_today() {
         assert_eq!(State::decode(stored(name)), Ok(state), "{name}");
     }
     assert_eq!(Stamped::decode(stored("stamped-value-1")), Ok(samples::stamped()));
-    // Written again, it has to be the same, or owners of different releases would disagree about it.
+    // Re-encoding must give the same bytes, or owners on different releases would disagree.
     let uploads: VersionSet = decode(stored("version-set-with-uploads-1")).expect("a set");
     assert_eq!(encode(&uploads), stored("version-set-with-uploads-1"));
     let later: VersionSet = decode(stored("version-set-with-uploads-2")).expect("a set");
@@ -402,7 +401,7 @@ fn what_was_stored_when_the_format_was_new_is_read_today() {
     assert_eq!(decode(stored("token-terms-1")), Ok(without_limits));
 }
 
-/// What an earlier release says, in the type of today.
+/// Decodes an older release's message into the current type.
 fn said_earlier<M: Tagged>(name: &str) -> M {
     let bytes = Bytes::from(unhex(&message_vector(name).hex.concat()));
     read_message::<M>(bytes.slice(4..)).unwrap_or_else(|bad| panic!("{name}: {bad:?}")).1
@@ -432,14 +431,14 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     assert_eq!(said_earlier::<Response>("why-response-2"), Response::Why(why.clone()));
     let why = WhyDone { took_ms: WHY_PATIENCE_MS, ..why };
     assert_eq!(said_earlier::<Response>("why-response-1"), Response::Why(why));
-    // Before there were large values, no value was one.
+    // The first format has no large values.
     let place = RESPONSES.iter().position(|response| *response == "repair-response");
     let mut repaired = samples::responses()[place.expect("a response")].clone();
     if let Response::Repair(done) = &mut repaired {
         done.large = None;
     }
     assert_eq!(said_earlier::<Response>("repair-response-1"), repaired);
-    // A value had nothing but its bytes, and a request nothing to say about it.
+    // The older formats have no metadata.
     for name in [
         "get",
         "batch-get",
@@ -467,7 +466,7 @@ fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
     }
 }
 
-/// Leaves out what is known about values, and prefixes.
+/// Removes metadata and common prefixes.
 fn forget_response(response: &mut Response) {
     let forget = |done: &mut GetDone| {
         done.values
@@ -488,7 +487,7 @@ fn forget_response(response: &mut Response) {
     }
 }
 
-/// Leaves out what is said and asked about values, and how to list.
+/// Removes metadata and the newer get and list options.
 fn forget_request(request: &mut Request) {
     match request {
         Request::Put(put) => put.about = About::default(),
@@ -508,7 +507,7 @@ fn no_vector_is_forgotten() {
         .flat_map(|name| (1..=newest(name)).map(move |number| format!("{name}-{number}.json")));
     let mut names: BTreeSet<String> = files.collect();
     names.extend(stored_things().iter().map(|(name, _)| format!("{name}.hex")));
-    // What was stored before it was appended to.
+    // Earlier revisions of stored formats.
     let others = [
         "README.md",
         "record-1.hex",

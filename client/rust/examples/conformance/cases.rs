@@ -1,4 +1,4 @@
-//! The cases as they stand in their file, and the line that says where the cluster is.
+//! The JSON formats of the conformance cases and of the cluster description from `kv dev --json`.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +36,9 @@ pub(crate) struct Step {
     pub(crate) keys: Option<Vec<String>>,
     pub(crate) items: Option<Vec<Item>>,
     pub(crate) frame: Option<Value>,
-    /// An operation on a mergeable value, as it stands on the wire.
+    /// An operation on a CRDT, in wire format.
     pub(crate) change: Option<Value>,
-    /// Of a bucket that is made.
+    /// The merge rule of a new bucket.
     pub(crate) rule: Option<u64>,
     /// Its number of copies.
     pub(crate) n: Option<u8>,
@@ -54,15 +54,15 @@ pub(crate) struct Step {
     pub(crate) save: Option<String>,
     /// An access token to show, over a connection of the step's own.
     pub(crate) token: Option<String>,
-    /// The session that the step is the next one of.
+    /// The session in which the step runs.
     pub(crate) session: Option<String>,
-    /// What is expected may take a moment: nodes tell each other of it.
+    /// Poll for the expected result, which takes time to propagate.
     #[serde(default)]
     pub(crate) eventually: bool,
     pub(crate) expect: Option<Expected>,
 }
 
-/// What is written where, and in place of what.
+/// A write: its key, its value and the versions it replaces.
 #[derive(serde::Deserialize)]
 pub(crate) struct Item {
     #[serde(default)]
@@ -74,7 +74,7 @@ pub(crate) struct Item {
     pub(crate) alter: bool,
 }
 
-/// What is to come of a step.
+/// The expected result of a step.
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expected {
@@ -94,12 +94,12 @@ pub(crate) struct Expected {
     /// `size`, `content_type` and `tags` of the one value, which has a time and comes without its bytes.
     pub(crate) about: Option<Value>,
     pub(crate) siblings: Option<Vec<u32>>,
-    /// A mergeable value as it stands on the wire; null is none.
+    /// A CRDT in wire format; null is none.
     #[serde(default, deserialize_with = "even_null")]
     pub(crate) merged: Option<Value>,
 }
 
-/// A field that is there, whatever it is.
+/// Distinguishes a null field from an absent one.
 fn even_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
     serde::Deserialize::deserialize(deserializer).map(Some)
 }

@@ -1,4 +1,4 @@
-//! What came of a step, in terms that all kinds of answers share, and whether it is what was expected.
+//! Converts responses to a common form and compares them with the expected results.
 
 use kvorum_client::{ConnectError, ErrorKind, OpenError, OperationError};
 use kvorum_protocol::Context;
@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use crate::cases::{Expected, value_of};
 use crate::raw::decoded;
 
-/// What came of a step.
+/// The result of a step.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// A put or delete.
     Written(PutDone),
     /// A get.
     Read(GetDone),
-    /// An operation on a mergeable value.
+    /// An operation on a CRDT.
     Updated(UpdateDone),
     /// A read of one.
     Merged(MergedDone),
@@ -27,9 +27,9 @@ pub(crate) enum Outcome {
     Listed(Vec<ListItem>, Vec<bytes::Bytes>),
     /// The items of a batch.
     Batch(Vec<Outcome>),
-    /// Something else that went well.
+    /// Any other success.
     Done,
-    /// An error: its code, and what it says more closely.
+    /// An error code and its detail.
     Failed { code: u32, detail: Option<u32> },
 }
 
@@ -51,7 +51,7 @@ impl From<OperationError> for Outcome {
         let code = match error.kind {
             ErrorKind::Answered { error, .. } => return error.into(),
             ErrorKind::OutcomeUnknown | ErrorKind::UnexpectedAnswer { .. } => 3,
-            // What this client refuses by itself counts as the node's answer to a malformed request.
+            // A request that the client rejects locally counts as `Malformed`.
             ErrorKind::Invalid(_) | ErrorKind::TooLong(_) => 8,
             ErrorKind::NoNode(_) | ErrorKind::NoAnswer => 1,
         };
@@ -116,7 +116,7 @@ fn says_something(context: &Option<Context>) -> bool {
     !context.as_ref().expect("a context, be it empty").is_empty()
 }
 
-/// What a stat told of its one value, as cases have it.
+/// The metadata from a stat, in the format of the cases.
 fn about(done: &GetDone) -> Option<Value> {
     let [value] = &done.values[..] else { return None };
     let said = value.about.description.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A request as it stands in a case, over a connection of its own.
+//! Sends a case's raw frame over a separate connection.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use crate::cases::value_of;
 
 const REQUEST_ID: u64 = 7;
 
-/// Sends a request twice, because the connection must go on after one that is refused, and returns the second answer.
+/// Sends a request twice, because the connection must continue after one that is refused, and returns the second answer.
 pub(crate) fn send(endpoint: &str, frame: &Value) -> std::io::Result<Response> {
     let mut stream = TcpStream::connect(endpoint)?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
@@ -39,7 +39,7 @@ pub(crate) fn send(endpoint: &str, frame: &Value) -> std::io::Result<Response> {
     Ok(response)
 }
 
-/// The value that stands in a case as it does on the wire.
+/// Encodes a case's value as msgpack.
 pub(crate) fn decoded<T: Wire>(value: &Value) -> T {
     let mut out = Vec::new();
     write(value, &mut Writer::new(&mut out));
@@ -69,7 +69,7 @@ fn write(value: &Value, writer: &mut Writer<'_>) {
             elements.iter().for_each(|element| write(element, writer));
         }
         Value::Object(pairs) => {
-            // No message of ours has a map, so the writer knows none; a later version's field may be one.
+            // The writer has no maps, since no message uses them, but a later version's field could be one.
             writer.encoded(&[0x80 | u8::try_from(pairs.len()).expect("a small map")]);
             for (name, value) in pairs {
                 writer.text(name);

@@ -1,4 +1,4 @@
-//! Carries out steps, and remembers contexts, operations and sessions by the names that a case gives them.
+//! Runs the steps of a case and tracks its named contexts, operations and sessions.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -13,7 +13,7 @@ use crate::cases::{Item, Ready, Step, value_of};
 use crate::expected::{Outcome, compare};
 use crate::raw::{self, decoded};
 
-/// A step that says nothing else must end within this.
+/// The default time limit of a step.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 /// One cluster, and what its cases remember.
@@ -41,7 +41,7 @@ impl Runner {
         Runner { client, ready, contexts, operations, sessions: BTreeMap::new() }
     }
 
-    /// Carries out a step and compares what came of it with what was expected.
+    /// Runs a step and checks its result.
     pub(crate) async fn step(&mut self, step: &Step) -> Result<(), String> {
         let Some(expected) = &step.expect else {
             self.trouble(step);
@@ -76,7 +76,7 @@ impl Runner {
         Ok(())
     }
 
-    /// What came of a step. With a token it is done over a client that shows it.
+    /// Runs a step, using a separate client if it has a token.
     async fn outcome(&mut self, step: &Step) -> Outcome {
         let Some(token) = &step.token else {
             return self.request(step).await.unwrap_or_else(Outcome::from);

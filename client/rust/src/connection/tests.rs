@@ -1,4 +1,4 @@
-//! Connections to a node that the test plays.
+//! Tests of a connection against a fake node.
 #![allow(clippy::disallowed_methods)] // Deadlines are what is tested.
 
 use std::sync::Arc;
@@ -39,7 +39,6 @@ fn frame<M: kvorum_protocol::codec::Tagged>(id: u64, message: &M) -> Vec<u8> {
     frame
 }
 
-/// The node.
 pub(crate) struct Node<S> {
     stream: S,
     decoder: FrameDecoder,

@@ -1,7 +1,7 @@
-//! The way of one piece: straight to its holders and from them, or through a node.
+//! Transfers one piece, either directly to and from its fragment holders or through a gateway node.
 //!
-//! The direct path is a short cut and no more. A piece of which any fragment is not taken is given whole to a node, which knows whether the other
-//! holders are enough; they write nothing twice. A holder that has lost what it is asked for computes it from the others, like any node.
+//! The direct path is only an optimisation. If a holder rejects a fragment, the whole piece goes to a gateway, which decides whether the
+//! other holders suffice. Holders write nothing twice. A holder that has lost a requested fragment reconstructs it, as any node can.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,13 +18,13 @@ use crate::bucket::{Bucket, Reply, Settings};
 use crate::call::{Ready, only};
 use crate::error::{ErrorKind, OperationError};
 
-/// What the pieces of one part share.
+/// Routing state shared by the pieces of one part.
 pub(super) struct Route {
     bucket: Bucket,
     deadline: Duration,
-    /// The holders are asked themselves. Once that has failed, the rest of the part goes through a node.
+    /// Whether to use the direct path. After one failure, the rest of the part goes through a gateway node.
     is_direct: AtomicBool,
-    /// Of a part that is read: the holder of each fragment, as far as any is known.
+    /// For reads: the holder of each fragment, where known.
     holders: OnceCell<Vec<Option<NodeId>>>,
 }
 
@@ -41,7 +41,7 @@ impl Route {
         Route { bucket: bucket.clone(), deadline, is_direct, holders: OnceCell::new() }
     }
 
-    /// Settings for a request of its own operation.
+    /// The settings with a new operation id.
     pub(super) fn settings(&self) -> Settings {
         Settings { deadline: self.deadline, ..Settings::new(&self.bucket.client) }
     }
@@ -98,7 +98,7 @@ impl Route {
         Ok(Reply { answer: answer.await, node, attempts, operation })
     }
 
-    /// Who holds the fragments of the part; nobody where that is not wanted, or not told.
+    /// The holders of the part's fragments. Empty if the direct path is disabled or the lookup fails.
     async fn locate(&self, range: &GetRange) -> Vec<Option<NodeId>> {
         let GetRange { bucket, key, upload, part, options, .. } = range.clone();
         if !self.is_direct.load(Ordering::Relaxed) {
@@ -110,8 +110,8 @@ impl Route {
     }
 }
 
-/// A range cut where its fragments end, with the holder of each. `None` if one has no holder: to compute it takes the others, so one node had
-/// better read all.
+/// Splits a range at fragment boundaries and pairs each slice with its holder. Returns `None` if a holder is missing: reconstruction needs
+/// the other fragments anyway, so one node should read the whole range.
 fn by_holder(
     range: &GetRange,
     holders: &[Option<NodeId>],
@@ -129,7 +129,7 @@ fn by_holder(
     Some(ranges)
 }
 
-/// Sends requests side by side: their answers in their order, or the first error that comes.
+/// Sends requests concurrently. Returns their responses in order, or the first error.
 async fn all<T: Send + 'static>(requests: Vec<Ready<T>>) -> Result<Vec<Reply<T>>, OperationError> {
     let mut under_way = JoinSet::new();
     for (place, ready) in requests.into_iter().enumerate() {
@@ -143,12 +143,12 @@ async fn all<T: Send + 'static>(requests: Vec<Ready<T>>) -> Result<Vec<Reply<T>>
     Ok(replies.into_values().collect())
 }
 
-/// To hash or cut a piece takes milliseconds, for which the program's other tasks should not wait.
+/// Runs hashing or erasure coding on a blocking thread, since it would stall other tasks for milliseconds.
 async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     outcome(spawn_blocking(work).await).await
 }
 
-/// What a task has returned. It is cancelled only by a runtime that ends, and takes this task with it.
+/// Unwraps a task's result. Only a runtime shutdown cancels the task, and that cancels the caller too.
 async fn outcome<T>(ended: Result<T, JoinError>) -> T {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(returned) => returned,
@@ -157,7 +157,7 @@ async fn outcome<T>(ended: Result<T, JoinError>) -> T {
     }
 }
 
-/// An error when a node holds something else than was sent.
+/// Returns an error unless the node's data matches.
 pub(super) fn same<T>(reply: &Reply<T>, is_same: bool) -> Result<(), OperationError> {
     let Reply { node, attempts, operation, .. } = *reply;
     let kind = ErrorKind::Answered { node, error: RequestError::Damaged };

@@ -1,7 +1,7 @@
-//! Reads a value of any size, or a range of it, as something that can be read.
+//! Streams a value of any size, or a range of it.
 //!
-//! Ranges of a few megabytes are asked for ahead and handed out in order. Of a part that is read whole the hash is compared before its last
-//! bytes are handed out: who has read to the end has read what was stored.
+//! The reader prefetches ranges of a few megabytes and returns them in order. If a part is read in full, its hash is verified before its
+//! last bytes are returned. Reading a whole value without an error therefore proves it intact.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -26,7 +26,7 @@ use crate::client::Topology;
 use crate::error::{ErrorKind, OperationError};
 use crate::limits;
 
-/// The opening of a value that has not been sent.
+/// A [`Bucket::open`] request that has not been sent.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before `send`"]
 pub struct OpenRequest {
@@ -42,7 +42,7 @@ settings! {
 }
 
 impl Bucket {
-    /// Opens a value that a get of the key has returned, to read it bit by bit. Small values can be opened, too.
+    /// Opens a value returned by a get, for streaming. Also works for small values.
     pub fn open(&self, key: impl Into<Bytes>, value: &GetValue) -> OpenRequest {
         OpenRequest {
             bucket: self.clone(),
@@ -55,14 +55,13 @@ impl Bucket {
 }
 
 impl OpenRequest {
-    /// Only these bytes, counted from 0. What lies behind the end of the value is left out.
+    /// Reads only this zero-based byte range, truncated at the end of the value.
     pub fn range(mut self, range: impl RangeBounds<u64>) -> OpenRequest {
         self.range = (range.start_bound().cloned(), range.end_bound().cloned());
         self
     }
 
-    /// Waits for the first bytes. If the value was replaced before they came, the key is read again, and the reader has the value that is there
-    /// now: [`Reader::value`].
+    /// Waits for the first bytes. If the value is replaced before they arrive, opens the new value instead: see [`Reader::value`].
     ///
     /// # Errors
     /// [`OperationError`]; [`RequestError::Replaced`] when the key has been deleted, or holds siblings now.
@@ -70,7 +69,7 @@ impl OpenRequest {
         let OpenRequest { bucket, key, mut value, range, settings } = self;
         let key = settings.key(&key)?;
         if value.left_out.is_some() && value.large.is_none() {
-            // Only what is known about it was read, and its bytes are in its record.
+            // A small value from a stat: fetch its bytes with a get.
             let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
             let Reply { answer, node, attempts, operation } = get.send().await?;
             let is_only = answer.values.len() == 1;
@@ -108,7 +107,7 @@ fn is_replaced(error: &OperationError) -> bool {
 /// Explains to a person why a large value could not be opened or read, with the names of the nodes at fault.
 pub fn explain_read(error: &OperationError, topology: &Topology) -> String {
     let why = match &error.kind {
-        // Older nodes name no node that is down, and do not count fragments.
+        // Older releases neither list the nodes that are down nor count fragments.
         ErrorKind::Answered {
             error: RequestError::Unavailable { needed, got, causes }, ..
         } => match causes[..] {
@@ -151,28 +150,28 @@ fn blame(causes: &[OwnerFailure], topology: &Topology) -> String {
 
 /// The bytes of a value, in order. Read them by [`next`](Reader::next) or as [`AsyncRead`], whose errors hold an [`OperationError`].
 ///
-/// After an error nothing more comes, and what came before is not the whole value. [`explain_read`] puts the error into words.
+/// An error ends the stream, and the bytes read so far are incomplete. [`explain_read`] formats the error for users.
 pub struct Reader {
     bucket: Bucket,
     key: Key,
     value: GetValue,
     deadline: Duration,
-    /// What is handed out next: the rest of a range.
+    /// The remaining bytes of the current range.
     ready: VecDeque<Bytes>,
     /// The next byte to ask for, the end, and where the part that holds the next byte begins.
     next: u64,
     end: u64,
     part: usize,
     part_begin: u64,
-    /// The way to that part.
+    /// The route of the current part.
     route: Arc<Route>,
     asked: VecDeque<Asked>,
-    /// Hashes of the pieces of the part under way; `None` if its beginning was left out.
+    /// Piece hashes of the current part; `None` if the read skipped its beginning.
     pieces: Option<Vec<ContentHash>>,
     failed: Option<OperationError>,
 }
 
-/// A range that was asked for.
+/// A prefetch in flight.
 struct Asked {
     part: usize,
     offset: u32,
@@ -180,7 +179,7 @@ struct Asked {
     answer: JoinHandle<Result<Reply<Fetched>, OperationError>>,
 }
 
-/// Nobody waits for it any more.
+/// Cancels the prefetch.
 impl Drop for Asked {
     fn drop(&mut self) {
         self.answer.abort();
@@ -271,14 +270,14 @@ impl Reader {
         Poll::Ready(Ok(self.ready.pop_front()))
     }
 
-    /// These bytes are handed out next.
+    /// Puts unconsumed bytes back at the front of the buffer.
     fn put_back(&mut self, bytes: Bytes) {
         if !bytes.is_empty() {
             self.ready.push_front(bytes);
         }
     }
 
-    /// Asks for the next ranges.
+    /// Prefetches the next ranges.
     fn ask_ahead(&mut self) {
         let Some(manifest) = &self.value.large else { return };
         while self.next < self.end && self.asked.len() < limits::PIECES_UNDER_WAY {
@@ -290,7 +289,7 @@ impl Reader {
                 self.route = Arc::new(Route::new(&self.bucket, self.deadline));
                 continue;
             }
-            // Within one piece it is read from the fewest nodes.
+            // A range within one piece involves the fewest nodes.
             let (offset, piece_bytes) =
                 (offset as u32, part.coding.piece_bytes.clamp(1, PIECE_BYTES));
             let to_piece_end = piece_bytes - offset % piece_bytes;
@@ -321,7 +320,7 @@ impl Reader {
         tokio::spawn(async move { route.fetch(range).await })
     }
 
-    /// The bytes of the oldest range that was asked for, if they are what was stored.
+    /// Verifies the oldest prefetched range and returns its bytes.
     fn check(&mut self, reply: Reply<Fetched>) -> Result<Vec<Bytes>, OperationError> {
         let asked = self.asked.pop_front().expect("it was answered");
         let part = &self.value.large.as_ref().expect("a large value").parts[asked.part];

@@ -1,7 +1,7 @@
-//! What an interrupted put has stored, as far as the source still has the same.
+//! Resumes an interrupted upload by reusing the parts that still match the source.
 //!
-//! Every part is compared by its hash. Else a file that has changed since would be stored as a mixture of both. The parts are then given to a new
-//! upload, because each belongs to who began it: were one upload ended by two clients, each with its own file, the key could hold only one of them.
+//! Parts are compared by hash, so a changed file is never stored as a mix of old and new content. A new upload adopts the matching parts.
+//! Continuing the old upload would be unsafe: if two clients finished it with different files, the key could hold only one.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use super::store::{Progress, PutFromRequest};
 use crate::error::PutError;
 use crate::limits;
 
-/// An open upload, with those of its parts that the source has, too, by their numbers.
+/// An open upload and its parts that match the source, by part number.
 pub(super) type Interrupted = (Actor, BTreeMap<u32, Part>);
 
 impl PutFromRequest {
-    /// The open upload of the key that has the most parts of the source, with these parts.
+    /// Finds the key's open upload with the most matching parts.
     pub(super) async fn interrupted(&mut self, key: &Key) -> Result<Option<Interrupted>, PutError> {
-        // Who may not list them, or cannot now, begins anew.
+        // If the listing is forbidden or fails, start from scratch.
         let open = self.bucket.uploads(key.to_bytes(), None, 1, true).await;
         let open = open.map(|listed| listed.answer.uploads).unwrap_or_default();
         let open = open.into_iter().filter(|open| open.key == *key);
@@ -42,7 +42,7 @@ impl PutFromRequest {
         Ok(best)
     }
 
-    /// Gives the parts of an interrupted upload to a new one, in whose place it ends. Says which parts that has now.
+    /// Adopts the parts of an interrupted upload and aborts it. Returns the parts that the new upload now has.
     pub(super) async fn take_over(
         &mut self,
         key: &Key,
@@ -50,7 +50,7 @@ impl PutFromRequest {
         (from, mut same): Interrupted,
     ) -> BTreeMap<u32, Part> {
         let taken = self.bucket.take_parts(key, &self.fresh(), upload, from).await;
-        // What cannot be taken is sent again.
+        // Parts that cannot be adopted are sent again.
         let taken = taken.map(|listed| listed.answer.parts).unwrap_or_default();
         same.retain(|_, part| taken.iter().any(|taken| taken.part == *part));
         if let Err(error) = self.bucket.abort_upload(key.to_bytes(), from).await {
@@ -59,7 +59,7 @@ impl PutFromRequest {
         same
     }
 
-    /// Whether a stored part is the one that the source has at its place.
+    /// Whether a stored part matches the same part of the source.
     async fn has(&mut self, number: u32, part: &Part, known: &mut Known) -> Result<bool, PutError> {
         let part_bytes = self.bucket.client.shared.cut.part_bytes;
         let begin = u64::from(number) * u64::from(part_bytes);
@@ -88,11 +88,11 @@ impl PutFromRequest {
     }
 }
 
-/// The parts of a source that have been compared. Several uploads may have the same.
+/// Cached hashes of the source's parts, since several uploads may contain the same part.
 #[derive(Default)]
 struct Known {
     /// By number, length of a piece, and length.
     hashes: BTreeMap<(u32, u32, u32), ContentHash>,
-    /// All that was read for them.
+    /// Total bytes hashed.
     bytes: u64,
 }

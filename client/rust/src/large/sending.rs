@@ -1,7 +1,7 @@
-//! A large value on its way: its parts, one after the other, and its end.
+//! Uploads the parts of a large value in order, then finishes the upload.
 //!
-//! The pieces of a part are sent a few at a time. A part that fails is placed and sent again as a whole. Its holders may only have been slow, so
-//! the rest of the upload has a longer deadline.
+//! The pieces of a part are sent a few at a time. A part that fails is placed and sent again as a whole. Its holders may only have been
+//! slow, so the rest of the upload has a longer deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::call::{Ready, extended, only};
 use crate::error::{OperationError, PutError};
 use crate::limits;
 
-/// A large value on its way.
+/// An upload in progress.
 pub(super) struct Sending<'a> {
     put: &'a mut PutFromRequest,
     key: &'a Key,
@@ -36,7 +36,7 @@ impl<'a> Sending<'a> {
         Sending { put, key, upload, bytes: 0 }
     }
 
-    /// Sends all parts but those that were found, and has the key show the value.
+    /// Sends the parts that are not stored yet and finishes the upload.
     pub(super) async fn value(
         &mut self,
         found: BTreeMap<u32, Part>,
@@ -47,12 +47,12 @@ impl<'a> Sending<'a> {
             Ok(mut parts) => self.finish(&mut parts).await,
             Err(error) => Err(error),
         };
-        // An earlier attempt stored the value, by an upload of its own.
+        // An earlier attempt already stored the value through another upload.
         let is_spare = sent.as_ref().is_ok_and(|done| done.dot.actor != self.upload);
-        // Nobody would go on with it.
+        // Abort an upload that will not be resumed.
         if is_spare || !self.put.resumes && is_hopeless(&sent) {
             if has_unused_parts {
-                // Without it their space comes back some minutes after the abort.
+                // Best effort: otherwise the space is freed a few minutes after the abort.
                 let _ = self.put.bucket.discard_parts(self.key, self.upload).await;
             }
             let aborted = self.put.bucket.abort_upload(self.key.to_bytes(), self.upload).await;
@@ -95,11 +95,11 @@ impl<'a> Sending<'a> {
         u64::from(number) * u64::from(self.put.bucket.client.shared.cut.part_bytes)
     }
 
-    /// Stores a part, at another place when the first one fails.
+    /// Stores a part, requesting a new placement after a failure.
     async fn part(&mut self, number: u32) -> Result<Part, PutError> {
         let mut attempt = 1;
         loop {
-            // When no place can be had, patience has run out already.
+            // This request has its own retries, so its failure is final.
             let place = self.place(number).send().await?.answer.place;
             match self.part_at(place).await {
                 Err(PutError::Operation(error))
@@ -127,7 +127,7 @@ impl<'a> Sending<'a> {
         settings.read(&self.put.bucket, request, only!(Response::Placed))
     }
 
-    /// Sends the pieces of a part, a few at a time, and has them made durable.
+    /// Sends the pieces of a part, a few at a time, and seals it.
     async fn part_at(&mut self, place: PartPlace) -> Result<Part, PutError> {
         let part_bytes = self.put.bucket.client.shared.cut.part_bytes;
         let piece_bytes = place.coding.piece_bytes.clamp(1, PIECE_BYTES);
@@ -185,7 +185,7 @@ impl<'a> Sending<'a> {
         settings.read(&self.put.bucket, request, only!(Response::Sealed)).with_megabytes().placed()
     }
 
-    /// Has the key show the value. Parts that have got lost meanwhile are sent again.
+    /// Makes the value visible. Resends any parts that were lost in the meantime.
     async fn finish(&mut self, parts: &mut [Part]) -> Result<Reply<PutDone>, PutError> {
         let mut settings = self.put.settings.clone();
         let mut attempt = 1;
@@ -208,7 +208,7 @@ impl<'a> Sending<'a> {
             };
             let mut missing = match refusal(&error) {
                 Some(RequestError::PartsMissing { numbers }) => numbers.clone(),
-                // After a lost answer a refusal is not told, because the value may be stored. As a retry it is.
+                // After a lost response, the call hides later rejections because the value may be stored. An explicit retry reveals them.
                 _ if !error.is_not_applied() && attempt == 1 => Vec::new(),
                 _ => return Err(error.into()),
             };
@@ -223,7 +223,7 @@ impl<'a> Sending<'a> {
             settings.deadline = extended(settings.deadline);
             missing.retain(|_| can_resend);
             for number in missing {
-                // Its own failure would say that nothing was applied.
+                // Return the original error: the part's error would claim that nothing was applied.
                 let Ok(part) = self.part(number).await else { return Err(error.into()) };
                 if self.put.source.check_unchanged().await.is_err() {
                     return Err(error.into());
@@ -235,19 +235,19 @@ impl<'a> Sending<'a> {
         }
     }
 
-    /// Says how far it is, with so many bytes of the part under way.
+    /// Reports progress, including `stored` bytes of the current part.
     fn tell(&mut self, stored: u64) {
         (self.put.watcher)(Progress::Stored { bytes: self.bytes + stored });
     }
 }
 
-/// Whether a part may succeed at another place.
+/// Whether a new placement might succeed.
 fn may_go_elsewhere(error: &OperationError) -> bool {
     let is_full = refusal(error) == Some(&RequestError::DiskFull);
     is_full || !matches!(error.class(), ErrorClass::NotFound | ErrorClass::Refused)
 }
 
-/// Whether it is certain that a put has come to nothing, and the cluster can be told so.
+/// Whether the put has certainly failed and the upload can be aborted.
 fn is_hopeless(sent: &Result<Reply<PutDone>, PutError>) -> bool {
     match sent {
         Ok(_) => false,

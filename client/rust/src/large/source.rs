@@ -1,7 +1,7 @@
-//! What a value is stored from: bytes in memory, a file, or anything else that can be read once.
+//! The input of a put: bytes in memory, a file or a stream.
 //!
-//! A part of a large value may have to be sent again. Bytes and files are read again for that. Of a stream the part under way is kept in a
-//! temporary file without a name, because in memory it would take 64 MiB.
+//! A part may have to be resent. Bytes and files are simply read again. For a stream, the current part is spooled to an unlinked temporary
+//! file, to avoid holding 64 MiB in memory.
 
 use std::fmt;
 use std::fs::{self, File, Metadata};
@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, ReadBuf};
 use tokio::task::spawn_blocking;
 
-/// What a value is stored from. Made from bytes or a file by `into()`, or by [`Source::stream`] or [`Source::chunks`].
+/// The input of a put. Create it from bytes or a file with `into()`, or with [`Source::stream`] or [`Source::chunks`].
 pub struct Source(Kind);
 
 enum Kind {
@@ -25,19 +25,19 @@ enum Kind {
     Stream(Stream),
 }
 
-/// What shows that a file was written to: its length, and when that was last.
+/// A file's length and modification time, used to detect changes.
 type Stamp = (u64, Option<SystemTime>);
 
 fn stamp(metadata: &Metadata) -> Stamp {
     (metadata.len(), metadata.modified().ok())
 }
 
-/// A stream, and the part of it that is under way.
+/// A stream and its current part.
 struct Stream {
     reader: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
     /// Where the part begins in the value.
     part: u64,
-    /// How much of it has been read. So much is in `kept`.
+    /// Bytes of the part read so far, all spooled to `kept`.
     read: u64,
     kept: Option<Arc<File>>,
 }
@@ -54,7 +54,7 @@ impl From<Vec<u8>> for Source {
     }
 }
 
-/// All of a file, wherever its cursor stands. A large one must not change until it is stored. A pipe or device is read as a stream.
+/// Reads the whole file, ignoring its cursor. A large file must not change during the upload. A pipe or device is read as a stream.
 impl From<File> for Source {
     fn from(file: File) -> Source {
         match file.metadata() {
@@ -77,13 +77,13 @@ impl fmt::Debug for Source {
 }
 
 impl Source {
-    /// Whatever can be read, to its end.
+    /// Reads a stream to its end.
     pub fn stream(reader: impl AsyncRead + Send + Unpin + 'static) -> Source {
         let reader = BufReader::new(Box::new(reader) as Box<dyn AsyncRead + Send + Unpin>);
         Source(Kind::Stream(Stream { reader, part: 0, read: 0, kept: None }))
     }
 
-    /// What an iterator yields, one piece behind the other.
+    /// Concatenates the chunks of an iterator.
     pub fn chunks<I>(chunks: I) -> Source
     where
         I: IntoIterator<Item = Bytes, IntoIter: Send + Unpin + 'static>,
@@ -102,7 +102,7 @@ impl Source {
         Ok(head)
     }
 
-    /// Whether nothing is left from `at` on. A stream has been read up to there.
+    /// Whether the source ends at `at`. A stream must have been read up to that offset.
     pub(crate) async fn ends_at(&mut self, at: u64) -> io::Result<bool> {
         match &mut self.0 {
             Kind::Stream(stream) => Ok(stream.reader.fill_buf().await?.is_empty()),
@@ -115,7 +115,7 @@ impl Source {
         !matches!(&self.0, Kind::Stream(stream) if part < stream.part)
     }
 
-    /// An error if it is a file that was written to since it was given: what was read may be a mixture that the file never held.
+    /// Fails if the source is a file that has been modified, since the data read may mix old and new content.
     pub(crate) async fn check_unchanged(&mut self) -> io::Result<()> {
         let Kind::File(file, given) = &self.0 else { return Ok(()) };
         let file = Arc::clone(file);
@@ -135,8 +135,8 @@ impl Source {
         !matches!(self.0, Kind::Stream(_))
     }
 
-    /// `length` bytes of the part that begins at `part`, from `offset` in it on; fewer only at the end of the value. Parts are read in their
-    /// order, and each from its beginning.
+    /// Reads `length` bytes at `offset` in the part that starts at `part`, or fewer at the end of the value. Parts must be read in order,
+    /// each from its beginning.
     pub(crate) async fn read(
         &mut self,
         part: u64,
@@ -178,7 +178,7 @@ impl Stream {
     }
 }
 
-/// What an iterator yields, as a reader.
+/// Adapts an iterator of chunks to a reader.
 struct Chunks<I> {
     chunks: I,
     rest: Bytes,
@@ -205,12 +205,12 @@ impl<I: Iterator<Item = Bytes> + Unpin> AsyncRead for Chunks<I> {
 async fn fill(reader: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Bytes> {
     let mut bytes = BytesMut::with_capacity(length);
     let mut reader = reader.take(length as u64);
-    // Full, it would grow to twice its size only to find that there is no more.
+    // Stop when the buffer is full, or it would double in size just to detect the end.
     while bytes.len() < length && reader.read_buf(&mut bytes).await? > 0 {}
     Ok(bytes.freeze())
 }
 
-/// The same from a place in a file.
+/// Like [`fill`], at an offset in a file.
 async fn read_at(file: &Arc<File>, at: u64, length: usize) -> io::Result<Bytes> {
     let file = Arc::clone(file);
     off_the_runtime(move || {
@@ -229,7 +229,7 @@ async fn read_at(file: &Arc<File>, at: u64, length: usize) -> io::Result<Bytes> 
     .await
 }
 
-/// A temporary file that nobody else can open, and that goes with its last handle.
+/// Creates a private temporary file that disappears when its last handle closes.
 async fn nameless() -> io::Result<File> {
     off_the_runtime(|| {
         let path = std::env::temp_dir().join(format!(".kvorum-{:032x}", rand::random::<u128>()));
@@ -251,7 +251,7 @@ fn not_kept(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), message)
 }
 
-/// Disks block.
+/// Runs file I/O on a blocking thread.
 async fn off_the_runtime<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,7 +1,7 @@
 //! Stores a value of any size.
 //!
-//! A small one is an ordinary put. A large one is an *upload*: its parts are sent, and the key shows the value when all of them are durable. What
-//! an interrupted upload has stored can be used by the next one: [`PutFromRequest::resume`].
+//! A small value uses an ordinary put. A large one uses a multipart *upload* and becomes visible once all parts are durable.
+//! [`PutFromRequest::resume`] reuses the parts of an interrupted upload.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,27 +16,27 @@ use super::source::Source;
 use crate::bucket::{Bucket, PutRequest, Reply, Settings, settings};
 use crate::error::{ErrorKind, OperationError, PutError};
 
-/// How far a put of a large value has come.
+/// The progress of an upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// So many bytes of the source have been compared with what interrupted uploads have.
+    /// The source is being compared with interrupted uploads.
     Compared {
-        /// All of them so far.
+        /// Total bytes compared.
         bytes: u64,
     },
-    /// The put goes on with an interrupted upload.
+    /// An interrupted upload is being resumed.
     Resumed {
-        /// Its parts that are the same in the source.
+        /// The number of parts reused.
         parts: u32,
     },
-    /// So many bytes are stored. They become fewer when a part has to be sent again.
+    /// Data has been stored. The total decreases if a part must be resent.
     Stored {
-        /// All of them, with those that an interrupted upload had.
+        /// Total bytes stored, including reused parts.
         bytes: u64,
     },
 }
 
-/// Is told how far a put has come.
+/// A progress callback.
 type Watcher = Box<dyn FnMut(Progress) + Send>;
 
 /// A put of a value of any size that has not been sent.
@@ -66,8 +66,8 @@ impl fmt::Debug for PutFromRequest {
 }
 
 impl Bucket {
-    /// Stores a value of any size from a file, a stream or bytes, with little memory. By default it replaces what the coordinator holds when all
-    /// has been sent. A deadline is that of each single request.
+    /// Streams a value of any size from a file, a reader or bytes, in bounded memory. By default it replaces the versions that the
+    /// coordinator held when the upload began. A deadline applies to each request, not to the whole upload.
     pub fn put_from(&self, key: impl Into<Bytes>, source: impl Into<Source>) -> PutFromRequest {
         PutFromRequest::new(self.put(key, Bytes::new()), source.into())
     }
@@ -110,8 +110,8 @@ impl PutFromRequest {
         }
     }
 
-    /// Goes on with an open upload of the key if one has parts that are the same in the source; and when it fails, leaves what it has stored to
-    /// the next attempt. Without effect for a stream, which cannot be compared and then sent.
+    /// Reuses matching parts of the key's interrupted uploads, and keeps the stored parts for a later attempt if this one fails. Has no
+    /// effect on a stream, which cannot be read twice.
     pub fn resume(mut self) -> PutFromRequest {
         self.resumes = self.source.is_repeatable();
         self
@@ -123,7 +123,7 @@ impl PutFromRequest {
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     /// [`PutError`].
@@ -131,7 +131,7 @@ impl PutFromRequest {
         self.run(None).await
     }
 
-    /// Sends it as the next request of a session. When it fails, the token stays as it was.
+    /// Sends the request in a session and updates the token. On failure the token is unchanged.
     ///
     /// # Errors
     /// [`PutError`].
@@ -156,11 +156,11 @@ impl PutFromRequest {
         drop(head);
         let reply = self.large().await?;
         let Some(session) = session else { return Ok(reply) };
-        // An upload belongs to no session. To read the key makes the session know the value.
+        // An upload cannot be part of a session, so read the key to add the new version to it.
         let get = self.bucket.get(self.key).any_size().deadline(self.settings.deadline);
         match get.send_in(session).await {
             Ok(_) => Ok(reply),
-            // The value is stored.
+            // The value is stored, so the error must not say "not applied".
             Err(error) => {
                 let operation = reply.operation;
                 Err(OperationError { operation, retried: true, ..error }.into())
@@ -186,13 +186,13 @@ impl PutFromRequest {
         PutRequest { bucket, key, value, replaces, expires_at_ms, ttl_ms, about, settings }
     }
 
-    /// Settings for a request of its own operation.
+    /// The settings with a new operation id.
     pub(super) fn fresh(&self) -> Settings {
         Settings { deadline: self.settings.deadline, ..Settings::new(&self.bucket.client) }
     }
 }
 
-/// What a node said of an operation, retried or not.
+/// The node's error for this attempt, without the wrapper of a retry.
 pub(super) fn refusal(error: &OperationError) -> Option<&RequestError> {
     match &error.kind {
         ErrorKind::Answered { error, .. } => Some(error.of_attempt()),

@@ -1,4 +1,4 @@
-//! Open uploads: what was begun and has neither become a value nor been given up. A cluster gives one up by itself after 30 days.
+//! Starts, lists and aborts multipart uploads. The cluster aborts an unfinished upload after 30 days.
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
@@ -12,8 +12,8 @@ use crate::call::only;
 use crate::error::{ErrorKind, OperationError};
 
 impl Bucket {
-    /// Lists open uploads by the keys that they are for, in order, after the key `after`, at most `limit` keys. With `partial` the answer may
-    /// lack partitions, which it names.
+    /// Lists the open uploads of up to `limit` keys in key order, starting after `after`. With `partial`, unreachable partitions are
+    /// skipped and listed in the response.
     ///
     /// # Errors
     /// [`OperationError`].
@@ -39,7 +39,7 @@ impl Bucket {
         settings.read(self, Request::Uploads(list), only!(Response::Uploads)).send().await
     }
 
-    /// The parts that an open upload has. They are durable.
+    /// Lists the durable parts of an open upload.
     ///
     /// # Errors
     /// [`OperationError`]; [`NoSuchUpload`](kvorum_protocol::RequestError::NoSuchUpload) when it has ended.
@@ -67,7 +67,7 @@ impl Bucket {
         settings.write(self, request, accept_put).send().await
     }
 
-    /// Has the parts of an open upload removed at once. Only for an upload of this client whose end was never sent.
+    /// Removes an upload's parts immediately. Safe only for this client's own upload, if `FinishUpload` was never sent.
     pub(super) async fn discard_parts(
         &self,
         key: &Key,

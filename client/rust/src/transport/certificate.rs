@@ -1,8 +1,8 @@
 //! Finds out whether a handshake failed because of a certificate, and why.
 //!
-//! When the client rejects the node's certificate, the reason is known exactly. When the node rejects the client's, it sends an alert, which in
-//! TLS 1.3 arrives after the client's side of the handshake: over TCP with the first bytes read, over QUIC as the reason of the close. So errors
-//! of the greeting are checked here, too.
+//! When the client rejects the node's certificate, the reason is known exactly. When the node rejects the client's, it sends an alert,
+//! which in TLS 1.3 arrives after the client's side of the handshake: over TCP with the first bytes read, over QUIC as the reason of the
+//! close. So errors of the greeting are checked here, too.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use rustls::{AlertDescription, CertificateError};
 
 use crate::error::ConnectError;
 
-/// The certificate that caused an I/O error of a stream, if one did.
+/// Extracts a certificate error from a stream's I/O error, if there is one.
 pub(crate) fn in_io(error: &io::Error) -> Option<ConnectError> {
     let inner = error.get_ref()?;
     if let Some(tls) = inner.downcast_ref::<rustls::Error>() {
@@ -54,7 +54,7 @@ pub(crate) fn in_quic(error: &ConnectionError) -> Option<ConnectError> {
     match error {
         ConnectionError::TransportError(error) => {
             let fault = CertificateFault::of_quic_code(error.code.into())?;
-            // Of the client's own alert QUIC keeps the number, which several faults share, and the text.
+            // For the client's own alert, QUIC keeps only the text and a number that several faults share.
             let fault = match fault {
                 CertificateFault::Expired if error.reason.contains(NOT_YET) => {
                     CertificateFault::NotYetValid

@@ -1,8 +1,8 @@
 //! Resolves host names outside the async runtime.
 //!
-//! The system's resolver blocks, for half a minute when no server answers, and cannot be cancelled. On a thread of the runtime it would delay the
-//! end of the program. So each lookup has its own thread. Concurrent lookups of one name share it. Results are not cached: the address of a
-//! name may change.
+//! The system's resolver blocks, for half a minute when no server answers, and cannot be cancelled. On a thread of the runtime it would
+//! delay the end of the program. So each lookup has its own thread. Concurrent lookups of one name share it. Results are not cached: the
+//! address of a name may change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +29,6 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Resolves names with `lookup`.
     pub(crate) fn new(lookup: Lookup) -> Names {
         Names { lookup, lookups: Arc::default() }
     }

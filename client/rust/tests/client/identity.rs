@@ -1,4 +1,4 @@
-//! Over TLS and QUIC the client talks to the node it named, of the cluster whose certificates it holds, and to nobody else.
+//! Certificate verification over TLS and QUIC: the client accepts only the expected node of its own cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

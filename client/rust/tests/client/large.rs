@@ -1,4 +1,4 @@
-//! Values of any size go in and come out as they were, whatever is lost on the way.
+//! Uploads and downloads preserve values of any size, despite lost responses and failed nodes.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -27,7 +27,7 @@ const INLINE: usize = 10;
 const PIECE: usize = 16;
 const PART: usize = 64;
 
-/// Bytes that are nowhere the same as a little further on.
+/// Test data without short repeating patterns.
 fn bytes(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at * 7 + at / 251) as u8).collect()
 }
@@ -139,7 +139,7 @@ async fn any_range_can_be_read() {
     }
 }
 
-/// Whoever wrote a program before there were large values has `send` only.
+/// Programs that use only the ordinary `send` can store large values too.
 #[tokio::test]
 async fn a_read_that_does_not_know_large_values_fails_and_never_shows_an_empty_one() {
     let stage = Stage::open(1).await;
@@ -309,7 +309,7 @@ async fn a_small_value_whose_bytes_were_left_out_can_be_opened() {
     assert_eq!(reader.next().await.expect("read"), Some("small".into()));
 }
 
-/// What a node says when a holder has lost its share of the part.
+/// A node's response when a holder has lost its share of the part.
 const MISFIT: RequestError =
     RequestError::InvalidArgument { argument: kvorum_protocol::message::ArgumentKind::Part };
 

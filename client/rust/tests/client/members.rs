@@ -1,4 +1,4 @@
-//! A client follows its cluster through changes of members, and needs the endpoints of its settings only once.
+//! The client tracks membership changes and needs its configured endpoints only once.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-/// Puts a key, and says at which position the node stands that answered.
+/// Puts a key and returns the index of the responding node.
 async fn put(client: &Client, key: String) -> usize {
     let bucket = client.bucket("default").expect("a name");
     bucket.put(key, "v").deadline(PATIENCE).send().await.expect("stored").node.0 as usize - 1
@@ -117,7 +117,7 @@ async fn a_removed_node_that_returns_does_not_make_the_client_forget_the_members
     let (nodes, client) = before(NEVER).await;
     tell(&nodes, shape(2, &nodes[NEW]));
     client.refresh_topology().await.expect("fetched");
-    // The endpoint of the settings comes back from an old disk, while the members say nothing.
+    // The seed node restarts from an old disk while the current members are unresponsive.
     tell(&nodes[OLD], shape(1, &nodes[OLD]));
     nodes[NEW].iter().for_each(|node| node.mute(usize::MAX));
     let version = async || {

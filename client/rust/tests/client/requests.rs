@@ -1,4 +1,4 @@
-//! What the client promises about requests, against nodes that follow a script.
+//! Routing, retries, deadlines and pipelining, tested against scripted nodes.
 
 use std::time::{Duration, Instant};
 
@@ -91,7 +91,7 @@ async fn answers_in_any_order_reach_their_own_requests() {
     }
 }
 
-/// Nodes say no context of a key that was never written.
+/// Nodes send no context for a key that was never written.
 #[tokio::test]
 async fn a_write_with_the_context_of_a_read_that_found_nothing_replaces_nothing() {
     let cluster = Cluster::start(1).await;

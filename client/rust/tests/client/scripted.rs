@@ -1,9 +1,7 @@
-//! Nodes that follow a script: real sockets and real frames, answers as the test wants them.
+//! Fake nodes with real sockets and frames, whose responses are scripted by the test.
 //!
-//! A scripted node tells a true topology of its little cluster. Every other request takes the next reaction from the
-//! node's script, or the usual answer when the script has ended, and is written down for the test to look at.
-//!
-//! The nodes of a cluster that [stores](Cluster::storing) answer from a [`Model`] of what they all hold.
+//! A scripted node serves the topology of its cluster. It records every other request and handles it with the next reaction in its script,
+//! or normally once the script is empty. The nodes of [`Cluster::storing`] share a [`Model`] of the stored data.
 
 pub(crate) mod model;
 
@@ -54,15 +52,15 @@ pub(crate) struct Node {
     asked: Mutex<Vec<Request>>,
     /// Connections so far.
     connections: AtomicUsize,
-    /// Which of them, from 1 on, brought the last request that was written down.
+    /// The connection, numbered from 1, that carried the last recorded request.
     last_on: AtomicUsize,
-    /// So many questions about the cluster get no answer.
+    /// The number of topology requests to ignore.
     mute: AtomicUsize,
     /// It greets as a release without optional features.
     pub(crate) is_old: AtomicBool,
     /// Connections that the client has ended.
     ended: AtomicUsize,
-    /// What it tells of the cluster since a change.
+    /// The topology that it reports after a change.
     changed: Mutex<Option<Arc<Shape>>>,
     serving: Mutex<Option<JoinHandle<()>>>,
 }
@@ -199,7 +197,7 @@ impl Node {
         }
     }
 
-    /// Tells this of the cluster from now on.
+    /// Sets the topology that the node reports.
     pub(crate) fn tell(&self, shape: &Arc<Shape>) {
         *self.changed.lock().expect("not poisoned") = Some(Arc::clone(shape));
     }
@@ -225,12 +223,12 @@ impl Node {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Over which of them, from 1 on, the last request came that was written down.
+    /// The connection, numbered from 1, that carried the last recorded request.
     pub(crate) fn last_on(&self) -> usize {
         self.last_on.load(Ordering::Relaxed)
     }
 
-    /// Leaves so many questions about the cluster without an answer.
+    /// Ignores this many topology requests.
     pub(crate) fn mute(&self, questions: usize) {
         self.mute.store(questions, Ordering::Relaxed);
     }

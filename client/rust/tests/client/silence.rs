@@ -1,4 +1,4 @@
-//! A connection is given up when it says nothing at all, and for nothing less.
+//! The client abandons a connection only when it receives no bytes at all.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use kvorum_client::bucket::Bucket;
 use kvorum_protocol::message::{ErrorClass, Request, RequestError};
 use tokio::task::JoinSet;
 
-/// Half of it is an attempt's, which is long enough to call a connection silent.
+/// An attempt gets half of this, which is enough to declare a connection silent.
 const DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// So long that half of it would be noticed.
@@ -25,7 +25,7 @@ async fn meanwhile<T>(bucket: &Bucket, other: impl Future<Output = T>) -> (T, Ve
         }
     };
     let other = tokio::select! {
-        // What else happens is the first to be sent.
+        // Let the other request go first.
         biased;
         other = other => other,
         () = asking => unreachable!("it asks for ever"),
@@ -63,7 +63,7 @@ async fn a_node_that_says_nothing_costs_a_moment_and_then_nothing() {
     let order = cluster.preference(&client, "k");
     order[0].script(std::iter::repeat_n(Reaction::Hang, 1_000));
     let begun = Instant::now();
-    // Many more than may be asked twice: one that is answered elsewhere frees all others.
+    // Far more than the hedging budget: one successful hedge releases all the others.
     let mut puts = JoinSet::new();
     for _ in 0..200 {
         puts.spawn(bucket.put("k", "v").deadline(LONG).send());

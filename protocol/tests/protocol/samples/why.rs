@@ -1,4 +1,4 @@
-//! Why a key holds what it holds: one of each kind of thing that a testimony can say.
+//! Sample replica reports that contain every variant.
 
 use kvorum_protocol::message::LayoutHash;
 use kvorum_protocol::message::{

@@ -1,4 +1,4 @@
-//! What a cluster holds, as far as values of any size need it: one map for all nodes, and no quorums.
+//! An in-memory model of values and uploads: one map shared by all nodes, without quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -37,7 +37,7 @@ struct State {
     uploads: BTreeMap<Actor, Upload>,
     /// The pieces of parts, by the names of the parts.
     pieces: BTreeMap<PartId, BTreeMap<u32, Bytes>>,
-    /// What has come of pieces that clients cut themselves.
+    /// The fragments received through the direct path.
     fragments: BTreeMap<(PartId, u32), BTreeMap<u8, Bytes>>,
 }
 
