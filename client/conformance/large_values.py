@@ -1,4 +1,4 @@
-"""Values around the sizes at which they are cut go through a fresh cluster: whole, in ranges, beside siblings, and past a dead node.
+"""Tests values near the piece and part sizes on a real cluster: whole, in ranges, with siblings, and with a node down.
 
 Usage: ``large_values.py READY``, where READY is the line that ``kv dev --json`` prints when its cluster is ready.
 """
@@ -85,7 +85,7 @@ def keep_siblings(bucket: kvorum.Bucket) -> None:
 
 
 def give_up(bucket: kvorum.Bucket) -> None:
-    """What was begun is listed, and can be given up."""
+    """An unfinished upload is listed and can be aborted."""
 
     def source() -> Iterator[bytes]:
         yield content(2 * MIB)
@@ -107,7 +107,7 @@ class Broken(io.BytesIO):
 
 
 def go_on(bucket: kvorum.Bucket) -> None:
-    """A put that broke off in its second part is resumed, and nothing of it is left over."""
+    """A put that failed in its second part is resumed and leaves no open upload."""
     value = content(PART + PIECE)
     with contextlib.suppress(OSError):
         bucket.put_from(b"interrupted", Broken(value), resume=True)
@@ -119,7 +119,7 @@ def go_on(bucket: kvorum.Bucket) -> None:
 
 
 async def outlive_a_node(ready: dict[str, Any]) -> None:
-    """Two of three nodes have all of a value, and take another one."""
+    """With one of three nodes down, large values can still be read and written."""
     value = content(PART + MIB)
     async with await kvorum.aio.connect(*ready["endpoints"]) as client:
         bucket = client.bucket()
@@ -139,7 +139,7 @@ async def outlive_a_node(ready: dict[str, Any]) -> None:
 
 
 def main(ready: dict[str, Any]) -> None:
-    """All of it."""
+    """Runs all checks."""
     with kvorum.connect(*ready["endpoints"]) as client, tempfile.TemporaryDirectory() as directory:
         store_and_read(client.bucket(), Path(directory))
         keep_siblings(client.bucket())

@@ -27,11 +27,11 @@ import kvorum.aio
 DEADLINE_S = 5.0
 
 OVERTIME_S = 10.0
-"""A busy machine may let a program wait so long for its turn. A call that takes longer than this beyond its deadline hangs."""
+"""Allowance for scheduling delays on a busy machine. A call that exceeds its deadline by more counts as hung."""
 
 
 class Writer:
-    """Writes through a bucket of text, of the plain client or the asyncio one, and remembers what it was told."""
+    """Writes to a text bucket with the blocking or asyncio client, and records the acknowledged writes."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -62,7 +62,7 @@ class Writer:
         await self.call(lambda: bucket.put(key, value, context=read.context, deadline=DEADLINE_S))
 
     async def call(self, work: Callable[[], Any]) -> Any:
-        """Waits for a call, in whatever way it is to be waited for."""
+        """Runs a blocking or async call."""
         began = time.monotonic()
         try:
             answer = work()
@@ -72,7 +72,7 @@ class Writer:
 
 
 def fork(writer: Writer, bucket: kvorum.Bucket[str], began: float, seconds: float, report: Path) -> int:
-    """Lets a child write, which leaves behind what it was told; its process id."""
+    """Forks a writer that saves its results, and returns its process id."""
     child = os.fork()
     if child == 0:
         status = 1
@@ -123,7 +123,7 @@ def work_together(ready: dict[str, Any], seconds: float, directory: Path) -> lis
 
 
 def lost(ready: dict[str, Any], written: set[tuple[str, str]]) -> set[tuple[str, str]]:
-    """What was acknowledged and is not there."""
+    """The acknowledged writes that are missing."""
     with kvorum.connect(*ready["endpoints"]) as client:
         bucket = client.bucket(text=True)
         found: set[tuple[str, str]] = set()
@@ -133,7 +133,7 @@ def lost(ready: dict[str, Any], written: set[tuple[str, str]]) -> set[tuple[str,
 
 
 def main(seconds: float, ready: dict[str, Any]) -> int:
-    """Lets them write, and judges; the exit code."""
+    """Runs the writers, checks the results and returns the exit code."""
     with tempfile.TemporaryDirectory() as directory:
         writers = work_together(ready, seconds, Path(directory))
     written = {(key, entry) for writer in writers for key, entry in writer.acknowledged}

@@ -1,6 +1,6 @@
-"""Runs a program against three fresh nodes that speak TLS, with the line that ``kv dev --json`` would say as its last argument.
+"""Runs a program against a new three-node TLS cluster, passing a description like that of ``kv dev --json`` as the last argument.
 
-Usage: ``tls.py KV DIRECTORY PROGRAM ARGUMENT...``. The line has one member more, ``identity``: the client's directory.
+Usage: ``tls.py KV DIRECTORY PROGRAM ARGUMENT...``. The description has an extra field, ``identity``: the client's directory.
 """
 
 from __future__ import annotations

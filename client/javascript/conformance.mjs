@@ -1,4 +1,4 @@
-// A Kvorum client for Node.js over @msgpack/msgpack alone, and every conformance case run through it.
+// Runs every conformance case through a minimal Node.js client that needs only @msgpack/msgpack. This is a test, not a client library.
 // client/conformance/run starts it: conformance.mjs CASES READY.
 import { decode, encode } from "@msgpack/msgpack";
 import { deepStrictEqual as same, ok } from "node:assert";
@@ -12,7 +12,7 @@ const WIDE = { useBigInt64: true }; // dots exceed 2^53: all 64-bit numbers are 
 const FEATURES = 2 | 4; // what is said about a value; listings with a delimiter or from a quorum
 const PATIENCE_MS = 15000; // for a step that gives no time of its own, and for what comes about eventually
 
-// A connection: requests in any number, answers in any order.
+// A pipelined connection: responses arrive in any order.
 class Connection {
   constructor(endpoint, token) {
     [this.waiting, this.lastId, this.unread] = [new Map(), -1, Buffer.alloc(0)];
@@ -44,7 +44,7 @@ class Connection {
   }
 }
 
-// A cluster: one node at a time; when it is lost, the next, and what was in doubt again as a retry.
+// Uses one node at a time. If it fails, switches to the next and resends requests in doubt as retries.
 class Client {
   constructor(token, endpoints = ready.endpoints) { [this.token, this.endpoints] = [token, [...endpoints]]; }
   async ask(request, retry = false) {
@@ -86,7 +86,7 @@ const plain = (value) =>
 const native = (value) =>
   Array.isArray(value) ? value.map(native) : typeof value === "string" ? valueOf(value) : value;
 
-// A value over 1 MiB, here of one part, and the request that has the key show it.
+// Uploads a value over 1 MiB as one part, and builds the request that finishes the upload.
 async function upload(bucket, key, value) {
   const ask = async (tag, ...fields) => {
     const id = randomBytes(16);

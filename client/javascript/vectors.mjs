@@ -1,4 +1,4 @@
-// Every golden message written and read by @msgpack/msgpack. client/conformance/run starts it: vectors.mjs VECTORS.
+// Encodes and decodes every golden vector with @msgpack/msgpack. client/conformance/run starts it: vectors.mjs VECTORS.
 import { decode, encode } from "@msgpack/msgpack";
 import { deepStrictEqual as same, ok } from "node:assert";
 import { readFileSync, readdirSync } from "node:fs";
@@ -6,7 +6,7 @@ import { readFileSync, readdirSync } from "node:fs";
 const folder = process.argv[2];
 const WIDE = { useBigInt64: true }; // so a number beyond 32 bits has to be a bigint, or it is written as a float
 
-// What msgpack is to write for the readable form: an object is an array of its values, and of one more when a later version wrote it.
+// Converts the readable form for msgpack. An object becomes an array of its values, optionally with a surplus field.
 function readable(value, surplus) {
   if (Array.isArray(value)) return value.map((each) => readable(each, surplus));
   if (typeof value === "number") return value > 0xffffffff ? BigInt(value) : value;

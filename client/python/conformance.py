@@ -26,7 +26,7 @@ from kvorum.messages import GREETING, JOINED, OPERATION, PROTOCOL_VERSION, RESPO
 Json = dict[str, Any]
 
 PATIENCE_S = 15
-"""A step that says nothing else must end within this, and be as expected if that may take a moment."""
+"""The default time limit of a step, and the time to poll for an eventually consistent result."""
 
 
 def value_of(text: str) -> bytes:
@@ -43,7 +43,7 @@ def value_of(text: str) -> bytes:
 
 
 def native(value: Any) -> Any:
-    """What stands in a case as on the wire, for msgpack."""
+    """Converts a case's raw value for msgpack."""
     if isinstance(value, list):
         return [native(element) for element in value]
     if isinstance(value, str):
@@ -54,7 +54,7 @@ def native(value: Any) -> Any:
 
 
 def detail_of(error: errors.RequestError) -> int | None:
-    """What the error says more closely, as a number."""
+    """The numeric detail of an error."""
     details = (getattr(error, name) for name in ("reason", "argument", "what") if hasattr(error, name))
     return next(map(int, details), None)
 
@@ -73,7 +73,7 @@ class Runner:
         self.paused: list[int] = []
 
     def run(self, step: Json) -> None:
-        """Carries out a step and compares what came of it with what was expected."""
+        """Runs a step and checks its result."""
         if step["op"] in ("pause_others", "resume", "kill_coordinator"):
             self.signal(step)
             return
@@ -87,7 +87,7 @@ class Runner:
             assert took_ms <= step["expect"].get("within_ms", PATIENCE_S * 1000), f"took {took_ms:.0f} ms"
 
     def outcome(self, step: Json) -> Any:
-        """What came of a step, an error included. With a token it is done over a client that shows it."""
+        """The result or error of a step. Uses a separate client if the step has a token."""
         own, token = self.client, step.get("token", "")
         try:
             if token:
@@ -187,7 +187,7 @@ class Runner:
         return self.client.create_bucket(step["bucket"], settings)
 
     def do_send(self, step: Json) -> Any:
-        """A request as it stands in the case, over a connection of its own."""
+        """Sends a case's raw frame over a separate connection."""
         tag, *fields = native(step["frame"])
         endpoint = kvorum.Endpoint.parse(self.ready["endpoints"][0])
         stream = socket.create_connection((endpoint.host, endpoint.port), timeout=10)
@@ -196,7 +196,7 @@ class Runner:
         with stream, stream.makefile("rb") as reader:
             body = msgpack.packb([tag, 7, *fields])
             hello = wire.write_frame(GREETING, 0, Hello(PROTOCOL_VERSION, PROTOCOL_VERSION))
-            # Twice: the connection goes on after a request that is refused.
+            # Send it twice, since the connection must survive a rejected request.
             stream.sendall(hello + 2 * (len(body).to_bytes(4, "big") + body))
             reader.read(wire.frame_length(reader.read(4)))
             for _ in range(2):
@@ -226,7 +226,7 @@ class Runner:
         """Asserts that an outcome is as expected."""
         if "error" in expect:
             assert isinstance(outcome, Exception), f"no error: {outcome}"
-            # What this client refuses by itself counts as the node's answer to a malformed request.
+            # A request that the client rejects locally counts as Malformed.
             code = outcome.code if isinstance(outcome, errors.RequestError) else 8
             assert code in expect["error"], repr(outcome)
             if "detail" in expect:

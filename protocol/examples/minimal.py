@@ -31,7 +31,7 @@ class Client:
     def put(self, key: bytes, value: bytes, replaces: tuple = (1,)) -> None:  # (1,): whatever is the latest
         self.data(10, key, value, replaces)
 
-    def get(self, key: bytes) -> tuple[list[bytes], tuple]:  # the second is what a write says to replace exactly these
+    def get(self, key: bytes) -> tuple[list[bytes], tuple]:  # the values, and a Replaces that covers exactly them
         values, context, *_ = self.data(11, key)  # no context: never written, so there is nothing to replace
         return [value for _dot, value, *_ in values], (3, context) if context else (2,)
 
@@ -49,7 +49,7 @@ class Client:
 client = Client(sys.argv[1], int(sys.argv[2]))
 for _key_is in ("new", "deleted"):
     _, context = client.get(b"cart/1")
-    for value in (b"milk", b"eggs"):  # two writers who read the same, here that nothing is there: siblings
+    for value in (b"milk", b"eggs"):  # two writes with the same context become siblings
         client.put(b"cart/1", value, context)
     siblings, context = client.get(b"cart/1")
     assert sorted(siblings) == [b"eggs", b"milk"]

@@ -1,4 +1,4 @@
-"""A node that answers as a test says."""
+"""A fake node whose responses are scripted by the test."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ class Drop(Exception):
 
 
 class Node:
-    """One node, of a cluster of one unless others are put into its ``members``. ``answer`` is asked for what a request for data is
-    answered."""
+    """A fake node, alone in its cluster unless ``members`` has others. ``answer`` computes the response to each data request."""
 
     def __init__(self, answer: Answer, refusal: RequestError | None = None, node: bytes = NODE) -> None:
         self.id = node
@@ -32,12 +31,12 @@ class Node:
         self.ended = 0
         """How many of them the client has ended."""
         self.last_on = 0
-        """Which of them, from 1 on, brought the last request for data."""
+        """The connection, numbered from 1, that carried the last data request."""
         self.mute = 0
-        """So many questions about the cluster get no answer."""
+        """The number of topology requests to ignore."""
         self.features = 0
         self.version = 1
-        """Of the layout that it tells."""
+        """The layout version that it reports."""
         self._writers: list[asyncio.StreamWriter] = []
         self.endpoint = ""
         self._answer = answer

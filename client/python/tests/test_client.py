@@ -1,4 +1,4 @@
-"""What the client says is true, whatever its node does."""
+"""Retries, pipelining and error reporting, tested against a scripted node."""
 
 from __future__ import annotations
 

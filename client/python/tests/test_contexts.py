@@ -1,4 +1,4 @@
-"""A context says what was read, also that nothing was there: a write with it replaces exactly that."""
+"""A write with a context replaces exactly the versions read, including when the read found nothing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PUT = messages.PutDone(b"put", messages.Dot(1, 1), (), 2, 0, 2)
 
 
 def sent_with(context_of: Any) -> list[Any]:
-    """What every way to write sends with a context that the client got by ``context_of``."""
+    """The ``replaces`` field that each write method sends for the context from ``context_of``."""
 
     async def answer(request: Any) -> Any:
         if isinstance(request, messages.InSession):

@@ -1,4 +1,4 @@
-"""Keys and values are bytes; text is taken where it was asked for, and refused with a sentence elsewhere."""
+"""Keys and values are bytes. Text is accepted only with ``text=True``, and otherwise rejected with advice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values of any size go in and come out as they were, whatever is lost on the way."""
+"""Uploads and downloads preserve values of any size, despite lost responses and failed nodes."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ MISFIT = errors.InvalidArgument(errors.Argument.PART)
 
 @pytest.fixture(autouse=True)
 def cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Large values begin early, and their parts are short."""
+    """Lowers the size thresholds for large values and parts."""
     monkeypatch.setattr(upload, "INLINE_BYTES", INLINE)
     monkeypatch.setattr(upload, "PART_BYTES", PART)
 
 
 def content(length: int) -> bytes:
-    """Bytes that are nowhere the same as a little further on."""
+    """Test data without short repeating patterns."""
     return bytes((at * 7 + at // 251) % 256 for at in range(length))
 
 
@@ -46,7 +46,7 @@ class Store:
         self.lost = -1
         """The request whose answer is lost, counted from 0."""
         self.refused: dict[int, Any] = {}
-        """What some requests are answered, and not carried out."""
+        """Errors to return instead of running certain requests."""
         self.versions: dict[bytes, list[messages.Version]] = {}
         self.open: dict[int, bytes] = {}
         """Uploads and their keys."""
@@ -55,7 +55,7 @@ class Store:
         self.ended: set[int] = set()
         """Uploads that others have ended a moment ago."""
         self.pieces: dict[int, dict[int, bytes]] = {}
-        """Of each place."""
+        """The pieces of each placement."""
         self.parts: dict[messages.Part, bytes] = {}
 
     async def answer(self, request: Any) -> Any:
@@ -145,7 +145,7 @@ class Store:
 
 
 def play(store: Store, work: Callable[[aio.Bucket], Awaitable[Any]]) -> Any:
-    """What came of a client's work with a node that stores, an error included."""
+    """Runs ``work`` against a storing node and returns its result or error."""
 
     async def main() -> Any:
         node = Node(store.answer)
@@ -170,7 +170,7 @@ def asked_for(store: Store, kind: type[Any]) -> list[Any]:
 
 
 class Pipe(io.RawIOBase):
-    """Something that can be read once, and gives less than it is asked for."""
+    """An unseekable stream with short reads."""
 
     def __init__(self, held: bytes) -> None:
         self._held = io.BytesIO(held)

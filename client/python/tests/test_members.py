@@ -1,4 +1,4 @@
-"""A client follows its cluster through changes of members, and needs the endpoints of its settings only once."""
+"""The client tracks membership changes and needs its configured endpoints only once."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_a_removed_node_that_returns_does_not_make_the_client_forget_the_members
     async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
         tell(old + new, 2, new)
         await client.refresh_topology()
-        # The endpoint of the settings comes back from an old disk, while the members say nothing.
+        # The seed node restarts from an old disk while the current members are unresponsive.
         tell(old, 1, old)
         for node in new:
             node.mute = 1_000

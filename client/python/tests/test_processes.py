@@ -1,4 +1,4 @@
-"""A program may fork, and end, whenever it likes: each process goes on with its deadline, and nothing is said about it."""
+"""A program can fork or exit at any time without hangs or warnings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def answer(request: Any) -> Any:
 
 
 def run(program: str) -> tuple[str, Node]:
-    """What a program says that is given a node as its argument. It must end well, and warnings are errors."""
+    """Runs a program against a node and returns its output. It must succeed, with warnings treated as errors."""
 
     async def main() -> tuple[str, Node]:
         async with Node(answer).running() as node:

@@ -1,4 +1,4 @@
-"""A connection is given up when it says nothing at all, and for nothing less."""
+"""The client abandons a connection only when it receives no bytes at all."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ PUT = messages.PutDone(b"context", messages.Dot(1, 1), (), 2, 0, 2)
 GET = messages.GetDone((messages.Version(messages.Dot(1, 1), b"v"),), b"context", True, 2, 0, 2)
 
 DEADLINE_S = 1.5
-"""Half of it is an attempt's, which is long enough to call a connection silent."""
+"""An attempt gets half of this, which is enough to declare a connection silent."""
 
 
 def play(hanging: int, work: Callable[[Node, aio.Client, aio.Bucket], Awaitable[None]]) -> None:
-    """Lets a client work with a node that leaves the first so many requests for the key ``hang`` without an answer."""
+    """Runs ``work`` against a node that ignores the first ``hanging`` requests for the key ``hang``."""
     left = iter(range(hanging))
 
     async def answer(request: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Every golden vector means the same here as it does to a node: in words, in bytes, and with the fields of a later version."""
+"""Encodes and decodes every golden vector, with and without the extra fields of a later version."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KINDS = {"greeting": messages.GREETING, "request": messages.REQUEST, "response":
 
 
 def unreadable(value: Any, surplus: bool) -> Any:
-    """What msgpack is to write for the readable form of a value."""
+    """Converts the readable form of a value for msgpack."""
     if isinstance(value, dict):
         return [unreadable(field, surplus) for field in value.values()] + ([[0, "later"]] if surplus else [])
     if isinstance(value, list):
@@ -32,7 +32,7 @@ def unreadable(value: Any, surplus: bool) -> Any:
 
 
 def is_outdated(path: Path) -> bool:
-    """Whether the message was appended to since, and has a newer file."""
+    """Whether the message has gained fields and has a newer file."""
     name, _, number = path.stem.rpartition("-")
     return path.with_name(f"{name}-{int(number) + 1}.json").exists()
 
@@ -46,7 +46,7 @@ def test_a_message_is_read_and_written_as_its_vector_says(path: Path) -> None:
     vector = json.loads(path.read_text())
     kind = KINDS[vector["message"]]
     plain = None
-    # Behind the fields of an outdated message newer ones stand now, and nothing else.
+    # In an outdated vector, the surplus field occupies a position that now has a real field.
     forms = ((False, "hex"),) if is_outdated(path) else ((False, "hex"), (True, "surplus_hex"))
     for surplus, field in forms:
         frame = bytes.fromhex("".join(vector[field]))
@@ -56,7 +56,7 @@ def test_a_message_is_read_and_written_as_its_vector_says(path: Path) -> None:
         message = kind.take_kind(tag, fields)
         written = wire.write_frame(kind, request_id, message)
         if plain is None:
-            # An earlier release wrote less: what came later follows with its defaults.
+            # Fields that the older release lacked are appended with their defaults.
             plain = written if is_outdated(path) else frame
         assert written == plain
 

@@ -9,8 +9,7 @@
 ...         print(read.values)
 ...         bucket.put(b"greeting", b"hello again", context=read.context)
 
-The same with ``await``: :mod:`kvorum.aio`. What can go wrong: :mod:`kvorum.errors`. What is said on the wire:
-``protocol/README.md``.
+See :mod:`kvorum.aio` for the asyncio API, :mod:`kvorum.errors` for exceptions, and ``protocol/README.md`` for the wire format.
 """
 
 from kvorum import aio, errors

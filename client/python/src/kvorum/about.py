@@ -1,4 +1,4 @@
-"""What is known about a value beside its bytes: when it was written, of what type it is, and the tags that its writer gave it."""
+"""Value metadata: write time, content type and user-defined tags."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Tag:
 
 @dataclass(frozen=True)
 class Description:
-    """What a writer says of a value."""
+    """Metadata supplied by the writer."""
 
     content_type: str | None
     tags: tuple[Tag, ...]
@@ -25,20 +25,20 @@ class Description:
 
 @dataclass(frozen=True)
 class About:
-    """What is known about a value."""
+    """The metadata of a value."""
 
     written_ms: int | None
     description: Description | None
 
 
 UNTOLD = About(None, None)
-"""Nothing is said about a value."""
+"""No metadata."""
 
 
 def described(content_type: str | None, tags: Mapping[str, str] | None) -> About:
-    """What a put says about its value.
+    """Builds the metadata for a put.
 
-    :raises TypeError: for what is not text. Nothing was sent.
+    :raises TypeError: if the content type or a tag is not ``str``. Nothing was sent.
     """
     if content_type is None and not tags:
         return UNTOLD

@@ -6,7 +6,7 @@
 ...         carts = client.bucket("default")
 ...         await carts.put(b"cart/17", b"milk")
 ...         read = await carts.get(b"cart/17")
-...         # Replaces exactly what was read. What was written meanwhile stays as a sibling.
+...         # Replaces exactly the versions read. A concurrent write survives as a sibling.
 ...         await carts.put(b"cart/17", b", ".join([*read.values, b"eggs"]), context=read.context)
 ...         async for item in carts.keys(b"cart/"):
 ...             print(item.key, item.siblings)
@@ -72,7 +72,7 @@ def check_bucket(name: str) -> str:
 
 
 def replaces_of(context: bytes | None, sibling: bool) -> messages.Latest | messages.Nothing | messages.Read:
-    """What a write replaces. The empty context belongs to a key that was never written."""
+    """Converts the arguments to the wire form. The empty context, from a key that was never written, replaces nothing."""
     if context is None:
         return messages.Nothing() if sibling else messages.Latest()
     if sibling:
@@ -83,7 +83,7 @@ def replaces_of(context: bytes | None, sibling: bool) -> messages.Latest | messa
 
 
 def ttl_ms_of(ttl: float | None) -> int | None:
-    """A time to live in milliseconds. Zero stands for never, so shorter times become one."""
+    """Converts a TTL to milliseconds. A positive TTL becomes at least 1, because 0 means "never expires"."""
     if ttl is None or ttl == 0:
         return None if ttl is None else 0
     if ttl < 0:
@@ -187,11 +187,11 @@ class Client:
         return await self._core.refresh()
 
     async def status_of(self, node: bytes) -> messages.StatusDone:
-        """The figures of one node, from that node."""
+        """Fetches the status of one node."""
         return await self._core.ask_node(node, messages.GetStatus(), messages.StatusDone)
 
     async def diagnosis_of(self, node: bytes, sections: Sequence[str] = ()) -> messages.Diagnosis:
-        """A diagnosis of one node, from that node. No sections stand for all."""
+        """Fetches a diagnostic report from one node. An empty ``sections`` selects all sections."""
         return await self._core.ask_node(node, messages.GetDiagnosis(tuple(sections)), messages.Diagnosis)
 
     async def create_bucket(
@@ -230,15 +230,15 @@ class Client:
         in_flight: int | None = None,
         rate: int | None = None,
     ) -> tuple[str, messages.ListedToken]:
-        """Makes an access token. Returns its text, which cannot be fetched again, and its entry in the list. The cluster gets only a
-        digest of the secret. Needs the operator's certificate.
+        """Creates an access token. Returns its text, which cannot be retrieved later, and its list entry. The cluster receives only a
+        digest of the secret. Requires the operator's certificate.
 
-        :param name: for people; several tokens may have one name.
-        :param grants: rights in one bucket each, or in every one: ``Grant("carts", READ | WRITE)``, ``Grant(None, READ)``.
-        :param expires_at_ms: when it expires, in wall-clock milliseconds since 1970.
-        :param in_flight: the most requests for data that one node works on at a time for this token; items of batches count singly.
-        :param rate: the most requests for data a second in one node, counted likewise.
-        :raises Forbidden: for holders of tokens.
+        :param name: a label, which need not be unique.
+        :param grants: rights on one bucket or on all: ``Grant("carts", READ | WRITE)``, ``Grant(None, READ)``.
+        :param expires_at_ms: the expiry in milliseconds since 1970.
+        :param in_flight: the per-node limit on concurrent data requests, counting each batch item.
+        :param rate: the per-node limit on data requests per second, counting each batch item.
+        :raises Forbidden: if this client uses a token.
         """
         number, secret = int.from_bytes(os.urandom(8), "big"), os.urandom(32)
         digest = derived("kvorum 2026-11 access token", number.to_bytes(8, "big") + secret)
@@ -251,7 +251,7 @@ class Client:
         return (await self._core.call(messages.ListTokens(), messages.Tokens)).tokens
 
     async def revoke_token(self, number: int) -> messages.ListedToken:
-        """Revokes an access token for good. Nodes refuse it within seconds. Needs the operator's certificate.
+        """Revokes an access token permanently. Nodes refuse it within seconds. Needs the operator's certificate.
 
         :raises NoSuchToken: when there is none.
         """
@@ -270,7 +270,7 @@ def _batch(items: Iterable[T]) -> list[T]:
 
 
 def _check_items(change: messages.Operation[Any]) -> None:
-    """Refuses too many elements or fields. A node cannot name the limit for a list that is too long to be decoded."""
+    """Checks item limits locally, because a node cannot report ``TooLarge`` for a list that is too long to decode."""
     count = 0
     if isinstance(change, messages.Add | messages.Remove) and isinstance(change.elements, tuple | list):
         count = len(change.elements)
@@ -283,15 +283,15 @@ def _check_items(change: messages.Operation[Any]) -> None:
 
 
 def _holds_large(found: Any) -> bool:
-    """Whether a read found a value that would look empty."""
+    """Whether a read found a large value, which a caller could mistake for an empty one."""
     return isinstance(found, messages.GetDone) and any(version.large for version in found.versions)
 
 
 class Bucket(Generic[Data]):
     """A named set of keys.
 
-    What is not set is the bucket's default: ``r`` is how many nodes must answer, ``w`` how many must hold a write durably. ``strict``
-    counts owners only, no fallbacks; a read then repairs before it answers. ``deadline`` is in seconds and includes retries.
+    ``r`` and ``w`` are the read and write quorums, and default to the bucket's settings. With ``strict``, fallbacks do not count and
+    a read completes read repair before it returns. ``deadline`` is in seconds and includes retries.
 
     Every read returns a context, even for a key that was never written. A write with it replaces exactly what was read.
     """
@@ -319,15 +319,15 @@ class Bucket(Generic[Data]):
         retry: bool = False,
         session: Session | None = None,
     ) -> messages.PutDone:
-        """Stores a value. By default it replaces what is there. One over 1 MiB takes several requests: see :meth:`put_from`.
+        """Stores a value, by default replacing the latest versions. A value over 1 MiB takes several requests: see :meth:`put_from`.
 
-        :param context: replaces exactly what was read together with this context, even if that was nothing.
-        :param sibling: replaces nothing: the value becomes a sibling of what is there.
-        :param expires_at_ms: when the value begins to read as deleted, in milliseconds since 1970.
-        :param ttl: the same in seconds from now, by the clock of the coordinator. 0 stands for never, whatever the bucket's default is.
-        :param content_type: what the value is, such as ``image/png``.
-        :param tags: names with values. With the content type up to 4,096 bytes, without control characters.
-        :param operation: the operation's id; by default a random one.
+        :param context: replace exactly the versions read with this context, which may be none.
+        :param sibling: replace nothing, so that the value becomes a sibling of the existing versions.
+        :param expires_at_ms: the expiry in milliseconds since 1970. An expired value reads as deleted.
+        :param ttl: the time to live in seconds, by the cluster's clock. 0 means never, regardless of the bucket's default.
+        :param content_type: a media type such as ``image/png``.
+        :param tags: user-defined metadata. Up to 4,096 bytes including the content type, without control characters.
+        :param operation: the operation id; random by default.
         :param retry: the same operation was sent before, perhaps by another process.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
@@ -361,12 +361,12 @@ class Bucket(Generic[Data]):
         retry: bool = False,
         session: Session | None = None,
     ) -> messages.PutDone:
-        """Stores a value of any size, with little memory. The key shows it when all of it is stored. The other arguments are those of
-        :meth:`put`, but the deadline is that of each single request.
+        """Streams a value of up to 1 TiB in bounded memory. It becomes visible once it is completely stored. The other arguments are
+        those of :meth:`put`, but the deadline applies to each request.
 
-        :param source: a path, a binary file from where it stands on, bytes, or an iterator of bytes. It is read in another thread.
-        :param resume: goes on with what interrupted puts of the same have stored under the key, and when it fails, leaves what it has stored to
-            the next one. Without effect for what can be read only once.
+        :param source: a path, a binary file (from its current position), bytes, or an iterator of bytes. Read in another thread.
+        :param resume: reuse matching parts of the key's interrupted uploads, and keep the stored parts if this one fails. Ignored for
+            a source that can be read only once.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
         options = self._options(None, w, strict, operation, retry)
@@ -386,10 +386,10 @@ class Bucket(Generic[Data]):
         deadline: float | None = None,
         session: Session | None = None,
     ) -> messages.GetDone[Data]:
-        """Reads a key with all its siblings. No value is no error: then ``versions`` is empty.
+        """Reads all siblings of a key. For a missing key, ``versions`` is empty.
 
-        :param any_size: finds values over 1 MiB, too. Their ``value`` is empty: :meth:`pieces` and :meth:`get_into` read them.
-        :raises LargeValue: when there is such a value, and it was not asked for.
+        :param any_size: also return values over 1 MiB. Their ``value`` is empty; read them with :meth:`pieces` or :meth:`get_into`.
+        :raises LargeValue: if a value is over 1 MiB and ``any_size`` is not set.
         """
         request = messages.Get(self.name, check_key(key, self.text), self._options(r, None, strict, None, False))
         found = await self._call(request, messages.GetDone, deadline, session)
@@ -406,7 +406,7 @@ class Bucket(Generic[Data]):
         deadline: float | None = None,
         session: Session | None = None,
     ) -> messages.GetDone[Data]:
-        """As :meth:`get`, whatever the size, and without the bytes: each version has ``size``, ``written_ms``, ``content_type`` and ``tags``."""
+        """Reads only the metadata of values of any size: each version has ``size``, ``written_ms``, ``content_type`` and ``tags``."""
         options = self._options(r, None, strict, None, False)
         request = messages.Get(self.name, check_key(key, self.text), options, about_only=True)
         return await self._call(request, messages.GetDone, deadline, session)
@@ -420,12 +420,11 @@ class Bucket(Generic[Data]):
         stop: int | None = None,
         deadline: float | None = None,
     ) -> AsyncIterator[bytes]:
-        """The bytes of a version that a get of the key has returned, large or not, in pieces of up to 4 MiB. The deadline is that of each
-        piece.
+        """Streams a version returned by :meth:`get`, large or small, in pieces of up to 4 MiB. The deadline applies to each piece.
 
-        :param start: the first byte, counted from 0.
-        :param stop: the byte behind the last one. What lies behind the end of the value is left out.
-        :raises Replaced: when the value was replaced or deleted meanwhile. What came before is not the whole value.
+        :param start: the offset of the first byte.
+        :param stop: the exclusive end offset, truncated at the end of the value.
+        :raises Replaced: if the value is replaced or deleted during the read. The bytes read so far are incomplete.
         """
         if start < 0 or (stop is not None and stop < 0):
             raise ValueError("bytes are counted from the beginning of a value, from 0 on")
@@ -445,10 +444,10 @@ class Bucket(Generic[Data]):
         stop: int | None = None,
         deadline: float | None = None,
     ) -> int:
-        """Writes a version that a get of the key has returned, or some of its bytes, into a file. Returns how many bytes that were. The
-        other arguments are those of :meth:`pieces`.
+        """Downloads a version, or a range of it, to a file and returns the byte count. See :meth:`pieces` for the other arguments.
 
-        :param target: a binary file, which is written in another thread, or a path. A file that is there stays as it was until the new one is whole.
+        :param target: a binary file, written in another thread, or a path. An existing file is replaced only after a complete
+            download.
         """
         written = 0
         with contextlib.ExitStack() as stack:
@@ -463,8 +462,7 @@ class Bucket(Generic[Data]):
     async def uploads(
         self, prefix: Data | Literal[b""] = b"", *, deadline: float | None = None
     ) -> AsyncIterator[messages.OpenUpload[Data]]:
-        """What was begun to be stored under keys that begin with ``prefix``, and has neither become a value nor been given up: puts that are
-        under way or were interrupted. The cluster gives such an upload up after a week."""
+        """Lists the running and interrupted uploads of keys that start with ``prefix``. The cluster aborts them after 30 days."""
         after: bytes | None = None
         while True:
             options = self._options(None, None, False, None, False)
@@ -477,7 +475,7 @@ class Bucket(Generic[Data]):
                 return
 
     async def abort_upload(self, key: Data, number: int, *, deadline: float | None = None) -> None:
-        """Gives an open upload up, by its number in :meth:`uploads`. What it has stored is deleted.
+        """Aborts an upload and deletes its parts. ``number`` is the upload id from :meth:`uploads`.
 
         :raises NoSuchUpload: when it has ended.
         """
@@ -497,9 +495,9 @@ class Bucket(Generic[Data]):
         retry: bool = False,
         session: Session | None = None,
     ) -> messages.PutDone:
-        """Deletes what a key holds, or exactly what was read with a context.
+        """Deletes the latest versions of a key, or exactly the versions read with ``context``.
 
-        :raises InvalidArgument: of the argument ``NOTHING_TO_DELETE`` when the key was never written.
+        :raises InvalidArgument: with ``NOTHING_TO_DELETE`` if the key was never written.
         """
         options = self._options(None, w, strict, operation, retry)
         request = messages.Delete(self.name, check_key(key, self.text), replaces_of(context, False), options)
@@ -517,8 +515,8 @@ class Bucket(Generic[Data]):
         retry: bool = False,
         session: Session | None = None,
     ) -> messages.UpdateDone[Data]:
-        """Applies an operation to a counter, set, register or map. It has to fit the bucket's merge rule. When it is retried, through any
-        node, it takes effect once: within a minute, and before eight other operations on the key.
+        """Applies an operation to a CRDT. The operation must match the bucket's merge rule. A retry through any node takes effect once,
+        provided that it comes within a minute and within eight other operations on the key.
 
         :param change: :class:`Increment`, :class:`Decrement`, :class:`Add`, :class:`Remove`, :class:`Assign` or :class:`Fields`.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
@@ -537,7 +535,7 @@ class Bucket(Generic[Data]):
         deadline: float | None = None,
         session: Session | None = None,
     ) -> messages.MergedDone[Data]:
-        """Reads a counter, set, register or map. No value is no error: then ``value`` is ``None``."""
+        """Reads a CRDT: a counter, set, register or map. For a missing key, ``value`` is ``None``."""
         request = messages.Get(self.name, check_key(key, self.text), self._options(r, None, strict, None, False))
         return await self._call(request, messages.MergedDone, deadline, session)
 
@@ -554,8 +552,8 @@ class Bucket(Generic[Data]):
     ) -> messages.ListDone[Data]:
         """One page of keys, in order. Its ``next`` is the ``after`` of the next page; ``None`` after the last one.
 
-        :param delimiter: keys that have this behind ``prefix`` are rolled up: what they begin with, up to there, is in ``prefixes`` once.
-        :param quorum: asks a quorum of owners, and so shows what was just written, and not what was just deleted.
+        :param delimiter: group keys that contain it after ``prefix`` into common ``prefixes``, as in S3.
+        :param quorum: query a quorum of owners, so that the listing reflects recent writes and deletes.
         """
         options = self._options(None, None, False, None, False)
         behind = None if after is None else sent(after, self.text)
@@ -609,8 +607,7 @@ class Bucket(Generic[Data]):
         retry: bool = False,
         session: Session | None = None,
     ) -> list[messages.PutDone | RequestError]:
-        """Stores several values (see :func:`put_item`), at most 1,024. Each succeeds or fails by itself. The outcomes are in the order of
-        the items.
+        """Stores up to 1,024 values (see :func:`put_item`). Each succeeds or fails independently. Returns the outcomes in order.
 
         :raises KvorumError: when the whole batch failed.
         """
@@ -628,7 +625,7 @@ class Bucket(Generic[Data]):
         deadline: float | None = None,
         session: Session | None = None,
     ) -> list[messages.GetDone[Data] | messages.MergedDone[Data] | RequestError]:
-        """Reads several keys, at most 1,024. The outcomes are in the order of the keys; of a value over 1 MiB it is :class:`LargeValue`."""
+        """Reads up to 1,024 keys and returns the outcomes in order. The outcome for a value over 1 MiB is :class:`LargeValue`."""
         options = self._options(r, None, strict, None, False)
         request = messages.BatchGet(self.name, tuple(check_key(key, self.text) for key in _batch(keys)), options)
         done = await self._call(request, messages.BatchGetDone, deadline, session)

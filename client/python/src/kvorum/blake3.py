@@ -24,7 +24,7 @@ def derived(context: str, material: bytes) -> bytes:
 
 
 pure_hash16 = hash16
-"""Another name of :func:`hash16`, for programs written when the package ``blake3`` was optional."""
+"""A compatibility alias of :func:`hash16`."""
 
 is_fast = True
-"""Always true, for the same programs."""
+"""Always true. Kept for compatibility."""

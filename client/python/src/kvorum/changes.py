@@ -1,4 +1,4 @@
-"""The messages about members and changes of the layout: section 20 of ``protocol/README.md``. ``kv cluster`` plans and orders changes."""
+"""Messages for membership and rebalancing, as used by ``kv cluster``: section 20 of ``protocol/README.md``."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from kvorum.wire import Choice
 
 @dataclass(frozen=True)
 class Move:
-    """Moves the data to another layout. Members that it does not name any more leave the cluster."""
+    """Rebalances to a new layout. Members dropped from the layout leave the cluster."""
 
     layout: bytes
 
 
 @dataclass(frozen=True)
 class Cancel:
-    """Goes back to the layout that serves, while the data is still being copied."""
+    """Returns to the active layout. Possible only while copying."""
 
 
 @dataclass(frozen=True)
 class Lose:
-    """These members will never come back."""
+    """Declares members permanently lost."""
 
     nodes: tuple[bytes, ...]
     anew: bool
-    """Begin a new lineage, which needs no majority but every member that is left."""
+    """Forced recovery: starts a new generation, which needs all remaining members instead of a majority."""
 
 
 @dataclass(frozen=True)
 class AddClass:
-    """Gives the layout a table for buckets with so many copies."""
+    """Adds a layout table for another replication factor."""
 
     n: int
 
@@ -41,7 +41,7 @@ ChangeStep = Annotated[Move | Cancel | Lose | AddClass, Choice({1: Move, 2: Canc
 
 
 class ChangePhase(OpenEnum):
-    """Where a change of the layout stands."""
+    """The phase of a layout change."""
 
     RESTING = 1
     COPYING = 2
@@ -49,7 +49,7 @@ class ChangePhase(OpenEnum):
 
 
 class MemberState(OpenEnum):
-    """Whether a member stays."""
+    """The membership state of a node."""
 
     MEMBER = 1
     LEAVING = 2
@@ -66,7 +66,7 @@ class FragmentsLeft:
 
 @dataclass(frozen=True)
 class Duty:
-    """How far a member is with what its epoch asks of it."""
+    """A member's migration progress in the current epoch."""
 
     done: bool
     partitions_done: int
@@ -95,7 +95,7 @@ class ClusterMember:
 
 @dataclass(frozen=True)
 class ClusterDone:
-    """The epoch of the node that was asked, and what the members told it."""
+    """The responding node's epoch and the progress reported by the members."""
 
     epoch: int
     lineage: int
@@ -103,6 +103,6 @@ class ClusterDone:
     phase: ChangePhase
     layout: bytes
     other: bytes | None
-    """While copying the new layout; while handing over the one that was left, or cancelled."""
+    """While copying, the new layout. While handing over, the previous or cancelled one."""
     is_stuck: bool
     members: tuple[ClusterMember, ...]

@@ -1,4 +1,4 @@
-"""The plain client: its methods are those of the asyncio client, which runs on an event loop in a background thread.
+"""The blocking client. It wraps the asyncio client, which runs on an event loop in a background thread.
 
 >>> import kvorum
 >>> def example() -> None:
@@ -171,7 +171,7 @@ def _iterated(
     """The blocking form of a method that yields."""
 
     def iterate(self: _Blocking[A], /, *arguments: P.args, **named: P.kwargs) -> Iterator[T]:
-        # When nobody holds it any more, its event loop ends it.
+        # The event loop closes the generator once it is no longer referenced.
         awaited = method(self._client, *arguments, **named)
         while (element := self._background.run(_next(awaited))) is not None:
             yield element
@@ -258,7 +258,7 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
         stop: int | None = None,
         deadline: float | None = None,
     ) -> io.BufferedReader:
-        """What :meth:`pieces` yields, as a file that can be read and can seek. Its position 0 is the byte ``start``."""
+        """Opens a version as a seekable binary file whose position 0 is the byte ``start``. See :meth:`pieces`."""
 
         def pieces_from(at: int) -> Iterator[bytes]:
             return self.pieces(key, version, start=start + at, stop=stop, deadline=deadline)

@@ -1,12 +1,11 @@
-"""Carries requests to a cluster: one connection to each node, routing, and each operation from its first attempt to its verdict.
+"""The core of the client: connection pool, topology refresh, retries and hedging.
 
-The deadline of the caller covers everything: connecting, waiting, pauses and retries. Each attempt gets half of the time that is left, so
-that another node can be tried when one hangs. An attempt that takes much longer than usual is hedged: the operation is sent to another
-node as well, under the same id, and the first good answer counts.
+The caller's deadline covers connecting, waiting, backoff and retries. Each attempt gets half of the remaining time, so that another
+node can be tried if one hangs. An unusually slow attempt is hedged: the operation is also sent to another node with the same id, and
+the first success wins.
 
-The endpoints of the settings are needed once. From then on the client follows the members by itself, also while no request is made, so it
-outlives every machine that it was told of. A node that was removed may still tell the members of its day: those of the newest layout are
-remembered, and asked first.
+The configured endpoints are needed only to connect. The client then tracks the membership, even when idle, so it survives the
+replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
 """
 
 from __future__ import annotations
@@ -56,10 +55,10 @@ TOPOLOGY_PATIENCE_S = 0.5
 """How long one node may take to send the topology while others could send it."""
 
 UNREACHABLE_REST_S = 0.5
-"""How long a node is passed over after it could not be reached or fell silent."""
+"""How long an unreachable or silent node is skipped."""
 
 SECOND_LOOK_S = 0.05
-"""How long a request then waits for it. A slower connection is opened in the background, for later requests."""
+"""How long a request waits to reconnect to such a node. A slower connection completes in the background."""
 
 ANSWER_GRACE_S = 0.25
 """How much longer than the deadline sent with a request the client waits: an answer "outcome unknown" says more than a timeout."""
@@ -71,10 +70,10 @@ HEDGE_PERCENT = 5
 """Hedges per hundred operations."""
 
 HEDGES_SAVED = 10
-"""How many unused hedges are kept for later. One is enough to find a silent node, which fails all other requests that wait for it."""
+"""The burst size of the hedging budget. One hedge is enough to detect a silent node and release all requests that wait for it."""
 
 ON_THE_WAY_S = 60.0
-"""How long megabytes may be on the way, beyond the deadline: enough for three pieces at a time over a line of 2 Mbit/s."""
+"""Transmission time allowed for bulk data on top of the deadline: enough for three pieces at a time at 2 Mbit/s."""
 
 THROTTLED_LONGEST_S = 600.0
 """How long a request of a large transfer is repeated while nodes answer that they are overloaded."""
@@ -89,7 +88,7 @@ BACKOFF_FIRST_S = 0.020
 BACKOFF_LONGEST_S = 1.0
 
 FULL_NODES = 3
-"""After so many refusals because of a full disk a write is given up: as many as a key usually has owners."""
+"""A write fails after this many ``DiskFull`` errors: the usual replication factor."""
 
 _WHOLE_BELOW_S = 0.5
 
@@ -106,13 +105,13 @@ _WRITES = (
 )
 
 _WITH_MEGABYTES = (messages.PutPiece, messages.SealPart, messages.GetRange)
-"""What moves megabytes, over a line or to disks, which may be slow."""
+"""Requests that move bulk data, which may be slow on the network or disk."""
 
 _OF_TRANSFERS = (messages.PlacePart, messages.FinishUpload, *_WITH_MEGABYTES)
 """The steps of a large put or get. A busy cluster slows them down and does not fail them."""
 
 _PLACED = (messages.PutPiece, messages.SealPart)
-"""What certain nodes are to store. When these cannot, another place is better than another attempt."""
+"""Requests for specific fragment holders. If those fail, the part is placed again instead of retrying."""
 
 T = TypeVar("T")
 
@@ -137,14 +136,14 @@ class _Home:
         """Held while the topology is fetched."""
         self.learning: asyncio.Task[None] | None = None
         self.following: asyncio.TimerHandle | None = None
-        """When the age of the topology is looked at."""
+        """The timer that checks the topology's age."""
         self.topology: Topology | None = None
-        """The last one by which links were dropped."""
+        """The topology last used to prune ``links``."""
         self.is_closed = False
 
 
 class Cluster:
-    """What all requests to one cluster share.
+    """The state shared by all requests to one cluster.
 
     Connections belong to one event loop. On another loop, thread or process new ones are opened; everything else is shared.
     """
@@ -160,7 +159,7 @@ class Cluster:
         self._plain = True
         self._topology: Topology | None = None
         self._newest: Topology | None = None
-        """The same, unless one with a later layout was fetched before."""
+        """The topology with the newest layout seen so far."""
         self._begin()
 
     def _begin(self) -> None:
@@ -171,7 +170,7 @@ class Cluster:
         self._homes: dict[asyncio.AbstractEventLoop, _Home] = {}
 
     def __getstate__(self) -> dict[str, Any]:
-        """What is sent to another process."""
+        """Pickles the settings and the topology, without connections."""
         lasting = ("deadline_s", "_seeds", "_identity", "_token", "_cluster", "_plain", "_topology", "_newest")
         return {name: getattr(self, name) for name in lasting}
 
@@ -192,7 +191,7 @@ class Cluster:
         return home
 
     def _follow_in(self, pause_s: float) -> None:
-        """Has the topology fetched when it is old. The timer does not keep the client alive."""
+        """Schedules a check of the topology's age. The timer does not keep the client alive."""
         own = weakref.ref(self)
 
         def follow() -> None:
@@ -213,7 +212,7 @@ class Cluster:
         return self.topology.nodes.get(node) or newest.nodes.get(node)
 
     def _drop_former(self) -> None:
-        """Lets go of this loop's connections to nodes that are members no more."""
+        """Drops this loop's connections to former members."""
         home = self.home
         if home.topology is self._topology:
             return
@@ -245,7 +244,7 @@ class Cluster:
             self._cluster = connection.cluster
             self._plain = connection.is_plain
             link = self._link(connection.node)
-            # Requests may be waiting for answers on an open one.
+            # Keep an open connection, since requests may be pending on it.
             is_wanted = link.connection is None or not link.connection.is_open
             if is_wanted:
                 link.connection = connection
@@ -267,8 +266,9 @@ class Cluster:
         return self._topology
 
     async def refresh(self) -> Topology:
-        """Fetches the topology from any node that can be reached, else from the seeds. An older layout than the newest is taken only if
-        nobody tells better. Concurrent callers share one fetch."""
+        """Fetches the topology from any reachable member, or else from the seeds. Accepts an outdated layout only if no member has a
+        current one. Concurrent callers share one fetch.
+        """
         asked_at = _now()
         async with self.home.asking:
             if self._told_at > asked_at:
@@ -302,7 +302,7 @@ class Cluster:
         deadline_s: float | None = None,
         session: Session | None = None,
     ) -> T:
-        """Carries out a request, in a session if there is one. Its answer must be of this kind."""
+        """Runs a request, optionally in a session. The response must have the type ``kind``."""
         given = self.deadline_s if deadline_s is None else deadline_s
         return await _Operation(self, request, min(given, messages.DEADLINE_MAX_MS / 1000), session).run(kind)
 
@@ -334,8 +334,9 @@ class Cluster:
                 link.connection.give_up()
 
     async def fresh(self, wanted: bool, end: float) -> Topology:
-        """The topology for a request. One that is old or doubted is fetched again in the background, and the request goes on with it: it is
-        only a hint. With ``wanted`` the request waits for a new one."""
+        """The topology for routing a request. A stale or suspect one is still used, and refreshed in the background. With ``wanted``,
+        waits for the refresh.
+        """
         age = _now() - self._told_at
         is_rested = age >= TOPOLOGY_PAUSE_S
         if wanted and is_rested:
@@ -369,7 +370,7 @@ class Cluster:
         self._drop_former()
 
     def doubt(self) -> None:
-        """A node could not be reached, or could not reach others: the next request has the topology fetched again."""
+        """Makes the next request refresh the topology. Called when a node is unreachable or cannot reach its peers."""
         self._doubted = True
 
     async def first_reachable(self, order: list[bytes], end: float) -> Connection:
@@ -390,8 +391,7 @@ class Cluster:
         raise ConnectError("no node could be reached: " + "; ".join(failures))
 
     async def _reach(self, node: bytes, insists: bool) -> Connection:
-        """The connection to a node. A request that another node could serve, ``insists`` being false, waits for it only briefly; it is then
-        opened in the background, for later requests."""
+        """The connection to a node. Unless ``insists`` is set, waits only briefly and lets it open in the background."""
         known = self._member(node)
         if known is None:
             raise ConnectError(f"{node.hex()}: no such node")
@@ -436,8 +436,7 @@ class Cluster:
             link.opening = None
 
     def abandon(self, silent: Connection) -> None:
-        """Closes a silent connection and lets its node rest. Requests that wait for answers on it fail at once. Nothing happens when
-        another connection has taken its place: that one may be fine."""
+        """Closes a silent connection, fails its pending requests and starts the node's backoff. A newer connection is left alone."""
         link = self._link(silent.node)
         if link.connection is not silent:
             return
@@ -450,7 +449,7 @@ class Cluster:
         return self.home.links.setdefault(node, _Link())
 
     def next_spread(self) -> int:
-        """Shifts the order of nodes for requests that may go to any of them."""
+        """Advances the round-robin counter for requests that any node can serve."""
         self._spread += 1
         return self._spread
 
@@ -470,7 +469,7 @@ class _Attempt:
 
 
 class _Operation:
-    """One operation, from its first attempt to its verdict."""
+    """One operation with all its attempts."""
 
     def __init__(self, cluster: Cluster, request: messages.Request, time_s: float, session: Session | None) -> None:
         options = getattr(request, "options", None)
@@ -493,7 +492,7 @@ class _Operation:
         self._knows_bucket = False
 
     async def run(self, kind: type[T]) -> T:
-        """Its answer, which must be of this kind."""
+        """Returns the response, which must have the type ``kind``."""
         next_at = await self._ask_next()
         try:
             while next_at is not None or self._in_flight:
@@ -559,7 +558,7 @@ class _Operation:
             return another_at
         self._rounds += 1
         self._ask(connection, left / 2 if left > _WHOLE_BELOW_S else left)
-        # Another beginning of an upload would be another upload.
+        # A hedged BeginUpload would start a second upload.
         may_be_hedged = self._names_itself and not isinstance(self._request, messages.BeginUpload)
         return another_at if may_be_hedged and self._rounds < attempts.most else None
 
@@ -594,7 +593,7 @@ class _Operation:
             return self._attempts.silent(node, sent=True, timed_out=True)
 
     def _named(self, answer: messages.Response, node: bytes) -> messages.Response:
-        """A connection that finds its node too old knows it by its id alone."""
+        """Replaces the node id in an ``OldNode`` error with the node's name, which the connection does not know."""
         if (
             isinstance(answer, messages.Failed)
             and isinstance(answer.error, OldNode)
@@ -614,7 +613,7 @@ class _Operation:
             self._allow_for_load(error)
         next_step = self._attempts.answered(node, answer.error)
         if isinstance(error, Unavailable | Stopping):
-            # A node that was removed and has not heard of it reaches nobody.
+            # The node may have been removed from the cluster without knowing it.
             self._cluster.doubt()
         if isinstance(self._request, _PLACED) and _lacks_holders(error):
             return None
@@ -638,12 +637,12 @@ class _Operation:
 
 
 def extended(deadline_s: float) -> float:
-    """The deadline of a transfer after nodes were too slow for this one."""
+    """The longer deadline that a transfer uses after a timeout."""
     return min(deadline_s * DEADLINE_GROWTH, messages.DEADLINE_MAX_MS / 1000)
 
 
 def _lacks_holders(error: RequestError) -> bool:
-    """Whether too few of the nodes that were to store something can. Holders that are only overloaded are asked again."""
+    """Whether too few fragment holders are available. Holders that are merely overloaded are retried."""
     if isinstance(error, Unavailable):
         return {holder.cause for holder in error.causes} != {OwnerCause.OVERLOADED}
     return isinstance(error, DiskFull)
@@ -703,7 +702,7 @@ class Attempts:
         """A node answered with an error. ``None``: give up."""
         self.in_flight.discard(node)
         if isinstance(error, EarlierAttemptUnknown):
-            # Whether earlier attempts are in doubt is known here: only what the node says of this one counts.
+            # The client tracks earlier attempts itself, so use only the error of this attempt.
             error = error.refusal
         self._last = error
         if self._is_write and not error.not_applied:
@@ -716,7 +715,7 @@ class Attempts:
         advice = error.retry
         if advice is None:
             return None
-        # If a fresh topology prefers the same node, it is that node which is behind.
+        # If a fresh topology still prefers this node, then the node's own layout is stale.
         return Again(advice.after_ms / 1000, advice.refresh, advice.refresh or isinstance(error, _BETTER_ELSEWHERE))
 
     def silent(self, node: bytes, sent: bool, timed_out: bool) -> Again | None:
@@ -751,7 +750,7 @@ class Attempts:
         return error
 
     def _remember(self, node: bytes, error: KvorumError) -> None:
-        # The first doubt stays, but "applied at k of w" replaces "unknown": it says more.
+        # Keep the first uncertain outcome, except that the more informative AppliedBelowW replaces it.
         if self._doubt is None:
             self._doubt, self.first_coordinator = error, node
         elif isinstance(error, AppliedBelowW):
@@ -759,7 +758,7 @@ class Attempts:
 
 
 def of_retry(error: KvorumError, operation: bytes) -> KvorumError:
-    """The error of an operation that applied nothing now, but perhaps when an earlier call sent it."""
+    """Wraps the error of a retry, since an earlier call may have applied the operation."""
     told = EarlierAttemptUnknown(operation, error) if isinstance(error, RequestError) else OutcomeUnknown(operation)
     told.operation_id = operation
     return told
@@ -776,7 +775,7 @@ def pause_s(attempt: int, draw: float, at_least_s: float) -> float:
 
 
 class Hedging:
-    """When an operation is sent to a second node as well. It touches no clock.
+    """Decides when to send an operation to a second node as well. Reads no clock.
 
     In an overloaded cluster all answers are slow, and hedging everything would double the load. So the delay grows with the slowest recent
     answers, up to a bound, and a budget allows a few hedges in a hundred operations.

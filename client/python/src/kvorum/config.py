@@ -1,9 +1,8 @@
-"""Where the cluster is when a program does not say, as ``kv`` finds it: ``KVORUM_ENDPOINTS``, then the config file, then the ports of
-``kv dev``.
+"""Finds the cluster in the same way as ``kv``: from ``KVORUM_ENDPOINTS``, then the config file, then the ports of ``kv dev``.
 
-The first of them that names any endpoint wins, whole: mixing two would let a forgotten config file send a test's writes to production.
-Whatever the source, the config file gives certificates, and the ids of nodes whose address it lists. Its cluster's name and its access
-token are for the nodes that it lists or whose certificate is checked.
+Only the first source with endpoints is used. Mixing sources would let a forgotten config file send a test's writes to production. The
+config file always supplies the certificates, and the node ids of the addresses that it lists. Its cluster name and access token apply
+only to nodes that it lists or whose certificate is verified.
 """
 
 from __future__ import annotations
@@ -30,18 +29,18 @@ _SETTINGS = ("cluster", "endpoints", "ca", "certificate", "key", "revoked", "tok
 
 @dataclass(frozen=True)
 class Found:
-    """Where to connect, and as whom."""
+    """The endpoints and credentials to connect with."""
 
     endpoints: list[Endpoint]
     origin: str
-    """What named them."""
+    """The source of the endpoints, for error messages."""
     identity: Identity | None
     token: str
     cluster: str | None
 
 
 def find() -> Found:
-    """What environment and config file say.
+    """Reads the settings from the environment and the config file.
 
     :raises ValueError: names the variable or file, and what is wrong with it. Never a secret.
     """
@@ -66,15 +65,15 @@ def find() -> Found:
     elif is_for_these:
         token = config.token()
     if token and origin == _DEV_ORIGIN:
-        # Whatever listens on a guessed port would get to see it.
+        # Never send a token to a guessed port, where any program might listen.
         raise ValueError(f"there is an access token, and no endpoint to show it to: name one, or set {ENDPOINTS}")
     return Found(endpoints, origin, config.identity, token, config.cluster if is_for_these else None)
 
 
 def check_token(token: str) -> None:
-    """Whether a text is an access token. It is not repeated.
+    """Checks the format of an access token.
 
-    :raises ValueError: when it is none.
+    :raises ValueError: if it is invalid. The message omits the text, which may be a secret.
     """
     if not re.fullmatch("kvorum_[0-9a-f]{16}_[0-9a-f]{64}", token):
         raise ValueError("not an access token, as kv auth create prints it: kvorum_, 16 hex digits, _, 64 hex digits")
@@ -82,7 +81,7 @@ def check_token(token: str) -> None:
 
 @dataclass(frozen=True)
 class _Config:
-    """The client's config file; what is not in it is not known."""
+    """The contents of the client's config file."""
 
     path: Path | None = None
     endpoints: list[Endpoint] = field(default_factory=list)
@@ -123,7 +122,7 @@ class _Config:
         return next(same, endpoint)
 
     def remembered(self) -> list[Endpoint]:
-        """The other members that ``kv`` has seen through this file while it listed the same endpoints."""
+        """The other members that ``kv`` cached for this file, unless its endpoints have changed since."""
         if self.path is None or self.identity is None:
             return []
         try:
@@ -138,7 +137,7 @@ class _Config:
         return [member for member in members if member.node and not member.plain and member not in configured]
 
     def token(self) -> str:
-        """The access token whose file is named."""
+        """Reads the access token from ``token_file``."""
         if self.token_file is None:
             return ""
         with _errors_name(f"{self.path} names a token_file"):
@@ -174,7 +173,7 @@ def _read(path: Path) -> str:
 
 @contextlib.contextmanager
 def _errors_name(origin: object) -> Iterator[None]:
-    """An error in here says where it comes from."""
+    """Prefixes errors with the variable or file that caused them."""
     try:
         yield
     except (ValueError, OSError) as error:

@@ -1,4 +1,4 @@
-"""One connection to one node: a greeting, then requests and answers in any order.
+"""A pipelined connection to one node: a greeting, then requests whose responses arrive in any order.
 
 Frames of one turn of the event loop are written at once. When the stream ends, all requests that wait for an answer fail as lost. Late
 answers are dropped.
@@ -19,8 +19,7 @@ from kvorum.processes import Inherited, leave_to_parent
 from kvorum.wire import DecodeError
 
 SILENCE_S = 0.3
-"""How long no byte may come while a request waits before the connection counts as silent, and the shortest delay before a request is
-hedged. Shorter silence proves nothing about the node."""
+"""A connection counts as silent if it receives nothing for this long while a request waits. Also the minimum delay before hedging."""
 
 CONNECT_PATIENCE_S = 2.0
 """How long opening a connection may take, including the greeting. Other nodes can coordinate, too."""
@@ -43,8 +42,7 @@ class Lost(Exception):
 
 
 class Silent(TimeoutError):
-    """The request was sent, and then no byte came: the node hangs or cannot be reached. A plain ``TimeoutError`` is about one request, not
-    about the connection."""
+    """Nothing arrived after the request was sent: the node hangs or is unreachable. A plain ``TimeoutError`` concerns only one request."""
 
 
 class Connection(asyncio.Protocol, Inherited):
@@ -56,7 +54,7 @@ class Connection(asyncio.Protocol, Inherited):
         self.is_plain = True
         self._features = 0
         self.heard = 0
-        """How often bytes have come: any bytes, even parts of an answer."""
+        """Counts the reads that returned bytes, including partial responses."""
         loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._unread = bytearray()
@@ -144,7 +142,7 @@ class Connection(asyncio.Protocol, Inherited):
         return self._transport is not None and not self._ended.done()
 
     async def ask(self, request: messages.Request, patience_s: float) -> messages.Response:
-        """Sends a request and waits for its answer. A node that would drop a part of the request is not asked.
+        """Sends a request and waits for its response. Does not send it if the node lacks a feature that it needs.
 
         :raises NotSent: the request never left.
         :raises Lost: it was sent, and the connection ended.
@@ -259,7 +257,7 @@ class Connection(asyncio.Protocol, Inherited):
         try:
             message: Any = messages.RESPONSE.take_kind(tag, fields)
         except DecodeError:
-            # The frame was whole, so only this request fails. A write then counts as perhaps applied.
+            # The framing is intact, so only this request fails. A write is then in doubt.
             message = messages.Failed(UnknownError(0))
         answer.set_result(message)
 
@@ -270,6 +268,6 @@ class Connection(asyncio.Protocol, Inherited):
         for answer in unanswered:
             if not answer.done():
                 answer.set_exception(Lost(reason))
-                # The request may just have been cancelled. Then the error needs no reader.
+                # Mark the exception as retrieved, since the request may just have been cancelled.
                 answer.exception()
         self._waiting.clear()

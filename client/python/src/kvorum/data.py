@@ -1,6 +1,6 @@
-"""Keys and values: bytes, or text in a bucket that was asked for with ``text=True``.
+"""Converts keys and values between ``bytes`` and ``str``, for buckets opened with ``text=True``.
 
-What is the user's in a message has the type :data:`Data`; everything else in it is the protocol's. A node sees bytes alone.
+Only message fields of the type :data:`Data` hold user data and are converted. Nodes always see bytes.
 
 >>> from kvorum.messages import Add, FieldChange, Fields
 >>> sent(Fields((FieldChange("tags", Add(("new",))),)), text=True)
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    # Only type checkers need to know that what is not said is bytes.
+    # Only type checkers need the default type.
     from typing_extensions import TypeVar
 
     Data = TypeVar("Data", bound=bytes | str, default=bytes)
@@ -27,17 +27,17 @@ T = typing.TypeVar("T")
 
 
 def sent(given: Any, text: bool) -> Any:
-    """What is sent for a key, a value, or a whole message.
+    """Converts a key, a value, or all user data in a message to bytes.
 
-    :raises TypeError: says what to do with what is neither bytes nor, where that is allowed, text. Nothing was sent.
+    :raises TypeError: unless the data is bytes-like, or ``str`` with ``text`` set. Nothing was sent.
     """
     return _each(given, _as_text if text else _as_bytes)
 
 
 def returned(answer: T) -> T:
-    """An answer with text for bytes.
+    """Decodes the user data in a response to ``str``.
 
-    :raises UnicodeDecodeError: for what is no UTF-8.
+    :raises UnicodeDecodeError: if it is not valid UTF-8.
     """
     return typing.cast(T, _each(answer, _decoded))
 
@@ -67,7 +67,7 @@ def _decoded(stored: bytes) -> str:
 
 
 def _each(value: Any, change: Callable[[Any], Any]) -> Any:
-    """A message with everything in it that is the user's changed; what is no message is the user's itself."""
+    """Applies ``change`` to all user data in a message, or to ``value`` itself if it is not a message."""
     if not dataclasses.is_dataclass(value):
         return change(value)
     changed = {name: walk(getattr(value, name), change) for name, walk in _walks(value.__class__)}
@@ -91,7 +91,7 @@ _Walk = Callable[[Any, Callable[[Any], Any]], Any]
 
 @functools.cache
 def _walks(kind: type[Any]) -> list[tuple[str, _Walk]]:
-    """The fields of a message in which the user's may stand."""
+    """The fields of a message that may contain user data."""
     hints = typing.get_type_hints(kind)
     data: tuple[Any, ...] = (Data, Data | None, tuple[Data, ...])  # type: ignore[valid-type]
     return [

@@ -1,7 +1,7 @@
 """Reads a value of any size, or a range of it.
 
-The next pieces are asked for ahead. Of a part that is read whole the hash is compared before its last piece is handed out: who has read to the
-end has read what was stored.
+Pieces are prefetched. If a part is read in full, its hash is verified before its last piece is returned. Reading a whole value
+without an error therefore proves it intact.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ async def pieces(
         while True:
             while len(asked) < PIECES_UNDER_WAY and (within := next(wanted, None)):
                 answer = asyncio.create_task(ask(*within))
-                # If the client is closed, nobody waits for it any more.
+                # Retrieve any exception, since the task is never awaited if the client is closed.
                 answer.add_done_callback(lambda done: done.cancelled() or done.exception())
                 asked.append((*within, answer))
             if not asked:
@@ -86,7 +86,7 @@ def _why(error: Unavailable | Damaged, topology: Topology) -> str:
     if isinstance(error, Damaged):
         return "too many of its fragments are lost or damaged."
     if not error.causes:
-        # Older nodes name no node that is down, and do not count fragments.
+        # Older releases neither list the nodes that are down nor count fragments.
         return "too few of its fragments are reachable."
     count = f"{error.got} of the {error.needed} fragments needed {'is' if error.got == 1 else 'are'} reachable."
     sentences = ["none of its copies is reachable." if error.needed == 1 else count]
@@ -104,7 +104,7 @@ def _why(error: Unavailable | Damaged, topology: Topology) -> str:
 
 
 def _ranges(parts: Iterable[messages.Part], start: int, stop: int | None) -> Iterator[tuple[messages.Part, int, int]]:
-    """Parts, offsets and lengths. Each range lies within a piece: so it is read from the fewest nodes."""
+    """Yields part, offset and length. Each range stays within one piece, so that it involves the fewest nodes."""
     begin = 0
     for part in parts:
         offset = max(start - begin, 0)
@@ -117,7 +117,7 @@ def _ranges(parts: Iterable[messages.Part], start: int, stop: int | None) -> Ite
 
 
 class File(io.RawIOBase):
-    """What is read in pieces, as a file. It can seek if it has ``pieces_from``, which yields its ``size`` bytes from a position on."""
+    """A file view of a stream of pieces. Seekable if ``pieces_from`` is given, which restarts the ``size`` bytes at an offset."""
 
     def __init__(
         self, left: Iterator[bytes], pieces_from: Callable[[int], Iterator[bytes]] | None = None, size: int = 0
@@ -154,7 +154,7 @@ class File(io.RawIOBase):
             try:
                 piece = next(self._left, b"")
             except BaseException:
-                # What came before is not the whole value, and must not look as if it were.
+                # Close the file, so that a later read does not look like a normal end of file.
                 self.close()
                 raise
             if piece:

@@ -1,4 +1,4 @@
-"""Where a node listens for clients, how it is named there, and who we are to it.
+"""Node addresses and the client's TLS identity.
 
 >>> Endpoint.parse("127.0.0.1:7401")
 Endpoint(host='127.0.0.1', port=7401, node=None, plain=False)
@@ -43,20 +43,19 @@ def bare(text: str) -> str:
 class Endpoint:
     """A node's client port: ``[tls://|plain://][ID@]HOST:PORT``.
 
-    With an id the node is reached over TLS and must prove that it is that node. Without one it is reached in plaintext on
-    loopback, as ``kv dev`` opens its ports, or else over TLS, where it must prove that it is a node of the client's authority. ``quic://``, for
-    clients that speak it, means TLS over the same port here.
+    With an id, the client uses TLS and accepts only that node. Without one, it tries plaintext on loopback, as ``kv dev`` expects,
+    and otherwise accepts any node certified by the CA. This client treats ``quic://`` as TLS on the same port.
     """
 
     host: str
     port: int
     node: bytes | None = None
     plain: bool = field(default=False, compare=False)
-    """Plaintext in spite of an id."""
+    """Use plaintext even if a node id is given."""
 
     @classmethod
     def parse(cls, text: str) -> Endpoint:
-        """The endpoint that a text names.
+        """Parses an endpoint.
 
         :raises ValueError: says what is wrong with it.
         """
@@ -65,7 +64,7 @@ class Endpoint:
         host, _, port = address.rpartition(":")
 
         def wrong(cause: str) -> ValueError:
-            # What stands before '@', or looks like a token, may be a secret.
+            # Redact the text before '@' and anything that looks like a token: both may be secrets.
             shown = re.sub("kvorum_[0-9a-z_]*", "kvorum_...", address)
             return ValueError(f"{scheme}{separator}{'...@' if identity else ''}{shown}: {cause}")
 
@@ -107,7 +106,7 @@ class Endpoint:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether this can only be the machine that we run on."""
+        """Whether the host is a loopback address or ``localhost``."""
         return self.host == "localhost" if self.is_name else ipaddress.ip_address(self.host).is_loopback
 
     def __str__(self) -> str:
@@ -126,7 +125,7 @@ def _is_host(text: str) -> bool:
 
 
 class Identity:
-    """The cluster's authority, the only one that is believed, and the certificate and key of a client that has them.
+    """The cluster's CA, which is the only trusted root, and optionally a client certificate and key.
 
     ``kv cluster init`` writes the three files into the directory ``client``: ``Identity.from_directory("cluster/client")``.
     A client with an access token needs the authority alone: ``Identity("authority.pem")``.

@@ -1,8 +1,7 @@
-"""What can go wrong, what it did to the data, and what the caller may do.
+"""The client's exceptions.
 
-Every error a node can send has a class of its own here, under the numeric code that it has on the wire. Two questions matter
-to a caller, and each error answers them: :attr:`~KvorumError.not_applied`, whether it is *certain* that nothing was
-applied, and :attr:`~KvorumError.retry`, whether the same request may succeed later.
+Each error code of the protocol has its own class. :attr:`~KvorumError.not_applied` says whether it is *certain* that nothing was
+applied, and :attr:`~KvorumError.retry` says whether the same request may succeed later.
 
 >>> NoSuchBucket().not_applied
 True
@@ -29,13 +28,13 @@ class Retry:
     """What to do before the same request is sent again, under the same operation id."""
 
     after_ms: int = 0
-    """Wait at least so long."""
+    """The minimum delay."""
     refresh: bool = False
     """Ask for the topology first."""
 
 
 class OpenEnum(enum.IntEnum):
-    """Numbers with names, to which later versions may add some that we do not know yet."""
+    """An enum that also accepts unknown values from later versions."""
 
     @classmethod
     def _missing_(cls, value: object) -> Any:
@@ -48,7 +47,7 @@ class OpenEnum(enum.IntEnum):
 
 
 class OwnerCause(OpenEnum):
-    """Why an owner's answer does not count."""
+    """Why an owner does not count towards the quorum."""
 
     UNREACHABLE = 1
     TIMED_OUT = 2
@@ -118,7 +117,7 @@ class Limit(OpenEnum):
 
 
 class AccessReason(OpenEnum):
-    """Why a client was not let in."""
+    """Why authentication failed."""
 
     NOTHING = 1
     WRONG = 2
@@ -128,7 +127,7 @@ class AccessReason(OpenEnum):
 
 @dataclass(frozen=True)
 class NeededRights:
-    """Rights in a bucket: 1 read, 2 write, 4 admin, added up."""
+    """Rights on a bucket, as a bit mask: 1 read, 2 write, 4 admin."""
 
     bucket: Annotated[str, Name]
     rights: int
@@ -153,20 +152,20 @@ Needed = Annotated[
 
 @dataclass(frozen=True)
 class OwnerFailure:
-    """An owner whose answer does not count."""
+    """An owner that does not count towards the quorum."""
 
     node: bytes
     cause: OwnerCause
 
 
 class KvorumError(Exception):
-    """Whatever this package raises about a cluster."""
+    """The base class of all cluster errors."""
 
     not_applied: ClassVar[bool] = True
     """Whether it is certain that nothing was applied."""
 
     operation_id: bytes | None = None
-    """The operation that failed: under this id it may be retried, and takes effect once."""
+    """The id of the failed operation. Retry with it so that the write takes effect once."""
 
     @property
     def retry(self) -> Retry | None:
@@ -175,18 +174,18 @@ class KvorumError(Exception):
 
 
 class ProtocolError(KvorumError):
-    """What came back is not our protocol. A write may have been applied."""
+    """The response violates the protocol. A write may have been applied."""
 
     not_applied = False
 
 
 class ConnectError(KvorumError):
-    """No node could be reached, or none let us in. Nothing was sent but a greeting."""
+    """No node was reachable, or all refused the connection. At most a greeting was sent."""
 
     def __init__(self, text: str, refusal: RequestError | None = None) -> None:
         super().__init__(text)
         self.refusal = refusal
-        """What a node that did not let us in said, if one answered: :class:`Unauthenticated`, for instance."""
+        """The error from a node that refused the connection, such as :class:`Unauthenticated`."""
 
     @property
     def retry(self) -> Retry | None:
@@ -194,7 +193,7 @@ class ConnectError(KvorumError):
 
 
 class NoAnswer(KvorumError):
-    """A read was sent and nobody answered before the deadline."""
+    """A read got no response before the deadline."""
 
     @property
     def retry(self) -> Retry | None:
@@ -209,7 +208,7 @@ class RequestError(KvorumError):
     _text: ClassVar[str] = "failed"
 
     explanation: str | None = None
-    """The message, where the client can say more than the node did."""
+    """A more detailed message from the client, which replaces the default text."""
 
     @property
     def retry(self) -> Retry | None:
@@ -221,7 +220,7 @@ class RequestError(KvorumError):
 
 @dataclass(eq=False)
 class Unavailable(RequestError):
-    """Too few answers could be had. Nothing was applied."""
+    """Too few nodes are reachable for the quorum. Nothing was applied."""
 
     code = 1
     _advice = Retry()
@@ -233,7 +232,7 @@ class Unavailable(RequestError):
 
 @dataclass(eq=False)
 class AppliedBelowW(RequestError):
-    """The write is durable in fewer places than asked, and may yet reach more."""
+    """The write is durable on fewer nodes than requested. It may still reach more."""
 
     code = 2
     not_applied = False
@@ -296,7 +295,7 @@ class BucketExists(RequestError):
 
 @dataclass(eq=False)
 class InvalidArgument(RequestError):
-    """The request is wrong in itself. Nothing was applied."""
+    """The request is invalid. Nothing was applied."""
 
     code = 8
     _text = "invalid: {argument.name}"
@@ -337,7 +336,7 @@ class DeadlineExceeded(RequestError):
 
 @dataclass(eq=False)
 class WrongLayout(RequestError):
-    """The node's layout is another than the request needs. Nothing was applied."""
+    """Nodes briefly disagree about the layout. Nothing was applied."""
 
     code = 12
     _advice = Retry(refresh=True)
@@ -355,7 +354,7 @@ class Moved(RequestError):
 
 @dataclass(eq=False)
 class Damaged(RequestError):
-    """What is stored is damaged, and no undamaged copy could be had."""
+    """The stored data is corrupt, and no intact copy is reachable."""
 
     code = 14
     _text = "the stored data is damaged"
@@ -408,7 +407,7 @@ class Stopping(RequestError):
 
 @dataclass(eq=False)
 class Unauthenticated(RequestError):
-    """It is not known who asks. Nothing was applied. Connect again with a valid token or certificate."""
+    """Authentication failed. Nothing was applied. Connect again with a valid token or certificate."""
 
     code = 20
     _text = "not let in: {reason.name}"
@@ -433,7 +432,7 @@ class NoSuchToken(RequestError):
 
 
 class _Refusal(Choice):
-    """An error within an error. Any of them may stand there, so what they are is looked up when one is read."""
+    """A nested error. The type is recursive, so its variants are looked up lazily."""
 
     def __init__(self) -> None:
         super().__init__({})
@@ -462,7 +461,7 @@ class EarlierAttemptUnknown(RequestError):
 
 @dataclass(eq=False)
 class ClockSkew(RequestError):
-    """The coordinator's clock is not that of most other owners, and the bucket goes by clocks. Nothing was applied."""
+    """In a ``lossy-lww`` bucket, the coordinator's clock differs from most other owners' clocks. Nothing was applied."""
 
     code = 24
     _advice = Retry()
@@ -472,7 +471,7 @@ class ClockSkew(RequestError):
 
 @dataclass(eq=False)
 class SessionUnmet(RequestError):
-    """The session has seen versions of the key that no node which could be asked holds. Try again, or begin a new session."""
+    """The session has seen versions that no reachable node holds. Retry, or start a new session."""
 
     code = 25
     _advice = Retry()
@@ -492,7 +491,7 @@ class LargeValue(RequestError):
 
 @dataclass(eq=False)
 class NoSuchUpload(RequestError):
-    """The upload was aborted, has ended with another value, or never began. Store the value anew."""
+    """The upload was aborted, finished with another value, or never started. Store the value again."""
 
     code = 27
     _text = "no such upload"
@@ -500,7 +499,7 @@ class NoSuchUpload(RequestError):
 
 @dataclass(eq=False)
 class PartsMissing(RequestError):
-    """Too little of these parts of a large value is durable. Nothing was applied."""
+    """These parts of a large value have too few durable fragments. Nothing was applied."""
 
     code = 28
     _text = "parts of the value are missing: {numbers}"
@@ -509,7 +508,7 @@ class PartsMissing(RequestError):
 
 @dataclass(eq=False)
 class Replaced(RequestError):
-    """The value was replaced or deleted while it was read: what came before is not the whole value. Read the key again."""
+    """The value was replaced or deleted during the read, so the bytes read are incomplete. Read the key again."""
 
     code = 29
     _text = "the value was replaced while it was read"
@@ -517,7 +516,7 @@ class Replaced(RequestError):
 
 @dataclass(eq=False)
 class OldNode(RequestError):
-    """A member of the cluster runs a release that lacks what the request needs: update it. Nothing was applied."""
+    """A member runs a release that does not support the request. Nothing was applied. Upgrade that node."""
 
     code = 30
     _text = "the node {node} runs a release that cannot do this"
@@ -526,7 +525,7 @@ class OldNode(RequestError):
 
 @dataclass(eq=False)
 class ChangeRefused(RequestError):
-    """The members or the layout cannot be changed like this now. Nothing was applied. The reasons are in :mod:`kvorum.refusals`."""
+    """The membership or layout change is not possible now. Nothing was applied. See :mod:`kvorum.refusals` for the reasons."""
 
     code = 31
     _text = "not changed: {reason}"

@@ -1,4 +1,4 @@
-"""What clients ask and what nodes answer, field by field as ``protocol/README.md`` lists them."""
+"""Request and response types, with the fields specified in ``protocol/README.md``."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ DEADLINE_MAX_MS = 60_000
 PIECE_BYTES = 4 * 1024 * 1024
 """The most bytes of a large value that one message carries."""
 LARGE_VALUES = 1
-"""The feature of a client that wants to be told of large values."""
+"""Feature bit: the client supports large values."""
 ABOUT = 2
-"""The feature of a node that keeps what a write says about its value."""
+"""Feature bit: the node stores value metadata."""
 LISTINGS = 4
-"""The feature of a node that lists with a delimiter, and from a quorum."""
+"""Feature bit: the node supports listings with a delimiter or a quorum."""
 EPOCHS = 8
-"""The feature of a node that takes part in changes of the layout."""
+"""Feature bit: the node supports layout changes."""
 REDUNDANCY = 16
-"""The feature of a node that tracks the redundancy of large values."""
+"""Feature bit: the node tracks the redundancy of large values."""
 FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY
-"""All that this client knows."""
+"""All features that this client supports."""
 
 BucketName = Annotated[str, Name]
 ErrorField = Annotated[RequestError, Choice(ERRORS, UnknownError)]
@@ -68,7 +68,7 @@ GREETING = Choice({1: Hello, 2: Welcome, 3: Refused})
 
 @dataclass(frozen=True)
 class Options:
-    """How a request wants to be served."""
+    """The quorum, deadline and retry options of a request."""
 
     operation: bytes
     r: int | None = None
@@ -130,12 +130,12 @@ class Get:
 
 @dataclass(frozen=True)
 class GetStored(Get):
-    """Reads a key as it is stored, for another cluster to hold the same."""
+    """Reads a key in its stored form, for copying to another cluster."""
 
 
 @dataclass(frozen=True)
 class Delete:
-    """Deletes what a key holds."""
+    """Deletes a key."""
 
     bucket: BucketName
     key: bytes
@@ -171,7 +171,7 @@ class PutItem(Generic[Data]):
 
 @dataclass(frozen=True)
 class BatchPut:
-    """Stores several values; each succeeds or fails by itself."""
+    """Stores several values; each succeeds or fails independently."""
 
     bucket: BucketName
     items: tuple[PutItem, ...]
@@ -181,7 +181,7 @@ class BatchPut:
 
 @dataclass(frozen=True)
 class BatchGet:
-    """Reads several keys; each succeeds or fails by itself."""
+    """Reads several keys; each succeeds or fails independently."""
 
     bucket: BucketName
     keys: tuple[bytes, ...]
@@ -198,28 +198,28 @@ class Increment:
 
 @dataclass(frozen=True)
 class Decrement:
-    """Subtracts from a counter, up to 2**63 - 1."""
+    """Subtracts from a counter, up to 2**63."""
 
     by: int
 
 
 @dataclass(frozen=True)
 class Add(Generic[Data]):
-    """Has elements in a set, whatever others remove at the same time."""
+    """Adds elements to a set. Wins over a concurrent remove."""
 
     elements: tuple[Data, ...]
 
 
 @dataclass(frozen=True)
 class Remove(Generic[Data]):
-    """Takes elements out of a set, as far as the coordinator knows of their adds."""
+    """Removes elements from a set. Affects only the adds that the coordinator has seen."""
 
     elements: tuple[Data, ...]
 
 
 @dataclass(frozen=True)
 class Assign(Generic[Data]):
-    """Gives a register a value, in place of those that the coordinator knows."""
+    """Sets a register, replacing the values that the coordinator has seen."""
 
     value: Data
 
@@ -231,21 +231,21 @@ class Clear:
 
 @dataclass(frozen=True)
 class Join:
-    """Has a value see all that a stored state has seen."""
+    """Merges an exported CRDT state into a value."""
 
     state: bytes
 
 
 @dataclass(frozen=True)
 class Restore:
-    """Writes a value of a ``lossy-lww`` bucket that is as old as its stamp."""
+    """Writes an exported ``lossy-lww`` value with its original timestamp."""
 
     stamped: bytes
     expires_at_ms: int | None = None
 
 
 class _AnyOperation(Choice):
-    """An operation within an operation. What they are is looked up when one is written or read."""
+    """A nested operation. The type is recursive, so its variants are looked up lazily."""
 
     def __init__(self) -> None:
         super().__init__({})
@@ -278,7 +278,7 @@ OPERATION = Choice({1: Increment, 2: Decrement, 3: Add, 4: Remove, 5: Assign, 6:
 
 @dataclass(frozen=True)
 class Update:
-    """Applies an operation to a mergeable value."""
+    """Applies an operation to a CRDT."""
 
     bucket: BucketName
     key: bytes
@@ -288,7 +288,7 @@ class Update:
 
 
 class _AnyRequest(Choice):
-    """A request within a request. What they are is looked up when one is written or read."""
+    """A nested request. The type is recursive, so its variants are looked up lazily."""
 
     def __init__(self) -> None:
         super().__init__({})
@@ -302,7 +302,7 @@ class _AnyRequest(Choice):
 
 @dataclass(frozen=True)
 class InSession:
-    """A request for data as the next one of a session."""
+    """Wraps a data request in a session."""
 
     session: bytes
     request: Annotated[DataRequest, _AnyRequest()]
@@ -315,7 +315,7 @@ class GetTopology:
 
 @dataclass(frozen=True)
 class GetStatus:
-    """Asks for the figures of the node that answers."""
+    """Requests a node's status."""
 
 
 @dataclass(frozen=True)
@@ -326,7 +326,7 @@ class GetDiagnosis:
 
 
 class MergeRule(OpenEnum):
-    """What becomes of concurrent versions."""
+    """How concurrent versions are merged."""
 
     SIBLINGS = 1
     COUNTER = 2
@@ -338,14 +338,14 @@ class MergeRule(OpenEnum):
 
 @dataclass(frozen=True)
 class AskCluster:
-    """Asks for the members, and where a change of the layout stands."""
+    """Requests the members and the progress of a layout change."""
 
     options: Options
 
 
 @dataclass(frozen=True)
 class ChangeCluster:
-    """Has the members agree on a step."""
+    """Proposes a membership or layout change."""
 
     step: ChangeStep
     options: Options
@@ -357,7 +357,7 @@ _CLASSES = {1: 1, 2: 2, 3: 0, 4: 4, 5: 5}
 
 @dataclass(frozen=True)
 class BucketSettings:
-    """How a bucket's keys are kept. ``None`` for ``r`` or ``w`` means a majority of the owners."""
+    """The settings of a bucket. ``None`` for ``r`` or ``w`` means a majority of the owners."""
 
     replication_class: int = 0
     rule: MergeRule = MergeRule.SIBLINGS
@@ -366,7 +366,7 @@ class BucketSettings:
     ttl_ms: int | None = None
 
     def with_n(self, n: int) -> BucketSettings:
-        """The same with ``n`` copies of each key, from 1 to 5. A cluster with fewer members keeps one on each, and more as it grows.
+        """A copy with the replication factor ``n``, from 1 to 5. A smaller cluster keeps one replica per member until it grows.
 
         >>> BucketSettings().n, BucketSettings(w=4).with_n(5).n
         (3, 5)
@@ -420,14 +420,14 @@ class ListBuckets:
 
 @dataclass(frozen=True)
 class AskHints:
-    """Asks what a node holds for owners that were away; may stop (``True``) or resume (``False``) its handing that over."""
+    """Lists a node's hints, and optionally pauses (``True``) or resumes (``False``) hinted handoff."""
 
     paused: bool | None
 
 
 @dataclass(frozen=True)
 class AskTombstones:
-    """Asks which deletes have left a trace at a node, and what holds their reclaim up."""
+    """Lists a node's tombstones and what blocks their removal."""
 
 
 @dataclass(frozen=True)
@@ -450,7 +450,7 @@ class RepairPartition:
 
 @dataclass(frozen=True)
 class Repair:
-    """Makes the owners of something hold the same."""
+    """Synchronises the replicas of a key or partition."""
 
     target: Annotated[RepairKey | RepairPartition, Choice({1: RepairKey, 2: RepairPartition})]
     options: Options
@@ -458,7 +458,7 @@ class Repair:
 
 @dataclass(frozen=True)
 class Why:
-    """Asks why a key holds what it holds."""
+    """Requests the replica reports for a key."""
 
     bucket: BucketName
     key: bytes
@@ -472,7 +472,7 @@ class ListConflicts(List):
 
 @dataclass(frozen=True)
 class Coding:
-    """How a part of a large value is cut and spread."""
+    """The erasure coding parameters of a part."""
 
     data: int
     parity: int
@@ -530,7 +530,7 @@ class PlacePart:
 
 @dataclass(frozen=True)
 class PutPiece:
-    """Brings some megabytes of a part."""
+    """Stores one piece of a part."""
 
     bucket: BucketName
     key: bytes
@@ -544,7 +544,7 @@ class PutPiece:
 
 @dataclass(frozen=True)
 class SealPart:
-    """Makes a part durable, all of whose pieces have been brought."""
+    """Makes a part durable once all its pieces are stored."""
 
     bucket: BucketName
     key: bytes
@@ -566,7 +566,7 @@ class GetUploadedParts:
 
 @dataclass(frozen=True)
 class FinishUpload:
-    """Has a key show the value whose parts these are."""
+    """Finishes an upload and makes its value visible."""
 
     bucket: BucketName
     key: bytes
@@ -586,7 +586,7 @@ class AbortUpload(GetUploadedParts):
 
 @dataclass(frozen=True)
 class DiscardParts(GetUploadedParts):
-    """Removes the parts of an open upload whose end was never sent."""
+    """Removes the parts of an upload for which ``FinishUpload`` was never sent."""
 
 
 @dataclass(frozen=True)
@@ -617,7 +617,7 @@ class ListUploads(List):
 
 @dataclass(frozen=True)
 class TakeParts:
-    """Lets an upload have the parts of another one, too."""
+    """Adopts the parts of another upload, which also keeps them."""
 
     bucket: BucketName
     key: bytes
@@ -629,7 +629,7 @@ class TakeParts:
 
 @dataclass(frozen=True)
 class PutFragment:
-    """Brings one fragment of a piece to its holder. This client leaves the cutting to nodes."""
+    """Sends one fragment of a piece to its holder. This client leaves erasure coding to the nodes."""
 
     bucket: BucketName
     key: bytes
@@ -655,12 +655,12 @@ class LocatePart:
 
 
 READ, WRITE, ADMIN = 1, 2, 4
-"""Rights of a :class:`Grant`, to be added up with ``|``."""
+"""The rights of a :class:`Grant`. Combine them with ``|``."""
 
 
 @dataclass(frozen=True)
 class Grant:
-    """Rights in one bucket, or in every one: 1 read, 2 write, 4 admin, added up."""
+    """Rights on one bucket or on all, as a bit mask: 1 read, 2 write, 4 admin."""
 
     bucket: BucketName | None
     rights: int
@@ -668,7 +668,7 @@ class Grant:
 
 @dataclass(frozen=True)
 class TokenTerms:
-    """What the cluster knows of an access token."""
+    """The definition of an access token, as the cluster stores it."""
 
     name: str
     digest: bytes
@@ -681,7 +681,7 @@ class TokenTerms:
 
 @dataclass(frozen=True)
 class CreateToken:
-    """Makes an access token known."""
+    """Registers an access token."""
 
     id: int
     terms: TokenTerms
@@ -694,7 +694,7 @@ class ListTokens:
 
 @dataclass(frozen=True)
 class RevokeToken:
-    """Ends an access token for good."""
+    """Revokes an access token permanently."""
 
     id: int
     revoked_at_ms: int
@@ -702,7 +702,7 @@ class RevokeToken:
 
 @dataclass(frozen=True)
 class RevokeCertificates:
-    """Gives a node a signed certificate revocation list in DER. An empty one asks only."""
+    """Sends a node a signed DER certificate revocation list. An empty one only queries the current lists."""
 
     list: bytes
 
@@ -757,7 +757,7 @@ REQUEST = Choice(
 
 @dataclass(frozen=True, order=True)
 class Dot:
-    """The name of one write: an actor and how often it wrote."""
+    """The id of one write: an actor and its counter."""
 
     actor: int
     counter: int
@@ -765,23 +765,22 @@ class Dot:
 
 @dataclass(frozen=True)
 class PutDone:
-    """A put or delete is durable in as many places as was asked."""
+    """A put or delete is durable on the requested number of nodes."""
 
     context: Annotated[bytes, Context]
-    """Covers exactly this write and what it replaced. Empty when nothing exact can be said, because others wrote in between: a write
-    with it replaces nothing, so read before replacing."""
+    """Covers exactly this write and the versions it replaced. Empty after concurrent writes: read the key before replacing it."""
     dot: Dot
     replaced: tuple[Dot, ...]
     acked_owners: int
     acked_fallbacks: int
     needed: int
     retry_checked: bool = True
-    """``False``, and only in a retry: the operation may have been applied twice."""
+    """``False`` if this was a retry that may have been applied twice."""
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """What a large value consists of."""
+    """The list of parts that make up a large value."""
 
     parts: tuple[Part, ...]
 
@@ -795,14 +794,14 @@ class Version(Generic[Data]):
     """Empty when the value is large."""
     expires_at_ms: int | None = None
     large: Manifest | None = None
-    """Of a value over 1 MiB: what it consists of. :meth:`Bucket.pieces <kvorum.aio.Bucket.pieces>` reads it."""
+    """The manifest of a value over 1 MiB. Read the value with :meth:`Bucket.pieces <kvorum.aio.Bucket.pieces>`."""
     about: About = dataclasses.field(default=UNTOLD, compare=False)
     left_out: int | None = None
     """The length of a value whose bytes were not asked for."""
 
     @property
     def written_ms(self) -> int | None:
-        """When it was written, in milliseconds since 1970; ``None`` if by a release that did not keep the time."""
+        """The write time in milliseconds since 1970; ``None`` if an older release wrote the value."""
         return self.about.written_ms
 
     @property
@@ -817,7 +816,7 @@ class Version(Generic[Data]):
 
     @property
     def size(self) -> int:
-        """The bytes of the value, large or not."""
+        """The value's length in bytes, whether small or large."""
         if self.left_out is not None:
             return self.left_out
         if self.large is not None:
@@ -827,15 +826,14 @@ class Version(Generic[Data]):
 
 @dataclass(frozen=True)
 class GetDone(Generic[Data]):
-    """What a read found. No versions: not found."""
+    """The result of a get. An empty ``versions`` means "not found"."""
 
     versions: tuple[Version[Data], ...]
     """Ascending by dot; several are siblings."""
     context: Annotated[bytes, Context]
-    """To be handed back with a write that replaces exactly these. Empty when nothing was ever written there: a write with it
-    replaces nothing."""
+    """Pass it to a write to replace exactly these versions. Empty if the key was never written; the write then replaces nothing."""
     complete: bool
-    """Whether everybody who could know more was heard. When ``False``, "not found" is not certain."""
+    """``False`` if a node that might know more did not respond, so "not found" is uncertain."""
     owners: int
     fallbacks: int
     needed: int
@@ -874,7 +872,7 @@ class RegisterValue(Generic[Data]):
 
 
 class _AnyJoined(Choice):
-    """A value within a map. What they are is looked up when one is written or read."""
+    """A value in a map. The type is recursive, so its variants are looked up lazily."""
 
     def __init__(self) -> None:
         super().__init__({})
@@ -914,28 +912,28 @@ JOINED = Choice({2: CounterValue, 3: SetValue, 4: MapValue, 6: RegisterValue}, O
 
 @dataclass(frozen=True)
 class UpdateDone(Generic[Data]):
-    """An operation is durable in as many places as was asked."""
+    """A CRDT operation is durable on the requested number of nodes."""
 
     dot: Dot
     acked_owners: int
     acked_fallbacks: int
     needed: int
     retry_checked: bool = True
-    """``False``, and only in a retry: the operation may have been applied twice."""
+    """``False`` if this was a retry that may have been applied twice."""
     value: Annotated[Joined[Data], JOINED] | None = None
-    """Of a counter what its coordinator holds now; ``None`` of other values."""
+    """A counter's new value at the coordinator; ``None`` for other types."""
 
 
 @dataclass(frozen=True)
 class MergedDone(Generic[Data]):
-    """What a read of a mergeable value found."""
+    """The result of reading a CRDT."""
 
     value: Annotated[Joined[Data], JOINED] | None
-    """What all owners that were heard hold together; ``None``: not found."""
+    """The merged state of the responding owners; ``None`` means "not found"."""
     context: Annotated[bytes, Context]
-    """To be handed back with a delete of exactly this. Empty when nothing was ever written there."""
+    """Pass it to a delete to remove exactly this state. Empty if the key was never written."""
     complete: bool
-    """Whether everybody who could know more was heard. When ``False``, "not found" is not certain."""
+    """``False`` if a node that might know more did not respond, so "not found" is uncertain."""
     owners: int
     fallbacks: int
     needed: int
@@ -958,11 +956,11 @@ class ListDone(Generic[Data]):
 
     items: tuple[ListItem[Data], ...]
     next: Data | None
-    """To be given as ``after`` for the next page; ``None`` behind the last."""
+    """The ``after`` for the next page; ``None`` on the last page."""
     uncovered: tuple[int, ...]
-    """Partitions that nobody could be asked for; only when a partial page was allowed."""
+    """The unreachable partitions that a partial page omits."""
     prefixes: tuple[Data, ...] = ()
-    """What keys were rolled up into, in order, each with the delimiter at its end."""
+    """The common prefixes in order, each ending in the delimiter."""
 
 
 @dataclass(frozen=True)
@@ -979,14 +977,14 @@ class Failed:
 
 @dataclass(frozen=True)
 class BatchPutDone:
-    """What became of a batch of puts, in the order of its items."""
+    """The outcomes of a batch of puts, in item order."""
 
     outcomes: tuple[Annotated[PutDone | Failed, Choice({1: PutDone, 2: Failed})], ...]
 
 
 @dataclass(frozen=True)
 class BatchGetDone(Generic[Data]):
-    """What became of a batch of gets, in the order of its keys."""
+    """The outcomes of a batch of gets, in request order."""
 
     outcomes: tuple[
         Annotated[GetDone[Data] | Failed | MergedDone[Data], Choice({1: GetDone, 2: Failed, 3: MergedDone})], ...
@@ -995,7 +993,7 @@ class BatchGetDone(Generic[Data]):
 
 @dataclass(frozen=True)
 class Done:
-    """Done, and there is nothing to say about it."""
+    """Success without a result."""
 
 
 @dataclass(frozen=True)
@@ -1062,7 +1060,7 @@ class CertificateErrors:
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """One node's figures."""
+    """One node's status and metrics."""
 
     node: bytes
     name: str
@@ -1136,7 +1134,7 @@ class LargeValueStatus:
 
 @dataclass(frozen=True)
 class StatusDone:
-    """The figures of the node that answers, its view of its peers, and its tasks."""
+    """The responding node's status, its view of its peers, and its tasks."""
 
     node: NodeStatus
     peers: tuple[PeerStatus, ...]
@@ -1153,7 +1151,7 @@ class HoldsNothing:
 
 @dataclass(frozen=True)
 class HoldsRecord:
-    """What an owner holds of a key."""
+    """A summary of an owner's record."""
 
     values: int
     size: int
@@ -1180,21 +1178,21 @@ class RepairedOwner:
     size: int
     """Bytes of the records that it was given."""
     cause: OwnerCause | None
-    """Why it is not known to hold what the others hold."""
+    """Why it may still differ from the other owners."""
 
 
 @dataclass(frozen=True)
 class RepairedValue:
-    """Whether the bytes of a large value are whole."""
+    """The state of a large value's fragments."""
 
     dot: Dot
     parts: int
     lacking: int
-    """Parts of which some fragment was found nowhere."""
+    """Parts with a missing fragment."""
     unreadable: int
-    """Those of them of which too little was found to compute it."""
+    """Those parts that have too few fragments for reconstruction."""
     silent: tuple[bytes, ...]
-    """Nodes that did not say what they hold."""
+    """Nodes that did not report their fragments."""
 
 
 @dataclass(frozen=True)
@@ -1209,12 +1207,12 @@ class RepairDone:
     next: bytes | None
     """The hash at which the next step begins."""
     large: tuple[RepairedValue, ...] | None = None
-    """The large values of a key, where they could be found out."""
+    """The key's large values, if they could be determined."""
 
 
 @dataclass(frozen=True)
 class TargetHints:
-    """What a node holds for one owner."""
+    """A node's hints for one owner."""
 
     node: bytes
     name: str
@@ -1228,7 +1226,7 @@ class TargetHints:
 
 @dataclass(frozen=True)
 class HintsDone:
-    """What a node holds for owners that were away."""
+    """A node's hints. ``bearing`` refers to quorum hints, and ``spare`` to best-effort hints."""
 
     paused: bool
     keys: int
@@ -1305,10 +1303,10 @@ class Placed:
 
 @dataclass(frozen=True)
 class PieceDone:
-    """A piece has come."""
+    """A piece is stored, but not yet durable."""
 
     hash: bytes
-    """Of what came."""
+    """The hash of the received bytes."""
 
 
 @dataclass(frozen=True)
@@ -1328,7 +1326,7 @@ class UploadedPart:
 
 @dataclass(frozen=True)
 class UploadedParts:
-    """The durable parts of an open upload, ascending by number. One that was sent twice may stand there twice."""
+    """The durable parts of an open upload, sorted by number. A part that was sent twice may appear twice."""
 
     parts: tuple[UploadedPart, ...]
 
@@ -1367,12 +1365,12 @@ class RangeDone:
 
 @dataclass(frozen=True)
 class OpenUpload(Generic[Data]):
-    """An upload that has neither become a value nor been given up."""
+    """An unfinished upload."""
 
     key: Data
     upload: int
     begun_ms: int
-    """When it was begun, since 1970."""
+    """The start time in milliseconds since 1970."""
 
 
 @dataclass(frozen=True)
@@ -1381,13 +1379,13 @@ class UploadsDone(Generic[Data]):
 
     uploads: tuple[OpenUpload[Data], ...]
     next: Data | None
-    """To be given as ``after`` for the next page; ``None`` behind the last."""
+    """The ``after`` for the next page; ``None`` on the last page."""
     uncovered: tuple[int, ...]
-    """Partitions that nobody could be asked for; only when a partial page was allowed."""
+    """The unreachable partitions that a partial page omits."""
 
 
 class _AnyResponse(Choice):
-    """An answer within an answer. What they are is looked up when one is written or read."""
+    """A nested response. The type is recursive, so its variants are looked up lazily."""
 
     def __init__(self) -> None:
         super().__init__({})
@@ -1401,7 +1399,7 @@ class _AnyResponse(Choice):
 
 @dataclass(frozen=True)
 class StoredDone(GetDone[bytes]):
-    """What a key holds as it is stored."""
+    """A key's values in stored form."""
 
 
 @dataclass(frozen=True)
@@ -1469,14 +1467,13 @@ Response = (
 
 
 def with_options(request: DataRequest, deadline_ms: int, retry: bool) -> DataRequest:
-    """The same request with the time that is left and whether it was sent before."""
+    """A copy of the request with a new deadline and retry flag."""
     options = dataclasses.replace(request.options, deadline_ms=deadline_ms, retry=retry)
     return dataclasses.replace(request, options=options)
 
 
 def needs(request: Request) -> int:
-    """The features that a node must have to carry a request out whole. Any other would leave something out without a word, or
-    refuse it without saying who is old."""
+    """The features that a node needs for a request. An older node would ignore part of it, or fail without naming the cause."""
     if isinstance(request, InSession):
         return needs(request.request)
     if isinstance(request, Put | Update | FinishUpload) and request.about != UNTOLD:

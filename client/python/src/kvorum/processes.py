@@ -1,8 +1,8 @@
-"""What a forked child leaves to its parent.
+"""Fork safety: keeps a child process from touching its parent's connections.
 
-A fork copies sockets and event loops, but no thread that serves them. Whatever the child did with its copies would reach the parent's
-connections: a farewell over TLS, say, or an end to waiting for a socket. So in the child the null device takes the place of each, and the
-child opens connections of its own when it needs them.
+A fork copies sockets and event loops, but not the threads that serve them. Using the copies would affect the parent, for example by
+sending a TLS shutdown or unregistering a socket. So the child redirects each descriptor to the null device, and opens its own
+connections on demand.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ class Inherited:
         """Called after it in the parent, if there was a pause."""
 
     def descriptors(self) -> Iterable[int]:
-        """Those that are open."""
+        """The open file descriptors."""
         return []
 
     def forget(self) -> object:
-        """Begins anew, in the child alone. Returns what had the descriptors."""
+        """Resets the state in the child. Returns the objects that owned the descriptors."""
 
 
 _owners: weakref.WeakSet[Inherited] = weakref.WeakSet()
 _forking = threading.Lock()
 _paused: list[Inherited] = []
 _kept: list[object] = []
-"""Copies that were freed would complain that they had not been closed."""
+"""Keeps the inherited objects alive, since freeing them would emit warnings about unclosed resources."""
 
 
 def leave_to_parent(owner: Inherited) -> None:
-    """From now on forked children leave the owner's descriptors alone."""
+    """Registers an object whose descriptors a forked child must not use."""
     _owners.add(owner)
 
 

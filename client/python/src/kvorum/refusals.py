@@ -44,7 +44,7 @@ class NothingToCancel(ChangeRefusal):
 
 @dataclass(frozen=True)
 class NoMajority(ChangeRefusal):
-    """Too few of those who choose the next epoch can be reached."""
+    """Too few voting members are reachable."""
 
     _text = "{needed} members have to agree, and {got} can"
     needed: int
@@ -53,7 +53,7 @@ class NoMajority(ChangeRefusal):
 
 @dataclass(frozen=True)
 class NoMember(ChangeRefusal):
-    """The step names a node that is no member, or none that stays."""
+    """The node is not a member, or is leaving."""
 
     _text = "{node} is not a member that stays"
     node: str
@@ -61,7 +61,7 @@ class NoMember(ChangeRefusal):
 
 @dataclass(frozen=True)
 class Running(ChangeRefusal):
-    """A node that holds data is not lost while it runs."""
+    """A running node that holds data cannot be declared lost."""
 
     _text = "{node} is running: have it leave, or stop it first"
     node: str
@@ -93,7 +93,7 @@ class LostOwner(ChangeRefusal):
 
 @dataclass(frozen=True)
 class NobodyLeft(ChangeRefusal):
-    """Nobody who holds data would be left."""
+    """No member with data would remain."""
 
     _text = "no member that holds data would be left"
 

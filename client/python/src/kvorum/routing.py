@@ -1,6 +1,6 @@
-"""Which node to ask, in which order: section 12 of ``protocol/README.md``.
+"""Routing by consistent hashing and preference lists: section 12 of ``protocol/README.md``.
 
-Only a hint: a node forwards requests that it should not coordinate, so an old topology costs a hop and never a wrong answer.
+Nodes forward misrouted requests, so a stale topology costs a hop but never causes a wrong result.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _FORMAT = 1
 _FOR_A_KEY = (
     messages.Put, messages.Get, messages.Delete, messages.BeginUpload, messages.GetUploadedParts, messages.FinishUpload,
 )  # fmt: skip
-"""What a key's owners answer best."""
+"""The requests that are routed by key."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Topology:
     def __init__(self, told: messages.TopologyDone, buckets: Iterable[messages.BucketDescription]) -> None:
         self.cluster: str = told.cluster_name
         self.version: tuple[int, int] = (told.layout_name.lineage, told.layout_name.version)
-        """Of its layout; later ones are greater."""
+        """The layout's generation and version. Newer layouts compare greater."""
         self.nodes: dict[bytes, messages.TopologyNode] = {node.id: node for node in told.nodes}
         self.buckets: dict[str, messages.BucketSettings] = {bucket.name: bucket.settings for bucket in buckets}
         try:
@@ -100,8 +100,8 @@ class Topology:
     def order(self, request: Any, first: bytes | None, spread: int) -> list[bytes]:
         """All nodes, in the order in which a request should try them.
 
-        ``first`` may have applied an earlier attempt, so it knows the operation. ``spread`` shifts the nodes that are not preferred. All
-        that is about one part of a large value goes to one node, and the parts to all.
+        ``first`` may have applied an earlier attempt, so it is tried first. ``spread`` rotates the nodes outside the preference list.
+        All requests for one part of a large value go to the same node, and different parts to different nodes.
         """
         order: list[bytes] = [] if first is None else [first]
         if isinstance(request, _FOR_A_KEY):
@@ -124,7 +124,7 @@ class Topology:
 
 
 def _part_of(request: Any) -> int | None:
-    """A number for the part of a large value that a request carries or reads, the same for all requests about it."""
+    """A routing number shared by all requests for the same part of a large value."""
     match request:
         case messages.PlacePart(upload=upload, number=number):
             return upload + number

@@ -1,4 +1,4 @@
-"""Sessions: a program reads its own writes, and nothing older than what it has read, through any node.
+"""Sessions: read-your-writes and monotonic reads through any node.
 
 >>> import kvorum
 >>> def example(client: kvorum.Client) -> None:

@@ -1,7 +1,7 @@
-"""What a value of any size is stored from.
+"""The input of a put: bytes, a file or a stream.
 
-A part of a large value may have to be sent again. A file is read again for that. Of what can be read only once, a pipe or an iterator, the part
-under way is kept in a temporary file, because in memory it would take 64 MiB.
+A part may have to be resent. A file is simply read again. For a pipe or iterator, the current part is spooled to a temporary file, to
+avoid holding 64 MiB in memory.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import IO, Any, BinaryIO
 Given = (
     str | os.PathLike[str] | BinaryIO | bytes | bytearray | memoryview | Iterable[bytes] | AsyncIterable[bytes]
 )  # fmt: skip
-"""A path, a binary file from where it stands on, bytes, or what yields them one behind the other."""
+"""A path, a binary file (read from its current position), bytes, or an iterable of bytes."""
 
 _AT_ONCE_BYTES = 1024 * 1024
-"""So much of an iterator is read at a time: a change of threads costs more than a short piece."""
+"""Bytes read from an iterator per thread switch, which costs more than reading a short chunk."""
 
 _IN_MEMORY_BYTES = 4 * 1024 * 1024
-"""What is kept of a shorter one needs no file."""
+"""A stream up to this size is spooled in memory."""
 
 
 class Source:
@@ -36,9 +36,9 @@ class Source:
         self._ours = contextlib.ExitStack()
         self._stream: AsyncIterator[bytes] | None = None
         self._rest = memoryview(b"")
-        """What the stream has yielded and nobody has read."""
+        """Bytes received from the stream but not yet consumed."""
         self._begin = self._end = 0
-        """What is kept of the stream."""
+        """The range of the stream that is spooled."""
         file = self._opened(given)
         can_rewind = _can_rewind(file)
         self._stamp = _stamp(file) if can_rewind and isinstance(given, str | os.PathLike) else None
@@ -63,30 +63,30 @@ class Source:
         return await asyncio.to_thread(self._file.seek, 0, os.SEEK_END) - self._offset
 
     async def read(self, at: int, length: int) -> bytes:
-        """Bytes from a place in the value on, fewer only at its end."""
+        """Reads ``length`` bytes at an offset, or fewer at the end of the value."""
         if self._stream is not None:
             await self._keep(at + length)
         return await asyncio.to_thread(self._read, at - self._begin, length)
 
     async def ends_at(self, at: int) -> bool:
-        """Whether nothing is left from there on."""
+        """Whether the source ends at this offset."""
         is_next = self._stream is not None and at == self._end
         return not (await self._next() if is_next else await self.read(at, 1))
 
     def has(self, at: int) -> bool:
-        """Whether it can still be read from there on."""
+        """Whether this offset can still be read."""
         return at >= self._begin
 
     async def check_unchanged(self) -> None:
-        """What was read of a file that has changed meanwhile may be a mixture that it never held.
+        """Detects a modified file, for which the data read may mix old and new content.
 
-        :raises OSError: it was given by its path, and was written to since.
+        :raises OSError: if the source is a path and the file has changed.
         """
         if self._stamp is not None and await asyncio.to_thread(_stamp, self._file) != self._stamp:
             raise OSError("the file changed while it was read, and was not stored")
 
     def forget(self, before: int) -> None:
-        """Keeps nothing of a stream that has been read up to there."""
+        """Discards the spooled data of a stream that has been read up to ``before``."""
         if self._stream is not None and before > self._begin:
             self._begin = before
             self._file.seek(0)
@@ -97,7 +97,7 @@ class Source:
         self._ours.close()
 
     def _opened(self, given: Given) -> Any:
-        """The file in which it lies, if it lies in one."""
+        """The source as a file object, or ``None`` for an iterable."""
         if isinstance(given, str | os.PathLike):
             return self._ours.enter_context(Path(given).open("rb"))
         if isinstance(given, bytes | bytearray | memoryview):
@@ -118,7 +118,7 @@ class Source:
         return b"".join(pieces)
 
     async def _keep(self, end: int) -> None:
-        """Reads the stream up to there, and keeps it."""
+        """Spools the stream up to the offset ``end``."""
         while self._end < end and (more := (await self._next())[: end - self._end]):
             await asyncio.to_thread(self._write, more)
             self._end += len(more)
@@ -134,7 +134,7 @@ class Source:
             raise OSError(error.errno, message, tempfile.gettempdir()) from error
 
     async def _next(self) -> memoryview:
-        """What comes next in the stream; nothing at its end."""
+        """The next bytes of the stream; empty at its end."""
         assert self._stream is not None
         while not self._rest and (piece := await anext(self._stream, None)) is not None:
             self._rest = memoryview(piece)
@@ -142,7 +142,7 @@ class Source:
 
 
 def _can_rewind(file: Any) -> bool:
-    """Whether a file can be read again. The files below it are asked, too: ``gzip`` says yes on top of a pipe, and ``tarfile`` raises."""
+    """Whether a file can be reread. Checks wrapped files too: on a pipe, ``gzip`` claims to be seekable and ``tarfile`` raises."""
     try:
         if not file.seekable():
             return False
@@ -157,13 +157,13 @@ def _can_rewind(file: Any) -> bool:
 
 
 def _stamp(file: IO[bytes]) -> tuple[int, int]:
-    """The length of a file, and when it was written to last."""
+    """A file's length and modification time."""
     status = os.fstat(file.fileno())
     return status.st_size, status.st_mtime_ns
 
 
 async def _stream(given: Any) -> AsyncIterator[bytes]:
-    """What comes from a file that can be read once, or from an iterator."""
+    """Yields the chunks of an unseekable file or an iterator."""
     if isinstance(given, AsyncIterable):
         async for piece in given:
             yield piece

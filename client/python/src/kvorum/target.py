@@ -1,4 +1,4 @@
-"""The file that a value is written to. One that exists stays until the new one is whole, and keeps its owner, permissions and links."""
+"""The output file of a download. An existing file is replaced only on success, and keeps its owner, permissions and links."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Target = str | os.PathLike[str] | IO[bytes]
 
 @contextlib.contextmanager
 def opened(target: Target) -> Iterator[IO[bytes]]:
-    """The file to be written. One that a path names is written beside it, and takes its place when it is whole and on the disk."""
+    """Opens the target. For a path, writes a temporary file in the same directory and moves it into place after syncing."""
     if not isinstance(target, str | os.PathLike):
         yield target
         return
@@ -49,7 +49,7 @@ def opened(target: Target) -> Iterator[IO[bytes]]:
 
 
 def _is_descriptor(path: Path) -> bool:
-    """Whether it is ``/dev/stdout`` or the like. Behind it there may be a log that must not be replaced."""
+    """Whether the path is a descriptor such as ``/dev/stdout``, which may point to a log that must not be replaced."""
     return any(each.parent.resolve() == Path("/dev/fd").resolve() for each in (path, _followed(path)))
 
 

@@ -1,4 +1,4 @@
-"""What a node tells of a key, of tombstones and of its background work, field by field as ``protocol/README.md`` lists it."""
+"""Diagnostic messages: replica reports, tombstone GC and background tasks, as specified in ``protocol/README.md``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.wire import Choice
 
 @dataclass(frozen=True, order=True)
 class EventDot:
-    """The name of one write: an actor and how often it wrote."""
+    """The id of one write: an actor and its counter."""
 
     actor: int
     counter: int
@@ -67,7 +67,7 @@ class KeptVersion:
     """Bytes."""
     expires_at_ms: int | None
     open: bool = False
-    """Whether it is an open upload and no value."""
+    """Whether this is an unfinished upload."""
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ class KeptRecord:
 
 @dataclass(frozen=True)
 class Unread:
-    """The store did not look."""
+    """The store did not perform the read."""
 
     cause: OwnerCause
 
@@ -156,7 +156,7 @@ class Minted:
 
 @dataclass(frozen=True)
 class Merged:
-    """What came from elsewhere changed the record."""
+    """A version set from another node changed the record."""
 
     sender: bytes
     way: Way
@@ -174,7 +174,7 @@ class LeftBehind:
 
 @dataclass(frozen=True)
 class RefusedRecord:
-    """What came from elsewhere was not taken."""
+    """A version set from another node was rejected."""
 
     sender: bytes
     way: Way
@@ -183,14 +183,14 @@ class RefusedRecord:
 
 @dataclass(frozen=True)
 class HintDelivered:
-    """What was held for an owner is durable there."""
+    """A hint was delivered and is durable on its owner."""
 
     to: bytes
 
 
 @dataclass(frozen=True)
 class HintUndelivered:
-    """What is held for an owner could not be delivered, and is tried again."""
+    """A hint could not be delivered. Delivery is retried."""
 
     to: bytes
     cause: OwnerCause
@@ -198,7 +198,7 @@ class HintUndelivered:
 
 @dataclass(frozen=True)
 class HintDropped:
-    """What was held for owners was dropped for its age."""
+    """A hint was dropped because of its age."""
 
 
 @dataclass(frozen=True)
@@ -208,7 +208,7 @@ class FoundDamaged:
 
 @dataclass(frozen=True)
 class Reclaimed:
-    """The record was reclaimed."""
+    """Tombstone GC removed the record."""
 
 
 @dataclass(frozen=True)
@@ -258,7 +258,7 @@ class TestimonyLayout:
 
 @dataclass(frozen=True)
 class Testimony:
-    """What one node knows of a key, and of the others."""
+    """A replica report: one node's state and history of a key, and its view of its peers."""
 
     node: bytes
     now_ms: int
@@ -275,7 +275,7 @@ class Testimony:
 
 @dataclass(frozen=True)
 class WhyDone:
-    """What the owners and fallbacks of a key testify."""
+    """The reports of a key's owners and fallbacks."""
 
     partition: int
     owners: tuple[bytes, ...]
@@ -288,36 +288,36 @@ class WhyDone:
 
 @dataclass(frozen=True)
 class Found:
-    """The next round takes them."""
+    """Tombstones were found and await the next GC round."""
 
 
 @dataclass(frozen=True)
 class LeftTo:
-    """Another owner leads."""
+    """Another owner leads the GC round."""
 
     node: bytes
 
 
 @dataclass(frozen=True)
 class Confirming:
-    """All owners are made to hold the same."""
+    """The owners are being synchronised."""
 
 
 @dataclass(frozen=True)
 class Resting:
-    """They stay as long as somebody may still repeat what they deleted."""
+    """The tombstones must stay while a write that they deleted can still be retried."""
 
     left_ms: int
 
 
 @dataclass(frozen=True)
 class Settling:
-    """All nodes concerned end what they had under way."""
+    """The nodes involved are finishing their requests in flight."""
 
 
 @dataclass(frozen=True)
 class Dropping:
-    """They are being removed."""
+    """The tombstones are being removed."""
 
 
 @dataclass(frozen=True)
@@ -336,7 +336,7 @@ class Silent:
 
 @dataclass(frozen=True)
 class Hinted:
-    """This node holds something that has to be handed over first."""
+    """This node holds hints that must be delivered first."""
 
     node: bytes
     targets: tuple[bytes, ...]
@@ -344,14 +344,14 @@ class Hinted:
 
 @dataclass(frozen=True)
 class Disturbed:
-    """This node was given something to hold meanwhile, lost records, or has too much to do."""
+    """This node received a hint during the round, lost records, or is overloaded."""
 
     node: bytes
 
 
 @dataclass(frozen=True)
 class Unconfirmed:
-    """Not all owners could be made to hold the same; this one, if it is known."""
+    """The owners could not be synchronised. ``node`` is one that may differ, if known."""
 
     node: bytes | None
 
@@ -386,14 +386,14 @@ class WaitingTombstones:
     partition: int
     count: int
     more: bool
-    """There are more than that."""
+    """Whether ``count`` is only a lower bound."""
     for_ms: int
     state: Annotated[ReclaimState, RECLAIM_STATE]
 
 
 @dataclass(frozen=True)
 class TombstonesDone:
-    """What a node knows of tombstones."""
+    """A node's tombstones and GC counters."""
 
     paused: bool
     reclaimed: int
@@ -431,7 +431,7 @@ class TaskState(OpenEnum):
 
 @dataclass(frozen=True)
 class AskTasks:
-    """Asks a node for its background tasks; may stop some (``True``) or let them go on (``False``). No kinds are all."""
+    """Lists a node's background tasks, and optionally pauses (``True``) or resumes (``False``) them. Empty ``kinds`` selects all."""
 
     kinds: tuple[TaskKind, ...]
     paused: bool | None

@@ -1,7 +1,7 @@
 """Stores a value of any size: section 19 of ``protocol/README.md``.
 
-A small one is an ordinary put. A large one is an *upload*: its parts are sent, each in pieces of some megabytes, and the key shows the value
-when all of them are durable. A part that fails is sent again, to another place.
+A small value uses an ordinary put. A large one uses a multipart *upload*, with each part sent in pieces of a few megabytes. The value
+becomes visible once all parts are durable. A failed part is resent with a new placement.
 """
 
 from __future__ import annotations
@@ -45,20 +45,19 @@ PIECES_UNDER_WAY = 3
 """Pieces that are sent or read at once. More would not be faster, and each is in memory for a while."""
 
 PART_ATTEMPTS = 4
-"""How often a part is sent at most. Each of its requests is retried by itself, so a second time is needed only when a node goes down that has
-taken a share of it."""
+"""Attempts to upload one part. Individual requests have their own retries, so a part is resent only if a holder goes down."""
 
 FINISH_ATTEMPTS = 4
-"""How often the end of an upload is asked for at most, when parts have to be sent again or its answer was lost."""
+"""Attempts to finish an upload, when parts must be resent or the response is lost."""
 
 UPLOADS_COMPARED = 8
-"""Open uploads of one key that are compared with a file at most. More than one or two are rare."""
+"""The maximum number of a key's interrupted uploads that are compared with a file. More than two are rare."""
 
 _ABORT_S = 1.0
-"""How long giving an upload up may take. The cluster does it by itself after 30 days."""
+"""The deadline for aborting an upload. If that fails, the cluster aborts it after 30 days."""
 
 _EVERYWHERE = (NoSuchBucket, NoSuchUpload, NotAllowed, Unauthenticated, Forbidden)
-"""What no other place for a part would change."""
+"""Errors that a new placement cannot fix."""
 
 T = TypeVar("T")
 
@@ -71,7 +70,7 @@ async def store(
     session: Session | None,
     resume: bool = False,
 ) -> messages.PutDone:
-    """Carries out a put whose value is still to be read."""
+    """Runs a put whose value is read from ``given``."""
     source = await asyncio.to_thread(Source, given)
     try:
         value = await source.read(0, INLINE_BYTES + 1)
@@ -85,7 +84,7 @@ async def store(
     finally:
         source.close()
     if session is not None:
-        # An upload belongs to no session. To read the key makes the session know the value.
+        # An upload cannot be part of a session, so read the key to add the new version to it.
         get = messages.Get(put.bucket, put.key, messages.Options(messages.draw_operation()))
         try:
             await core.call(get, messages.GetDone, deadline, session)
@@ -95,7 +94,7 @@ async def store(
 
 
 class _Upload:
-    """A large value on its way."""
+    """An upload in progress."""
 
     def __init__(self, core: Cluster, put: messages.Put, source: Source, deadline: float | None, resumes: bool) -> None:
         self._core = core
@@ -105,7 +104,7 @@ class _Upload:
         self._resumes = resumes
         self._id: int | None = None
         self._has_unused_parts = False
-        """Parts are stored, and no end was sent."""
+        """Parts are stored, and ``FinishUpload`` was never sent."""
 
     async def run(self) -> messages.PutDone:
         """Stores the value."""
@@ -114,7 +113,7 @@ class _Upload:
             interrupted = await self._interrupted() if self._resumes else {}
             self._id = (await self._ask(messages.BeginUpload, messages.PutDone)).dot.actor
             for upload in interrupted:
-                # What cannot be taken is missing at the end, and sent then.
+                # Parts that cannot be adopted are reported missing by the finish, and sent then.
                 with contextlib.suppress(KvorumError):
                     await self._ask(messages.TakeParts, messages.UploadedParts, self._id, upload)
             found = {number: part for parts in interrupted.values() for number, part in parts.items()}
@@ -136,7 +135,7 @@ class _Upload:
         return done
 
     async def _ask(self, request: Callable[..., messages.DataRequest], kind: type[T], *fields: Any) -> T:
-        """Takes a step before the end."""
+        """Sends a request that precedes ``FinishUpload``."""
         options = messages.Options(messages.draw_operation())
         try:
             asked = request(self._put.bucket, self._put.key, *fields, options)
@@ -144,11 +143,11 @@ class _Upload:
         except KvorumError as error:
             if error.not_applied:
                 raise
-            # Whatever became of the step, nobody sees anything of an upload before its end.
+            # An unfinished upload is invisible, so the put was certainly not applied.
             raise NoAnswer(f"not stored: {error}") from error
 
     async def _give_up(self) -> None:
-        """Leaves nothing behind but what another attempt would go on with."""
+        """Aborts the upload, unless it is meant to be resumed."""
         if self._id is not None and not self._resumes:
             if self._has_unused_parts:
                 await self._try(messages.DiscardParts, messages.Done, self._id)
@@ -158,16 +157,16 @@ class _Upload:
         await self._try(messages.AbortUpload, messages.PutDone, upload)
 
     async def _try(self, request: Callable[..., messages.DataRequest], kind: type[T], upload: int) -> None:
-        """Takes a step that only frees space sooner than the cluster would."""
+        """Sends a best-effort request that only frees space sooner."""
         asked = request(self._put.bucket, self._put.key, upload, messages.Options(messages.draw_operation()))
         with contextlib.suppress(KvorumError):
             await self._core.call(asked, kind, _ABORT_S)
 
     async def _interrupted(self) -> dict[int, dict[int, messages.Part]]:
-        """Open uploads of the key, with those of their parts that the source has, too, by number."""
+        """The key's open uploads, each with its parts that match the source, by part number."""
         found: dict[int, dict[int, messages.Part]] = {}
         compared: dict[messages.Part, bool] = {}
-        # Who may not list them, or cannot now, begins anew.
+        # If the listing is forbidden or fails, start from scratch.
         with contextlib.suppress(KvorumError):
             listed = await self._ask(messages.ListUploads, messages.UploadsDone, None, 1, True)
             open_now = [each.upload for each in listed.uploads if each.key == self._put.key]
@@ -181,7 +180,7 @@ class _Upload:
         return found
 
     async def _has(self, number: int, part: messages.Part) -> bool:
-        """Whether a stored part is the one that the source has at its place."""
+        """Whether a stored part matches the same part of the source."""
         begin, size = number * PART_BYTES, part.coding.cut
         if part.length != PART_BYTES and not await self._source.ends_at(begin + part.length):
             return False
@@ -203,8 +202,8 @@ class _Upload:
         return parts
 
     async def _part(self, number: int, attempts: int = PART_ATTEMPTS) -> messages.Part:
-        """Stores a part, at another place when the first one fails."""
-        # When no place can be had, patience has run out already.
+        """Stores a part, requesting a new placement after a failure."""
+        # This request has its own retries, so its failure is final.
         place = (await self._ask(messages.PlacePart, messages.Placed, self._id, number)).place
         try:
             return await self._part_at(place)
@@ -216,7 +215,7 @@ class _Upload:
         return await self._part(number, attempts - 1)
 
     async def _part_at(self, place: messages.PartPlace) -> messages.Part:
-        """Sends the pieces of a part, a few at a time, and has them made durable."""
+        """Sends the pieces of a part, a few at a time, and seals it."""
         begin, length = place.number * PART_BYTES, 0
         pieces: list[asyncio.Task[bytes]] = []
         try:
@@ -246,7 +245,7 @@ class _Upload:
         return done.hash
 
     async def _finish(self, parts: list[messages.Part]) -> messages.PutDone:
-        """Has the key show the value. Parts that have got lost meanwhile are sent again."""
+        """Makes the value visible. Resends any parts that were lost in the meantime."""
         assert self._id is not None
         self._has_unused_parts = False
         put, options = self._put, self._put.options
@@ -260,7 +259,7 @@ class _Upload:
             except KvorumError as error:
                 refusal = error.refusal if isinstance(error, EarlierAttemptUnknown) else error
                 missing = refusal.numbers if isinstance(refusal, PartsMissing) else ()
-                # After a lost answer a refusal is not told, because the value may be stored. As a retry it is.
+                # After a lost response, the call hides later rejections because the value may be stored. An explicit retry reveals them.
                 may_succeed = missing or (attempt == 1 and not error.not_applied)
                 if attempt == FINISH_ATTEMPTS or not may_succeed:
                     raise
@@ -281,13 +280,13 @@ class _Upload:
                 parts[number] = await self._part(number)
                 await self._source.check_unchanged()
             except (KvorumError, OSError):
-                # It would say that nothing was applied.
+                # Do not raise this error: it would claim that nothing was applied.
                 return False
         return True
 
 
 async def cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
-    """Cancels what is left of them, and waits until they have ended."""
+    """Cancels the tasks and waits for them to end."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

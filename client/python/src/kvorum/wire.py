@@ -5,7 +5,7 @@ from its dataclass fields, so a message is declared once, in :mod:`kvorum.messag
 
 ===================  =======================================================
 ``int``             an unsigned number
-``bool``            a truth value
+``bool``            a boolean
 ``bytes``, ``Data``  a byte string
 ``str``             a text
 ``Name``            an ASCII name, written as a byte string
@@ -41,7 +41,7 @@ _LENGTH = struct.Struct(">I")
 
 
 class DecodeError(Exception):
-    """Bytes that are not what they should be."""
+    """The bytes are not a valid message."""
 
 
 class Name:
@@ -49,11 +49,11 @@ class Name:
 
 
 class Context:
-    """Marks ``bytes`` that are empty where the wire has nil: the context of what was never written."""
+    """Marks a context: ``bytes`` whose empty value is nil on the wire."""
 
 
 class Choice:
-    """A choice between kinds, each with a pinned tag; ``other`` makes a value of a tag that this version does not know."""
+    """A tagged union. ``other`` builds the value for an unknown tag."""
 
     def __init__(self, kinds: Mapping[int, type], other: Callable[[int], Any] | None = None) -> None:
         self.kinds = dict(kinds)
@@ -112,7 +112,7 @@ def frame_length(head: bytes) -> int:
 
 
 def take_uint(raw: Any) -> int:
-    """An unsigned number. ``True`` is none, although Python counts it as one."""
+    """Checks for an unsigned 64-bit integer. Rejects ``bool``, although it is a subclass of ``int``."""
     if type(raw) is not int or not 0 <= raw < 1 << 64:
         raise DecodeError("not an unsigned number")
     return raw
