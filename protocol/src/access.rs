@@ -297,7 +297,7 @@ crate::wire_enum! {
     #[derive(Copy, thiserror::Error)]
     pub enum AccessRefusal {
         /// It showed neither a certificate nor a token.
-        #[error("neither a client certificate nor an access token was shown")]
+        #[error("neither a client certificate nor an access token was provided")]
         1 = Nothing,
         /// It showed no valid token.
         #[error("the access token is wrong")]

@@ -98,7 +98,7 @@ impl CertificateFault {
     pub fn remedy(self) -> &'static str {
         match self {
             CertificateFault::Expired => {
-                "kv cert renew makes a new one; if it is valid still, a clock is wrong"
+                "kv cert renew makes a new one; if it has not expired, a clock is wrong"
             }
             CertificateFault::NotYetValid => {
                 "set the clocks of both machines; kv cert renew makes a new one"
@@ -111,7 +111,7 @@ impl CertificateFault {
             }
             CertificateFault::Unfit => "kv cert renew makes a new one",
             CertificateFault::Revoked => {
-                "renewing does not help; whoever keeps the authority makes another one, of a new key"
+                "renewing does not help; ask the operator of the CA for a certificate with a new key"
             }
         }
     }

@@ -607,7 +607,7 @@ impl Surplus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end inside a value.
-    #[error("the bytes end inside a value")]
+    #[error("the input is truncated")]
     Truncated,
     /// Bytes follow after the message.
     #[error("bytes follow after the message")]
@@ -628,7 +628,7 @@ pub enum DecodeError {
     #[error("a required field is missing")]
     MissingField,
     /// An extra field in a fixed-length array.
-    #[error("a field too many")]
+    #[error("an unexpected extra field")]
     SurplusField,
     /// A tag that this version does not know.
     #[error("unknown tag {0}")]
@@ -681,7 +681,7 @@ pub enum Invalid {
     #[error("not a list of operation ids")]
     OperationIds,
     /// A CRDT whose parts do not fit together: see [`State`](crate::mergeable::State).
-    #[error("not the state of a mergeable value")]
+    #[error("not a valid CRDT state")]
     State,
     /// See [`AccessToken`](crate::access::AccessToken). The input is omitted because it may contain a secret.
     #[error("not an access token")]

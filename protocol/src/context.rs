@@ -102,13 +102,13 @@ crate::wire_enum! {
         #[error("not a context")]
         1 = Malformed,
         /// Of a version that this node does not know.
-        #[error("a context of another version")]
+        #[error("the context has an unsupported format version")]
         2 = Version,
         /// Not sealed by this cluster, altered, or sealed under a key that has since been replaced twice.
-        #[error("a context that this cluster did not make, or made too long ago")]
+        #[error("the context was altered, is too old, or comes from another cluster")]
         3 = Tag,
         /// Made for another bucket or key.
-        #[error("a context of another key")]
+        #[error("the context belongs to another key")]
         4 = Key,
     } else {
         /// A reason that a later version added.

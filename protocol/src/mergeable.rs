@@ -401,16 +401,16 @@ impl OperationRefusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OperationRefusal {
     /// The value, or the field, is of another kind.
-    #[error("an operation on a value of another kind")]
+    #[error("the operation does not match the value's type")]
     WrongType,
     /// The operation has no elements or fields.
-    #[error("an operation that names nothing")]
+    #[error("the operation has no elements or fields")]
     Empty,
     /// It names a field twice, or one without a name.
-    #[error("a field that is named twice, or not at all")]
+    #[error("a field name is empty or appears twice")]
     FieldTwice,
     /// The counter would overflow a signed 64-bit integer.
-    #[error("a counter beyond 64 bits")]
+    #[error("the counter would overflow a signed 64-bit integer")]
     OutOfRange,
     /// The value, an element or a name would be too long.
     #[error("{bytes} bytes: at most {limit}")]
@@ -429,7 +429,7 @@ pub enum OperationRefusal {
         limit: u64,
     },
     /// The stored value is not a valid CRDT.
-    #[error("what is stored is no mergeable value")]
+    #[error("the stored value is not a valid CRDT")]
     Unreadable,
 }
 

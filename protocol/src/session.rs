@@ -52,7 +52,7 @@ impl fmt::Debug for SessionToken {
 
 /// The text is not a session token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not a session's token")]
+#[error("not a session token")]
 pub struct NotAToken;
 
 impl FromStr for SessionToken {

@@ -103,7 +103,7 @@ def test_a_variable_that_makes_no_sense_is_named_and_a_token_is_not_shown_to_gue
         kvorum.connect()
     assert "secret" not in str(raised.value)
     monkeypatch.setenv("KVORUM_TOKEN", TOKEN)
-    with pytest.raises(ValueError, match="no endpoint"):
+    with pytest.raises(ValueError, match="needs an explicit endpoint"):
         kvorum.connect()
     monkeypatch.setenv("KVORUM_ENDPOINTS", "h")
     with pytest.raises(ValueError, match=r"KVORUM_ENDPOINTS: h: .*port"):

@@ -242,7 +242,7 @@ def test_any_range_can_be_read() -> None:
             for start in ends:
                 for stop in (*ends, None):
                     assert await read(bucket, start, stop) == stored[start:stop], (start, stop)
-        with pytest.raises(ValueError, match="from 0 on"):
+        with pytest.raises(ValueError, match="must not be negative"):
             await read(bucket, -1)
 
     assert play(Store(), work) is None

@@ -275,7 +275,7 @@ impl Shared {
         let is_rested = age >= limits::TOPOLOGY_PAUSE;
         if refresh && is_rested {
             if timeout_at(end, self.refetch()).await.is_err() {
-                tracing::debug!("the topology did not come in time");
+                tracing::debug!("the topology refresh timed out");
             }
             return self.known().topology;
         }
@@ -286,7 +286,7 @@ impl Shared {
             let shared = Arc::clone(self);
             tokio::spawn(async move {
                 if let Err(error) = shared.fetch_alone(alone).await {
-                    tracing::debug!(%error, "the topology could not be fetched again");
+                    tracing::debug!(%error, "the topology refresh failed");
                 }
             });
         }
@@ -409,7 +409,7 @@ async fn follow_members(shared: Weak<Shared>, age: Duration) {
         if !shared.is_closed.load(Ordering::Relaxed)
             && let Err(error) = shared.refetch().await
         {
-            tracing::debug!(%error, "the topology could not be fetched again");
+            tracing::debug!(%error, "the topology refresh failed");
         }
     }
 }

@@ -415,7 +415,7 @@ async fn read(
                 Ok(Some(body)) => deliver(&pending, body),
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "a node sent an impossible frame; closing the connection");
+                    tracing::warn!(%error, "a node sent an oversized frame; closing the connection");
                     return;
                 }
             }

@@ -115,7 +115,7 @@ pub enum EndpointError {
     #[error("the scheme must be quic://, tls:// or plain://, or none, as in 10.0.0.1:7401")]
     Scheme,
     /// The text before `@` is not a node id.
-    #[error("what stands before '@' must be a node id of 32 hex digits: ID@HOST:PORT")]
+    #[error("the text before '@' must be a node id of 32 hex digits: ID@HOST:PORT")]
     Node,
     /// There is no port, or it is not from 1 to 65535.
     #[error("an endpoint ends in ':' and a port from 1 to 65535, as in 10.0.0.1:7401")]

@@ -72,11 +72,11 @@ pub enum ConnectError {
     Greeting(io::ErrorKind),
     /// The response is not a frame: the port belongs to another program, or expects TLS.
     #[error(
-        "what answers there does not speak our protocol this way (if it wants TLS, name the cluster's CA certificate in the config)"
+        "the server did not respond with the Kvorum protocol (if it requires TLS, name the cluster's CA certificate in the config)"
     )]
     NotFrames,
     /// The answer is a frame of another protocol.
-    #[error("what answers there does not speak our protocol: {0}")]
+    #[error("the server did not respond with the Kvorum protocol: {0}")]
     NotOurProtocol(DecodeError),
     /// The node refused the connection.
     #[error("refused: {0}")]
@@ -118,7 +118,7 @@ pub enum TopologyError {
     #[error("no answer")]
     NoAnswer,
     /// The response has an unexpected type.
-    #[error("an answer of another kind")]
+    #[error("unexpected type of response")]
     UnexpectedAnswer,
     /// The layout does not decode: the node is of a later version.
     #[error("the layout does not decode")]
@@ -160,7 +160,7 @@ pub enum ErrorKind {
     #[error("no answer before the deadline")]
     NoAnswer,
     /// The answer does not belong to the request. A write may have been applied.
-    #[error("{node} gave an answer of another kind")]
+    #[error("{node} sent an unexpected type of response")]
     UnexpectedAnswer {
         /// The node.
         node: NodeId,

@@ -44,7 +44,7 @@ pub enum IdentityError {
     #[error("there is no private key in it: {KEY} is expected")]
     Key(pem::Error),
     /// The TLS library rejected the files, for example because the key does not match the certificate.
-    #[error("TLS does not accept them together: {0}")]
+    #[error("the certificates and the key cannot be used together: {0}")]
     Tls(#[from] rustls::Error),
 }
 

@@ -163,16 +163,16 @@ crate::wire_enum! {
     #[derive(thiserror::Error)]
     pub enum ChangeRefusal {
         /// The last change has not ended.
-        #[error("another change is under way: wait for its end, or cancel it")]
+        #[error("another change is under way: wait for it to finish, or cancel it")]
         1 = UnderWay,
         /// The layout was planned before another change.
         #[error("the cluster has changed since this was planned: plan again")]
         2 = Outdated,
         /// No data is being copied.
-        #[error("there is no change that could be cancelled")]
+        #[error("there is no change to cancel: no data is being copied")]
         3 = NothingToCancel,
         /// Too few voting members are reachable.
-        #[error("{needed} members have to agree, and {got} can")]
+        #[error("{needed} members must agree, but only {got} can vote")]
         4 = NoMajority {
             /// Members that have to agree.
             needed: u32,
@@ -180,19 +180,19 @@ crate::wire_enum! {
             got: u32,
         },
         /// The node is not a member, or is leaving.
-        #[error("{node} is not a member that stays")]
+        #[error("{node} is not a member, or is leaving the cluster")]
         5 = NoMember {
             /// The node's name, or its id.
             node: String,
         },
         /// A running node that holds data cannot be declared lost.
-        #[error("{node} is running: have it leave, or stop it first")]
+        #[error("{node} is running: remove it with `kv cluster leave`, or stop it first")]
         6 = Running {
             /// The node's name.
             node: String,
         },
         /// The layout is undecodable or changes the partitions or classes, or a replication factor is out of range.
-        #[error("that is no layout for this cluster")]
+        #[error("the layout is invalid, or does not match the cluster's partitions and replication classes")]
         7 = BadLayout,
         /// A bucket's requests would wait for more owners than there are.
         #[error("bucket {bucket} needs {needed} owners")]
@@ -203,7 +203,7 @@ crate::wire_enum! {
             needed: u8,
         },
         /// The layout still names a member that is lost.
-        #[error("{node} is lost: replace it, or have it leave")]
+        #[error("{node} is lost: replace it, or remove it with `kv cluster leave`")]
         9 = LostOwner {
             /// The node's name.
             node: String,

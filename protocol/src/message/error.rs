@@ -26,7 +26,7 @@ crate::wire_enum! {
             causes: Vec<OwnerFailure>,
         },
         /// The write has fewer durable copies than asked, and may still get more. Retry with the same operation.
-        #[error("applied at {got} of {needed}; retry operation {operation}")]
+        #[error("stored on only {got} of the {needed} nodes needed; retry operation {operation}")]
         2 = AppliedBelowW {
             /// The write quorum.
             needed: u8,
@@ -105,7 +105,7 @@ crate::wire_enum! {
             max: u16,
         },
         /// A listing would have gaps. Ask for a partial one, or retry.
-        #[error("{partitions} partitions could not be asked")]
+        #[error("{partitions} partitions have too few reachable replicas")]
         17 = Uncovered {
             /// Partitions without an owner that could be asked.
             partitions: u32,
@@ -118,7 +118,7 @@ crate::wire_enum! {
         19 = Stopping,
         /// The client is not authenticated. Nothing was applied. After a greeting, the connection is closed. After a request, the
         /// connection's token has expired or was revoked. Connect again with a valid token or certificate.
-        #[error("not let in: {reason}")]
+        #[error("authentication failed: {reason}")]
         20 = Unauthenticated {
             /// The reason.
             reason: AccessRefusal,
@@ -150,7 +150,7 @@ crate::wire_enum! {
         },
         /// The session has seen versions of the key that no reachable node holds. Retry until the nodes that hold them are back, or begin a
         /// new session.
-        #[error("what this session has seen cannot be shown now: {heard} of {of} nodes answered")]
+        #[error("the versions that this session has seen are unreachable: {heard} of {of} nodes answered")]
         25 = SessionUnmet {
             /// Owners and fallbacks of the key that answered.
             heard: u8,
@@ -175,7 +175,7 @@ crate::wire_enum! {
         #[error("the value was replaced while it was read")]
         29 = Replaced,
         /// A member runs a release that does not support the request. Nothing was applied. Upgrade that node.
-        #[error("node {node} runs a release that cannot do this: update it")]
+        #[error("node {node} runs a release that does not support this request: update it")]
         30 = OldNode {
             /// The node's name.
             node: String,
@@ -360,7 +360,7 @@ impl From<ContextError> for RequestError {
 }
 
 crate::wire_enum! {
-    /// Why an owner does not count towards the quorum.
+    /// Why an owner does not count towards the quorum. The texts are stable: `kv` prints them as JSON values.
     #[derive(Copy, thiserror::Error)]
     pub enum OwnerCause {
         /// It is believed down, or the connection to it broke.
@@ -425,10 +425,10 @@ crate::wire_enum! {
         #[error("the request is malformed")]
         1 = Malformed,
         /// `r` is not from 1 to the number of owners.
-        #[error("r is not from 1 to the number of owners")]
+        #[error("r must be from 1 to the number of owners")]
         2 = ReadQuorum,
         /// `w` is not from 1 to the number of owners.
-        #[error("w is not from 1 to the number of owners")]
+        #[error("w must be from 1 to the number of owners")]
         3 = WriteQuorum,
         /// The deadline is zero or too long.
         #[error("the deadline is zero or over a minute")]
@@ -443,10 +443,10 @@ crate::wire_enum! {
         #[error("there is nothing to delete")]
         7 = NothingToDelete,
         /// An empty batch, or a page of no keys.
-        #[error("nothing is asked for")]
+        #[error("the batch, page or operation is empty")]
         8 = Empty,
         /// The tag of the request is unknown to this node.
-        #[error("a request that this node does not know")]
+        #[error("this node does not support the request")]
         9 = UnknownRequest,
         /// The expiry has passed already.
         #[error("the expiry has passed already")]
@@ -458,31 +458,31 @@ crate::wire_enum! {
         #[error("no rights, or rights that this node does not know")]
         12 = Rights,
         /// A strict write that asks for fewer copies than the bucket's `w`, on which strict reads rely.
-        #[error("a strict write asks for no fewer copies than the bucket's w")]
+        #[error("the w of a strict write must be at least the bucket's w")]
         13 = StrictWriteQuorum,
         /// A token's limit of 0.
-        #[error("a limit of an access token is 1 or more")]
+        #[error("the limits of an access token must be at least 1")]
         14 = TokenLimit,
         /// A request that does not fit the bucket's merge rule: a put into a CRDT bucket, or an operation of another kind.
         #[error("the request does not fit the bucket's merge rule")]
         15 = Rule,
         /// The field of a map is of another kind than the operation.
-        #[error("the field is of another kind")]
+        #[error("the field already exists as another kind of CRDT")]
         16 = FieldKind,
         /// A field that one operation names twice, or a field without a name.
-        #[error("a field is named twice, or not at all")]
+        #[error("a field name is empty or appears twice")]
         17 = Field,
         /// The counter would exceed a signed 64-bit number.
-        #[error("a counter beyond 64 bits")]
+        #[error("the counter would overflow a signed 64-bit integer")]
         18 = Amount,
         /// The session token is invalid, or the request cannot be part of a session.
-        #[error("not a session's token, or a request that belongs to no session")]
+        #[error("the session token is invalid, or the request cannot be part of a session")]
         19 = Session,
         /// A piece, part or range has an invalid position or length.
-        #[error("a piece, part or range that does not fit")]
+        #[error("a piece, part or range has an invalid position or length")]
         20 = Part,
         /// The metadata is too long, or has an empty content type, an empty or duplicate tag name, or control characters.
-        #[error("a description over 4 KiB, with an empty type, a tag twice or without a name, or control characters")]
+        #[error("the metadata is over 4 KiB, or has an empty type, an empty or duplicate tag name, or control characters")]
         21 = About,
         /// An upload into a bucket that keeps fewer than [`limits::LARGE_VALUE_COPIES`] copies.
         #[error("a value over 1 MiB needs a bucket with 3 copies or more")]
@@ -526,7 +526,7 @@ crate::wire_enum! {
         #[error("entries in one record")]
         8 = Record,
         /// A counter, set, register or map, an element or a field's name.
-        #[error("bytes of a mergeable value")]
+        #[error("bytes in a CRDT")]
         9 = Mergeable,
         /// Elements or fields, of one operation or one value.
         #[error("elements or fields")]

@@ -44,5 +44,5 @@ def described(content_type: str | None, tags: Mapping[str, str] | None) -> About
         return UNTOLD
     tags = tags or {}
     if not all(isinstance(text, str) for text in (content_type or "", *tags, *tags.values())):
-        raise TypeError("a content type, and the names and values of tags, are text")
+        raise TypeError("the content type, tag names and tag values must be str")
     return About(None, Description(content_type, tuple(Tag(*tag) for tag in sorted(tags.items()))))

@@ -76,9 +76,9 @@ def replaces_of(context: bytes | None, sibling: bool) -> messages.Latest | messa
     if context is None:
         return messages.Nothing() if sibling else messages.Latest()
     if sibling:
-        raise ValueError("a write replaces what a context covers, or nothing: not both")
+        raise ValueError("pass either context or sibling=True, not both")
     if not isinstance(context, bytes):
-        raise TypeError(f"a context is what stands in the field context of an answer, not {type(context).__name__}")
+        raise TypeError(f"context must be the bytes from a result's context field, not {type(context).__name__}")
     return messages.Read(context) if context else messages.Nothing()
 
 
@@ -87,7 +87,7 @@ def ttl_ms_of(ttl: float | None) -> int | None:
     if ttl is None or ttl == 0:
         return None if ttl is None else 0
     if ttl < 0:
-        raise ValueError("a time to live is not negative")
+        raise ValueError("ttl must not be negative")
     return max(1, round(ttl * 1_000))
 
 
@@ -427,7 +427,7 @@ class Bucket(Generic[Data]):
         :raises Replaced: if the value is replaced or deleted during the read. The bytes read so far are incomplete.
         """
         if start < 0 or (stop is not None and stop < 0):
-            raise ValueError("bytes are counted from the beginning of a value, from 0 on")
+            raise ValueError("start and stop must not be negative")
         address = self.name, check_key(key, self.text)
         left = download.pieces(self._core, *address, version, start, stop, deadline)
         async with contextlib.aclosing(left):
@@ -644,7 +644,7 @@ class Bucket(Generic[Data]):
 
     def _item(self, item: messages.PutItem[Data]) -> messages.PutItem:
         if not isinstance(item, messages.PutItem):
-            raise TypeError(f"a batch consists of kvorum.put_item(key, value), not of {type(item).__name__}")
+            raise TypeError(f"a batch item must be a kvorum.put_item(key, value), not {type(item).__name__}")
         return cast(messages.PutItem, sent(item, self.text))
 
     @staticmethod

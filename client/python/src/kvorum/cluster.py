@@ -252,7 +252,7 @@ class Cluster:
             try:
                 return self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
-                failures.append(f"{seed}: its topology cannot be had: {str(error) or type(error).__name__}")
+                failures.append(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}")
             finally:
                 if not is_wanted:
                     connection.give_up()
@@ -316,7 +316,7 @@ class Cluster:
         if isinstance(answer, messages.Failed):
             raise answer.error
         if not isinstance(answer, kind):
-            raise ProtocolError(f"an answer of another kind: {type(answer).__name__}")
+            raise ProtocolError(f"unexpected type of response: {type(answer).__name__}")
         return answer
 
     async def close(self) -> None:
@@ -408,7 +408,7 @@ class Cluster:
             async with asyncio.timeout(patience_s):
                 opened = await asyncio.shield(link.opening)
         except TimeoutError:
-            opened = link.failure = failure or ConnectError(f"{known.client_address}: it takes long to connect")
+            opened = link.failure = failure or ConnectError(f"{known.client_address}: connecting is taking too long")
         if isinstance(opened, ConnectError):
             raise opened
         return opened
@@ -441,7 +441,7 @@ class Cluster:
         if link.connection is not silent:
             return
         link.connection, link.rests_until = None, _now() + UNREACHABLE_REST_S
-        link.failure = ConnectError(f"{silent.node.hex()}: it said nothing a moment ago")
+        link.failure = ConnectError(f"{silent.node.hex()}: the node recently stopped responding")
         silent.give_up()
         self._doubted = True
 
@@ -607,7 +607,7 @@ class _Operation:
         if answer is None or isinstance(answer, Again):
             return answer
         if not isinstance(answer, messages.Failed):
-            raise ProtocolError(f"an answer of another kind: {type(answer).__name__}")
+            raise ProtocolError(f"unexpected type of response: {type(answer).__name__}")
         error = answer.error.refusal if isinstance(answer.error, EarlierAttemptUnknown) else answer.error
         if isinstance(self._request, _OF_TRANSFERS):
             self._allow_for_load(error)
@@ -722,7 +722,7 @@ class Attempts:
         """There was no answer."""
         self.in_flight.discard(node)
         if not sent:
-            self._last = ConnectError("the connection ended before the request left")
+            self._last = ConnectError("the connection closed before the request was sent")
         elif self._is_write:
             self._remember(node, OutcomeUnknown(self._operation))
         else:

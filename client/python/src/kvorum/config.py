@@ -66,7 +66,7 @@ def find() -> Found:
         token = config.token()
     if token and origin == _DEV_ORIGIN:
         # Never send a token to a guessed port, where any program might listen.
-        raise ValueError(f"there is an access token, and no endpoint to show it to: name one, or set {ENDPOINTS}")
+        raise ValueError(f"an access token needs an explicit endpoint: pass one, or set {ENDPOINTS}")
     return Found(endpoints, origin, config.identity, token, config.cluster if is_for_these else None)
 
 
@@ -100,7 +100,7 @@ class _Config:
         for name, value in raw.items():
             if name not in _SETTINGS:
                 raise ValueError(
-                    f"there is no setting {name!r}, but {', '.join(_SETTINGS)}, which names a file with a token"
+                    f"there is no setting {name!r}; the settings are {', '.join(_SETTINGS)} (a file with a token)"
                 )
             if not isinstance(value, list if name == "endpoints" else str):
                 raise ValueError(f"{name} must be {'a list' if name == 'endpoints' else 'text'}")

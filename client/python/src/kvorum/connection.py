@@ -130,7 +130,7 @@ class Connection(asyncio.Protocol, Inherited):
         if isinstance(answer, messages.Refused):
             raise ConnectError(f"{endpoint}: refused: {answer.error}", answer.error) from answer.error
         if not isinstance(answer, messages.Welcome) or answer.protocol != version:
-            raise DecodeError("not a welcome to this version")
+            raise DecodeError("expected a welcome for this protocol version")
         if endpoint.node is not None and answer.node != endpoint.node:
             raise ConnectError(f"{endpoint}: another node answered: {answer.node.hex()}")
         self.node, self.cluster = answer.node, answer.cluster_name

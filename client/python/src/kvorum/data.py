@@ -46,9 +46,7 @@ def _as_bytes(given: Any) -> bytes:
     if type(given) is bytes:
         return given
     if isinstance(given, str):
-        raise TypeError(
-            "keys and values are bytes, and this one is text: encode it, or take a bucket of text: client.bucket(..., text=True)"
-        )
+        raise TypeError("keys and values are bytes, not str: encode it, or use client.bucket(..., text=True)")
     if isinstance(given, bytearray | memoryview | bytes):
         return bytes(given)
     raise TypeError(f"keys and values are bytes, not {type(given).__name__}")

@@ -71,11 +71,11 @@ class Endpoint:
         if separator and scheme not in _SCHEMES:
             raise wrong(f"the scheme is plain:// or tls://, not {scheme}://; HOST:PORT alone will do")
         if re.search(r"[,;\s]", rest):
-            raise wrong("several endpoints are separate arguments, or a text with commas between them")
+            raise wrong("pass several endpoints as separate arguments, or as one comma-separated string")
         if not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
             raise wrong("an endpoint ends in ':' and a port from 1 to 65535")
         if identity and not re.fullmatch("[0-9a-f]{32}", identity):
-            raise wrong("what stands before '@' is a node id of 32 lowercase hex digits")
+            raise wrong("the text before '@' must be a node id of 32 lowercase hex digits")
         if not identity and scheme in ("tls", "quic"):
             raise wrong(f"over {scheme}:// the endpoint names the node: ID@HOST:PORT")
         if not _is_host(host):

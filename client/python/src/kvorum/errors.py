@@ -237,7 +237,7 @@ class AppliedBelowW(RequestError):
     code = 2
     not_applied = False
     _advice = Retry()
-    _text = "applied at {got} of {needed}; retry the operation"
+    _text = "stored on only {got} of the {needed} nodes needed; retry the operation"
     needed: int
     got: int
     operation: bytes
@@ -384,7 +384,7 @@ class Uncovered(RequestError):
 
     code = 17
     _advice = Retry()
-    _text = "{partitions} partitions could not be asked"
+    _text = "{partitions} partitions have too few reachable replicas"
     partitions: int
 
 
@@ -410,7 +410,7 @@ class Unauthenticated(RequestError):
     """Authentication failed. Nothing was applied. Connect again with a valid token or certificate."""
 
     code = 20
-    _text = "not let in: {reason.name}"
+    _text = "authentication failed: {reason.name}"
     reason: AccessReason
 
 
@@ -475,7 +475,7 @@ class SessionUnmet(RequestError):
 
     code = 25
     _advice = Retry()
-    _text = "what this session has seen cannot be shown now: {heard} of {of} nodes answered"
+    _text = "the versions that this session has seen are unreachable: {heard} of {of} nodes answered"
     heard: int
     of: int
     causes: tuple[OwnerFailure, ...]
@@ -519,7 +519,7 @@ class OldNode(RequestError):
     """A member runs a release that does not support the request. Nothing was applied. Upgrade that node."""
 
     code = 30
-    _text = "the node {node} runs a release that cannot do this"
+    _text = "the node {node} runs a release that does not support this request"
     node: str
 
 

@@ -1,7 +1,7 @@
 """Why the members or the layout were not changed: the reasons of :class:`kvorum.errors.ChangeRefused`.
 
 >>> print(NoMajority(needed=2, got=1))
-2 members have to agree, and 1 can
+2 members must agree, but only 1 can vote
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class ChangeRefusal:
 class UnderWay(ChangeRefusal):
     """The last change has not ended."""
 
-    _text = "another change is under way: wait for its end, or cancel it"
+    _text = "another change is under way: wait for it to finish, or cancel it"
 
 
 @dataclass(frozen=True)
@@ -39,14 +39,14 @@ class Outdated(ChangeRefusal):
 class NothingToCancel(ChangeRefusal):
     """No data is being copied."""
 
-    _text = "there is no change that could be cancelled"
+    _text = "there is no change to cancel: no data is being copied"
 
 
 @dataclass(frozen=True)
 class NoMajority(ChangeRefusal):
     """Too few voting members are reachable."""
 
-    _text = "{needed} members have to agree, and {got} can"
+    _text = "{needed} members must agree, but only {got} can vote"
     needed: int
     got: int
 
@@ -55,7 +55,7 @@ class NoMajority(ChangeRefusal):
 class NoMember(ChangeRefusal):
     """The node is not a member, or is leaving."""
 
-    _text = "{node} is not a member that stays"
+    _text = "{node} is not a member, or is leaving the cluster"
     node: str
 
 
@@ -63,7 +63,7 @@ class NoMember(ChangeRefusal):
 class Running(ChangeRefusal):
     """A running node that holds data cannot be declared lost."""
 
-    _text = "{node} is running: have it leave, or stop it first"
+    _text = "{node} is running: remove it with `kv cluster leave`, or stop it first"
     node: str
 
 
@@ -71,7 +71,7 @@ class Running(ChangeRefusal):
 class BadLayout(ChangeRefusal):
     """The layout does not fit the cluster, or a number of copies is out of range."""
 
-    _text = "that is no layout for this cluster"
+    _text = "the layout is invalid, or does not match the cluster's partitions and replication classes"
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class TooFewOwners(ChangeRefusal):
 class LostOwner(ChangeRefusal):
     """The layout still names a member that is lost."""
 
-    _text = "{node} is lost: replace it, or have it leave"
+    _text = "{node} is lost: replace it, or remove it with `kv cluster leave`"
     node: str
 
 

@@ -103,9 +103,7 @@ class Source:
         if isinstance(given, bytes | bytearray | memoryview):
             return io.BytesIO(given)
         if isinstance(given, io.TextIOBase):
-            raise TypeError(
-                "a value is stored from a binary file, and this one is open for text: open it with the mode 'rb'"
-            )
+            raise TypeError("the file is open in text mode: open it with the mode 'rb'")
         return given if hasattr(given, "read") else None
 
     def _read(self, at: int, length: int) -> bytes:

@@ -68,7 +68,7 @@ impl Route {
             });
             match all(requests.collect()).await {
                 Ok(_) => return Ok(hash),
-                Err(error) => tracing::debug!(%error, "the rest of a part goes through a node"),
+                Err(error) => tracing::debug!(%error, "direct upload failed; using a gateway"),
             }
             self.is_direct.store(false, Ordering::Relaxed);
         }

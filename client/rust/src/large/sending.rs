@@ -58,7 +58,7 @@ impl<'a> Sending<'a> {
             let aborted = self.put.bucket.abort_upload(self.key.to_bytes(), self.upload).await;
             if let Err(error) = aborted {
                 let upload = self.upload;
-                tracing::debug!(%error, %upload, "the upload stays until the cluster gives it up");
+                tracing::debug!(%error, %upload, "abort failed; the upload stays until it expires");
             }
         }
         sent
