@@ -136,7 +136,7 @@ mod tests {
     use super::CertificateFault;
 
     #[test]
-    fn alerts_about_certificates_are_told_from_others_over_tcp_and_quic() {
+    fn certificate_alerts_are_recognised_over_tcp_and_quic() {
         let expected = [
             (42, Some(CertificateFault::WrongName)),
             (44, Some(CertificateFault::Revoked)),

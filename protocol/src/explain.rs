@@ -288,30 +288,30 @@ pub enum WaitsFor {
 
 /// Compares the replica reports and explains each difference.
 pub fn explain(done: &WhyDone) -> Explanation {
-    let told = Told { done };
-    let merged = Merged::of(&told);
-    let mut findings = told.about_nodes();
-    findings.extend(told.contradictions());
-    let behind = told.behind(&merged);
-    let verdict = told.verdict(&merged, &findings, &behind);
+    let reports = Reports { done };
+    let merged = Merged::of(&reports);
+    let mut findings = reports.about_nodes();
+    findings.extend(reports.contradictions());
+    let behind = reports.behind(&merged);
+    let verdict = reports.verdict(&merged, &findings, &behind);
     findings.extend(behind.into_iter().map(Finding::Behind));
-    findings.extend(told.hints());
-    findings.extend(told.trees());
+    findings.extend(reports.hints());
+    findings.extend(reports.trees());
     if merged.is_tombstone() {
-        let waits_for = told.waits_for(&findings);
+        let waits_for = reports.waits_for(&findings);
         findings.push(Finding::Tombstone { waits_for });
     }
-    Explanation { verdict, siblings: Siblings::of(&told, &merged), findings }
+    Explanation { verdict, siblings: Siblings::of(&reports, &merged), findings }
 }
 
 /// The replica reports, with lookups.
 #[derive(Clone, Copy)]
-struct Told<'a> {
+struct Reports<'a> {
     done: &'a WhyDone,
 }
 
-impl<'a> Told<'a> {
-    fn testimonies(self) -> impl Iterator<Item = &'a Testimony> {
+impl<'a> Reports<'a> {
+    fn all(self) -> impl Iterator<Item = &'a Testimony> {
         self.done.testimonies.iter()
     }
 
@@ -321,16 +321,16 @@ impl<'a> Told<'a> {
 
     /// The replica reports of owners.
     fn owners(self) -> impl Iterator<Item = &'a Testimony> {
-        self.testimonies().filter(move |told| self.is_owner(told.node))
+        self.all().filter(move |report| self.is_owner(report.node))
     }
 
     /// The replica report of the node that minted an event, with the event's age, if a node remembers.
     fn minted(self, dot: Dot) -> Option<(&'a Testimony, u64, &'a Happened)> {
-        self.testimonies().find_map(|told| {
-            let minted = told.events.iter().find(
+        self.all().find_map(|report| {
+            let minted = report.events.iter().find(
                 |event| matches!(event.what, Happened::Minted { dot: minted, .. } if minted == dot),
             )?;
-            Some((told, minted.ago_ms, &minted.what))
+            Some((report, minted.ago_ms, &minted.what))
         })
     }
 
@@ -365,8 +365,8 @@ fn record(copy: &KeptCopy) -> Option<&KeptRecord> {
 }
 
 /// Whether a record's mark names this actor: the node minted under it last.
-fn names(told: &Testimony, actor: Actor) -> bool {
-    [&told.owned, &told.hinted]
+fn names(report: &Testimony, actor: Actor) -> bool {
+    [&report.owned, &report.hinted]
         .into_iter()
         .filter_map(record)
         .any(|record| record.actor == Some(actor))
@@ -383,10 +383,10 @@ struct Merged {
 }
 
 impl Merged {
-    fn of(told: &Told<'_>) -> Merged {
-        let records: Vec<&KeptRecord> = told
-            .testimonies()
-            .flat_map(|told| [&told.owned, &told.hinted])
+    fn of(report: &Reports<'_>) -> Merged {
+        let records: Vec<&KeptRecord> = report
+            .all()
+            .flat_map(|report| [&report.owned, &report.hinted])
             .filter_map(record)
             .collect();
         let clock = records.iter().fold(Clock::EMPTY, |clock, record| clock.merge(&record.clock));
@@ -440,11 +440,11 @@ fn holds(record: &KeptRecord, dot: Dot) -> bool {
         || (record.live as usize > record.versions.len())
 }
 
-impl Told<'_> {
+impl Reports<'_> {
     fn about_nodes(self) -> Vec<Finding> {
-        let layout = self.testimonies().map(|told| told.layout).max_by_key(|layout| {
+        let layout = self.all().map(|report| report.layout).max_by_key(|layout| {
             let name = (layout.lineage, layout.version);
-            (name, self.testimonies().filter(|told| told.layout == *layout).count())
+            (name, self.all().filter(|report| report.layout == *layout).count())
         });
         let mut findings = Vec::new();
         for node in self.done.owners.iter().chain(&self.done.fallbacks).copied() {
@@ -452,8 +452,8 @@ impl Told<'_> {
             if let Some(silent) = silent {
                 findings.push(Finding::Silent { node, cause: silent.cause, seen: self.seen(node) });
             }
-            let Some(told) = self.testimonies().find(|told| told.node == node) else { continue };
-            let copy = if self.is_owner(node) { &told.owned } else { &told.hinted };
+            let Some(report) = self.all().find(|report| report.node == node) else { continue };
+            let copy = if self.is_owner(node) { &report.owned } else { &report.hinted };
             match copy {
                 KeptCopy::Unread { cause } => {
                     findings.push(Finding::Unread { node, cause: *cause });
@@ -461,10 +461,10 @@ impl Told<'_> {
                 KeptCopy::Damaged { .. } => findings.push(Finding::Damaged { node }),
                 _ => {}
             }
-            if told.refilling {
+            if report.refilling {
                 findings.push(Finding::Refilling { node });
             }
-            if Some(told.layout) != layout {
+            if Some(report.layout) != layout {
                 findings.push(Finding::OtherLayout { node });
             }
         }
@@ -473,14 +473,15 @@ impl Told<'_> {
 
     /// The latest outage of a node that another one saw.
     fn seen(self, node: NodeId) -> Option<Outage> {
-        let outages = self.testimonies().filter_map(|told| outage(told, node));
+        let outages = self.all().filter_map(|report| outage(report, node));
         outages.min_by_key(|outage| outage.fell_ms.unwrap_or(u64::MAX))
     }
 
     /// Versions that one owner holds and that another has seen, but neither holds nor has replaced.
     fn contradictions(self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        let records = || self.owners().filter_map(|told| Some((told.node, record(&told.owned)?)));
+        let records =
+            || self.owners().filter_map(|report| Some((report.node, record(&report.owned)?)));
         for (holder, held) in records() {
             for (other, seen) in records().filter(|(other, _)| *other != holder) {
                 let differs = |dot: Dot| seen.clock.covers(dot) && !holds(seen, dot);
@@ -500,15 +501,15 @@ impl Told<'_> {
     }
 
     fn hints(self) -> Vec<Finding> {
-        let hints = self.testimonies().filter_map(|told| {
-            let held = record(&told.hinted)?;
-            let failures = told.events.iter().filter_map(|event| match event.what {
+        let hints = self.all().filter_map(|report| {
+            let held = record(&report.hinted)?;
+            let failures = report.events.iter().filter_map(|event| match event.what {
                 Happened::HintUndelivered { cause, .. } => Some(cause),
                 _ => None,
             });
             let causes: Vec<_> = failures.collect();
             Some(Finding::Hint(Hint {
-                node: told.node,
+                node: report.node,
                 targets: held.held_for.clone(),
                 spare: held.spare,
                 held_ms: held.held_ms,
@@ -520,8 +521,9 @@ impl Told<'_> {
 
     /// Owners whose trees differ although their records of this key do not: another key of the leaf does.
     fn trees(self) -> Vec<Finding> {
-        let owners: Vec<&Testimony> = self.owners().filter(|told| told.leaf.is_some()).collect();
-        let digest = |told: &Testimony| record(&told.owned).map(|record| record.digest);
+        let owners: Vec<&Testimony> =
+            self.owners().filter(|report| report.leaf.is_some()).collect();
+        let digest = |report: &Testimony| record(&report.owned).map(|record| record.digest);
         let mut findings = Vec::new();
         for (place, left) in owners.iter().enumerate() {
             for right in &owners[place + 1..] {
@@ -549,26 +551,26 @@ impl Told<'_> {
 }
 
 /// The outage of a node that this replica report reports, if any.
-fn outage(told: &Testimony, node: NodeId) -> Option<Outage> {
-    let sight = told.peers.iter().find(|sight| sight.node == node)?;
+fn outage(report: &Testimony, node: NodeId) -> Option<Outage> {
+    let sight = report.peers.iter().find(|sight| sight.node == node)?;
     let is_known = sight.fell_ms.is_some() || !sight.up;
     is_known.then_some(Outage {
-        by: told.node,
+        by: report.node,
         fell_ms: sight.fell_ms,
         rose_ms: sight.rose_ms.filter(|_| sight.up),
-        now_ms: told.now_ms,
+        now_ms: report.now_ms,
     })
 }
 
 /// How long after its deadline a write may still be unfinished.
 const ENDING_MS: u64 = 1_000;
 
-impl Told<'_> {
+impl Reports<'_> {
     /// The owners that are behind the merge, in preference order.
     fn behind(self, merged: &Merged) -> Vec<Behind> {
         let owners = self.done.owners.iter();
-        let told = owners.filter_map(|node| self.testimonies().find(|told| told.node == *node));
-        told.filter_map(|told| self.behind_of(told, merged)).collect()
+        let report = owners.filter_map(|node| self.all().find(|report| report.node == *node));
+        report.filter_map(|report| self.behind_of(report, merged)).collect()
     }
 
     fn behind_of(self, owner: &Testimony, merged: &Merged) -> Option<Behind> {
@@ -585,7 +587,7 @@ impl Told<'_> {
         Some(Behind {
             node: owner.node,
             shows: self.shows_otherwise(owner, merged),
-            mending: self.mending(owner, &lacks),
+            mending: self.repairs(owner, &lacks),
             lacks,
         })
     }
@@ -597,8 +599,8 @@ impl Told<'_> {
     }
 
     fn lack(self, owner: &Testimony, dot: Dot, live: bool) -> Lack {
-        let holders = self.testimonies().filter(|told| knows(told, dot));
-        let holders = holders.map(|told| told.node).collect();
+        let holders = self.all().filter(|report| knows(report, dot));
+        let holders = holders.map(|report| report.node).collect();
         let ago_ms = self.minted(dot).map(|(_, ago_ms, _)| ago_ms);
         Lack { dot, live, holders, ago_ms, reason: self.reason(owner, dot, live) }
     }
@@ -685,19 +687,19 @@ impl Told<'_> {
     /// its node.
     fn suspects(self, dot: Dot) -> Vec<Suspect> {
         let nodes = self.done.owners.iter().chain(&self.done.fallbacks);
-        let suspect = |node: &NodeId| match self.testimonies().find(|told| told.node == *node) {
+        let suspect = |node: &NodeId| match self.all().find(|report| report.node == *node) {
             None => Suspect { node: *node, why: Forgotten::Silent },
-            Some(told) => {
-                let (ago_ms, is_writer) = (told.remembers_ms, names(told, dot.actor));
-                let lacks = !knows(told, dot);
-                let unanswered = told
+            Some(report) => {
+                let (ago_ms, is_writer) = (report.remembers_ms, names(report, dot.actor));
+                let lacks = !knows(report, dot);
+                let unanswered = report
                     .events
                     .iter()
                     .rev()
                     .find(|event| matches!(event.what, Happened::Unanswered { .. }));
                 let why = match unanswered {
                     Some(event) => Forgotten::Unanswered { ago_ms: event.ago_ms },
-                    None if told.remembers_ms < told.up_ms => {
+                    None if report.remembers_ms < report.up_ms => {
                         Forgotten::Overwritten { ago_ms, is_writer, lacks }
                     }
                     None => Forgotten::Restarted { ago_ms, is_writer, lacks },
@@ -718,19 +720,19 @@ impl Told<'_> {
         }
     }
 
-    fn mending(self, owner: &Testimony, lacks: &[Lack]) -> Vec<Mending> {
-        let mut mending = Vec::new();
-        for told in self.testimonies() {
-            let held = record(&told.hinted);
+    fn repairs(self, owner: &Testimony, lacks: &[Lack]) -> Vec<Mending> {
+        let mut repairs = Vec::new();
+        for report in self.all() {
+            let held = record(&report.hinted);
             if held.is_some_and(|held| held.held_for.contains(&owner.node)) {
-                mending.push(Mending::Hint { node: told.node });
+                repairs.push(Mending::Hint { node: report.node });
             }
         }
         for lack in lacks {
             if let Reason::UnderWay { by, .. } = lack.reason
-                && !mending.contains(&Mending::Write { by })
+                && !repairs.contains(&Mending::Write { by })
             {
-                mending.push(Mending::Write { by });
+                repairs.push(Mending::Write { by });
             }
         }
         let knows = |other: &&Testimony| {
@@ -744,15 +746,15 @@ impl Told<'_> {
             };
             let sight = asking.peers.iter().find(|sight| sight.node == asked.node);
             let compared_ms = sight.and_then(|sight| sight.compared_ms);
-            mending.push(Mending::Exchange { with: other.node, compared_ms });
+            repairs.push(Mending::Exchange { with: other.node, compared_ms });
         }
-        mending
+        repairs
     }
 }
 
 /// Whether a node has seen an event, in its own record or a hint.
-fn knows(told: &Testimony, dot: Dot) -> bool {
-    let mut records = [&told.owned, &told.hinted].into_iter().filter_map(record);
+fn knows(report: &Testimony, dot: Dot) -> bool {
+    let mut records = [&report.owned, &report.hinted].into_iter().filter_map(record);
     records.any(|record| record.clock.covers(dot))
 }
 
@@ -776,9 +778,9 @@ pub struct Sibling {
 }
 
 impl Siblings {
-    fn of(told: &Told<'_>, merged: &Merged) -> Siblings {
+    fn of(report: &Reports<'_>, merged: &Merged) -> Siblings {
         let sibling = |version: &KeptVersion| {
-            let minted = told.minted(version.dot);
+            let minted = report.minted(version.dot);
             Sibling {
                 version: *version,
                 writer: minted.map(|(writer, _, _)| writer.node),
@@ -788,7 +790,7 @@ impl Siblings {
                     Happened::Minted { mode, .. } => Some(*mode),
                     _ => None,
                 }),
-                owners: owners_with(*told, version.dot),
+                owners: owners_with(*report, version.dot),
             }
         };
         Siblings(shown(&merged.live).map(sibling).collect())
@@ -806,10 +808,10 @@ impl Siblings {
     }
 }
 
-fn owners_with(told: Told<'_>, dot: Dot) -> Vec<NodeId> {
-    let holds = |told: &&crate::message::why::Testimony| {
-        record(&told.owned)
+fn owners_with(reports: Reports<'_>, dot: Dot) -> Vec<NodeId> {
+    let holds = |report: &&crate::message::why::Testimony| {
+        record(&report.owned)
             .is_some_and(|record| record.versions.iter().any(|version| version.dot == dot))
     };
-    told.owners().filter(holds).map(|told| told.node).collect()
+    reports.owners().filter(holds).map(|report| report.node).collect()
 }

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_what_was_put_in_and_nothing_is_an_empty_one() {
+    fn a_session_round_trips_and_an_empty_one_has_an_empty_token() {
         assert_eq!(Session::default().token(), SessionToken::default());
         assert_eq!(Session::open(&SessionToken::default()), Ok(Session::default()));
         let mut session = Session::default();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_leaves_and_makes_room_but_a_strict_session_stays_strict() {
+    fn forgetting_versions_frees_room_but_a_strict_session_stays_strict() {
         let mut session = Session::default();
         session.add(KEY, &dots(0..40));
         assert!(session.is_strict() && session.of(KEY).next().is_none());

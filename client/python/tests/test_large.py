@@ -193,7 +193,7 @@ async def awaited(value: bytes) -> AsyncIterator[bytes]:
         yield chunk
 
 
-def test_a_value_of_any_size_comes_back_as_it_was_from_whatever_it_was_read(tmp_path: Path) -> None:
+def test_values_of_any_size_round_trip_from_every_source(tmp_path: Path) -> None:
     film = tmp_path / "film"
 
     async def work(bucket: aio.Bucket) -> None:
@@ -280,7 +280,7 @@ def test_whichever_answer_is_lost_the_value_is_stored_once_and_read_whole() -> N
         assert len(store.asked) > len(usual.asked), "it had to be asked again"
 
 
-def test_a_part_that_fails_is_placed_anew_and_sent_as_a_whole() -> None:
+def test_a_failed_part_is_placed_again_and_resent_in_full() -> None:
     value = content(PART + 5)
 
     async def work(bucket: aio.Bucket) -> bytes:
@@ -411,7 +411,7 @@ def test_parts_that_got_lost_before_the_end_are_sent_again_if_they_can_be_read_a
     assert (store.versions, store.open) == ({}, {})
 
 
-def test_an_interrupted_put_goes_on_and_sends_only_what_is_missing_or_has_changed() -> None:
+def test_a_resumed_put_sends_only_missing_or_changed_parts() -> None:
     value = content(4 * PART + 5)
     changed = value[: PART + 1] + b"?" + value[PART + 2 :]
     for stored, source, sent in (
@@ -579,7 +579,7 @@ def test_what_is_beyond_a_limit_is_refused_before_anything_is_sent(work: Any) ->
     assert store.asked == []
 
 
-def test_what_a_small_put_can_be_told_a_large_one_can_too() -> None:
+def test_a_large_put_supports_the_options_of_a_small_one() -> None:
     async def work(bucket: aio.Bucket) -> bytes:
         session = kvorum.Session()
         await bucket.put(

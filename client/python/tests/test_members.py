@@ -49,7 +49,7 @@ async def until(is_so: Callable[[], bool]) -> None:
         await asyncio.sleep(0)
 
 
-def test_an_idle_client_outlives_all_machines_that_it_was_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_client_survives_the_replacement_of_all_its_seed_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "TOPOLOGY_AGE_S", 0.05)
 
     async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:

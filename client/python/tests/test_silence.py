@@ -78,7 +78,7 @@ def test_a_silent_node_is_given_up_and_its_connection_is_closed() -> None:
     play(1, work)
 
 
-def test_a_node_that_says_nothing_costs_a_moment_and_then_nothing() -> None:
+def test_a_silent_node_causes_one_short_delay_and_is_then_skipped() -> None:
     async def hang(_request: Any) -> Any:
         await asyncio.Event().wait()
 
@@ -104,7 +104,7 @@ def test_a_node_that_says_nothing_costs_a_moment_and_then_nothing() -> None:
     asyncio.run(asyncio.wait_for(main(), 20))
 
 
-def test_what_was_asked_over_a_connection_given_up_before_leaves_the_next_one_alone() -> None:
+def test_a_request_on_an_abandoned_connection_does_not_close_its_replacement() -> None:
     async def work(node: Node, _client: aio.Client, bucket: aio.Bucket) -> None:
         long = asyncio.ensure_future(bucket.get(b"hang", deadline=6))
         with pytest.raises(errors.NoAnswer):

@@ -20,7 +20,7 @@ use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
 use crate::error::{ErrorKind, OperationError};
 use crate::limits;
-use crate::nodes::Insistence;
+use crate::nodes::Destination;
 use crate::transport::Purpose;
 
 /// One node's view of the members, the layout and the progress of a layout change.
@@ -405,7 +405,7 @@ impl Client {
         let begun = Instant::now();
         let left = || self.shared.deadline.saturating_sub(begun.elapsed());
         loop {
-            let reaching = self.shared.reach(&known, Purpose::Requests, Insistence::ThisNode);
+            let reaching = self.shared.reach(&known, Purpose::Requests, Destination::ThisNode);
             let connection = match reaching.await {
                 Ok(connection) => connection,
                 Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),

@@ -305,7 +305,7 @@ settings! {
 }
 
 /// Converts the empty context, which is invalid on the wire, to [`Replaces::Nothing`].
-pub(crate) fn exactly(replaces: Replaces<Context>) -> Replaces<Context> {
+pub(crate) fn wire_replaces(replaces: Replaces<Context>) -> Replaces<Context> {
     match replaces {
         Replaces::Context { context } if context.is_empty() => Replaces::Nothing,
         replaces => replaces,
@@ -366,7 +366,7 @@ impl PutRequest {
             bucket: self.bucket.name.clone(),
             key: self.settings.key(&self.key)?,
             value: self.value,
-            replaces: exactly(self.replaces),
+            replaces: wire_replaces(self.replaces),
             options: self.settings.options.clone(),
             expires_at_ms: self.expires_at_ms,
             ttl_ms: self.ttl_ms,
@@ -447,7 +447,7 @@ impl DeleteRequest {
         let delete = Delete {
             bucket: self.bucket.name.clone(),
             key: self.settings.key(&self.key)?,
-            replaces: exactly(self.replaces),
+            replaces: wire_replaces(self.replaces),
             options: self.settings.options.clone(),
         };
         Ok(self.settings.write(&self.bucket, Request::Delete(delete), accept_put))
@@ -475,7 +475,7 @@ impl BatchPutRequest {
     pub(crate) fn ready(self) -> Result<Ready<BatchPutDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
         let items = self.items.into_iter();
-        let items = items.map(|item| PutItem { replaces: exactly(item.replaces), ..item });
+        let items = items.map(|item| PutItem { replaces: wire_replaces(item.replaces), ..item });
         let batch = Request::BatchPut(BatchPut::new(bucket, items.collect(), options));
         Ok(self.settings.write(&self.bucket, batch, |response| match response {
             Response::BatchPut(done) => {

@@ -33,7 +33,7 @@ use crate::connection::{Connection, NoAnswer};
 use crate::endpoint::Endpoint;
 use crate::error::{ConnectError, ErrorKind, OperationError};
 use crate::limits;
-use crate::nodes::Insistence;
+use crate::nodes::Destination;
 use crate::transport::Purpose;
 
 /// With less time left than this, an attempt gets all of it.
@@ -115,7 +115,7 @@ pub(crate) struct Ready<T> {
 
 impl<T> Ready<T> {
     /// Marks a bulk transfer, which may be slow on the network or disk. The node must still answer each attempt within the deadline.
-    pub(crate) fn with_megabytes(mut self) -> Ready<T> {
+    pub(crate) fn bulk(mut self) -> Ready<T> {
         self.call.purpose = Purpose::Bulk;
         self
     }
@@ -229,7 +229,7 @@ impl Shared {
         state.unreachable.clear();
         for node in state.order(&topology, self.next_spread()) {
             let Some(node) = topology.node(node) else { continue };
-            let reaching = self.reach(node, state.call.purpose, Insistence::AnyNode);
+            let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
             match timeout_at(state.end, reaching).await {
                 Ok(Ok(connection)) => return Some(connection),
                 Ok(Err(failure)) => {
@@ -735,8 +735,8 @@ struct InFlight(Vec<Attempt>);
 struct Attempt {
     connection: Arc<Connection>,
     begun: Instant,
-    /// [`Connection::heard`] when it began.
-    heard_before: u64,
+    /// [`Connection::reads`] when it began.
+    reads_before: u64,
     answer: Pin<Box<dyn Future<Output = Answer> + Send>>,
 }
 
@@ -754,10 +754,10 @@ impl InFlight {
 
     /// Sends a request and waits for its answer at most `patience`.
     fn send(&mut self, connection: Arc<Connection>, request: Request, patience: Duration) {
-        let (begun, heard_before) = (Instant::now(), connection.heard());
+        let (begun, reads_before) = (Instant::now(), connection.reads());
         let asked = Arc::clone(&connection);
         let answer = Box::pin(async move { asked.ask(&request, patience).await });
-        self.0.push(Attempt { connection, begun, heard_before, answer });
+        self.0.push(Attempt { connection, begun, reads_before, answer });
     }
 
     /// The next attempt that ends. Pending for ever when there is none.
@@ -778,7 +778,7 @@ impl InFlight {
     fn silent(&self) -> impl Iterator<Item = &Arc<Connection>> {
         let is_silent = |attempt: &&Attempt| {
             attempt.begun.elapsed() >= limits::SILENCE
-                && attempt.connection.heard() == attempt.heard_before
+                && attempt.connection.reads() == attempt.reads_before
         };
         self.0.iter().filter(is_silent).map(|attempt| &attempt.connection)
     }
@@ -878,7 +878,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_advice_allows_is_tried_again_and_not_without_end() {
+    fn only_retryable_errors_are_retried_and_attempts_are_bounded() {
         let mut attempts = Attempts::new(true, ATTEMPTS);
         attempts.begin(A);
         let pause = |ms| Duration::from_millis(ms);
@@ -895,8 +895,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_node_refuses_for_itself_is_asked_of_the_next_and_a_full_disk_is_the_answer_of_all()
-    {
+    fn node_local_errors_move_to_the_next_node_until_all_disks_are_full() {
         let elsewhere = Next::Again { at_least: Duration::ZERO, refresh: false, elsewhere: true };
         let mut attempts = Attempts::new(true, ATTEMPTS);
         for refusal in [RequestError::DiskFull, RequestError::ClockSkew { skew_ms: 5_000 }] {
@@ -987,7 +986,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_asked_for_is_never_shortened() {
+    fn jitter_never_shortens_the_requested_delay() {
         let asked = Duration::from_millis(300);
         assert!(backoff(1, 0.0, asked) >= asked);
     }

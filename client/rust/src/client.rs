@@ -26,7 +26,7 @@ use crate::error::{ConnectError, OpenError, TopologyError};
 use crate::identity::Identity;
 use crate::large::Cut;
 use crate::limits;
-use crate::nodes::{Insistence, Nodes};
+use crate::nodes::{Destination, Nodes};
 use crate::transport::{Dialler, Purpose};
 
 /// The endpoints, credentials and timeouts of a client.
@@ -272,20 +272,20 @@ impl Shared {
         }
         let known = self.known();
         let age = known.since.elapsed();
-        let is_rested = age >= limits::TOPOLOGY_PAUSE;
-        if refresh && is_rested {
+        let may_refresh = age >= limits::TOPOLOGY_PAUSE;
+        if refresh && may_refresh {
             if timeout_at(end, self.refetch()).await.is_err() {
                 tracing::debug!("the topology refresh timed out");
             }
             return self.known().topology;
         }
-        let is_doubted = is_rested && self.doubted.load(Ordering::Relaxed);
+        let is_doubted = may_refresh && self.doubted.load(Ordering::Relaxed);
         if (is_doubted || age >= self.topology_age)
-            && let Ok(alone) = Arc::clone(&self.refreshing).try_lock_owned()
+            && let Ok(guard) = Arc::clone(&self.refreshing).try_lock_owned()
         {
             let shared = Arc::clone(self);
             tokio::spawn(async move {
-                if let Err(error) = shared.fetch_alone(alone).await {
+                if let Err(error) = shared.fetch_locked(guard).await {
                     tracing::debug!(%error, "the topology refresh failed");
                 }
             });
@@ -324,14 +324,14 @@ impl Shared {
         &self,
         node: &TopologyNode,
         purpose: Purpose,
-        insistence: Insistence,
+        destination: Destination,
     ) -> Result<Arc<Connection>, (Endpoint, ConnectError)> {
         if let Some(connection) = self.nodes(purpose).open_connection(node.id) {
             return Ok(connection);
         }
         let endpoint = endpoint_of(node, self.known().transport);
         let endpoint = endpoint.ok_or_else(|| (Endpoint::unknown(), ConnectError::NoAddress))?;
-        let connecting = self.nodes(purpose).connection(node.id, &endpoint, insistence);
+        let connecting = self.nodes(purpose).connection(node.id, &endpoint, destination);
         let connection = timeout(self.deadline, connecting).await;
         connection.unwrap_or(Err(ConnectError::TimedOut)).map_err(|error| (endpoint, error))
     }
@@ -339,16 +339,16 @@ impl Shared {
     /// Fetches the topology. Concurrent callers share one fetch.
     async fn refetch(&self) -> Result<(), OpenError> {
         let begun = Instant::now();
-        let alone = Arc::clone(&self.refreshing).lock_owned().await;
+        let guard = Arc::clone(&self.refreshing).lock_owned().await;
         match self.known().since > begun {
             true => Ok(()),
-            false => self.fetch_alone(alone).await,
+            false => self.fetch_locked(guard).await,
         }
     }
 
     /// Fetches the topology from any reachable member, or else from the seeds. Accepts an outdated layout only if no member has a current
     /// one. The guard excludes concurrent fetches.
-    async fn fetch_alone(&self, _alone: OwnedMutexGuard<()>) -> Result<(), OpenError> {
+    async fn fetch_locked(&self, _guard: OwnedMutexGuard<()>) -> Result<(), OpenError> {
         self.doubted.store(false, Ordering::Relaxed);
         let known = self.known();
         let mut members: Vec<&TopologyNode> = known.newest.nodes.iter().collect();
@@ -359,7 +359,7 @@ impl Shared {
         members.extend(known.topology.nodes.iter().filter(is_other));
         let mut outdated = None;
         for node in members {
-            let Ok(connection) = self.reach(node, Purpose::Requests, Insistence::AnyNode).await
+            let Ok(connection) = self.reach(node, Purpose::Requests, Destination::AnyNode).await
             else {
                 continue;
             };

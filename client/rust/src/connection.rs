@@ -113,8 +113,8 @@ impl Connection {
     }
 
     /// Counts the reads that returned bytes, including partial responses.
-    pub(crate) fn heard(&self) -> u64 {
-        self.pending.heard()
+    pub(crate) fn reads(&self) -> u64 {
+        self.pending.reads()
     }
 
     /// Fails all pending requests as lost.
@@ -144,7 +144,7 @@ impl Connection {
         let place = timeout(patience, self.places.acquire()).await;
         let _place = place.ok().and_then(Result::ok).ok_or(NoAnswer::NotSent)?;
         let mut slot = self.pending.register().ok_or(NoAnswer::NotSent)?;
-        let mut frame = Vec::with_capacity(about_bytes(request));
+        let mut frame = Vec::with_capacity(estimated_bytes(request));
         write_message(&mut frame, CLIENT_FRAME_BYTES, slot.id(), request)
             .map_err(NoAnswer::TooLong)?;
         let left = patience.saturating_sub(begun.elapsed());
@@ -156,12 +156,12 @@ impl Connection {
         match timeout(left, slot.answer()).await {
             Ok(Some(response)) => Ok(response),
             Ok(None) => Err(NoAnswer::Lost),
-            Err(_) if left < limits::SILENCE || !slot.heard_nothing() => Err(NoAnswer::TimedOut),
+            Err(_) if left < limits::SILENCE || !slot.received_nothing() => Err(NoAnswer::TimedOut),
             // If the process was starved of CPU, the response may have arrived without being read yet.
             Err(_) => match timeout(limits::LAST_LOOK, slot.answer()).await {
                 Ok(Some(response)) => Ok(response),
                 Ok(None) => Err(NoAnswer::Lost),
-                Err(_) if slot.heard_nothing() => Err(NoAnswer::Silent),
+                Err(_) if slot.received_nothing() => Err(NoAnswer::Silent),
                 Err(_) => Err(NoAnswer::TimedOut),
             },
         }
@@ -205,12 +205,14 @@ fn longest_list(change: &Operation) -> usize {
 }
 
 /// A generous estimate of the frame length, so that the buffer is allocated only once.
-fn about_bytes(request: &Request) -> usize {
+fn estimated_bytes(request: &Request) -> usize {
     const HEADS: usize = 128;
     let key =
         request.key().map_or(0, |(bucket, key)| bucket.as_bytes().len() + key.as_bytes().len());
     match request {
-        Request::InSession { session, request } => session.as_bytes().len() + about_bytes(request),
+        Request::InSession { session, request } => {
+            session.as_bytes().len() + estimated_bytes(request)
+        }
         Request::Put(put) => HEADS + key + put.value.len(),
         Request::Update(update) => HEADS + key + update.change.bytes(),
         Request::PutPiece(piece) => 4 * HEADS + key + piece.bytes.len(),
@@ -232,11 +234,11 @@ async fn greet(
     write_message(&mut frame, CLIENT_FRAME_BYTES, GREETING_ID, &Greeting::Hello(hello))
         .map_err(|_| ConnectError::NotFrames)?;
     let mut decoder = FrameDecoder::new(CLIENT_FRAME_BYTES);
-    let said = match stream.writer.write_all(&frame).await {
+    let sent = match stream.writer.write_all(&frame).await {
         Ok(()) => stream.writer.flush().await,
         failed => failed,
     };
-    if let Err(error) = said {
+    if let Err(error) = sent {
         // The node may have sent the reason before it closed the connection.
         let last = stream.reader.read_buf(decoder.buffer()).await.err();
         return Err(broken(last.unwrap_or(error)));
@@ -282,8 +284,8 @@ fn check(greeting: Greeting, expected: &Expected) -> Result<Welcome, ConnectErro
 #[derive(Debug, Default)]
 struct Pending {
     table: Mutex<Table>,
-    /// See [`Connection::heard`].
-    heard: AtomicU64,
+    /// See [`Connection::reads`].
+    reads: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -297,8 +299,8 @@ struct Table {
 #[derive(Debug)]
 struct Slot {
     id: u64,
-    /// [`Connection::heard`] when the request began.
-    heard_before: u64,
+    /// [`Connection::reads`] when the request began.
+    reads_before: u64,
     answer: oneshot::Receiver<Response>,
     pending: Arc<Pending>,
 }
@@ -318,16 +320,16 @@ impl Pending {
         let id = table.last_id;
         let (sender, answer) = oneshot::channel();
         table.slots.insert(id, sender);
-        let heard_before = self.heard();
-        Some(Slot { id, heard_before, answer, pending: Arc::clone(self) })
+        let reads_before = self.reads();
+        Some(Slot { id, reads_before, answer, pending: Arc::clone(self) })
     }
 
-    fn hear(&self) {
-        self.heard.fetch_add(1, Ordering::Relaxed);
+    fn count_read(&self) {
+        self.reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn heard(&self) -> u64 {
-        self.heard.load(Ordering::Relaxed)
+    fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
     }
 
     /// Fills the slot of a request. A missing slot is not an error: the request may have timed out.
@@ -362,8 +364,8 @@ impl Slot {
     }
 
     /// Whether no byte has come over the connection since the request began.
-    fn heard_nothing(&self) -> bool {
-        self.pending.heard() == self.heard_before
+    fn received_nothing(&self) -> bool {
+        self.pending.reads() == self.reads_before
     }
 }
 
@@ -429,7 +431,7 @@ async fn read(
         }
         match reader.read_buf(buffer).await {
             Ok(0) | Err(_) => return,
-            Ok(_) => pending.hear(),
+            Ok(_) => pending.count_read(),
         }
     }
 }

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn each_invalid_endpoint_has_a_specific_error() {
         let error = |text: &str| text.parse::<Endpoint>().expect_err("a bad endpoint");
         assert_eq!(error("http://h:1"), EndpointError::Scheme);
         assert_eq!(error("n1@h:1"), EndpointError::Node);

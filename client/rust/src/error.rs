@@ -143,7 +143,7 @@ pub struct OperationError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ErrorKind {
     /// A node answered with this error, which says what was applied.
-    #[error("{}", said(error))]
+    #[error("{}", describe(error))]
     Answered {
         /// The node that answered.
         node: NodeId,
@@ -174,7 +174,7 @@ pub enum ErrorKind {
 }
 
 /// Formats a node's error. Replaces the advice to upgrade the client, since this client supports large values.
-fn said(error: &RequestError) -> String {
+fn describe(error: &RequestError) -> String {
     match error {
         RequestError::LargeValue => {
             "the value is large: get it with `any_size`, and read it with `Bucket::open`".to_owned()
@@ -224,7 +224,7 @@ mod tests {
     use super::{ErrorKind, OperationError};
 
     #[test]
-    fn what_an_earlier_call_may_have_applied_no_later_one_denies() {
+    fn a_failed_retry_is_never_reported_as_not_applied() {
         let overloaded = RequestError::Overloaded { retry_after_ms: 1 };
         let kinds = [
             ErrorKind::NoNode(Vec::new()),

@@ -57,7 +57,7 @@ const CERTIFICATE: &str = "PEM from BEGIN CERTIFICATE to END CERTIFICATE";
 const KEY: &str = "PEM from BEGIN PRIVATE KEY to END PRIVATE KEY";
 
 /// Removes the line that the parser repeats in its error: it may be the key.
-fn discreet(error: pem::Error) -> pem::Error {
+fn redact(error: pem::Error) -> pem::Error {
     match error {
         pem::Error::IllegalSectionStart { .. } => pem::Error::NoItemsFound,
         other => other,
@@ -66,7 +66,7 @@ fn discreet(error: pem::Error) -> pem::Error {
 
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     let all = CertificateDer::pem_slice_iter(&text::pem(pem)).collect::<Result<Vec<_>, _>>();
-    let all = all.map_err(discreet)?;
+    let all = all.map_err(redact)?;
     if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) }
 }
 
@@ -96,7 +96,7 @@ impl Identity {
         let (builder, verifier) = trusting(ca)?;
         let chain = certificates(certificate).map_err(IdentityError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&text::pem(key))
-            .map_err(|error| IdentityError::Key(discreet(error)))?;
+            .map_err(|error| IdentityError::Key(redact(error)))?;
         Ok(Identity::of(builder.with_client_auth_cert(chain, key)?, verifier))
     }
 

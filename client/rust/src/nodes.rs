@@ -39,12 +39,12 @@ struct Link {
 #[derive(Debug, Default)]
 struct LinkState {
     connection: Option<Arc<Connection>>,
-    rests_until: Option<Instant>,
+    backoff_until: Option<Instant>,
 }
 
 /// Whether another node could serve the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Insistence {
+pub(crate) enum Destination {
     /// Any node will do, so a node in backoff is skipped.
     AnyNode,
     /// The request is for this node.
@@ -105,18 +105,18 @@ impl Nodes {
         &self,
         node: NodeId,
         endpoint: &Endpoint,
-        insistence: Insistence,
+        destination: Destination,
     ) -> Result<Arc<Connection>, ConnectError> {
         let link = self.link(node);
         let expected = Expected { node: Some(node), cluster: self.cluster() };
         let dialling = dial(Arc::clone(&self.dialler), endpoint.clone(), expected, self.in_flight);
         let failure = link.failure();
-        let patience = match (insistence, &failure) {
-            (Insistence::ThisNode, _) => return link.connect(dialling, insistence).await,
-            (Insistence::AnyNode, None) => limits::SILENCE,
-            (Insistence::AnyNode, Some(_)) => limits::SECOND_LOOK,
+        let patience = match (destination, &failure) {
+            (Destination::ThisNode, _) => return link.connect(dialling, destination).await,
+            (Destination::AnyNode, None) => limits::SILENCE,
+            (Destination::AnyNode, Some(_)) => limits::SECOND_LOOK,
         };
-        let connected = timeout(patience, link.connect(dialling, insistence)).await;
+        let connected = timeout(patience, link.connect(dialling, destination)).await;
         connected.unwrap_or_else(|_| {
             let failure = failure.unwrap_or(ConnectError::Resting);
             link.set_failure(Some(failure.clone()));
@@ -130,8 +130,8 @@ impl Nodes {
         // The lock is held only while a new connection is being opened.
         let Ok(mut state) = link.state.try_lock() else { return };
         if state.connection.as_ref().is_some_and(|current| Arc::ptr_eq(current, silent)) {
-            let rests_until = Some(Instant::now() + limits::UNREACHABLE_REST);
-            *state = LinkState { connection: None, rests_until };
+            let backoff_until = Some(Instant::now() + limits::UNREACHABLE_REST);
+            *state = LinkState { connection: None, backoff_until };
             link.set_failure(Some(ConnectError::Resting));
             silent.give_up();
         }
@@ -166,7 +166,7 @@ impl Nodes {
             .get_or_insert_with(|| Arc::clone(connection.cluster()));
         let link = self.link(connection.node());
         let mut state = link.state.lock().await;
-        state.rests_until = None;
+        state.backoff_until = None;
         // Keep an open connection, since requests may be pending on it.
         if !state.connection.as_ref().is_some_and(|current| current.is_open()) {
             state.connection = Some(Arc::clone(&connection));
@@ -189,9 +189,9 @@ impl Link {
     async fn connect(
         self: &Arc<Link>,
         dialling: impl Future<Output = Result<Connection, ConnectError>> + Send + 'static,
-        insistence: Insistence,
+        destination: Destination,
     ) -> Result<Arc<Connection>, ConnectError> {
-        let failure = self.failure().filter(|_| insistence == Insistence::AnyNode);
+        let failure = self.failure().filter(|_| destination == Destination::AnyNode);
         let state = match (Arc::clone(&self.state).try_lock_owned(), &failure) {
             (Ok(state), _) => state,
             // Another request is already reconnecting after a failure. Do not wait for it to fail again.
@@ -200,7 +200,9 @@ impl Link {
         };
         match (&state.connection, failure) {
             (Some(connection), _) if connection.is_open() => return Ok(Arc::clone(connection)),
-            (_, Some(failure)) if state.rests_until.is_some_and(|until| Instant::now() < until) => {
+            (_, Some(failure))
+                if state.backoff_until.is_some_and(|until| Instant::now() < until) =>
+            {
                 return Err(failure);
             }
             _ => {}
@@ -220,11 +222,11 @@ impl Link {
         self.set_failure(opened.as_ref().err().cloned());
         *state = match &opened {
             Ok(connection) => {
-                LinkState { connection: Some(Arc::clone(connection)), rests_until: None }
+                LinkState { connection: Some(Arc::clone(connection)), backoff_until: None }
             }
             Err(_) => {
-                let rests_until = Some(Instant::now() + limits::UNREACHABLE_REST);
-                LinkState { connection: None, rests_until }
+                let backoff_until = Some(Instant::now() + limits::UNREACHABLE_REST);
+                LinkState { connection: None, backoff_until }
             }
         };
         opened
@@ -321,7 +323,7 @@ mod tests {
     use kvorum_ring::NodeId;
     use tokio::net::TcpListener;
 
-    use super::{Insistence, Nodes};
+    use super::{Destination, Nodes};
     use crate::connection::tests::Node;
     use crate::endpoint::Endpoint;
     use crate::limits::IN_FLIGHT;
@@ -339,7 +341,7 @@ mod tests {
         let nodes = Nodes::new(dialler, None, IN_FLIGHT);
         let endpoint: Endpoint = format!("plain://n1.example:{port}").parse().expect("an endpoint");
         let accepting = async { Node::greet(listener.accept().await.expect("a client").0).await };
-        let connecting = nodes.connection(NodeId(1), &endpoint, Insistence::ThisNode);
+        let connecting = nodes.connection(NodeId(1), &endpoint, Destination::ThisNode);
         let (connection, _node) = tokio::join!(connecting, accepting);
         assert_eq!(connection.expect("it answers").node(), NodeId(1));
     }

@@ -52,7 +52,7 @@ fn record(clock: &[(u64, u64)], live: &[Dot]) -> KeptRecord {
 }
 
 /// A node that has been up for a minute, sees everybody, and holds this.
-fn told(number: u128, owned: KeptCopy) -> Testimony {
+fn report(number: u128, owned: KeptCopy) -> Testimony {
     let others = (1..=4).filter(|other| *other != number);
     let sight = |other| PeerSight {
         node: node(other),
@@ -80,8 +80,8 @@ fn told(number: u128, owned: KeptCopy) -> Testimony {
 fn done(owners: [KeptRecord; 3]) -> WhyDone {
     let owned = (1..).zip(owners);
     let mut testimonies: Vec<Testimony> =
-        owned.map(|(number, record)| told(number, KeptCopy::Record(record))).collect();
-    testimonies.push(Testimony { leaf: None, ..told(4, KeptCopy::Absent) });
+        owned.map(|(number, record)| report(number, KeptCopy::Record(record))).collect();
+    testimonies.push(Testimony { leaf: None, ..report(4, KeptCopy::Absent) });
     WhyDone {
         partition: PartitionId(5),
         owners: vec![node(1), node(2), node(3)],
@@ -135,9 +135,9 @@ fn owners_that_hold_the_same_agree_and_there_is_nothing_to_say() {
 }
 
 #[test]
-fn a_key_that_nobody_has_is_nothing_unless_somebody_cannot_tell() {
+fn a_key_is_reported_absent_only_if_every_node_can_confirm_it() {
     let mut done = one_behind();
-    done.testimonies.iter_mut().for_each(|told| told.owned = KeptCopy::Absent);
+    done.testimonies.iter_mut().for_each(|report| report.owned = KeptCopy::Absent);
     assert_eq!(explain(&done).verdict, Verdict::Nothing);
     done.testimonies[1].refilling = true;
     assert_eq!(explain(&done).verdict, Verdict::AgreeAsFarAsKnown);
@@ -148,7 +148,7 @@ fn a_key_that_nobody_has_is_nothing_unless_somebody_cannot_tell() {
 }
 
 #[test]
-fn an_owner_that_was_down_is_behind_by_what_its_writer_left_it_without() {
+fn an_owner_that_was_down_is_behind_by_the_writes_it_missed() {
     let mut done = one_behind();
     let sight = &mut done.testimonies[0].peers[0];
     (sight.fell_ms, sight.rose_ms) = (Some(9_000), Some(2_000));
@@ -177,7 +177,7 @@ fn an_owner_that_was_down_is_behind_by_what_its_writer_left_it_without() {
 }
 
 #[test]
-fn a_write_within_its_time_is_under_way_and_beyond_it_nothing_explains_what_lacks_it() {
+fn a_missing_write_is_in_progress_until_its_deadline_and_then_unexplained() {
     let mut done = one_behind();
     done.testimonies[2].events = vec![minted(dot(10, 2), 4_000, WriteMode::Latest)];
     let explanation = explain(&done);
@@ -216,7 +216,7 @@ fn a_write_within_its_time_is_under_way_and_beyond_it_nothing_explains_what_lack
 }
 
 #[test]
-fn a_writer_that_forgot_is_named_if_its_record_tells_and_else_all_who_cannot_tell_are() {
+fn a_forgotten_writer_is_identified_by_its_record_or_all_candidates_are_listed() {
     let mut done = one_behind();
     done.testimonies.remove(2);
     done.silent.push(OwnerFailure { node: node(3), cause: OwnerCause::TimedOut });
@@ -255,7 +255,7 @@ fn a_damaged_record_is_behind_by_everything_because_it_is_damaged() {
 }
 
 #[test]
-fn what_a_damaged_record_held_is_lacked_for_that_until_it_is_back() {
+fn corruption_explains_missing_writes_until_they_are_restored() {
     let mut done = one_behind();
     done.testimonies[2].events = vec![minted(dot(10, 2), 30_000, WriteMode::Latest)];
     let found = |ago_ms| vec![KeyEvent { ago_ms, what: Happened::FoundDamaged }];
@@ -267,7 +267,7 @@ fn what_a_damaged_record_held_is_lacked_for_that_until_it_is_back() {
 }
 
 #[test]
-fn siblings_are_told_with_who_wrote_them_and_the_newest_only_if_all_are_known() {
+fn siblings_name_their_writers_and_the_newest_needs_all_write_times() {
     let both = record(&[(10, 2), (20, 1)], &[dot(10, 2), dot(20, 1)]);
     let mut done = done([both.clone(), both.clone(), both]);
     done.testimonies[0].events = vec![minted(dot(10, 2), 5_000, WriteMode::Context)];
@@ -309,7 +309,7 @@ fn owners_that_know_the_same_and_hold_different_versions_contradict_each_other()
 }
 
 #[test]
-fn a_tombstone_waits_for_whoever_does_not_know_of_it_or_does_not_answer() {
+fn a_tombstone_waits_for_stale_and_unresponsive_nodes() {
     let mut tombstone = record(&[(10, 1), (20, 2)], &[]);
     tombstone.deletions = vec![KeptDeletion { dot: dot(20, 2), operation: OperationId(3) }];
     let live = record(&[(10, 1)], &[dot(10, 1)]);

@@ -26,7 +26,7 @@
 //! older copy exists, and none of its ids can be retried. The next write folds it down to about 40 bytes. It keeps the newest increment,
 //! and stops at the first id that another slot also holds, since both slots would have to agree on which one counts it.
 
-use super::events::{fold_sign, read_ids, read_numbers, unfold_sign, write_ids, write_numbers};
+use super::events::{read_ids, read_numbers, unzigzag, write_ids, write_numbers, zigzag};
 use super::{Event, Joined, Operation, OperationRefusal};
 use crate::codec::{DecodeError, Invalid, Reader, Wire, Writer};
 use crate::limits;
@@ -331,18 +331,18 @@ impl Wire for Slot {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.array(6);
         writer.uint(self.folded_through);
-        writer.uint(fold_sign(self.sum));
+        writer.uint(zigzag(self.sum));
         write_ids(writer, self.claimed.iter().copied());
         write_numbers(writer, self.unfolded.iter().map(|increment| increment.number));
         write_ids(writer, self.unfolded.iter().map(|increment| increment.operation));
         writer.array(self.unfolded.len() as u32);
-        self.unfolded.iter().for_each(|increment| writer.uint(fold_sign(increment.by)));
+        self.unfolded.iter().for_each(|increment| writer.uint(zigzag(increment.by)));
     }
 
     fn read(reader: &mut Reader) -> Result<Slot, DecodeError> {
         let mut fields = reader.open()?;
         let folded_through = reader.field(&mut fields)?;
-        let sum = unfold_sign(reader.field(&mut fields)?);
+        let sum = unzigzag(reader.field(&mut fields)?);
         let claimed = reader.field_with(&mut fields, read_ids)?;
         let numbers = reader.field_with(&mut fields, read_numbers)?;
         let ids = reader.field_with(&mut fields, read_ids)?;
@@ -366,7 +366,7 @@ impl Wire for Slot {
 fn read_amounts(reader: &mut Reader) -> Result<Vec<i64>, DecodeError> {
     let mut amounts = Vec::new();
     reader.each(limits::STATE_ITEMS, |reader| {
-        amounts.push(unfold_sign(reader.uint()?));
+        amounts.push(unzigzag(reader.uint()?));
         Ok(())
     })?;
     Ok(amounts)
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_actors_added_beyond_64_bits_is_shown_and_can_be_cleared() {
+    fn a_concurrent_sum_beyond_64_bits_can_be_read_and_cleared() {
         let most = i64::MAX as u64;
         let counted = |actor| {
             let mut counter = Counter::default();
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cleared_beyond_64_bits_stays_cleared_when_it_is_folded() {
+    fn folding_preserves_a_clear_beyond_64_bits() {
         let most = i64::MAX as u64;
         let up = |by| Operation::Increment { by };
         let down = |by| Operation::Decrement { by };

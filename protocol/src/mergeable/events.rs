@@ -214,26 +214,26 @@ pub(super) fn read_numbers(reader: &mut Reader) -> Result<Vec<u64>, DecodeError>
 }
 
 /// Zigzag encoding: maps signed numbers near zero to small unsigned ones.
-pub(super) fn fold_sign(number: i64) -> u64 {
+pub(super) fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)) as u64
 }
 
-/// The inverse of [`fold_sign`].
-pub(super) fn unfold_sign(number: u64) -> i64 {
+/// The inverse of [`zigzag`].
+pub(super) fn unzigzag(number: u64) -> i64 {
     (number >> 1) as i64 ^ -((number & 1) as i64)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{fold_sign, unfold_sign};
+    use super::{unzigzag, zigzag};
 
     #[test]
     fn a_sign_is_folded_and_unfolded() {
         for (number, folded) in
             [(0, 0), (-1, 1), (1, 2), (i64::MAX, u64::MAX - 1), (i64::MIN, u64::MAX)]
         {
-            assert_eq!(fold_sign(number), folded);
-            assert_eq!(unfold_sign(folded), number);
+            assert_eq!(zigzag(number), folded);
+            assert_eq!(unzigzag(folded), number);
         }
     }
 }

@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_uncertain_by_itself_stays_what_it_is_in_a_retry() {
+    fn an_uncertain_error_is_not_wrapped_in_a_retry() {
         let operation = OperationId(1);
         let unknown = RequestError::OutcomeUnknown { operation };
         assert_eq!(unknown.clone().of_retry(operation), unknown);

@@ -692,7 +692,7 @@ mod tests {
     use crate::version::{OperationId, Replaces};
 
     #[test]
-    fn a_refusal_says_of_a_retried_write_only_what_this_attempt_did() {
+    fn rejecting_a_retried_write_leaves_earlier_attempts_in_doubt() {
         let operation = OperationId(3);
         let (bucket, key): (BucketName, _) =
             ("default".parse().unwrap(), Key::new(vec![1]).unwrap());

@@ -55,7 +55,7 @@ fn the_previous_cluster_key_still_opens_and_an_older_one_does_not() {
 }
 
 #[test]
-fn what_is_no_context_is_refused_whatever_its_length() {
+fn invalid_contexts_of_any_length_are_rejected() {
     let open = |bytes: &[u8]| samples::KEYS.open(samples::key_hash(), bytes);
     let context = samples::context();
     for end in 0..33 {

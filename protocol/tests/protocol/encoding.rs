@@ -168,7 +168,7 @@ fn a_newer_writers_field_of_a_version_survives_mint_and_merge() {
 }
 
 #[test]
-fn a_field_of_any_msgpack_type_is_passed_over_whole() {
+fn an_unknown_field_of_any_msgpack_type_is_skipped() {
     let fields: [&[u8]; 24] = [
         &[0x05],
         &[0xe0],

@@ -151,7 +151,7 @@ proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig::with_cases(500))]
 
     #[test]
-    fn what_others_fold_for_actors_that_ended_counts_each_id_once(
+    fn folding_ended_actors_counts_each_id_once(
         history in history(),
         in_map in any::<bool>(),
     ) {

@@ -76,7 +76,7 @@ const HUGE: [&[u8]; 4] = [
 ];
 
 #[test]
-fn a_length_beyond_the_frame_is_refused_wherever_it_stands() {
+fn a_length_beyond_the_frame_is_rejected_at_any_position() {
     for (reads, valid) in readers() {
         for at in 0..valid.len() {
             for huge in HUGE {

@@ -152,7 +152,7 @@ proptest! {
 
 /// The same coordinators write after the delete, so their new entries would hide the exported ones.
 #[test]
-fn a_value_that_was_deleted_and_begun_anew_gets_back_what_it_was_deleted_with_and_once() {
+fn importing_into_a_recreated_value_restores_the_deleted_state_once() {
     let older = [Operation::Increment { by: 7 }, Operation::Increment { by: 20 }];
     let newer = [Operation::Increment { by: 100 }, Operation::Increment { by: 1_000 }];
     let add = |element: &'static str| Operation::Add { elements: vec![element.into()] };
@@ -218,7 +218,7 @@ fn a_restored_value_loses_against_every_later_one() {
 }
 
 #[test]
-fn what_is_handed_in_whole_has_to_fit_its_bucket() {
+fn an_imported_value_must_match_the_buckets_rule() {
     let state = |rule| held(rule, 10, &[]).exported();
     let restored = Operation::Restore {
         stamped: Stamped { at_ms: 1, value: Bytes::new() }.encode(),

@@ -30,7 +30,7 @@ fn keys_are_one_byte_to_four_kibibytes_of_anything() {
 }
 
 #[test]
-fn a_record_key_stands_in_the_partition_of_its_hash() {
+fn a_record_key_has_the_partition_of_its_hash() {
     let partitions = PartitionCount::default();
     let key = samples::record_key();
     assert_eq!(key.key_hash(), KeyHash::of(b"default", b"greeting"));

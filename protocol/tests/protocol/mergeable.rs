@@ -590,7 +590,7 @@ fn a_counter_leaves_64_bits_in_no_direction() {
 }
 
 #[test]
-fn a_value_over_its_limit_takes_only_what_makes_it_smaller() {
+fn an_oversized_value_accepts_only_operations_that_shrink_it() {
     let mut replica = Replica::default();
     let element = |number: u32| Bytes::from([&number.to_be_bytes()[..], &[0; 4_000]].concat());
     let (mut number, mut refused) = (0, None);
@@ -617,7 +617,7 @@ fn a_value_over_its_limit_takes_only_what_makes_it_smaller() {
 }
 
 #[test]
-fn after_a_delete_an_actor_begins_anew_and_brings_nothing_back() {
+fn after_a_delete_an_actor_starts_empty_and_resurrects_nothing() {
     let (mut a, mut b) = (Replica::default(), Replica::default());
     counted(&mut a, 1, 0..5);
     b.merge(&a);

@@ -90,7 +90,7 @@ fn a_delete_of_nothing_is_refused() {
 }
 
 #[test]
-fn the_last_eight_operations_are_remembered_and_a_full_memory_says_so() {
+fn the_last_eight_operations_are_remembered_and_a_full_list_is_reported() {
     let mut set = VersionSet::empty();
     for number in 1..=SUPERSEDED_IDS + 1 {
         assert!(!set.operation_ids_full(), "full before {number}");
@@ -141,7 +141,7 @@ fn unreplaced_deletes_stay_few_and_the_newest_stays() {
 }
 
 #[test]
-fn a_crowded_key_refuses_only_what_adds_a_sibling() {
+fn a_key_at_the_sibling_limit_rejects_only_new_siblings() {
     let mut set = VersionSet::empty();
     for number in 0..SIBLINGS {
         set = put(&set, A, Replaces::Nothing, number).set;
@@ -226,7 +226,7 @@ fn the_digest_sees_dots_values_and_expiries_and_nothing_else() {
 }
 
 #[test]
-fn what_replaces_a_write_that_its_coordinator_does_not_hold_admits_to_forgotten_operations() {
+fn replacing_an_unseen_write_marks_the_operation_ids_as_incomplete() {
     let unseen = put(&VersionSet::empty(), A, Replaces::Nothing, 1).set;
     let context = Replaces::Context { context: unseen.clock().clone() };
     let second = put(&VersionSet::empty(), B, context.clone(), 2).set;
@@ -326,7 +326,7 @@ fn an_aborted_upload_shows_nothing_and_an_end_at_the_same_time_wins() {
 }
 
 #[test]
-fn a_key_with_a_long_clock_takes_no_upload_and_goes_on_with_those_it_has() {
+fn a_key_with_a_long_clock_rejects_new_uploads_but_continues_open_ones() {
     let clock = Clock::of((1_000..1_000 + UPLOAD_CLOCK_ENTRIES as u64 - 1).map(|n| (Actor(n), 1)));
     let set = VersionSet::from_parts(clock, Vec::new(), Vec::new(), Surplus::NONE).unwrap();
     let begun = begin(&set, 1).set;

@@ -463,7 +463,7 @@ fn a_merge_that_lets_the_longer_clock_win_is_noticed() {
 }
 
 #[test]
-fn an_actor_that_goes_on_after_its_record_was_lost_is_noticed() {
+fn reusing_an_actor_after_losing_its_record_is_noticed() {
     // The classic loss: an actor per node instead of one per node, key and run.
     assert_refused(Rules { actor: |_, _, _, reused| reused, ..RIGHT }, "twice");
 }

@@ -55,7 +55,7 @@ fn kinds<T: Tagged + Wire + std::fmt::Debug>() -> Vec<String> {
 }
 
 #[test]
-fn every_reason_of_an_error_is_told_with_its_tag() {
+fn every_error_reason_is_documented_with_its_tag() {
     let text = read("README.md");
     for (choice, kinds) in [
         ("OwnerCause", kinds::<OwnerCause>()),
@@ -86,7 +86,7 @@ fn add_names(frame: &Value, names: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn every_field_of_a_golden_message_is_told() {
+fn every_field_of_a_golden_message_is_documented() {
     let mut names = BTreeSet::new();
     for entry in fs::read_dir(path("vectors")).expect("the vectors") {
         let path = entry.expect("a file").path();
@@ -112,7 +112,7 @@ fn every_field_of_a_golden_message_is_told() {
 }
 
 #[test]
-fn the_first_frame_is_told_byte_by_byte() {
+fn the_documented_first_frame_matches_the_encoding() {
     let mut frame = Vec::new();
     let hello = Greeting::Hello(Hello::current());
     write_message(&mut frame, limits::HELLO_BYTES, 0, &hello).expect("fits");
@@ -122,7 +122,7 @@ fn the_first_frame_is_told_byte_by_byte() {
 }
 
 #[test]
-fn limits_are_told_as_they_are() {
+fn the_documented_limits_match_the_code() {
     let text = read("README.md");
     let with_commas = |number: usize| {
         let digits = number.to_string();
@@ -182,7 +182,7 @@ fn limits_are_told_as_they_are() {
 }
 
 #[test]
-fn the_hashes_of_a_large_value_are_told_as_they_are() {
+fn the_documented_hashes_match_the_code() {
     let piece = ContentHash::of_piece(b"hello");
     for hash in [piece, ContentHash::of_part(&[piece])] {
         let digits: String = hash.0.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -372,7 +372,7 @@ fn a_key_is_found_in_a_layout_as_the_vector_says() {
 }
 
 #[test]
-fn what_is_stored_today_is_what_was_stored_when_the_format_was_new() {
+fn stored_formats_encode_to_their_golden_bytes() {
     for (name, bytes) in stored_things() {
         if is_writing() && !path(name, "hex").exists() {
             fs::write(path(name, "hex"), hex(&bytes)).expect("written");
@@ -382,9 +382,9 @@ fn what_is_stored_today_is_what_was_stored_when_the_format_was_new() {
 }
 
 #[test]
-fn what_was_stored_when_the_format_was_new_is_read_today() {
-    let bearing = Record { spare: false, ..samples::record() };
-    assert_eq!(Record::decode(stored("record-1")), Ok(bearing));
+fn stored_formats_decode_from_their_golden_bytes() {
+    let quorum_hint = Record { spare: false, ..samples::record() };
+    assert_eq!(Record::decode(stored("record-1")), Ok(quorum_hint));
     assert_eq!(Record::decode(stored("record-2")), Ok(samples::record()));
     let opened = samples::KEYS.open(samples::key_hash(), &stored("context-1"));
     assert_eq!(opened, Ok(samples::clock()));
@@ -408,7 +408,7 @@ fn said_earlier<M: Tagged>(name: &str) -> M {
 }
 
 #[test]
-fn what_an_earlier_release_says_is_read_with_defaults_for_what_came_later() {
+fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
     status.node.certificate_errors = None;
     assert_eq!(said_earlier::<Response>("status-response-5"), Response::Status(status.clone()));

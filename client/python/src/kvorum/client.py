@@ -34,7 +34,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 A = TypeVar("A")
 
-_LAST_WORDS_S = 1.0
+_DRAIN_S = 1.0
 """How long calls in other threads may take to end when the client is closed."""
 
 
@@ -48,7 +48,7 @@ class _Background(Inherited):
 
     def _begin(self) -> None:
         self._lock = threading.RLock()
-        self._may_go_on = threading.Event()
+        self._resumed = threading.Event()
         self._selector: selectors.BaseSelector | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -59,7 +59,7 @@ class _Background(Inherited):
     def pause(self) -> None:
         """Halts the thread before a fork, so that it holds no lock of a library, which would stay locked in the child."""
         self._lock.acquire()
-        self._may_go_on.clear()
+        self._resumed.clear()
         if self._loop is not None and self._thread is not None and self._thread.is_alive() and not self.is_closed:
             is_waiting = threading.Event()
             self._loop.call_soon_threadsafe(self._wait, is_waiting)
@@ -67,11 +67,11 @@ class _Background(Inherited):
 
     def _wait(self, is_waiting: threading.Event) -> None:
         is_waiting.set()
-        self._may_go_on.wait()
+        self._resumed.wait()
 
     def resume(self) -> None:
         """Lets the thread continue."""
-        self._may_go_on.set()
+        self._resumed.set()
         self._lock.release()
 
     def descriptors(self) -> Iterable[int]:
@@ -114,18 +114,18 @@ class _Background(Inherited):
         with self._lock:
             is_first, self.is_closed = not self.is_closed, True
         if is_first and self._loop is not None and self._thread is not None:
-            asyncio.run_coroutine_threadsafe(_last_words(), self._loop).result()
+            asyncio.run_coroutine_threadsafe(_drain(), self._loop).result()
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
             self._selector = None
 
 
-async def _last_words() -> None:
+async def _drain() -> None:
     """Lets pending calls end, and cancels those that take too long."""
     others = asyncio.all_tasks() - {asyncio.current_task()}
     if others:
-        _, late = await asyncio.wait(others, timeout=_LAST_WORDS_S)
+        _, late = await asyncio.wait(others, timeout=_DRAIN_S)
         for task in late:
             task.cancel()
         await asyncio.gather(*late, return_exceptions=True)

@@ -104,10 +104,10 @@ _WRITES = (
     messages.AbortUpload,
 )
 
-_WITH_MEGABYTES = (messages.PutPiece, messages.SealPart, messages.GetRange)
+_BULK = (messages.PutPiece, messages.SealPart, messages.GetRange)
 """Requests that move bulk data, which may be slow on the network or disk."""
 
-_OF_TRANSFERS = (messages.PlacePart, messages.FinishUpload, *_WITH_MEGABYTES)
+_TRANSFER_STEPS = (messages.PlacePart, messages.FinishUpload, *_BULK)
 """The steps of a large put or get. A busy cluster slows them down and does not fail them."""
 
 _PLACED = (messages.PutPiece, messages.SealPart)
@@ -124,10 +124,10 @@ class _Link:
         self.opening: asyncio.Task[Connection | ConnectError] | None = None
         self.failure: ConnectError | None = None
         """Why the last attempt to connect failed."""
-        self.rests_until = 0.0
+        self.backoff_until = 0.0
 
 
-class _Home:
+class _LoopState:
     """The state that belongs to one event loop."""
 
     def __init__(self) -> None:
@@ -163,11 +163,11 @@ class Cluster:
         self._begin()
 
     def _begin(self) -> None:
-        self._told_at = 0.0
+        self._fetched_at = 0.0
         self.hedging = Hedging()
         self._spread = random.randrange(1024)
         self._doubted = False
-        self._homes: dict[asyncio.AbstractEventLoop, _Home] = {}
+        self._loop_states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickles the settings and the topology, without connections."""
@@ -179,14 +179,14 @@ class Cluster:
         self._begin()
 
     @property
-    def home(self) -> _Home:
+    def home(self) -> _LoopState:
         """The state of the running event loop."""
         loop = asyncio.get_running_loop()
-        home = self._homes.get(loop)
+        home = self._loop_states.get(loop)
         if home is None:
-            for ended in [known for known in list(self._homes) if known.is_closed()]:
-                self._homes.pop(ended, None)
-            home = self._homes[loop] = _Home()
+            for ended in [known for known in list(self._loop_states) if known.is_closed()]:
+                self._loop_states.pop(ended, None)
+            home = self._loop_states[loop] = _LoopState()
             self._follow_in(TOPOLOGY_AGE_S)
         return home
 
@@ -201,9 +201,9 @@ class Cluster:
         self.home.following = asyncio.get_running_loop().call_later(pause_s, follow)
 
     def _follow(self) -> None:
-        left_s = self._told_at + TOPOLOGY_AGE_S - _now()
+        left_s = self._fetched_at + TOPOLOGY_AGE_S - _now()
         if left_s <= 0 and self._topology is not None and not self.home.asking.locked():
-            self.home.learning = asyncio.create_task(self._learn_again())
+            self.home.learning = asyncio.create_task(self._try_refresh())
         self._drop_former()
         self._follow_in(left_s if left_s > 0 else TOPOLOGY_AGE_S)
 
@@ -271,7 +271,7 @@ class Cluster:
         """
         asked_at = _now()
         async with self.home.asking:
-            if self._told_at > asked_at:
+            if self._fetched_at > asked_at:
                 return self.topology
             newest, outdated = self._newest or self.topology, None
             for node in dict.fromkeys([*newest.order(None, None, self.next_spread()), *self.topology.nodes]):
@@ -321,7 +321,7 @@ class Cluster:
 
     async def close(self) -> None:
         """Closes all connections. Requests that wait for an answer fail at once. Later requests connect again."""
-        home = self._homes.pop(asyncio.get_running_loop(), _Home())
+        home = self._loop_states.pop(asyncio.get_running_loop(), _LoopState())
         home.is_closed = True
         if home.following is not None:
             home.following.cancel()
@@ -337,17 +337,17 @@ class Cluster:
         """The topology for routing a request. A stale or suspect one is still used, and refreshed in the background. With ``wanted``,
         waits for the refresh.
         """
-        age = _now() - self._told_at
-        is_rested = age >= TOPOLOGY_PAUSE_S
-        if wanted and is_rested:
+        age = _now() - self._fetched_at
+        may_refresh = age >= TOPOLOGY_PAUSE_S
+        if wanted and may_refresh:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(end - _now(), 0)):
-                    await self._learn_again()
-        elif (age >= TOPOLOGY_AGE_S or (self._doubted and is_rested)) and not self.home.asking.locked():
-            self.home.learning = asyncio.create_task(self._learn_again())
+                    await self._try_refresh()
+        elif (age >= TOPOLOGY_AGE_S or (self._doubted and may_refresh)) and not self.home.asking.locked():
+            self.home.learning = asyncio.create_task(self._try_refresh())
         return self.topology
 
-    async def _learn_again(self) -> None:
+    async def _try_refresh(self) -> None:
         """Fetches the topology. When that fails, the old one stays."""
         self._doubted = False
         with contextlib.suppress(KvorumError):
@@ -366,7 +366,7 @@ class Cluster:
     def _remember(self, fresh: Topology) -> None:
         if self._newest is None or fresh.version >= self._newest.version:
             self._newest = fresh
-        self._topology, self._told_at = fresh, _now()
+        self._topology, self._fetched_at = fresh, _now()
         self._drop_former()
 
     def doubt(self) -> None:
@@ -399,7 +399,7 @@ class Cluster:
         if link.connection is not None and link.connection.is_open:
             return link.connection
         failure = None if insists else link.failure
-        if failure is not None and (link.opening is not None or _now() < link.rests_until):
+        if failure is not None and (link.opening is not None or _now() < link.backoff_until):
             raise failure
         if link.opening is None:
             link.opening = asyncio.create_task(self._open(link, known))
@@ -430,7 +430,7 @@ class Cluster:
                 if isinstance(cause, ConnectError)
                 else ConnectError(f"{known.client_address}: {cause or 'closed'}")
             )
-            link.connection, link.failure, link.rests_until = None, error, _now() + UNREACHABLE_REST_S
+            link.connection, link.failure, link.backoff_until = None, error, _now() + UNREACHABLE_REST_S
             return error
         finally:
             link.opening = None
@@ -440,7 +440,7 @@ class Cluster:
         link = self._link(silent.node)
         if link.connection is not silent:
             return
-        link.connection, link.rests_until = None, _now() + UNREACHABLE_REST_S
+        link.connection, link.backoff_until = None, _now() + UNREACHABLE_REST_S
         link.failure = ConnectError(f"{silent.node.hex()}: the node recently stopped responding")
         silent.give_up()
         self._doubted = True
@@ -480,8 +480,8 @@ class _Operation:
         self._session = session
         self._time_s = time_s
         self._begun = _now()
-        self._end = self._begun + time_s + (ON_THE_WAY_S if isinstance(request, _WITH_MEGABYTES) else 0)
-        self._names_itself = options is not None
+        self._end = self._begun + time_s + (ON_THE_WAY_S if isinstance(request, _BULK) else 0)
+        self._has_operation_id = options is not None
         self._is_retry = bool(options and options.retry)
         self._attempts = Attempts(operation, isinstance(request, _WRITES), self._is_retry)
         self._in_flight: dict[asyncio.Task[messages.Response], _Attempt] = {}
@@ -559,12 +559,12 @@ class _Operation:
         self._rounds += 1
         self._ask(connection, left / 2 if left > _WHOLE_BELOW_S else left)
         # A hedged BeginUpload would start a second upload.
-        may_be_hedged = self._names_itself and not isinstance(self._request, messages.BeginUpload)
+        may_be_hedged = self._has_operation_id and not isinstance(self._request, messages.BeginUpload)
         return another_at if may_be_hedged and self._rounds < attempts.most else None
 
     def _ask(self, connection: Connection, window: float) -> None:
         request = self._request
-        if self._names_itself:
+        if self._has_operation_id:
             milliseconds = max(int(min(window, self._time_s) * 1000), 1)
             data = cast(messages.DataRequest, request)
             data = messages.with_options(data, milliseconds, self._is_retry or self._attempts.in_doubt)
@@ -609,7 +609,7 @@ class _Operation:
         if not isinstance(answer, messages.Failed):
             raise ProtocolError(f"unexpected type of response: {type(answer).__name__}")
         error = answer.error.refusal if isinstance(answer.error, EarlierAttemptUnknown) else answer.error
-        if isinstance(self._request, _OF_TRANSFERS):
+        if isinstance(self._request, _TRANSFER_STEPS):
             self._allow_for_load(error)
         next_step = self._attempts.answered(node, answer.error)
         if isinstance(error, Unavailable | Stopping):

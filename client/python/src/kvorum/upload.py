@@ -56,7 +56,7 @@ UPLOADS_COMPARED = 8
 _ABORT_S = 1.0
 """The deadline for aborting an upload. If that fails, the cluster aborts it after 30 days."""
 
-_EVERYWHERE = (NoSuchBucket, NoSuchUpload, NotAllowed, Unauthenticated, Forbidden)
+_FATAL = (NoSuchBucket, NoSuchUpload, NotAllowed, Unauthenticated, Forbidden)
 """Errors that a new placement cannot fix."""
 
 T = TypeVar("T")
@@ -208,7 +208,7 @@ class _Upload:
         try:
             return await self._part_at(place)
         except KvorumError as error:
-            if attempts == 1 or isinstance(error, _EVERYWHERE):
+            if attempts == 1 or isinstance(error, _FATAL):
                 raise
         # Its holders may only have been slow.
         self._deadline = extended(self._deadline)

@@ -114,7 +114,7 @@ async fn a_connection_on_which_anything_came_since_the_request_is_not_silent() {
 }
 
 #[tokio::test]
-async fn who_got_a_place_only_at_the_end_does_not_call_the_connection_silent() {
+async fn a_request_sent_just_before_its_deadline_does_not_report_silence() {
     let (connection, _node) = pair().await;
     let mut first = JoinSet::new();
     for _ in 0..IN_FLIGHT {
@@ -132,7 +132,7 @@ async fn who_got_a_place_only_at_the_end_does_not_call_the_connection_silent() {
 }
 
 #[tokio::test]
-async fn an_answer_that_lies_unread_because_this_process_had_no_processor_is_taken() {
+async fn a_response_left_unread_by_cpu_starvation_is_accepted() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("its address");
     let (mut outside, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());

@@ -64,7 +64,7 @@ impl Route {
             let requests = fragments.into_iter().map(|fragment| {
                 let holder = fragment.holder();
                 let ready = self.ready(Request::PutFragment(fragment), only!(Response::Done));
-                ready.with_megabytes().placed().at(holder)
+                ready.bulk().placed().at(holder)
             });
             match all(requests.collect()).await {
                 Ok(_) => return Ok(hash),
@@ -73,7 +73,7 @@ impl Route {
             self.is_direct.store(false, Ordering::Relaxed);
         }
         let ready = self.ready(Request::PutPiece(piece), only!(Response::Piece));
-        let reply = ready.with_megabytes().placed().send().await?;
+        let reply = ready.bulk().placed().send().await?;
         same(&reply, reply.hash == hash).map(|()| hash)
     }
 
@@ -83,7 +83,7 @@ impl Route {
         let ranges = by_holder(&range, holders).unwrap_or_else(|| vec![(None, range)]);
         let requests = ranges.iter().map(|(holder, range)| {
             let ready = self.ready(Request::GetRange(range.clone()), only!(Response::Range));
-            ready.with_megabytes().at(*holder)
+            ready.bulk().at(*holder)
         });
         let replies = all(requests.collect()).await?;
         for (reply, (_, range)) in replies.iter().zip(&ranges) {

@@ -118,7 +118,7 @@ pub fn explain_read(error: &OperationError, topology: &Topology) -> String {
                     1 => "none of its copies is reachable.".to_owned(),
                     _ => format!("{got} of the {needed} fragments needed {verb} reachable."),
                 };
-                count + &blame(causes, topology)
+                count + &describe_failures(causes, topology)
             }
         },
         ErrorKind::Answered { error: RequestError::Damaged, .. } => {
@@ -131,7 +131,7 @@ pub fn explain_read(error: &OperationError, topology: &Topology) -> String {
 }
 
 /// A sentence about the nodes that are down, and one for each other failure. Each begins with a space.
-fn blame(causes: &[OwnerFailure], topology: &Topology) -> String {
+fn describe_failures(causes: &[OwnerFailure], topology: &Topology) -> String {
     let (mut down, mut others) = (Vec::new(), String::new());
     for OwnerFailure { node, cause } in causes {
         match cause {
@@ -165,14 +165,14 @@ pub struct Reader {
     part_begin: u64,
     /// The route of the current part.
     route: Arc<Route>,
-    asked: VecDeque<Asked>,
+    asked: VecDeque<Prefetch>,
     /// Piece hashes of the current part; `None` if the read skipped its beginning.
     pieces: Option<Vec<ContentHash>>,
     failed: Option<OperationError>,
 }
 
 /// A prefetch in flight.
-struct Asked {
+struct Prefetch {
     part: usize,
     offset: u32,
     length: u32,
@@ -180,7 +180,7 @@ struct Asked {
 }
 
 /// Cancels the prefetch.
-impl Drop for Asked {
+impl Drop for Prefetch {
     fn drop(&mut self) {
         self.answer.abort();
     }
@@ -258,7 +258,7 @@ impl Reader {
             let rest = self.value.value.slice(range);
             return Poll::Ready(Ok(Some(rest).filter(|rest| !rest.is_empty())));
         }
-        self.ask_ahead();
+        self.prefetch();
         let Some(first) = self.asked.front_mut() else { return Poll::Ready(Ok(None)) };
         let answer = ready!(Pin::new(&mut first.answer).poll(context));
         let checked = answer.expect("a request does not panic").and_then(|reply| self.check(reply));
@@ -278,7 +278,7 @@ impl Reader {
     }
 
     /// Prefetches the next ranges.
-    fn ask_ahead(&mut self) {
+    fn prefetch(&mut self) {
         let Some(manifest) = &self.value.large else { return };
         while self.next < self.end && self.asked.len() < limits::PIECES_UNDER_WAY {
             let Some(part) = manifest.parts.get(self.part) else { return };
@@ -296,7 +296,7 @@ impl Reader {
             let to_end = u32::try_from(self.end - self.next).unwrap_or(u32::MAX);
             let length = to_piece_end.min(part.length - offset).min(to_end);
             let answer = self.ask(part, offset, length);
-            self.asked.push_back(Asked { part: self.part, offset, length, answer });
+            self.asked.push_back(Prefetch { part: self.part, offset, length, answer });
             self.next += u64::from(length);
         }
     }

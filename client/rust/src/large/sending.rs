@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::piece::{Route, same};
 use super::store::{Progress, PutFromRequest, refusal};
-use crate::bucket::{Reply, accept_put, exactly};
+use crate::bucket::{Reply, accept_put, wire_replaces};
 use crate::call::{Ready, extended, only};
 use crate::error::{OperationError, PutError};
 use crate::limits;
@@ -50,7 +50,7 @@ impl<'a> Sending<'a> {
         // An earlier attempt already stored the value through another upload.
         let is_spare = sent.as_ref().is_ok_and(|done| done.dot.actor != self.upload);
         // Abort an upload that will not be resumed.
-        if is_spare || !self.put.resumes && is_hopeless(&sent) {
+        if is_spare || !self.put.resumes && has_certainly_failed(&sent) {
             if has_unused_parts {
                 // Best effort: otherwise the space is freed a few minutes after the abort.
                 let _ = self.put.bucket.discard_parts(self.key, self.upload).await;
@@ -69,7 +69,7 @@ impl<'a> Sending<'a> {
             (self.put.watcher)(Progress::Resumed { parts: found.len() as u32 });
         }
         self.bytes = found.values().map(|part| u64::from(part.length)).sum();
-        self.tell(0);
+        self.report_progress(0);
         let mut parts = Vec::new();
         while !self.put.source.ends_at(self.begin_of(parts.len() as u32)).await? {
             if parts.len() == PARTS {
@@ -106,7 +106,7 @@ impl<'a> Sending<'a> {
                     if attempt < limits::PART_ATTEMPTS && may_go_elsewhere(&error) =>
                 {
                     tracing::debug!(%error, number, attempt, "a part is sent again");
-                    self.tell(0);
+                    self.report_progress(0);
                     self.put.settings.deadline = extended(self.put.settings.deadline);
                     attempt += 1;
                 }
@@ -151,7 +151,7 @@ impl<'a> Sending<'a> {
             let (number, sent, hash) = ended.expect("a request does not panic");
             hashes.insert(number, hash?);
             stored += u64::from(sent);
-            self.tell(stored);
+            self.report_progress(stored);
         }
         let sealed = self.seal(place, length).send().await?;
         let hashes: Vec<ContentHash> = hashes.into_values().collect();
@@ -182,7 +182,7 @@ impl<'a> Sending<'a> {
             length,
             options: settings.options.clone(),
         });
-        settings.read(&self.put.bucket, request, only!(Response::Sealed)).with_megabytes().placed()
+        settings.read(&self.put.bucket, request, only!(Response::Sealed)).bulk().placed()
     }
 
     /// Makes the value visible. Resends any parts that were lost in the meantime.
@@ -195,7 +195,7 @@ impl<'a> Sending<'a> {
                 key: self.key.clone(),
                 upload: self.upload,
                 parts: parts.to_vec(),
-                replaces: exactly(self.put.replaces.clone()),
+                replaces: wire_replaces(self.put.replaces.clone()),
                 options: settings.options.clone(),
                 expires_at_ms: self.put.expires_at_ms,
                 ttl_ms: self.put.ttl_ms,
@@ -236,7 +236,7 @@ impl<'a> Sending<'a> {
     }
 
     /// Reports progress, including `stored` bytes of the current part.
-    fn tell(&mut self, stored: u64) {
+    fn report_progress(&mut self, stored: u64) {
         (self.put.watcher)(Progress::Stored { bytes: self.bytes + stored });
     }
 }
@@ -248,7 +248,7 @@ fn may_go_elsewhere(error: &OperationError) -> bool {
 }
 
 /// Whether the put has certainly failed and the upload can be aborted.
-fn is_hopeless(sent: &Result<Reply<PutDone>, PutError>) -> bool {
+fn has_certainly_failed(sent: &Result<Reply<PutDone>, PutError>) -> bool {
     match sent {
         Ok(_) => false,
         Err(PutError::Operation(error)) => {

@@ -163,16 +163,18 @@ impl Stream {
         }
         let file = match &self.kept {
             Some(file) => Arc::clone(file),
-            None => Arc::clone(self.kept.insert(Arc::new(nameless().await.map_err(not_kept)?))),
+            None => {
+                Arc::clone(self.kept.insert(Arc::new(unlinked_file().await.map_err(spool_error)?)))
+            }
         };
         let again = usize::try_from(self.read - offset).unwrap_or(length).min(length);
-        let known = read_at(&file, offset, again).await.map_err(not_kept)?;
+        let known = read_at(&file, offset, again).await.map_err(spool_error)?;
         if again == length {
             return Ok(known);
         }
         let fresh = fill(&mut self.reader, length - again).await?;
         let (kept, at) = (fresh.clone(), self.read);
-        off_the_runtime(move || file.write_all_at(&kept, at)).await.map_err(not_kept)?;
+        off_the_runtime(move || file.write_all_at(&kept, at)).await.map_err(spool_error)?;
         self.read += fresh.len() as u64;
         Ok(if known.is_empty() { fresh } else { [known, fresh].concat().into() })
     }
@@ -230,7 +232,7 @@ async fn read_at(file: &Arc<File>, at: u64, length: usize) -> io::Result<Bytes> 
 }
 
 /// Creates a private temporary file that disappears when its last handle closes.
-async fn nameless() -> io::Result<File> {
+async fn unlinked_file() -> io::Result<File> {
     off_the_runtime(|| {
         let path = std::env::temp_dir().join(format!(".kvorum-{:032x}", rand::random::<u128>()));
         let mut options = File::options();
@@ -242,7 +244,7 @@ async fn nameless() -> io::Result<File> {
 }
 
 /// Names the temporary directory in its error, which would otherwise look like one of the stream.
-fn not_kept(error: io::Error) -> io::Error {
+fn spool_error(error: io::Error) -> io::Error {
     let directory = std::env::temp_dir();
     let message = format!(
         "a large value is buffered in the temporary directory {}, which failed: {error}. Set TMPDIR to a directory with 64 MiB free",

@@ -101,7 +101,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_lookup_that_hangs_holds_up_neither_who_asks_nor_the_end_of_the_runtime() {
+    fn a_hanging_lookup_blocks_neither_the_caller_nor_runtime_shutdown() {
         let (answer, hanging) = mpsc::sync_channel::<()>(1);
         let hanging = Mutex::new(hanging);
         let names = Names::new(Arc::new(move |_| {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_asks_meanwhile_gets_the_same_answer_and_whoever_asks_later_a_new_one() {
+    async fn concurrent_lookups_are_shared_and_results_are_not_cached() {
         let (asked, address) = (Arc::new(AtomicU32::new(0)), IpAddr::from([127, 0, 0, 1]));
         let (counted, (go_on, waiting)) = (asked.clone(), mpsc::sync_channel::<()>(1));
         let waiting = Mutex::new(waiting);

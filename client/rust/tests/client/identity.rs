@@ -191,7 +191,7 @@ async fn requests_travel_over_tls_and_over_quic() {
 }
 
 #[tokio::test]
-async fn a_client_that_says_goodbye_is_gone_at_once_also_when_its_runtime_ends() {
+async fn a_closed_client_disconnects_at_once_even_if_its_runtime_ends() {
     let authority = Authority::new();
     let crypto = QuicServerConfig::try_from(authority.server(NODE, Validity::Now));
     let config = quinn::ServerConfig::with_crypto(Arc::new(crypto.expect("a QUIC server")));
@@ -293,7 +293,7 @@ fn is_own(error: &ConnectError, expected: CertificateFault) -> bool {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_nodes_certificate_is_told() {
+async fn a_fault_in_the_nodes_certificate_is_reported() {
     let (ours, foreign) = (Authority::new(), Authority::new());
     let cases = [
         (Validity::Past, NODE, &ours, CertificateFault::Expired),
@@ -310,7 +310,7 @@ async fn what_is_wrong_with_a_nodes_certificate_is_told() {
 }
 
 #[tokio::test]
-async fn what_a_node_finds_wrong_with_our_certificate_is_told() {
+async fn a_fault_in_the_clients_certificate_is_reported() {
     let authority = Authority::new();
     let outdated = |validity| {
         failures(&authority, Validity::Now, NODE, {

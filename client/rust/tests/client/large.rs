@@ -95,7 +95,7 @@ fn answered(error: &OperationError) -> Option<&RequestError> {
 }
 
 #[tokio::test]
-async fn a_value_of_any_size_comes_back_as_it_was_from_whatever_it_was_read() {
+async fn values_of_any_size_round_trip_from_every_source() {
     for is_direct in [false, true] {
         let stage = Stage::with(3, is_direct).await;
         let around = |size: usize| [size - 1, size, size + 1];
@@ -238,7 +238,7 @@ async fn one_node_takes_all_of_a_part_and_the_parts_go_to_all_nodes() {
 }
 
 #[tokio::test]
-async fn on_the_direct_path_each_node_gets_and_gives_what_it_holds_on_a_connection_of_its_own() {
+async fn the_direct_path_uses_a_separate_connection_to_each_holder() {
     let stage = Stage::with(3, true).await;
     stage.bucket.put("k", bytes(2 * PART)).send().await.expect("stored");
     assert!(stage.read("k").await == bytes(2 * PART));
@@ -267,7 +267,7 @@ async fn on_the_direct_path_each_node_gets_and_gives_what_it_holds_on_a_connecti
 }
 
 #[tokio::test]
-async fn a_piece_that_a_holder_does_not_take_goes_through_a_node_to_the_same_place() {
+async fn a_piece_rejected_by_a_holder_goes_through_a_gateway_to_the_same_place() {
     let away = RequestError::Unavailable { needed: 6, got: 0, causes: Vec::new() };
     for error in [away, RequestError::DiskFull, MISFIT] {
         let stage = Stage::with(1, true).await;
@@ -290,7 +290,7 @@ async fn a_piece_that_a_holder_does_not_take_goes_through_a_node_to_the_same_pla
 }
 
 #[tokio::test]
-async fn a_part_whose_holders_are_not_told_is_read_through_a_node() {
+async fn a_part_with_unknown_holders_is_read_through_a_gateway() {
     let stage = Stage::with(1, true).await;
     stage.bucket.put("k", bytes(PART)).send().await.expect("stored");
     stage.cluster.nodes[0].script([Reaction::Usual, Reaction::Fail(MISFIT)]);
@@ -314,7 +314,7 @@ const MISFIT: RequestError =
     RequestError::InvalidArgument { argument: kvorum_protocol::message::ArgumentKind::Part };
 
 #[tokio::test]
-async fn a_part_that_fails_is_placed_anew_and_sent_as_a_whole() {
+async fn a_failed_part_is_placed_again_and_resent_in_full() {
     let value = bytes(PART + 5);
     let away = RequestError::Unavailable { needed: 6, got: 4, causes: Vec::new() };
     // The second piece, and the sealing.
@@ -337,7 +337,7 @@ async fn a_part_that_fails_is_placed_anew_and_sent_as_a_whole() {
 }
 
 #[tokio::test]
-async fn what_a_node_holds_otherwise_than_it_was_sent_is_sent_again() {
+async fn data_stored_with_the_wrong_hash_is_resent() {
     let stage = Stage::open(3).await;
     let value = bytes(2 * PART);
     stage.model.garble();
@@ -436,7 +436,7 @@ async fn resumed(stage: &Stage, value: &[u8]) -> (u32, Vec<u32>) {
 }
 
 #[tokio::test]
-async fn an_interrupted_put_goes_on_and_sends_only_what_is_missing_or_has_changed() {
+async fn a_resumed_put_sends_only_missing_or_changed_parts() {
     let value = bytes(4 * PART + 5);
     let stage = Stage::open(1).await;
     interrupted(&stage, &value, 3).await;
@@ -463,7 +463,7 @@ async fn an_interrupted_put_goes_on_and_sends_only_what_is_missing_or_has_change
 
 /// Two clients may find the same one, and end it with different files.
 #[tokio::test]
-async fn whoever_goes_on_with_an_upload_ends_one_of_its_own() {
+async fn a_resumed_put_finishes_its_own_upload() {
     let (value, stage) = (bytes(2 * PART + 5), Stage::open(1).await);
     interrupted(&stage, &value, 2).await;
     let found = stage.bucket.uploads("k", None, 10, false).await.expect("listed");
@@ -479,7 +479,7 @@ async fn whoever_goes_on_with_an_upload_ends_one_of_its_own() {
 }
 
 #[tokio::test]
-async fn what_a_small_put_can_be_told_a_large_one_can_too() {
+async fn a_large_put_supports_the_options_of_a_small_one() {
     let stage = Stage::open(1).await;
     let mut session = SessionToken::default();
     let operation = Client::draw_operation();
@@ -523,7 +523,7 @@ async fn a_value_that_is_replaced_before_its_first_byte_came_is_looked_up_again(
 }
 
 #[tokio::test]
-async fn a_value_that_is_replaced_while_it_is_read_breaks_off_and_says_so() {
+async fn a_read_fails_if_the_value_is_replaced_during_it() {
     let stage = Stage::open(3).await;
     let value = bytes(4 * PART);
     stage.bucket.put("k", value.clone()).send().await.expect("stored");
@@ -544,7 +544,7 @@ async fn a_value_that_is_replaced_while_it_is_read_breaks_off_and_says_so() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_part_is_handed_out_only_if_all_of_it_is_what_was_stored() {
+async fn the_last_bytes_of_a_part_are_returned_only_after_its_hash_is_verified() {
     let stage = Stage::open(3).await;
     stage.bucket.put("k", bytes(2 * PART)).send().await.expect("stored");
     stage.model.damage();

@@ -52,7 +52,7 @@ async fn put(client: &Client, key: String) -> usize {
 }
 
 #[tokio::test]
-async fn an_idle_client_outlives_all_machines_that_it_was_told_of() {
+async fn an_idle_client_survives_the_replacement_of_all_its_seed_nodes() {
     let (nodes, client) = before(Duration::ZERO).await;
     tell(&nodes, shape(2, &nodes[NEW]));
     until("the new members", || client.topology().node(nodes[5].id).is_some()).await;

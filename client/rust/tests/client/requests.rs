@@ -419,7 +419,7 @@ async fn a_question_about_one_node_is_put_to_it_even_if_it_was_out_of_reach_a_mo
 }
 
 #[tokio::test]
-async fn what_a_request_is_told_reaches_the_node() {
+async fn request_options_reach_the_node() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let bucket = client.bucket("default").expect("a name");

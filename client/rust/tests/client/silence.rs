@@ -56,7 +56,7 @@ async fn one_request_without_an_answer_costs_the_others_nothing() {
 }
 
 #[tokio::test]
-async fn a_node_that_says_nothing_costs_a_moment_and_then_nothing() {
+async fn a_silent_node_causes_one_short_delay_and_is_then_skipped() {
     let cluster = Cluster::start(5).await;
     let client = cluster.client().await;
     let bucket = client.bucket("default").expect("a name");
@@ -125,7 +125,7 @@ async fn a_topology_that_does_not_come_costs_the_requests_nothing() {
 }
 
 #[tokio::test]
-async fn what_was_asked_over_a_connection_given_up_before_leaves_the_next_one_alone() {
+async fn a_request_on_an_abandoned_connection_does_not_close_its_replacement() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let node = &cluster.nodes[0];
