@@ -11,24 +11,26 @@ use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Now, SealedFragment};
 
-use super::BulkOptions;
-use super::message::{BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName};
-use super::scrub::Scrub;
-use super::spread::Move;
-use super::unsettled::{Risk, Unsettled};
+use crate::bulk::BulkOptions;
+use crate::bulk::maintenance::backlog::{Risk, Unsettled};
+use crate::bulk::maintenance::scrub::Scrub;
+use crate::bulk::maintenance::targets::Move;
+use crate::bulk::message::{
+    BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName,
+};
 use crate::engine::planted::Planted;
 use crate::limits;
 
 /// Whom an answer goes to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asker {
-    pub(super) node: NodeId,
-    pub(super) task: u64,
-    pub(super) number: u32,
+pub(crate) struct Asker {
+    pub(crate) node: NodeId,
+    pub(crate) task: u64,
+    pub(crate) number: u32,
 }
 
 /// What follows from a question.
-pub(super) enum Reaction {
+pub(crate) enum Reaction {
     Answer(BulkMessage),
     /// The disk's result answers it.
     Disk(FragmentJob),
@@ -78,7 +80,7 @@ struct Reason {
 
 /// The fragments on this node's disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Holder {
+pub(crate) struct Holder {
     /// Those that are sealed.
     held: BTreeSet<FragmentName>,
     /// The others.
@@ -104,7 +106,7 @@ pub(super) struct Holder {
 
 impl Holder {
     /// A holder of these.
-    pub(super) fn new(
+    pub(crate) fn new(
         held: Vec<FragmentName>,
         first_scrubbed: KeyHash,
         planted: Option<Planted>,
@@ -114,42 +116,42 @@ impl Holder {
     }
 
     /// How many fragments there are.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.held.len()
     }
 
     /// Whether there is no upload to look after.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.held.is_empty() && self.unsettled.is_empty()
     }
 
     /// Whether this node holds a fragment of an upload.
-    pub(super) fn holds(&self, upload: UploadName) -> bool {
+    pub(crate) fn holds(&self, upload: UploadName) -> bool {
         self.of(upload).next().is_some()
     }
 
     /// Everything that somebody may rely on, or will when the disk has done its jobs.
-    pub(super) fn relied_on(&self) -> u64 {
+    pub(crate) fn relied_on(&self) -> u64 {
         let sharing = self.reasons.values().filter(|reason| reason.is_sharing).count();
         (self.held.len() + self.unsealed.len() + sharing) as u64
     }
 
     /// Whether this node leaves the cluster from now on.
-    pub(super) fn set_leaving(&mut self, is_leaving: bool) {
+    pub(crate) fn set_leaving(&mut self, is_leaving: bool) {
         self.is_leaving = is_leaving;
     }
 
     /// What is not known to be as it should.
-    pub(super) fn unsettled(&self) -> &Unsettled {
+    pub(crate) fn unsettled(&self) -> &Unsettled {
         &self.unsettled
     }
 
-    pub(super) fn unsettled_mut(&mut self) -> &mut Unsettled {
+    pub(crate) fn unsettled_mut(&mut self) -> &mut Unsettled {
         &mut self.unsettled
     }
 
     /// Any value may have lost redundancy.
-    pub(super) fn doubt_all(&mut self) {
+    pub(crate) fn doubt_all(&mut self) {
         self.unsealed.values_mut().for_each(|unsealed| unsealed.is_doubted = true);
         let mut next = self.next_upload(None);
         while let Some(upload) = next {
@@ -159,7 +161,7 @@ impl Holder {
     }
 
     /// A node has started, perhaps without its fragments.
-    pub(super) fn doubt_node(&mut self, node: NodeId) {
+    pub(crate) fn doubt_node(&mut self, node: NodeId) {
         self.confirmed.values_mut().for_each(|(held, _)| held.retain(|(_, other)| *other != node));
         self.doubt_all();
     }
@@ -177,7 +179,7 @@ impl Holder {
     }
 
     /// Any fragment may belong elsewhere.
-    pub(super) fn expect_moves(&mut self) {
+    pub(crate) fn expect_moves(&mut self) {
         for name in &self.held {
             self.unsettled.update(UploadName::of(name), |entry| entry.fragments = 0);
         }
@@ -187,14 +189,14 @@ impl Holder {
     }
 
     /// A fragment that has come may belong elsewhere.
-    pub(super) fn expect_move(&mut self, name: &FragmentName) {
+    pub(crate) fn expect_move(&mut self, name: &FragmentName) {
         if self.held.contains(name) {
             self.unsettled.update(UploadName::of(name), |entry| entry.fragments += 1);
         }
     }
 
     /// So many fragments of an upload were handed over. Only a look can tell that nothing is left.
-    pub(super) fn note_done(&mut self, upload: UploadName, fragments: u64) {
+    pub(crate) fn note_done(&mut self, upload: UploadName, fragments: u64) {
         if self.holds(upload) && self.unsettled.get(upload).is_some() {
             let less = |left: u64| left.saturating_sub(fragments).max(1);
             self.unsettled.update(upload, |entry| entry.fragments = less(entry.fragments));
@@ -202,7 +204,7 @@ impl Holder {
     }
 
     /// Notes where the fragments of a part of an open upload are durable. What was known of the nodes that `has_answered` is out of date.
-    pub(super) fn confirm(
+    pub(crate) fn confirm(
         &mut self,
         now: Now,
         part: PartName,
@@ -217,7 +219,7 @@ impl Holder {
     }
 
     /// An upload has ended. Its confirmations are kept for so long that a retry of the end still finds them.
-    pub(super) fn end_upload(&mut self, now: Now, upload: UploadName, keep_ms: u64) {
+    pub(crate) fn end_upload(&mut self, now: Now, upload: UploadName, keep_ms: u64) {
         let parts = (upload, PartId(0))..=(upload, PartId(u64::MAX));
         let is_old = |at_ns: u64| now.mono_ns.saturating_sub(at_ns) / NS_PER_MS >= keep_ms;
         let old = self.confirmed.range(parts).filter(|(_, (_, at_ns))| is_old(*at_ns));
@@ -248,17 +250,17 @@ impl Holder {
     }
 
     /// Stops vouching for a fragment until [`Holder::take_back`]. False if it is not held, or was offered already.
-    pub(super) fn offer(&mut self, name: FragmentName) -> bool {
+    pub(crate) fn offer(&mut self, name: FragmentName) -> bool {
         self.held.contains(&name) && self.offered.insert(name)
     }
 
     /// An offer has ended, with the fragment or without.
-    pub(super) fn take_back(&mut self, name: FragmentName) {
+    pub(crate) fn take_back(&mut self, name: FragmentName) {
         self.offered.remove(&name);
     }
 
     /// Whether any offer is open.
-    pub(super) fn has_offers(&self) -> bool {
+    pub(crate) fn has_offers(&self) -> bool {
         !self.offered.is_empty()
     }
 
@@ -273,7 +275,7 @@ impl Holder {
     }
 
     /// How many are held of the part of a fragment.
-    pub(super) fn load(&self, name: &FragmentName) -> usize {
+    pub(crate) fn load(&self, name: &FragmentName) -> usize {
         self.held.range(names_of(part_of(name))).count()
     }
 
@@ -283,7 +285,7 @@ impl Holder {
     }
 
     /// How many were found damaged or gone since the start.
-    pub(super) fn damaged(&self) -> u64 {
+    pub(crate) fn damaged(&self) -> u64 {
         self.damaged
     }
 
@@ -295,7 +297,7 @@ impl Holder {
     }
 
     /// Takes a message that is no answer.
-    pub(super) fn hear(
+    pub(crate) fn hear(
         &mut self,
         now: Now,
         message: BulkMessage,
@@ -392,7 +394,7 @@ impl Holder {
     }
 
     /// Drops those fragments of an upload for which `goes` holds. Their files go a moment later.
-    pub(super) fn drop_fragments(
+    pub(crate) fn drop_fragments(
         &mut self,
         upload: UploadName,
         goes: impl Fn(&FragmentName) -> bool,
@@ -432,13 +434,13 @@ impl Holder {
     }
 
     /// When something is due that nobody has asked for, in monotonic nanoseconds.
-    pub(super) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
+    pub(crate) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
         let expiries = self.unsealed.values().map(|unsealed| self.expiry_ns(unsealed, options));
         expiries.chain(self.scrub.next_ns().filter(|_| !self.held.is_empty())).min()
     }
 
     /// Gives up what nobody goes on writing, and checks the next fragment if it is time to.
-    pub(super) fn look_after(
+    pub(crate) fn look_after(
         &mut self,
         now: Now,
         options: &BulkOptions,
@@ -453,7 +455,7 @@ impl Holder {
     }
 
     /// The first upload behind another one, of all that this node holds something of or knows to be unsettled.
-    pub(super) fn next_upload(&self, after: Option<UploadName>) -> Option<UploadName> {
+    pub(crate) fn next_upload(&self, after: Option<UploadName>) -> Option<UploadName> {
         let last = after.map(|UploadName { key, upload }| FragmentName {
             key,
             upload,
@@ -466,7 +468,7 @@ impl Holder {
     }
 
     /// The number of a job for the disk.
-    pub(super) fn wait_for(&mut self, asker: Asker, job: &FragmentJob) -> u64 {
+    pub(crate) fn wait_for(&mut self, asker: Asker, job: &FragmentJob) -> u64 {
         let name = match job {
             FragmentJob::Write { head, .. } => Some(head.name()),
             FragmentJob::Seal { name, .. }
@@ -481,7 +483,7 @@ impl Holder {
     }
 
     /// Whether a job writes or seals a fragment.
-    pub(super) fn is_writing(&self, job: u64) -> bool {
+    pub(crate) fn is_writing(&self, job: u64) -> bool {
         self.reasons.get(&job).is_some_and(|reason| reason.is_writing)
     }
 
@@ -492,14 +494,14 @@ impl Holder {
     }
 
     /// A job that removes what is to go, if there is anything.
-    pub(super) fn remove_dropped(&mut self) -> Option<(u64, FragmentJob)> {
+    pub(crate) fn remove_dropped(&mut self) -> Option<(u64, FragmentJob)> {
         let names = std::mem::take(&mut self.dropped);
         let job = (!names.is_empty()).then(|| self.next_job(Reason::default()))?;
         Some((job, FragmentJob::Remove { names }))
     }
 
     /// The disk has done a job: the answer, and whom it is for.
-    pub(super) fn done(
+    pub(crate) fn done(
         &mut self,
         now: Now,
         job: u64,
@@ -605,6 +607,6 @@ impl Holder {
 }
 
 /// Whether a write has failed because the disk takes none.
-pub(super) fn is_of_disk(error: FragmentError) -> bool {
+pub(crate) fn is_of_disk(error: FragmentError) -> bool {
     matches!(error, FragmentError::Full | FragmentError::Disk(_))
 }

@@ -225,7 +225,7 @@ wire_struct! {
 
 impl FragmentWrite {
     /// What the holder of a client's fragment is asked.
-    pub(super) fn of(key: RecordKey, fragment: PutFragment) -> FragmentWrite {
+    pub(crate) fn of(key: RecordKey, fragment: PutFragment) -> FragmentWrite {
         let PutFragment { upload, piece, piece_length, piece_hash, index, bytes, .. } = fragment;
         let PartPlace { id: part, number, partition, coding, .. } = fragment.place;
         let head = FragmentHead { key, upload, part, number, partition, coding, index };
@@ -246,7 +246,7 @@ wire_struct! {
 
 impl UploadName {
     /// The one that a fragment belongs to.
-    pub(super) fn of(name: &FragmentName) -> UploadName {
+    pub(crate) fn of(name: &FragmentName) -> UploadName {
         UploadName { key: name.key, upload: name.upload }
     }
 }
@@ -286,7 +286,7 @@ wire_struct! {
 
 impl HeldPart {
     /// As a value's manifest names it.
-    pub(super) fn part(&self) -> Part {
+    pub(crate) fn part(&self) -> Part {
         let HeldPart { id, partition, coding, length, hash, .. } = *self;
         Part { id, partition, coding, length, hash }
     }
@@ -322,12 +322,12 @@ wire_enum! {
 
 impl Refusal {
     /// Whether a holder that refuses a write for this reason has a disk that takes none.
-    pub(super) fn is_of_disk(self) -> bool {
+    pub(crate) fn is_of_disk(self) -> bool {
         matches!(self, Refusal::Full | Refusal::Damaged)
     }
 
     /// The same as clients are told it of an owner.
-    pub(super) fn cause(self) -> OwnerCause {
+    pub(crate) fn cause(self) -> OwnerCause {
         match self {
             Refusal::Unreachable | Refusal::Leaving => OwnerCause::Unreachable,
             Refusal::TimedOut => OwnerCause::TimedOut,
@@ -351,7 +351,7 @@ impl From<FragmentError> for Refusal {
 
 impl BulkMessage {
     /// Why it was not done; an answer to another question says nothing.
-    pub(super) fn refusal(&self) -> Refusal {
+    pub(crate) fn refusal(&self) -> Refusal {
         match self {
             BulkMessage::Refused { reason } => *reason,
             _ => Refusal::Mismatch,

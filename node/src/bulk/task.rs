@@ -12,24 +12,24 @@ use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{FragmentName, Now};
 
-use super::holder::Holder;
-use super::located::Located;
-use super::message::{BulkMessage, Refusal, UploadName};
-use super::round::Round;
-use super::tolerance::Policy;
-use super::{BulkOptions, Draws};
+use crate::bulk::holder::Holder;
+use crate::bulk::maintenance::round::Round;
+use crate::bulk::message::{BulkMessage, Refusal, UploadName};
+use crate::bulk::request::location_cache::Located;
+use crate::bulk::tolerance::Policy;
+use crate::bulk::{BulkOptions, Draws};
 use crate::engine::{ClusterView, Verdict};
 use crate::limits;
 
 /// Whether a task has more to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Progress {
+pub(crate) enum Progress {
     Waiting,
     Done,
 }
 
 /// See the module's page.
-pub(super) trait Task: Send {
+pub(crate) trait Task: Send {
     /// Begins. Called once, first.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress;
 
@@ -65,7 +65,7 @@ pub(super) trait Task: Send {
 }
 
 /// What became of a request.
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// The client is answered.
     Answer(Response),
     /// The engine goes on with it, and answers.
@@ -73,91 +73,91 @@ pub(super) enum Outcome {
 }
 
 /// What the engine is asked about an upload.
-pub(super) struct Question {
-    pub(super) key: RecordKey,
-    pub(super) upload: Actor,
-    pub(super) thoroughly: bool,
-    pub(super) work: Option<(TaskKind, usize)>,
+pub(crate) struct Question {
+    pub(crate) key: RecordKey,
+    pub(crate) upload: Actor,
+    pub(crate) thoroughly: bool,
+    pub(crate) work: Option<(TaskKind, usize)>,
 }
 
 /// What a task sees and can do during one call.
-pub(super) struct Turn<'a> {
-    pub(super) now: Now,
-    pub(super) me: NodeId,
-    pub(super) options: BulkOptions,
-    pub(super) view: &'a Arc<ClusterView>,
-    pub(super) peers: &'a mut Holders,
-    pub(super) located: &'a mut Located,
-    pub(super) draws: &'a mut Draws,
-    pub(super) alarm_ns: &'a mut u64,
+pub(crate) struct Turn<'a> {
+    pub(crate) now: Now,
+    pub(crate) me: NodeId,
+    pub(crate) options: BulkOptions,
+    pub(crate) view: &'a Arc<ClusterView>,
+    pub(crate) peers: &'a mut Holders,
+    pub(crate) located: &'a mut Located,
+    pub(crate) draws: &'a mut Draws,
+    pub(crate) alarm_ns: &'a mut u64,
     /// Questions that were not answered yet, by their numbers.
-    pub(super) open: &'a mut BTreeMap<u32, NodeId>,
-    pub(super) questions: VecDeque<(NodeId, u32, BulkMessage)>,
-    pub(super) holder: &'a mut Holder,
-    pub(super) round: &'a mut Round,
+    pub(crate) open: &'a mut BTreeMap<u32, NodeId>,
+    pub(crate) questions: VecDeque<(NodeId, u32, BulkMessage)>,
+    pub(crate) holder: &'a mut Holder,
+    pub(crate) round: &'a mut Round,
     /// A request for this node's engine.
-    pub(super) to_engine: Option<Request>,
+    pub(crate) to_engine: Option<Request>,
     /// A request for this machine itself.
-    pub(super) request: Option<Request>,
-    pub(super) judge: Option<Question>,
+    pub(crate) request: Option<Request>,
+    pub(crate) judge: Option<Question>,
     /// Another task, whose end this one waits for.
-    pub(super) start: Option<Box<dyn Task>>,
-    pub(super) outcome: Option<Outcome>,
+    pub(crate) start: Option<Box<dyn Task>>,
+    pub(crate) outcome: Option<Outcome>,
 }
 
 impl Turn<'_> {
     /// Asks a holder. The numbers of open questions differ.
-    pub(super) fn ask(&mut self, node: NodeId, number: u32, question: BulkMessage) {
+    pub(crate) fn ask(&mut self, node: NodeId, number: u32, question: BulkMessage) {
         let earlier = self.open.insert(number, node);
         assert!(earlier.is_none(), "a question has a number of its own");
         self.questions.push_back((node, number, question));
     }
 
     /// Asks the engine for the state of an upload. A client waits, so the question is not paced.
-    pub(super) fn judge_now(&mut self, key: RecordKey, upload: Actor) -> Progress {
+    pub(crate) fn judge_now(&mut self, key: RecordKey, upload: Actor) -> Progress {
         self.judge = Some(Question { key, upload, thoroughly: false, work: None });
         Progress::Waiting
     }
 
     /// Asks every member that can be asked.
-    pub(super) fn ask_all(&mut self, question: &BulkMessage) {
+    pub(crate) fn ask_all(&mut self, question: &BulkMessage) {
         for (number, node) in (0..).zip(self.reachable()) {
             self.ask(node, number, question.clone());
         }
     }
 
     /// Sends a message that is not waited for, if the node can be reached and understands it.
-    pub(super) fn notify(&mut self, node: NodeId, message: BulkMessage) {
+    pub(crate) fn notify(&mut self, node: NodeId, message: BulkMessage) {
         if self.reaches(node) && is_current(self.view, node) {
             self.questions.push_back((node, UNAWAITED, message));
         }
     }
 
     /// Tells all members that an upload may have lost redundancy. With a key, those that hold nothing of it check it, too.
-    pub(super) fn doubt(&mut self, upload: UploadName, key: Option<&RecordKey>) {
+    pub(crate) fn doubt(&mut self, upload: UploadName, key: Option<&RecordKey>) {
         for node in self.reachable() {
             self.notify(node, BulkMessage::Doubt { upload, key: key.cloned() });
         }
     }
 
     /// The rules for the large values of a key.
-    pub(super) fn policy(&self, key: &RecordKey) -> Policy {
+    pub(crate) fn policy(&self, key: &RecordKey) -> Policy {
         Policy::of(self.view, key.class, self.options.planted)
     }
 
     /// Whether a node can be asked.
-    pub(super) fn reaches(&self, node: NodeId) -> bool {
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.peers.up.contains(&node) && !self.view.epoch.gone.contains(&node)
     }
 
     /// The members that can be asked, this node among them.
-    pub(super) fn reachable(&self) -> Vec<NodeId> {
+    pub(crate) fn reachable(&self) -> Vec<NodeId> {
         let members = self.view.members.iter().map(|member| member.id);
         members.filter(|node| self.reaches(*node)).collect()
     }
 
     /// Whether everybody who may hold fragments can be asked, also those of the layout of whom nothing else is known yet.
-    pub(super) fn reaches_all(&self) -> bool {
+    pub(crate) fn reaches_all(&self) -> bool {
         let is_here = |node: NodeId| {
             let is_member = self.view.member(node).is_some();
             self.view.epoch.gone.contains(&node) || is_member && self.reaches(node)
@@ -167,7 +167,7 @@ impl Turn<'_> {
     }
 
     /// Takes note of what the refusal of a write says about later ones.
-    pub(super) fn hear(&mut self, node: NodeId, refusal: Refusal) {
+    pub(crate) fn hear(&mut self, node: NodeId, refusal: Refusal) {
         if refusal.is_of_disk() {
             self.peers.note_refusal(node, self.now);
         } else if refusal == Refusal::Leaving {
@@ -176,7 +176,7 @@ impl Turn<'_> {
     }
 
     /// Gives up the questions that are open, and says whom they went to. These nodes are asked last for a while.
-    pub(super) fn give_up(&mut self) -> BTreeMap<u32, NodeId> {
+    pub(crate) fn give_up(&mut self) -> BTreeMap<u32, NodeId> {
         let open = std::mem::take(self.open);
         let until_ns = self.now.after_ms(self.options.avoid_ms);
         open.values().for_each(|node| self.peers.avoid(*node, until_ns));
@@ -184,12 +184,12 @@ impl Turn<'_> {
     }
 
     /// Waits for something that has a deadline of its own.
-    pub(super) fn wait_long(&mut self) {
+    pub(crate) fn wait_long(&mut self) {
         *self.alarm_ns = self.now.after_ms(limits::TEND_DEADLINE_MS);
     }
 
     /// Drops this node's fragments of an upload for which `goes` holds.
-    pub(super) fn drop_fragments(
+    pub(crate) fn drop_fragments(
         &mut self,
         upload: UploadName,
         goes: impl Fn(&FragmentName) -> bool,
@@ -198,30 +198,30 @@ impl Turn<'_> {
     }
 
     /// Answers the client and ends.
-    pub(super) fn answer(&mut self, response: Response) -> Progress {
+    pub(crate) fn answer(&mut self, response: Response) -> Progress {
         self.outcome = Some(Outcome::Answer(response));
         Progress::Done
     }
 
     /// The same with an error.
-    pub(super) fn fail(&mut self, error: RequestError) -> Progress {
+    pub(crate) fn fail(&mut self, error: RequestError) -> Progress {
         self.answer(Response::Error { error })
     }
 }
 
 /// The number of a message whose answer nobody waits for.
-pub(super) const UNAWAITED: u32 = u32::MAX;
+pub(crate) const UNAWAITED: u32 = u32::MAX;
 
 /// Whether a member understands the messages about redundancy.
-pub(super) fn is_current(view: &ClusterView, node: NodeId) -> bool {
+pub(crate) fn is_current(view: &ClusterView, node: NodeId) -> bool {
     view.member(node).is_some_and(|member| member.features.contains(Features::REDUNDANCY))
 }
 
 /// What is known of the peers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Holders {
+pub(crate) struct Holders {
     /// Those that can be reached.
-    pub(super) up: BTreeSet<NodeId>,
+    pub(crate) up: BTreeSet<NodeId>,
     /// Those that are asked last, because they were silent or leaving, and until when, in monotonic nanoseconds.
     avoided: BTreeMap<NodeId, u64>,
     /// When the disk of each node last refused a fragment, this node included.
@@ -231,45 +231,45 @@ pub(super) struct Holders {
 }
 
 impl Holders {
-    pub(super) fn rise(&mut self, node: NodeId) {
+    pub(crate) fn rise(&mut self, node: NodeId) {
         self.up.insert(node);
         self.away.remove(&node);
         self.refused.remove(&node);
     }
 
-    pub(super) fn fall(&mut self, node: NodeId, now: Now) {
+    pub(crate) fn fall(&mut self, node: NodeId, now: Now) {
         self.up.remove(&node);
         self.away.entry(node).or_insert(now.mono_ns);
     }
 
     /// Asks this node last until then, in monotonic nanoseconds.
-    pub(super) fn avoid(&mut self, node: NodeId, until_ns: u64) {
+    pub(crate) fn avoid(&mut self, node: NodeId, until_ns: u64) {
         self.avoided.insert(node, until_ns);
     }
 
     /// Whether a node is to be asked last now.
-    pub(super) fn is_avoided(&self, node: NodeId, now: Now) -> bool {
+    pub(crate) fn is_avoided(&self, node: NodeId, now: Now) -> bool {
         self.avoided.get(&node).is_some_and(|until_ns| *until_ns > now.mono_ns)
     }
 
     /// A node's disk has refused a fragment.
-    pub(super) fn note_refusal(&mut self, node: NodeId, now: Now) {
+    pub(crate) fn note_refusal(&mut self, node: NodeId, now: Now) {
         self.refused.insert(node, now.mono_ns);
     }
 
     /// A node's disk has taken a fragment.
-    pub(super) fn note_write(&mut self, node: NodeId) {
+    pub(crate) fn note_write(&mut self, node: NodeId) {
         self.refused.remove(&node);
     }
 
     /// Whether a node's disk has refused a fragment within so many milliseconds.
-    pub(super) fn has_refused(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
+    pub(crate) fn has_refused(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
         let passed_ms = |at_ns: &u64| now.mono_ns.saturating_sub(*at_ns) / NS_PER_MS;
         self.refused.get(&node).is_some_and(|at_ns| passed_ms(at_ns) < within_ms)
     }
 
     /// Whether a node that cannot be reached is expected back. One that was not seen since the start is away since then.
-    pub(super) fn is_expected(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
+    pub(crate) fn is_expected(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
         let since_ns = self.away.get(&node).copied().unwrap_or(0);
         !self.up.contains(&node) && now.mono_ns.saturating_sub(since_ns) < within_ms * NS_PER_MS
     }

@@ -11,7 +11,7 @@ use kvorum_protocol::message::Features;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, Layout, NodeId, Zone};
 
-use super::spread::Holdings;
+use crate::bulk::maintenance::targets::Holdings;
 use crate::engine::ClusterView;
 use crate::engine::planted::Planted;
 
@@ -58,7 +58,7 @@ impl Policy {
     }
 
     /// The rules for a bucket of this class. An older release would undo what they move, so its rules apply while a member runs one.
-    pub(super) fn of(view: &ClusterView, class: ClassId, planted: Option<Planted>) -> Policy {
+    pub(crate) fn of(view: &ClusterView, class: ClassId, planted: Option<Planted>) -> Policy {
         let is_current = view.knows(Features::REDUNDANCY).is_ok();
         let class = view.layout().classes().find(|other| other.id() == class && is_current);
         let copies = class.map_or(DEFAULT_REPLICAS, |class| class.n());
@@ -77,21 +77,21 @@ impl Policy {
     }
 
     /// Whether a part that has its full redundancy by an earlier policy has it by this one, too.
-    pub(super) fn follows_from(&self, earlier: &Policy) -> bool {
+    pub(crate) fn follows_from(&self, earlier: &Policy) -> bool {
         let is_same = |(node, zone)| earlier.zones.get(node).is_none_or(|before| before == zone);
         self.full.nodes <= earlier.full.nodes
             && (!self.full.zone || earlier.full.zone && self.zones.iter().all(is_same))
     }
 
     /// As much of the full redundancy as these nodes can give by themselves.
-    pub(super) fn within(&self, nodes: &[NodeId]) -> Tolerance {
+    pub(crate) fn within(&self, nodes: &[NodeId]) -> Tolerance {
         let wanted = if nodes.len() >= NODES_FOR_TWO { self.full } else { self.minimum };
         let zones = count_zones(nodes.iter().filter_map(|node| self.zones.get(node)));
         Tolerance { nodes: wanted.nodes.min(nodes.len().saturating_sub(1)), zone: zones > 1 }
     }
 
     /// The sets of these nodes that may be lost together. There is at least one, which may be empty.
-    pub(super) fn failures(&self, tolerance: Tolerance, nodes: &[NodeId]) -> Vec<Vec<NodeId>> {
+    pub(crate) fn failures(&self, tolerance: Tolerance, nodes: &[NodeId]) -> Vec<Vec<NodeId>> {
         let mut failures = vec![Vec::new()];
         for _ in 0..tolerance.nodes.min(nodes.len()) {
             let extended = failures.iter().flat_map(|lost: &Vec<NodeId>| {
@@ -109,7 +109,7 @@ impl Policy {
     }
 
     /// Whether a part with these fragments can be read after every failure that is tolerated.
-    pub(super) fn survives(&self, tolerance: Tolerance, coding: Coding, held: &Holdings) -> bool {
+    pub(crate) fn survives(&self, tolerance: Tolerance, coding: Coding, held: &Holdings) -> bool {
         let nodes: Vec<NodeId> = held.keys().copied().collect();
         let is_enough = |lost: &Vec<NodeId>| left(held, lost).len() >= coding.data.into();
         self.failures(tolerance, &nodes).iter().all(is_enough)
@@ -131,7 +131,7 @@ impl Policy {
     }
 
     /// The most that each node holds of so many fragments. Without zones it does not matter which nodes hold one more than the others.
-    pub(super) fn quotas(&self, fragments: usize, nodes: &[NodeId]) -> Vec<usize> {
+    pub(crate) fn quotas(&self, fragments: usize, nodes: &[NodeId]) -> Vec<usize> {
         if !self.full.zone {
             return vec![fragments.div_ceil(nodes.len().max(1)); nodes.len()];
         }
@@ -157,7 +157,7 @@ fn count_zones<'a>(zones: impl Iterator<Item = &'a Zone>) -> usize {
 }
 
 /// Fragments, each with its holder, by node.
-pub(super) fn holdings(fragments: impl IntoIterator<Item = (u8, NodeId)>) -> Holdings {
+pub(crate) fn holdings(fragments: impl IntoIterator<Item = (u8, NodeId)>) -> Holdings {
     let mut held = Holdings::new();
     for (index, node) in fragments {
         held.entry(node).or_default().insert(index);
@@ -166,7 +166,7 @@ pub(super) fn holdings(fragments: impl IntoIterator<Item = (u8, NodeId)>) -> Hol
 }
 
 /// The different fragments that are left without some nodes.
-pub(super) fn left(held: &Holdings, lost: &[NodeId]) -> BTreeSet<u8> {
+pub(crate) fn left(held: &Holdings, lost: &[NodeId]) -> BTreeSet<u8> {
     let others = held.iter().filter(|(node, _)| !lost.contains(node));
     others.flat_map(|(_, held)| held).copied().collect()
 }

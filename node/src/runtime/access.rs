@@ -20,7 +20,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, TokenId};
 
-use crate::runtime::gate::TenantLimits;
+use crate::runtime::admission::TenantLimits;
 
 /// What the transport knows of a client before its first frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,6 +4,9 @@
 //! The driver hands it clients' requests and gets the answers. So a transfer takes turns with small requests only where the system lets
 //! threads take turns, and never stands in a queue in front of them.
 
+pub(super) mod lanes;
+pub(super) mod throttle;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,13 +29,13 @@ use crate::bulk::{
     Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, FragmentCount, Refusal,
 };
 use crate::engine::{ClientId, ClusterView, Judged, Verdict};
+use crate::runtime::bulk::lanes::{Lanes, Numbered};
+use crate::runtime::bulk::throttle::{SmallRequests, Span};
 use crate::runtime::clock::Clock;
-use crate::runtime::fragment_lanes::{Lanes, Numbered};
 use crate::runtime::limits;
-use crate::runtime::making_way::{SmallRequests, Span};
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkDoor, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
-use crate::runtime::workers::WorkerReport;
+use crate::runtime::storage::workers::WorkerReport;
 
 /// What the driver hands over.
 enum Order {

@@ -14,11 +14,11 @@ use crate::config::Config;
 use crate::epoch::{Epoch, Kept};
 use crate::identity::{parse_context_keys, write_private};
 use crate::runtime::cluster::{Cluster, Marks, own_member, saved_layout};
-use crate::runtime::directory::{self, Directory};
-use crate::runtime::epoch_file::{self, Found};
 use crate::runtime::error::{JoinError, RunError};
 use crate::runtime::peers::{Welcome, knock};
-use crate::runtime::security::Current;
+use crate::runtime::storage::directory::{self, Directory};
+use crate::runtime::storage::epoch_file::{self, Found};
+use crate::runtime::tls::Current;
 
 /// All that is known before the store is open.
 pub(crate) struct Known {

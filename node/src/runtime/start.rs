@@ -27,33 +27,33 @@ use crate::bulk::BulkOptions;
 use crate::config::{Config, StoreConfig};
 use crate::engine::{ClusterView, Engine, EngineOptions};
 use crate::limits::{ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, RECLAIM_EVERY_MS};
-use crate::runtime::admin::{AdminSecurity, Question, accept_admin};
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
 use crate::runtime::clock::Clock;
 use crate::runtime::cluster::Cluster;
-use crate::runtime::directory::Directory;
-use crate::runtime::disks::{DiskSpace, Disks};
 use crate::runtime::driver::{Driver, Inbox, Parts, seed};
 use crate::runtime::error::{Listener, RunError};
-use crate::runtime::faults::Faults;
 use crate::runtime::handicap::{self, Handicapped};
+use crate::runtime::http::{AdminSecurity, Question, accept_admin};
 use crate::runtime::limits;
 use crate::runtime::listener::{Door, Guard, TcpSecurity, accept_quic, accept_tcp};
-use crate::runtime::memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::metrics::{Meters, SyncTimes, TimedFiles};
-use crate::runtime::open_files::OpenFiles;
+use crate::runtime::net::handshakes::Strangers;
+use crate::runtime::net::open_files::OpenFiles;
+use crate::runtime::net::transport;
 use crate::runtime::peers::{
     Accepted, Acceptor, BulkDoor, Dialler, LinkNumbers, Members, PeerEvent, Whereabouts, accept,
     say_goodbye, system_lookup,
 };
-use crate::runtime::renewal::{Endpoints, Home, Renewal};
 use crate::runtime::resume::Known;
-use crate::runtime::saver::Saver;
-use crate::runtime::security::Current;
-use crate::runtime::set_aside;
-use crate::runtime::strangers::Strangers;
-use crate::runtime::transport;
-use crate::runtime::workers::{StoreWorkers, WorkerReport, Workers};
+use crate::runtime::storage::directory::Directory;
+use crate::runtime::storage::disk_space::{DiskSpace, Disks};
+use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
+use crate::runtime::storage::saver::Saver;
+use crate::runtime::storage::set_aside;
+use crate::runtime::storage::workers::{StoreWorkers, WorkerReport, Workers};
+use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::Faults;
+use crate::runtime::tls::renewal::{Endpoints, Home, Renewal};
 
 const MIB: u64 = 1 << 20;
 

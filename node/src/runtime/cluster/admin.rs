@@ -21,7 +21,7 @@ use kvorum_store::ShardStats;
 use crate::engine::{Reading, TaskFigures};
 use crate::runtime::access::Caller;
 use crate::runtime::cluster::Cluster;
-use crate::runtime::cluster::figures::{Figures, PartitionFigures};
+use crate::runtime::cluster::stats::{Figures, PartitionFigures};
 use crate::runtime::listener::ClientNumber;
 use crate::runtime::{metrics, recent};
 

@@ -13,10 +13,10 @@ use tracing::Span;
 
 use crate::engine::Now;
 use crate::runtime::access::Caller;
-use crate::runtime::gate::{Pace, Ticket};
+use crate::runtime::admission::{Pace, Ticket};
 use crate::runtime::listener::{Account, ClientNumber, push_answer};
 use crate::runtime::metrics::{Meters, Operation};
-use crate::runtime::outgoing::Outgoing;
+use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::telemetry;
 
 /// One client.
@@ -268,11 +268,11 @@ mod tests {
     use super::{Arrival, Clients, without_large_values};
     use crate::engine::Now;
     use crate::runtime::access::Caller;
-    use crate::runtime::gate::Gate;
+    use crate::runtime::admission::Gate;
     use crate::runtime::listener::{Account, ClientNumber};
-    use crate::runtime::outgoing::Outgoing;
-    use crate::runtime::quota::Quota;
-    use crate::runtime::quota::Source;
+    use crate::runtime::net::outgoing::Outgoing;
+    use crate::runtime::net::quota::Quota;
+    use crate::runtime::net::quota::Source;
 
     const CLIENT: ClientNumber = ClientNumber(1);
 

@@ -5,12 +5,12 @@ use std::io;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::runtime::admin::Question;
 use crate::runtime::bulk::BulkReport;
+use crate::runtime::http::Question;
 use crate::runtime::limits;
 use crate::runtime::listener::ClientEvent;
 use crate::runtime::peers::PeerEvent;
-use crate::runtime::workers::WorkerReport;
+use crate::runtime::storage::workers::WorkerReport;
 
 /// One thing that happened.
 pub(crate) enum Event {

@@ -33,16 +33,16 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits::RETRY_AFTER_MS;
 use crate::runtime::access::{Caller, Shown};
+use crate::runtime::admission::{Refused, Ticket};
+use crate::runtime::admission::{Tenant, weight};
 use crate::runtime::clock::Clock;
-use crate::runtime::gate::{Refused, Ticket};
-use crate::runtime::gate::{Tenant, weight};
 use crate::runtime::limits;
-use crate::runtime::listener::door::{ClientEvent, ClientNumber, Door};
+use crate::runtime::listener::shared::{ClientEvent, ClientNumber, Door};
 use crate::runtime::metrics::Operation;
-use crate::runtime::outgoing::Outgoing;
-use crate::runtime::quota::Source;
-use crate::runtime::quota::{Quota, Taken};
-use crate::runtime::strangers::{Late, Stranger};
+use crate::runtime::net::handshakes::{Late, Stranger};
+use crate::runtime::net::outgoing::Outgoing;
+use crate::runtime::net::quota::Source;
+use crate::runtime::net::quota::{Quota, Taken};
 
 /// Protocol versions that this node speaks with clients.
 const VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION..=PROTOCOL_VERSION;
@@ -659,8 +659,8 @@ mod account_tests {
 
     use super::{Account, IdInUse};
     use crate::runtime::limits::UNREAD_FREE_BYTES;
-    use crate::runtime::quota::Quota;
-    use crate::runtime::quota::Source;
+    use crate::runtime::net::quota::Quota;
+    use crate::runtime::net::quota::Source;
 
     #[test]
     fn what_a_client_holds_is_counted_once_and_comes_back() {

@@ -11,15 +11,15 @@ use tokio::io::AsyncWrite;
 use tokio::task::spawn_local;
 
 use crate::runtime::access::Shown;
-use crate::runtime::faults::{Gate, Who};
 use crate::runtime::listener::conversation;
-use crate::runtime::listener::door::Revocable;
-use crate::runtime::listener::door::{ClientEvent, Door};
+use crate::runtime::listener::shared::Revocable;
+use crate::runtime::listener::shared::{ClientEvent, Door};
+use crate::runtime::net::handshakes::Stranger;
+use crate::runtime::net::quota::Source;
+use crate::runtime::net::transport;
 use crate::runtime::peers::verified_chain;
-use crate::runtime::quota::Source;
-use crate::runtime::security::Current;
-use crate::runtime::strangers::Stranger;
-use crate::runtime::transport;
+use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::{Gate, Who};
 
 /// The code of a close by which a client is refused. Pinned.
 const REFUSED: VarInt = VarInt::from_u32(1);

@@ -14,15 +14,15 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::runtime::access::Shown;
-use crate::runtime::faults::{Gate, Who};
 use crate::runtime::limits;
 use crate::runtime::listener::conversation;
-use crate::runtime::listener::door::Door;
-use crate::runtime::listener::door::Revocable;
-use crate::runtime::quota::Source;
-use crate::runtime::security::Current;
-use crate::runtime::strangers::Stranger;
-use crate::runtime::transport;
+use crate::runtime::listener::shared::Door;
+use crate::runtime::listener::shared::Revocable;
+use crate::runtime::net::handshakes::Stranger;
+use crate::runtime::net::quota::Source;
+use crate::runtime::net::transport;
+use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::{Gate, Who};
 
 /// After a failed accept (no file descriptor left, usually), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -25,16 +25,16 @@ use tokio::time::{Instant, interval};
 
 use crate::limits::RETRY_AFTER_MS;
 use crate::runtime::access::Shown;
+use crate::runtime::admission::Gate;
 use crate::runtime::clock::Clock;
-use crate::runtime::gate::Gate;
 use crate::runtime::limits;
 use crate::runtime::listener::conversation::Account;
 use crate::runtime::listener::conversation::{ConversationError, push_answer, serve};
-use crate::runtime::listener::door::{ClientEvent, Door, Guard};
+use crate::runtime::listener::shared::{ClientEvent, Door, Guard};
 use crate::runtime::metrics::{Exposition, Meters};
-use crate::runtime::outgoing::Outgoing;
-use crate::runtime::quota::Quota;
-use crate::runtime::quota::Source;
+use crate::runtime::net::outgoing::Outgoing;
+use crate::runtime::net::quota::Quota;
+use crate::runtime::net::quota::Source;
 
 const ME: NodeId = NodeId(1);
 

@@ -7,8 +7,8 @@ use kvorum_store::ShardStats;
 
 use crate::engine::EngineStats;
 use crate::runtime::cluster::{Figures, PartitionFigures, PeerFigures};
-use crate::runtime::memory::told_limit_bytes;
 use crate::runtime::metrics::exposition::{Exposition, Kind};
+use crate::runtime::storage::index_memory::told_limit_bytes;
 
 use Kind::{Counter, Gauge, Histogram};
 

@@ -15,17 +15,17 @@ use tokio::time::timeout;
 
 use crate::identity::PeerName;
 use crate::runtime::clock::Clock;
-use crate::runtime::faults::{Faults, Gate, Who};
 use crate::runtime::limits;
-use crate::runtime::peers::knock::{self, is_knock};
+use crate::runtime::net::handshakes::{Stranger, Strangers};
+use crate::runtime::net::transport;
+use crate::runtime::peers::addresses::Whereabouts;
+use crate::runtime::peers::join::{self, is_knock};
 use crate::runtime::peers::link::PeerHello;
 use crate::runtime::peers::link::{BulkDoor, CloseCode, is_bulk};
 use crate::runtime::peers::link::{Duplex, Greeted, LinkNumbers, carry, verified_chain};
 use crate::runtime::peers::link::{Members, PeerEvent, Purpose};
-use crate::runtime::peers::whereabouts::Whereabouts;
-use crate::runtime::security::Current;
-use crate::runtime::strangers::{Stranger, Strangers};
-use crate::runtime::transport;
+use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::{Faults, Gate, Who};
 
 /// What the accepting tasks of a node share.
 pub(crate) struct Acceptor {
@@ -138,7 +138,7 @@ impl Acceptor {
         let answering = async {
             let peer = self.identify(connection)?;
             drop(stranger);
-            knock::answer((peer, connection), &self.cluster, &self.events).await
+            join::answer((peer, connection), &self.cluster, &self.events).await
         };
         let answered = timeout(limits::JOIN_WITHIN, answering).await;
         if let Err(code) = answered.unwrap_or(Err(CloseCode::Protocol)) {

@@ -21,15 +21,16 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::runtime::clock::Clock;
-use crate::runtime::faults::{Faults, Gate, Who};
+use crate::runtime::limits;
+use crate::runtime::net::transport;
 use crate::runtime::peers::accept::Accepted;
+use crate::runtime::peers::addresses::{Whereabouts, first_of};
 use crate::runtime::peers::link::PeerHello;
 use crate::runtime::peers::link::{BulkDoor, CloseCode, bulk_connection_id};
 use crate::runtime::peers::link::{Duplex, Greeted, LinkNumbers, carry};
 use crate::runtime::peers::link::{PeerEvent, Purpose};
-use crate::runtime::peers::whereabouts::{Whereabouts, first_of};
-use crate::runtime::security::Current;
-use crate::runtime::{limits, transport};
+use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::{Faults, Gate, Who};
 
 /// What all dialling tasks of a node share.
 pub(crate) struct Dialler {

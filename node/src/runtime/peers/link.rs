@@ -23,9 +23,9 @@ use tokio::time::timeout;
 
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
-use crate::runtime::outgoing::Outgoing;
-use crate::runtime::peers::knock::Answer;
-use crate::runtime::security::{Current, until_revoked};
+use crate::runtime::net::outgoing::Outgoing;
+use crate::runtime::peers::join::Answer;
+use crate::runtime::tls::{Current, until_revoked};
 
 /// Bytes taken from a stream at a time, and room made for them. Frames are slices of that room, so it is left to them and
 /// new room made only when it is used up.

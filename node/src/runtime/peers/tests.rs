@@ -19,15 +19,15 @@ use crate::identity::{
 };
 use crate::runtime::clock::Clock;
 use crate::runtime::error::Listener;
-use crate::runtime::faults::{Faults, Gate, Whose};
+use crate::runtime::net::handshakes::Strangers;
+use crate::runtime::net::transport;
 use crate::runtime::peers::accept::{Accepted, Acceptor, accept};
+use crate::runtime::peers::addresses::{Lookup, Whereabouts, system_lookup};
 use crate::runtime::peers::dial::Dialler;
 use crate::runtime::peers::link::{BulkDoor, BulkLink, CloseCode};
 use crate::runtime::peers::link::{Channel, Link, Members, PeerEvent, Purpose};
-use crate::runtime::peers::whereabouts::{Lookup, Whereabouts, system_lookup};
-use crate::runtime::security::Security;
-use crate::runtime::strangers::Strangers;
-use crate::runtime::transport;
+use crate::runtime::tls::Security;
+use crate::runtime::tls::rejections::{Faults, Gate, Whose};
 
 const LOW: NodeId = NodeId(1);
 pub(crate) const HIGH: NodeId = NodeId(2);
@@ -202,7 +202,7 @@ impl Peer {
     }
 }
 
-fn push(outgoing: &crate::runtime::outgoing::Outgoing, body: &[u8]) {
+fn push(outgoing: &crate::runtime::net::outgoing::Outgoing, body: &[u8]) {
     assert!(outgoing.push(|out| {
         out.extend_from_slice(&(body.len() as u32).to_be_bytes());
         out.extend_from_slice(body);

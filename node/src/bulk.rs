@@ -1,0 +1,879 @@
+//! Large values: storing and reading their parts, as a pure state machine beside the engine.
+//!
+//! The engine decides what a key shows; here are the bytes. A part's pieces are cut into fragments, sent to their holders and read from them, over
+//! connections and on a thread of their own, so that they do not stand in the way of small values. As the engine, it reads no clock and opens
+//! nothing: what happens comes in through [`Bulk::handle`], what it wants done goes out through [`Bulk::poll_effect`].
+//!
+//! It decides nothing about records. Where it has to know whether a value still stands, it asks the engine, like a client.
+//!
+//! Readers ask all members where fragments lie, so it does not matter to them which layout put them there. When the layout changes, fragments
+//! follow in the background (`tend.rs`), and the engine is told how many are left.
+
+mod holder;
+mod maintenance;
+mod message;
+mod placement;
+mod request;
+mod task;
+mod tolerance;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use kvorum_protocol::message::{
+    ArgumentKind, GetRange, LargeValueStatus, LimitKind, PlacePart, Placed, Repair, RepairTarget,
+    Request, RequestError, Response,
+};
+use kvorum_protocol::{PartPlace, RecordKey, limits as bounds};
+use kvorum_ring::{KeyHash, NodeId};
+use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
+use kvorum_store::{FragmentDone, FragmentHead, FragmentJob, FragmentName, Now};
+
+pub use message::{BulkFrame, BulkMessage, Refusal};
+pub use placement::row;
+pub use tolerance::{Policy, Tolerance};
+
+use crate::bulk::holder::{Asker, Holder, Reaction};
+use crate::bulk::maintenance::backlog::Risk;
+use crate::bulk::maintenance::repair::RepairValues;
+use crate::bulk::maintenance::round::Round;
+use crate::bulk::maintenance::startup::Startup;
+use crate::bulk::maintenance::visit::Tend;
+use crate::bulk::message::{Backlog, UploadName};
+use crate::bulk::request::at_risk::ListValues;
+use crate::bulk::request::direct::{Locate, StoreFragment};
+use crate::bulk::request::discard::Discard;
+use crate::bulk::request::location_cache::Located;
+use crate::bulk::request::parts::{FindParts, Wanted};
+use crate::bulk::request::read::ReadRange;
+use crate::bulk::request::write::{SealAll, StorePiece};
+use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn, UNAWAITED, is_current};
+use crate::engine::planted::Planted;
+use crate::engine::{ClientId, ClusterView, Input, Judged, Verdict};
+use crate::limits;
+
+/// Settings.
+#[derive(Clone, Copy, Debug)]
+pub struct BulkOptions {
+    /// Bytes of the pieces of new parts.
+    pub piece_bytes: u32,
+    /// Bytes of clients' pieces and ranges that are under way at most.
+    pub most_bytes: usize,
+    /// How long a holder may take before others are read beside it, in milliseconds.
+    pub patience_ms: u64,
+    /// How long a holder that was full or silent is asked last, in milliseconds.
+    pub avoid_ms: u64,
+    /// Milliseconds between two rounds in which this node looks after all that it holds.
+    pub round_ms: u64,
+    /// How long a node may be away before its share is computed anew for others, in milliseconds.
+    pub away_ms: u64,
+    /// How long a fragment stays that nobody goes on writing, in milliseconds.
+    pub unsealed_ms: u64,
+    /// How long a node may take for one step of a fragment that is handed over to it, in milliseconds.
+    pub hand_over_ms: u64,
+    /// How much of what is held is read in a second to find damage; 0 for none.
+    pub scrub_bytes_per_s: u64,
+    /// How long after all of it began to be read that begins anew, in milliseconds.
+    pub scrub_every_ms: u64,
+    /// The bug that is planted, in a build that has any.
+    pub planted: Option<Planted>,
+}
+
+impl Default for BulkOptions {
+    fn default() -> BulkOptions {
+        BulkOptions {
+            piece_bytes: bounds::PIECE_BYTES,
+            most_bytes: limits::BULK_BYTES,
+            patience_ms: limits::HOLDER_PATIENCE_MS,
+            avoid_ms: limits::HOLDER_AVOIDED_MS,
+            round_ms: limits::ROUND_MS,
+            away_ms: limits::HOLDER_AWAY_MS,
+            unsealed_ms: limits::UNSEALED_MS,
+            hand_over_ms: limits::HAND_OVER_MS,
+            scrub_bytes_per_s: SCRUB_BYTES_PER_S,
+            scrub_every_ms: SCRUB_EVERY_MS,
+            planted: None,
+        }
+    }
+}
+
+/// Everything that can happen.
+#[derive(Clone, Debug)]
+pub enum BulkInput {
+    /// A client asks something of what [`Bulk::takes`].
+    Client {
+        /// Its connection.
+        client: ClientId,
+        /// The connection's own number for this request.
+        request_id: u64,
+        /// What it asks.
+        request: Request,
+    },
+    /// A peer says something.
+    Peer {
+        /// The sender.
+        from: NodeId,
+        /// What it says.
+        frame: BulkFrame,
+    },
+    /// A peer can be reached from now on.
+    PeerUp(NodeId),
+    /// The connection to a peer was lost.
+    PeerDown(NodeId),
+    /// The disk has done a job.
+    Disk {
+        /// The job's number.
+        job: u64,
+        /// What came of it.
+        done: FragmentDone,
+    },
+    /// The engine answered.
+    Answered {
+        /// The task that asked.
+        task: u64,
+        /// The answer.
+        response: Response,
+    },
+    /// The engine has found out what became of an upload.
+    Judged {
+        /// The task that asked.
+        task: u64,
+        /// What became of it.
+        verdict: Verdict,
+    },
+    /// Members or layout changed.
+    View(Arc<ClusterView>),
+    /// Time passed.
+    Tick,
+}
+
+/// Everything that can be wanted.
+#[derive(Clone, Debug)]
+pub enum BulkEffect {
+    /// Answer a client.
+    Reply {
+        /// Its connection.
+        client: ClientId,
+        /// Its number for the request.
+        request_id: u64,
+        /// The answer.
+        response: Response,
+    },
+    /// The engine is to go on with a client's request, and to answer it.
+    Pass {
+        /// Its connection.
+        client: ClientId,
+        /// Its number for the request.
+        request_id: u64,
+        /// The request.
+        request: Request,
+    },
+    /// Ask the engine of this node.
+    Ask {
+        /// Comes back with the answer.
+        task: u64,
+        /// The question.
+        request: Request,
+    },
+    /// Have the engine find out what became of an upload.
+    Judge(Judged),
+    /// Tell the engine what this node holds: once it is ready, and whenever any of it changes.
+    Fragments(FragmentCount),
+    /// Send to a peer on the bulk connection.
+    Send {
+        /// The peer.
+        to: NodeId,
+        /// What to say.
+        frame: BulkFrame,
+    },
+    /// Hand to the disk's workers.
+    Disk {
+        /// Comes back with the result.
+        job: u64,
+        /// What to do.
+        what: FragmentJob,
+    },
+}
+
+/// What a node holds, as in [`Input::Fragments`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FragmentCount {
+    /// That of the epoch by which they are counted.
+    pub since: u64,
+    /// Fragments that it has still to hand over, to see mended, or to look at.
+    pub to_move: u64,
+    /// Those that it holds or is writing. Of a node that leaves, 0 is final.
+    pub held: u64,
+}
+
+impl From<FragmentCount> for Input {
+    fn from(FragmentCount { since, to_move, held }: FragmentCount) -> Input {
+        Input::Fragments { since, to_move, held }
+    }
+}
+
+/// Random numbers, each a hash of the seed and its place.
+#[derive(Clone, Debug)]
+struct Draws {
+    seed: u64,
+    drawn: u64,
+}
+
+impl Draws {
+    fn next(&mut self) -> u64 {
+        self.drawn += 1;
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.seed.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.drawn.to_le_bytes());
+        let hash = blake3::hash(&bytes);
+        let (first, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
+        u64::from_le_bytes(*first)
+    }
+}
+
+/// What a task is told.
+enum Event {
+    Start,
+    Answer { from: NodeId, number: u32, answer: BulkMessage },
+    Response(Response),
+    Verdict(Verdict),
+    ChildEnded,
+    Deadline,
+}
+
+/// Who waits for a task.
+#[derive(Clone, Copy)]
+enum Origin {
+    Client {
+        client: ClientId,
+        request_id: u64,
+    },
+    /// Another task.
+    Task(u64),
+    /// The round in which this node looks after what it holds.
+    Round,
+}
+
+struct Running {
+    task: Box<dyn Task>,
+    origin: Origin,
+    /// What it holds in memory at most.
+    bytes: usize,
+    alarm_ns: u64,
+    /// Whom it has asked what, and who has not answered.
+    open: BTreeMap<u32, NodeId>,
+}
+
+/// See the module's page.
+pub struct Bulk {
+    me: NodeId,
+    options: BulkOptions,
+    view: Arc<ClusterView>,
+    peers: Holders,
+    holder: Holder,
+    located: Located,
+    draws: Draws,
+    running: BTreeMap<u64, Running>,
+    next_task: u64,
+    /// By time, then task.
+    alarms: BTreeSet<(u64, u64)>,
+    /// Bytes of what runs.
+    bytes: usize,
+    round: Round,
+    startup: Startup,
+    /// Until then the peers need not be told again that this node cannot write, in monotonic nanoseconds.
+    warned_ns: u64,
+    /// What the engine was told last.
+    told: Option<FragmentCount>,
+    effects: VecDeque<BulkEffect>,
+}
+
+impl Bulk {
+    /// A machine that knows no peer to be up, on a node that holds these fragments. `seed` must differ from run to run.
+    pub fn new(
+        me: NodeId,
+        options: BulkOptions,
+        seed: u64,
+        view: Arc<ClusterView>,
+        held: Vec<FragmentName>,
+    ) -> Bulk {
+        let mut draws = Draws { seed, drawn: 0 };
+        // So an answer to an earlier run finds nobody.
+        let next_task = draws.next() >> 1;
+        let startup = Startup::new(me, next_task, !held.is_empty());
+        let mut holder =
+            Holder::new(held, KeyHash(u128::from(draws.next()) << 64), options.planted);
+        holder.expect_moves();
+        holder.doubt_all();
+        holder.set_leaving(is_leaving(&view, me));
+        let mut bulk = Bulk {
+            me,
+            options,
+            view,
+            peers: Holders::default(),
+            holder,
+            located: Located::default(),
+            draws,
+            running: BTreeMap::new(),
+            next_task,
+            alarms: BTreeSet::new(),
+            bytes: 0,
+            round: Round::default(),
+            startup,
+            warned_ns: 0,
+            told: None,
+            effects: VecDeque::new(),
+        };
+        bulk.follow(Now::default());
+        bulk.tell_count();
+        bulk
+    }
+
+    /// Whether a request is for this machine, and not for the engine.
+    pub fn takes(request: &Request) -> bool {
+        matches!(
+            request,
+            Request::PlacePart(_)
+                | Request::PutPiece(_)
+                | Request::SealPart(_)
+                | Request::UploadedParts(_)
+                | Request::TakeParts(_)
+                | Request::FinishUpload(_)
+                | Request::GetRange(_)
+                | Request::PutFragment(_)
+                | Request::LocatePart(_)
+                | Request::AtRisk(_)
+                | Request::DiscardParts(_)
+                | Request::Repair(Repair { target: RepairTarget::Key { .. }, .. })
+        )
+    }
+
+    /// The state of the values of which this node holds fragments. Their bytes are not known here.
+    pub fn status(&self) -> LargeValueStatus {
+        let (unsettled, is_heeded) = (self.holder.unsettled(), self.heeds_fragments());
+        let status = LargeValueStatus {
+            fragments: self.holder.len() as u64,
+            bytes: 0,
+            is_starting: self.startup.is_open(),
+            unchecked: unsettled.unchecked(),
+            at_risk: unsettled.count(&[Risk::Waiting, Risk::Repairing]),
+            lost: unsettled.count(&[Risk::Lost]),
+        };
+        if is_heeded { status } else { LargeValueStatus::default() }
+    }
+
+    /// Whether the peers have confirmed since the start that this node lacks no fragments.
+    pub fn is_ready(&self) -> bool {
+        self.startup.is_ready() || !self.heeds_fragments()
+    }
+
+    fn heeds_fragments(&self) -> bool {
+        !Planted::ReadyWithoutFragments.is_armed(self.options.planted)
+    }
+
+    /// Fragments that were found damaged or gone since the start.
+    pub fn damaged_fragments(&self) -> u64 {
+        self.holder.damaged()
+    }
+
+    /// Whether a fragment is offered although no task is left to end the offer. It never is; the simulator checks that.
+    pub fn has_abandoned_offer(&self) -> bool {
+        self.running.is_empty() && self.holder.has_offers()
+    }
+
+    /// The next thing to do, in order.
+    pub fn poll_effect(&mut self) -> Option<BulkEffect> {
+        self.effects.pop_front()
+    }
+
+    /// When to call [`Bulk::handle`] with [`BulkInput::Tick`] at the latest, in monotonic nanoseconds.
+    pub fn next_deadline(&self) -> Option<u64> {
+        let alarm_ns = self.alarms.first().map(|(at_ns, _)| *at_ns);
+        let (round_ns, holder_ns) =
+            (self.round.next_ns(&self.holder), self.holder.next_ns(&self.options));
+        [alarm_ns, round_ns, holder_ns, self.startup.next_ns()].into_iter().flatten().min()
+    }
+
+    /// Takes one input.
+    pub fn handle(&mut self, now: Now, input: BulkInput) {
+        match input {
+            BulkInput::Client { client, request_id, request } => {
+                self.ask(now, Origin::Client { client, request_id }, request);
+            }
+            BulkInput::Peer { from, .. } if self.view.epoch.gone.contains(&from) => {}
+            BulkInput::Peer { from, frame } => self.hear(now, from, frame),
+            BulkInput::PeerUp(node) => {
+                self.peers.rise(node);
+                self.holder.unsettled_mut().mark_waiting();
+                self.round.hurry(now);
+                self.follow(now);
+            }
+            BulkInput::PeerDown(node) => {
+                self.round.hurry(now);
+                self.lose(now, node);
+            }
+            BulkInput::Disk { job, done } => self.finish_job(now, job, done),
+            BulkInput::Answered { task, response } => {
+                self.turn(now, task, Event::Response(response));
+            }
+            BulkInput::Judged { task, verdict } => {
+                self.turn(now, task, Event::Verdict(verdict));
+            }
+            BulkInput::View(view) => self.see(now, view),
+            BulkInput::Tick => {}
+        }
+        while let Some((at_ns, task)) =
+            self.alarms.first().copied().filter(|(at, _)| *at <= now.mono_ns)
+        {
+            self.alarms.remove(&(at_ns, task));
+            self.turn(now, task, Event::Deadline);
+        }
+        if let Some(visit) = self.round.next(now, self.options.round_ms, &self.holder) {
+            let tend = Tend::new(visit, self.view.epoch.number);
+            self.start(now, Origin::Round, 0, Box::new(tend), 0);
+        }
+        let scrubbed = self.holder.look_after(now, &self.options);
+        for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
+            self.effects.push_back(BulkEffect::Disk { job, what });
+        }
+        self.startup.hear(self.me, self.backlog());
+        for to in self.startup.advance(now, &self.view, &self.peers) {
+            let frame =
+                BulkFrame { task: self.startup.run, number: 0, message: BulkMessage::Check };
+            self.effects.push_back(BulkEffect::Send { to, frame });
+        }
+        self.tell_count();
+    }
+
+    fn backlog(&self) -> Backlog {
+        let unsettled = self.holder.unsettled();
+        let repairing = unsettled.count(&[Risk::Repairing]).known;
+        Backlog { unchecked: unsettled.unchecked(), repairing }
+    }
+
+    fn tell_count(&mut self) {
+        let (to_move, held) = (self.holder.unsettled().fragments(), self.holder.relied_on());
+        let is_early = Planted::OffEarly.is_armed(self.options.planted);
+        let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
+        let count = FragmentCount { since: self.view.epoch.since, to_move, held };
+        // Until then the other holders may not have counted what this node lacks. They count again when a node has left, and some of
+        // their checks cannot end before that.
+        let is_known = self.is_ready() || is_leaving(&self.view, self.me);
+        if is_known && self.told.replace(count) != Some(count) {
+            self.effects.push_back(BulkEffect::Fragments(count));
+        }
+    }
+
+    /// Goes by another view from now on.
+    fn see(&mut self, now: Now, view: Arc<ClusterView>) {
+        let before = std::mem::replace(&mut self.view, Arc::clone(&view));
+        let policy = |view, class| Policy::of(view, class, self.options.planted);
+        let mut classes = view.layout().classes().map(|class| class.id());
+        let asks_more = classes.any(|it| !policy(&view, it).follows_from(&policy(&before, it)));
+        let (before, epoch) = (&before.epoch, &view.epoch);
+        self.holder.set_leaving(is_leaving(&view, self.me));
+        if asks_more || before.layout.name() != epoch.layout.name() || before.gone != epoch.gone {
+            self.holder.expect_moves();
+            self.round.begin_anew();
+            self.located = Located::default();
+        }
+        let skips_check = Planted::StricterPolicyUnchecked.is_armed(self.options.planted);
+        if asks_more && !skips_check || before.gone != epoch.gone {
+            self.holder.doubt_all();
+        }
+        if before.number != epoch.number {
+            self.told = None;
+            self.follow(now);
+        }
+        for node in epoch.gone.difference(&before.gone) {
+            self.lose(now, *node);
+        }
+    }
+
+    /// Where the layout has changed, somebody may be waiting for the fragments to follow.
+    fn follow(&mut self, now: Now) {
+        if self.view.epoch.number > 0 {
+            self.round.look_again(now);
+        }
+    }
+
+    fn finish_job(&mut self, now: Now, job: u64, done: FragmentDone) {
+        match done {
+            FragmentDone::Written => self.peers.note_write(self.me),
+            FragmentDone::Failed(error)
+                if self.holder.is_writing(job) && holder::is_of_disk(error) =>
+            {
+                self.warn_peers(now);
+            }
+            _ => {}
+        }
+        // These may have been placed by an earlier layout.
+        let doubted = match &done {
+            _ if self.view.epoch.number == 0 => Vec::new(),
+            FragmentDone::Sealed(fragment) if self.is_misplaced(&fragment.head) => {
+                vec![fragment.head.name()]
+            }
+            FragmentDone::Shared(names) => names.clone(),
+            _ => Vec::new(),
+        };
+        let answer = self.holder.done(now, job, done, &self.options);
+        for name in &doubted {
+            self.holder.expect_move(name);
+            self.follow(now);
+        }
+        if let Some((asker, answer)) = answer {
+            self.answer(now, asker, answer);
+        }
+    }
+
+    /// This node's disk has refused a fragment. The client may place its part again through any node.
+    fn warn_peers(&mut self, now: Now) {
+        self.peers.note_refusal(self.me, now);
+        if now.mono_ns < self.warned_ns {
+            return;
+        }
+        self.warned_ns = now.after_ms(self.options.avoid_ms / 2);
+        for to in self.peers.up.iter().copied().filter(|node| is_current(&self.view, *node)) {
+            let frame = BulkFrame { task: 0, number: UNAWAITED, message: BulkMessage::CannotWrite };
+            self.effects.push_back(BulkEffect::Send { to, frame });
+        }
+    }
+
+    /// Whether this node has more than its share of a part with one more fragment.
+    fn is_misplaced(&self, head: &FragmentHead) -> bool {
+        let row = row(&self.view, head.partition);
+        let quotas = self.policy(&head.key).quotas(head.coding.fragments(), &row);
+        let own = row.iter().zip(quotas).find(|(node, _)| **node == self.me);
+        own.is_none_or(|(_, quota)| self.holder.load(&head.name()) >= quota)
+    }
+
+    fn policy(&self, key: &RecordKey) -> Policy {
+        Policy::of(&self.view, key.class, self.options.planted)
+    }
+
+    /// Begins a request, or says why not.
+    fn ask(&mut self, now: Now, origin: Origin, request: Request) {
+        if let Err(error) = self.begin(now, origin, request) {
+            self.answer_to(now, origin, Outcome::Answer(Response::Error { error }));
+        }
+    }
+
+    /// Gives an outcome to whoever waits for it.
+    fn answer_to(&mut self, now: Now, origin: Origin, outcome: Outcome) {
+        match (origin, outcome) {
+            (Origin::Client { client, request_id }, Outcome::Answer(response)) => {
+                self.effects.push_back(BulkEffect::Reply { client, request_id, response });
+            }
+            (Origin::Client { client, request_id }, Outcome::Pass(request)) => {
+                self.effects.push_back(BulkEffect::Pass { client, request_id, request });
+            }
+            (Origin::Task(parent), Outcome::Answer(response)) => {
+                self.turn(now, parent, Event::Response(response));
+            }
+            _ => {}
+        }
+    }
+
+    fn hear(&mut self, now: Now, from: NodeId, frame: BulkFrame) {
+        let BulkFrame { task, number, message } = frame;
+        let asker = Asker { node: from, task, number };
+        match message {
+            BulkMessage::Checked(backlog) if task == self.startup.run => {
+                return self.startup.hear(from, backlog);
+            }
+            _ if message.is_answer() => return self.settle(now, from, task, number, message),
+            // The checks would take a node for down that is not known to be up.
+            BulkMessage::Check if !self.peers.up.contains(&from) => return,
+            BulkMessage::Check => {
+                if self.startup.is_new_run(from, task, self.options.planted) {
+                    self.holder.doubt_node(from);
+                }
+                return self.answer(now, asker, BulkMessage::Checked(self.backlog()));
+            }
+            BulkMessage::CannotWrite => return self.peers.note_refusal(from, now),
+            BulkMessage::Tend(upload) => {
+                self.round.order(upload);
+                // Two holders that wait for each other must not reset each other's pauses.
+                if number != UNAWAITED {
+                    self.follow(now);
+                }
+            }
+            _ => {}
+        }
+        match self.holder.hear(now, message, &self.options) {
+            Reaction::Nothing => {}
+            Reaction::Answer(answer) => self.answer(now, asker, answer),
+            Reaction::Disk(what) => {
+                let job = self.holder.wait_for(asker, &what);
+                self.effects.push_back(BulkEffect::Disk { job, what });
+            }
+        }
+    }
+
+    /// Gives an answer of this node's holder to whoever asked.
+    fn answer(&mut self, now: Now, asker: Asker, message: BulkMessage) {
+        let Asker { node, task, number } = asker;
+        match node == self.me {
+            true => self.settle(now, node, task, number, message),
+            false => {
+                let frame = BulkFrame { task, number, message };
+                self.effects.push_back(BulkEffect::Send { to: node, frame });
+            }
+        }
+    }
+
+    /// A question of a task is answered. Only the first answer of whoever was asked counts.
+    fn settle(&mut self, now: Now, from: NodeId, task: u64, number: u32, answer: BulkMessage) {
+        let Some(running) = self.running.get_mut(&task) else { return };
+        if running.open.get(&number) == Some(&from) {
+            running.open.remove(&number);
+            self.turn(now, task, Event::Answer { from, number, answer });
+        }
+    }
+
+    /// A peer will not answer what it was asked.
+    fn lose(&mut self, now: Now, node: NodeId) {
+        self.peers.fall(node, now);
+        let asked = |(task, running): (&u64, &Running)| {
+            let open = running.open.iter().filter(|(_, asked)| **asked == node);
+            open.map(|(number, _)| (*task, *number)).collect::<Vec<_>>()
+        };
+        let lost: Vec<(u64, u32)> = self.running.iter().flat_map(asked).collect();
+        for (task, number) in lost {
+            let answer = BulkMessage::Refused { reason: Refusal::Unreachable };
+            self.settle(now, node, task, number, answer);
+        }
+    }
+}
+
+/// Tasks, from their start to their end.
+impl Bulk {
+    /// Checks a request and starts its task.
+    fn begin(&mut self, now: Now, from: Origin, request: Request) -> Result<(), RequestError> {
+        let deadline_ms = request.options().map_or(0, |options| options.deadline_ms);
+        let (task, bytes): (Box<dyn Task>, usize) = match request {
+            Request::PlacePart(place) => return self.place_part(now, from, &place),
+            Request::PutPiece(piece) => {
+                let key = self.view.record_key(&piece.bucket, &piece.key)?;
+                self.check_piece(&piece.place, piece.piece, piece.bytes.len())?;
+                let bytes = 2 * piece.bytes.len();
+                let policy = self.policy(&key);
+                (Box::new(StorePiece::new(key, piece, policy)), bytes)
+            }
+            Request::PutFragment(fragment) => {
+                let key = self.view.record_key(&fragment.bucket, &fragment.key)?;
+                let length = fragment.piece_length as usize;
+                self.check_piece(&fragment.place, fragment.piece, length)?;
+                let bytes = fragment.bytes.len();
+                (Box::new(StoreFragment::new(key, fragment).ok_or(INVALID)?), bytes)
+            }
+            Request::LocatePart(locate) => {
+                let key = self.view.record_key(&locate.bucket, &locate.key)?.key_hash();
+                (Box::new(Locate::new(UploadName { key, upload: locate.upload }, locate.part)), 0)
+            }
+            Request::SealPart(seal) => {
+                let key = self.view.record_key(&seal.bucket, &seal.key)?;
+                self.check_seal(&seal.place, seal.length)?;
+                (Box::new(SealAll::new(&key, seal, self.policy(&key))), 0)
+            }
+            Request::UploadedParts(upload) => {
+                let key = self.view.record_key(&upload.bucket, &upload.key)?;
+                (Box::new(FindParts::new(key, upload.upload, Wanted::Readable)), 0)
+            }
+            Request::TakeParts(take) => {
+                let key = self.view.record_key(&take.bucket, &take.key)?;
+                let from = UploadName { key: key.key_hash(), upload: take.from };
+                (Box::new(FindParts::new(key, take.upload, Wanted::Take(from))), 0)
+            }
+            Request::FinishUpload(finish) => {
+                let key = self.view.record_key(&finish.bucket, &finish.key)?;
+                check_parts(finish.parts.len())?;
+                (Box::new(FindParts::new(key, finish.upload, Wanted::Finish(finish))), 0)
+            }
+            Request::DiscardParts(upload) => {
+                let key = self.view.record_key(&upload.bucket, &upload.key)?;
+                (Box::new(Discard { key, upload: upload.upload }), 0)
+            }
+            Request::AtRisk(list) => (Box::new(ListValues::new(&list).ok_or(INVALID)?), 0),
+            Request::GetRange(range) => {
+                let key = self.view.record_key(&range.bucket, &range.key)?;
+                check_range(&range)?;
+                let bytes = 2 * range.length as usize;
+                (Box::new(ReadRange::new(key, range)), bytes)
+            }
+            Request::Repair(repair) => {
+                let RepairTarget::Key { bucket, key } = &repair.target else { return Err(INVALID) };
+                let key = self.view.record_key(bucket, key)?;
+                (Box::new(RepairValues::new(key, repair)), 0)
+            }
+            _ => return Err(INVALID),
+        };
+        // One is always let in.
+        if self.bytes > 0 && self.bytes + bytes > self.options.most_bytes {
+            return Err(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS });
+        }
+        self.start(now, from, deadline_ms, task, bytes);
+        Ok(())
+    }
+
+    fn place_part(
+        &mut self,
+        now: Now,
+        origin: Origin,
+        asked: &PlacePart,
+    ) -> Result<(), RequestError> {
+        let key = self.view.record_key(&asked.bucket, &asked.key)?;
+        check_parts(asked.number as usize + 1)?;
+        let (mut alarm_ns, mut open) = (0, BTreeMap::new());
+        let mut turn = turn_of(self, now, &mut alarm_ns, &mut open);
+        let place = placement::place(&mut turn, &key, asked.number)?;
+        self.answer_to(now, origin, Outcome::Answer(Response::Placed(Placed { place })));
+        Ok(())
+    }
+
+    fn check_seal(&self, place: &PartPlace, length: u32) -> Result<(), RequestError> {
+        let fits =
+            (1..=bounds::PART_BYTES).contains(&length) && placement::is_valid(place, &self.view);
+        if fits { Ok(()) } else { Err(INVALID) }
+    }
+
+    fn check_piece(
+        &self,
+        place: &PartPlace,
+        piece: u32,
+        length: usize,
+    ) -> Result<(), RequestError> {
+        let piece_bytes = place.coding.piece_bytes;
+        let fits = placement::is_valid(place, &self.view)
+            && (1..=piece_bytes as usize).contains(&length)
+            && u64::from(piece) * u64::from(piece_bytes) + length as u64
+                <= u64::from(bounds::PART_BYTES);
+        if fits { Ok(()) } else { Err(INVALID) }
+    }
+
+    fn start(
+        &mut self,
+        now: Now,
+        origin: Origin,
+        deadline_ms: u32,
+        task: Box<dyn Task>,
+        bytes: usize,
+    ) {
+        let alarm_ns = now.after_ms(deadline_ms.into());
+        self.next_task += 1;
+        let (number, open) = (self.next_task, BTreeMap::new());
+        self.bytes += bytes;
+        self.running.insert(number, Running { task, origin, bytes, alarm_ns, open });
+        self.alarms.insert((alarm_ns, number));
+        self.turn(now, number, Event::Start);
+    }
+
+    /// Tells a task something, and does what it asks for.
+    fn turn(&mut self, now: Now, number: u64, event: Event) {
+        let Some(mut running) = self.running.remove(&number) else { return };
+        self.alarms.remove(&(running.alarm_ns, number));
+        let mut turn = turn_of(self, now, &mut running.alarm_ns, &mut running.open);
+        let progress = tell(running.task.as_mut(), &mut turn, event);
+        let Turn { questions, to_engine, request, judge, start, outcome, .. } = turn;
+        let origin = running.origin;
+        match progress {
+            Progress::Waiting => {
+                self.alarms.insert((running.alarm_ns, number));
+                self.running.insert(number, running);
+            }
+            Progress::Done => self.bytes -= running.bytes,
+        }
+        if let Some(request) = to_engine {
+            self.effects.push_back(BulkEffect::Ask { task: number, request });
+        }
+        if let Some(Question { key, upload, thoroughly, work }) = judge {
+            let judged = Judged { number, key, upload, thoroughly, work };
+            self.effects.push_back(BulkEffect::Judge(judged));
+        }
+        for (node, question, message) in questions {
+            let frame = BulkFrame { task: number, number: question, message };
+            match node == self.me {
+                true => self.hear(now, node, frame),
+                false => self.effects.push_back(BulkEffect::Send { to: node, frame }),
+            }
+        }
+        if let Some(task) = start {
+            self.start(now, Origin::Task(number), 0, task, 0);
+        }
+        if let Some(request) = request {
+            self.ask(now, Origin::Task(number), request);
+        }
+        match outcome {
+            Some(outcome) => self.answer_to(now, origin, outcome),
+            None if progress == Progress::Waiting => {}
+            None => match origin {
+                Origin::Task(parent) => self.turn(now, parent, Event::ChildEnded),
+                Origin::Round => self.round.go_on(),
+                Origin::Client { .. } => unreachable!("a request ends with an answer"),
+            },
+        }
+    }
+}
+
+fn is_leaving(view: &ClusterView, node: NodeId) -> bool {
+    view.epoch.leaving.contains(&node) || view.epoch.gone.contains(&node)
+}
+
+fn tell(task: &mut dyn Task, turn: &mut Turn<'_>, event: Event) -> Progress {
+    match event {
+        Event::Start => task.start(turn),
+        Event::Answer { from, number, answer } => task.on_answer(turn, from, number, answer),
+        Event::Response(response) => task.on_response(turn, response),
+        Event::Verdict(verdict) => task.on_verdict(turn, verdict),
+        Event::ChildEnded => task.on_child(turn),
+        Event::Deadline => task.on_deadline(turn),
+    }
+}
+
+/// What a task sees of the machine.
+fn turn_of<'a>(
+    bulk: &'a mut Bulk,
+    now: Now,
+    alarm_ns: &'a mut u64,
+    open: &'a mut BTreeMap<u32, NodeId>,
+) -> Turn<'a> {
+    Turn {
+        now,
+        me: bulk.me,
+        options: bulk.options,
+        view: &bulk.view,
+        peers: &mut bulk.peers,
+        located: &mut bulk.located,
+        draws: &mut bulk.draws,
+        holder: &mut bulk.holder,
+        round: &mut bulk.round,
+        alarm_ns,
+        open,
+        questions: VecDeque::new(),
+        to_engine: None,
+        request: None,
+        judge: None,
+        start: None,
+        outcome: None,
+    }
+}
+
+const INVALID: RequestError = RequestError::InvalidArgument { argument: ArgumentKind::Part };
+
+/// Whether a value can have so many parts.
+fn check_parts(parts: usize) -> Result<(), RequestError> {
+    let (size, limit) = (parts as u64, bounds::PARTS as u64);
+    match parts {
+        0 => Err(INVALID),
+        1..=bounds::PARTS => Ok(()),
+        _ => Err(RequestError::TooLarge { what: LimitKind::Parts, size, limit }),
+    }
+}
+
+fn check_range(range: &GetRange) -> Result<(), RequestError> {
+    let GetRange { part, offset, length, .. } = range;
+    let is_part = (1..=bounds::PART_BYTES).contains(&part.length) && part.coding.is_valid();
+    let is_range = (1..=bounds::PIECE_BYTES).contains(length)
+        && offset.checked_add(*length).is_some_and(|end| end <= part.length);
+    if is_part && is_range { Ok(()) } else { Err(INVALID) }
+}

@@ -1,0 +1,159 @@
+//! The uploads that this node does not know to be as they should: unchecked, below full redundancy, lost, or with fragments to move.
+//!
+//! `kv status` and readiness are computed from this list. Whatever may have cost a value its redundancy marks it as unchecked first, and only a
+//! check that began afterwards removes the mark.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use kvorum_protocol::RecordKey;
+use kvorum_protocol::message::ValueCount;
+
+use crate::bulk::message::UploadName;
+
+/// How far a value is from its full redundancy, in ascending order of severity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Risk {
+    #[default]
+    None,
+    /// It is below full redundancy until a node is back or can write again.
+    Waiting,
+    /// It is below full redundancy, and that is being repaired.
+    Repairing,
+    /// Too few fragments are left to read it.
+    Lost,
+}
+
+/// What is known of one upload.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Entry {
+    /// Fragments that are to be handed over or reconstructed.
+    pub(crate) fragments: u64,
+    pub(crate) risk: Risk,
+    /// This node is the one that counts the value.
+    pub(crate) is_counted: bool,
+    /// Its key, where no fragment on this node's disk tells it.
+    pub(crate) key: Option<Box<RecordKey>>,
+    /// This node has lost a fragment, and the other holders have not been told.
+    pub(crate) is_news: bool,
+}
+
+/// See the module's page.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Unsettled {
+    entries: BTreeMap<UploadName, Entry>,
+    unchecked: BTreeSet<UploadName>,
+    /// The upload that is being checked, unless it was marked again since.
+    checking: Option<UploadName>,
+    fragments: u64,
+    /// By [`Risk`].
+    counts: [ValueCount; 4],
+}
+
+impl Unsettled {
+    /// The fragments of all uploads that are to be handed over or reconstructed.
+    pub(crate) fn fragments(&self) -> u64 {
+        self.fragments
+    }
+
+    /// The values that have one of these risks.
+    pub(crate) fn count(&self, risks: &[Risk]) -> ValueCount {
+        let counts = || risks.iter().map(|risk| self.counts[*risk as usize]);
+        let known = counts().map(|count| count.known).sum();
+        ValueCount { known, counted: counts().map(|count| count.counted).sum() }
+    }
+
+    /// How many uploads are unchecked.
+    pub(crate) fn unchecked(&self) -> u64 {
+        self.unchecked.len() as u64
+    }
+
+    pub(crate) fn is_unchecked(&self, upload: UploadName) -> bool {
+        self.unchecked.contains(&upload)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn get(&self, upload: UploadName) -> Option<&Entry> {
+        self.entries.get(&upload)
+    }
+
+    /// Changes the entry of an upload, and removes it if nothing is left to say.
+    pub(crate) fn update(&mut self, upload: UploadName, change: impl FnOnce(&mut Entry)) {
+        let mut entry = self.take(upload).unwrap_or_default();
+        change(&mut entry);
+        if entry.fragments > 0 || entry.risk != Risk::None || self.is_unchecked(upload) {
+            let count = &mut self.counts[entry.risk as usize];
+            count.known += 1;
+            count.counted += u64::from(entry.is_counted);
+            self.fragments += entry.fragments;
+            self.entries.insert(upload, entry);
+        }
+    }
+
+    fn take(&mut self, upload: UploadName) -> Option<Entry> {
+        let entry = self.entries.remove(&upload)?;
+        let count = &mut self.counts[entry.risk as usize];
+        count.known -= 1;
+        count.counted -= u64::from(entry.is_counted);
+        self.fragments -= entry.fragments;
+        Some(entry)
+    }
+
+    /// Nobody needs this upload.
+    pub(crate) fn forget(&mut self, upload: UploadName) {
+        self.unchecked.remove(&upload);
+        self.take(upload);
+    }
+
+    /// An upload may have lost redundancy.
+    pub(crate) fn mark(&mut self, upload: UploadName) {
+        self.unchecked.insert(upload);
+        self.checking.take_if(|checking| *checking == upload);
+        self.update(upload, |entry| entry.fragments = entry.fragments.max(1));
+    }
+
+    /// Marks the uploads that wait for a node.
+    pub(crate) fn mark_waiting(&mut self) {
+        let waiting = self.after(None).filter(|(_, entry)| entry.risk == Risk::Waiting);
+        let waiting: Vec<UploadName> = waiting.map(|(upload, _)| *upload).collect();
+        waiting.into_iter().for_each(|upload| self.mark(upload));
+    }
+
+    /// A check of this upload begins.
+    pub(crate) fn begin_check(&mut self, upload: UploadName) {
+        self.checking = Some(upload);
+    }
+
+    /// The check has a result.
+    pub(crate) fn end_check(&mut self, upload: UploadName, change: impl FnOnce(&mut Entry)) {
+        if self.checking == Some(upload) {
+            self.unchecked.remove(&upload);
+        }
+        self.update(upload, change);
+    }
+
+    /// The entries after an upload.
+    pub(crate) fn after(
+        &self,
+        after: Option<UploadName>,
+    ) -> impl Iterator<Item = (&UploadName, &Entry)> {
+        self.entries.range(behind(after))
+    }
+
+    /// The first upload after another one.
+    pub(crate) fn next(&self, after: Option<UploadName>) -> Option<UploadName> {
+        self.after(after).next().map(|(upload, _)| *upload)
+    }
+
+    /// The same of the unchecked ones.
+    pub(crate) fn next_unchecked(&self, after: Option<UploadName>) -> Option<UploadName> {
+        self.unchecked.range(behind(after)).next().copied()
+    }
+}
+
+fn behind(after: Option<UploadName>) -> (Bound<UploadName>, Bound<UploadName>) {
+    (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
+}

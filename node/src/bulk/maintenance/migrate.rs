@@ -1,0 +1,219 @@
+//! Handing over fragments of one part: they are copied to the nodes where they belong, and then given up here.
+//!
+//! A holder reads its own files and sends them as they are. That needs no other fragment and no manifest, so it works for open uploads, too.
+//!
+//! Holders plan by what they have found and by the epoch that they know, and two of them may each think that the other one keeps a fragment.
+//! So giving up rests on no plan:
+//!
+//! ```text
+//!   offer it: from now on this node vouches for it to nobody
+//!     │
+//!   the keeper checks its file, and vouches for it unless it has offered it itself, or leaves
+//!   every other holder vouches in the same way for each fragment that the plan leaves with it, without reading the file
+//!     │
+//!   drop it
+//! ```
+//!
+//! The holder that offers last therefore sees all earlier offers. If it drops its fragment, everything in its plan is still stored, and the part
+//! has that plan's tolerance.
+//!
+//! The task answers only if it has changed something, or has to wait for its turn.
+
+use std::collections::BTreeMap;
+
+use kvorum_protocol::message::{Nothing, RequestError, Response, TaskKind};
+use kvorum_protocol::{Part, RecordKey};
+use kvorum_ring::NodeId;
+use kvorum_store::FragmentName;
+
+use crate::bulk::maintenance::targets::Move;
+use crate::bulk::message::{BulkMessage, UploadName};
+use crate::bulk::task::{Progress, Question, Task, Turn};
+use crate::engine::Verdict;
+use crate::engine::planted::Planted;
+use crate::limits;
+
+/// The node for whose sake a fragment is given up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Keeper {
+    pub(crate) node: NodeId,
+    /// The fragments of the part that it is expected to have at most. With more, its loss would cost more than was planned.
+    pub(crate) most: u8,
+}
+
+/// The fragments that a node removes after its copies are made.
+#[derive(Debug, Default)]
+pub(crate) struct Spares {
+    pub(crate) keepers: BTreeMap<u8, Keeper>,
+    /// The fragments that the plan keeps, each with its holder.
+    pub(crate) staying: Vec<Move>,
+}
+
+/// What is waited for.
+#[derive(Clone, Copy)]
+enum Step {
+    Judging,
+    Reading(Move, u32),
+    Writing(Move, u32),
+    Sealing,
+    Vouching(u8),
+}
+
+/// See the module's page.
+pub(crate) struct HandOver {
+    key: RecordKey,
+    upload: UploadName,
+    part: Part,
+    copies: Vec<Move>,
+    spares: Spares,
+    step: Step,
+    /// Questions so far. Each has a number of its own, so an answer that comes twice is not taken for the next one.
+    asked: u32,
+    has_changed: bool,
+}
+
+impl HandOver {
+    pub(crate) fn new(
+        (key, upload): (RecordKey, UploadName),
+        part: Part,
+        copies: Vec<Move>,
+        spares: Spares,
+    ) -> HandOver {
+        let step = Step::Judging;
+        HandOver { key, upload, part, copies, spares, step, asked: 0, has_changed: false }
+    }
+
+    fn name(&self, index: u8) -> FragmentName {
+        let UploadName { key, upload } = self.upload;
+        FragmentName { key, upload, part: self.part.id, index }
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, step: Step, to: NodeId, what: BulkMessage) -> Progress {
+        (self.step, self.asked) = (step, self.asked + 1);
+        if !turn.reaches(to) {
+            return self.pass_over(turn);
+        }
+        turn.ask(to, self.asked, what);
+        *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
+        Progress::Waiting
+    }
+
+    /// Reads a piece of a fragment, or has it sealed after the last one.
+    fn copy(&mut self, turn: &mut Turn<'_>, copy: Move, piece: u32) -> Progress {
+        let (name, length) = (self.name(copy.0), self.part.length);
+        if piece == self.part.coding.pieces(length) {
+            return self.ask(turn, Step::Sealing, copy.1, BulkMessage::Seal { name, length });
+        }
+        self.ask(turn, Step::Reading(copy, piece), turn.me, BulkMessage::Export { name, piece })
+    }
+
+    /// Asks for a promise for each fragment that stays.
+    fn ask_holders(&mut self, turn: &mut Turn<'_>, spare: u8, keeper: Keeper) -> Progress {
+        let kept = (spare, keeper.node);
+        let mut others = self.spares.staying.clone();
+        others.retain(|it| *it != kept && !Planted::AsksKeeperAlone.is_armed(turn.options.planted));
+        self.step = Step::Vouching(spare);
+        if !others.iter().all(|(_, node)| turn.reaches(*node)) {
+            return self.pass_over(turn);
+        }
+        for (index, node) in others {
+            let (name, most) = (self.name(index), u8::MAX);
+            self.asked += 1;
+            turn.ask(node, self.asked, BulkMessage::Vouch { name, most, unread: true });
+        }
+        let question =
+            BulkMessage::Vouch { name: self.name(spare), most: keeper.most, unread: false };
+        self.ask(turn, self.step, keeper.node, question)
+    }
+
+    /// Begins with the next fragment, or ends.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(copy) = self.copies.pop() {
+            return self.copy(turn, copy, 0);
+        }
+        while let Some((index, keeper)) = self.spares.keepers.pop_first() {
+            if turn.holder.offer(self.name(index)) {
+                return self.ask_holders(turn, index, keeper);
+            }
+        }
+        if !self.has_changed {
+            return Progress::Done;
+        }
+        turn.located.forget(self.upload);
+        turn.answer(Response::Done(Nothing {}))
+    }
+
+    /// The step has failed. What it was about stays here until the next time.
+    fn pass_over(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.open.clear();
+        match self.step {
+            Step::Judging => return Progress::Done,
+            // The part may need its spares until every copy is made.
+            Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.keepers.clear(),
+            Step::Vouching(_) if Planted::OfferNotWithdrawn.is_armed(turn.options.planted) => {}
+            Step::Vouching(index) => turn.holder.take_back(self.name(index)),
+        }
+        self.go_on(turn)
+    }
+}
+
+impl Task for HandOver {
+    /// The question is how it gets its turn. Nothing is moved that nobody needs any more.
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Part { length, coding, .. } = self.part;
+        let files = self.copies.len().max(self.spares.keepers.len());
+        let work =
+            Some((TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1))));
+        let (key, upload) = (self.key.clone(), self.upload.upload);
+        turn.judge = Some(Question { key, upload, thoroughly: false, work });
+        turn.wait_long();
+        Progress::Waiting
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        match verdict {
+            Verdict::Replaced | Verdict::Unknown => Progress::Done,
+            Verdict::Postponed => {
+                turn.fail(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS })
+            }
+            _ => self.go_on(turn),
+        }
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        match (self.step, answer) {
+            (Step::Reading(copy, piece), BulkMessage::Exported(write)) => {
+                self.ask(turn, Step::Writing(copy, piece), copy.1, BulkMessage::Write(write))
+            }
+            (Step::Writing(copy, piece), BulkMessage::Written) => self.copy(turn, copy, piece + 1),
+            (Step::Sealing, BulkMessage::Sealed(_)) => {
+                turn.peers.note_write(from);
+                self.has_changed = true;
+                self.go_on(turn)
+            }
+            (Step::Writing(..) | Step::Sealing, refused) => {
+                turn.hear(from, refused.refusal());
+                self.pass_over(turn)
+            }
+            (Step::Vouching(_), BulkMessage::Vouched) if !turn.open.is_empty() => Progress::Waiting,
+            (Step::Vouching(index), BulkMessage::Vouched) => {
+                let name = self.name(index);
+                turn.drop_fragments(self.upload, |other| *other == name);
+                turn.holder.take_back(name);
+                self.has_changed = true;
+                self.go_on(turn)
+            }
+            _ => self.pass_over(turn),
+        }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.pass_over(turn)
+    }
+}

@@ -1,0 +1,151 @@
+//! What one holder has to do about one part, so that it has its full redundancy and is stored where the layout says (`spread.rs`).
+//!
+//! - A missing fragment is reconstructed by one of the part's holders, a different one for each part, so the work is spread over all.
+//! - A fragment in the wrong place is copied by its holder. While records are being copied that waits unless the part is at risk, because the
+//!   change may still be cancelled.
+//! - Spares are removed only when everything else is in place. So no move lowers the tolerance of a part.
+//! - A node that is down keeps its share: only after a while is that reconstructed on the others. Until it is back or gone, no spare is
+//!   removed, and nothing is copied from outside the preference list.
+//! - A node that cannot write is passed over at once. The others take what is missing, and what the minimum needs.
+
+use kvorum_protocol::Part;
+use kvorum_ring::NodeId;
+
+use crate::bulk::maintenance::backlog::Risk;
+use crate::bulk::maintenance::migrate::{Keeper, Spares};
+use crate::bulk::maintenance::targets::{Holdings, Move, Spread};
+use crate::bulk::placement::row;
+use crate::bulk::task::Turn;
+use crate::bulk::tolerance::{Policy, left};
+use crate::engine::planted::Planted;
+
+/// Whether the missing fragments of a part have to be reconstructed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Need {
+    Yes,
+    No,
+    /// The key's owners could not say. The fragments are not reconstructed, and not forgotten.
+    Perhaps,
+}
+
+/// See the module's page.
+#[derive(Debug, Default)]
+pub(crate) struct Chores {
+    /// Fragments to reconstruct.
+    pub(crate) mends: Vec<Move>,
+    /// How many more the part can lose, if it lacks some that can be reconstructed.
+    pub(crate) margin: Option<usize>,
+    /// Own fragments to copy.
+    pub(crate) copies: Vec<Move>,
+    /// Own fragments to remove after that.
+    pub(crate) spares: Spares,
+    /// Fragments that this node has still to hand over or to see reconstructed, whether that can be done now or not.
+    pub(crate) left: u64,
+    /// Whether the part is below full redundancy. It is never [`Risk::Lost`]: that takes more than one look.
+    pub(crate) risk: Risk,
+    /// Too few fragments were found to read the part.
+    pub(crate) is_unreadable: bool,
+    /// The work goes to a node that could not write the last time.
+    pub(crate) is_retry: bool,
+    /// Other holders wait for this work.
+    pub(crate) is_awaited: bool,
+    /// The other holders that have to copy a fragment before this node can remove its spares.
+    pub(crate) awaits: Vec<NodeId>,
+}
+
+impl Chores {
+    /// `held` is what the nodes hold that can be reached.
+    pub(crate) fn of(
+        turn: &Turn<'_>,
+        policy: &Policy,
+        (part, need): (&Part, Need),
+        held: &Holdings,
+    ) -> Chores {
+        let (row, coding, found) = (row(turn.view, part.partition), part.coding, left(held, &[]));
+        let (mut nodes, away): (Vec<NodeId>, Vec<NodeId>) =
+            row.iter().partition(|node| turn.reaches(**node));
+        let margin = found.len().checked_sub(coding.data.into());
+        let is_unreadable = margin.is_none();
+        let margin = margin.filter(|_| need != Need::No && found.len() < coding.fragments());
+        let work = |spread: &Spread| -> (Vec<Move>, Vec<Move>) {
+            let (copies, mut mends): (Vec<Move>, Vec<Move>) =
+                spread.moves.iter().partition(|(index, _)| found.contains(index));
+            mends.retain(|_| margin.is_some());
+            (copies, mends)
+        };
+        let spread = Spread::plan(policy, coding, &nodes, held);
+        let (mut copies, mut mends) = work(&spread);
+        let own = held.get(&turn.me).cloned().unwrap_or_default();
+        let spares: Vec<u8> = own.difference(&spread.share(turn.me)).copied().collect();
+        let mut chores = Chores { margin, is_unreadable, ..Chores::default() };
+
+        // Each round tries such a node again.
+        let lately_ms = turn.options.round_ms.saturating_mul(2);
+        let cannot_write = |node: &NodeId| turn.peers.has_refused(*node, turn.now, lately_ms);
+        let is_blocked = copies.iter().chain(&mends).any(|(_, node)| cannot_write(node));
+        if is_blocked {
+            nodes.retain(|node| !cannot_write(node));
+            let mut others = work(&Spread::plan(policy, coding, &nodes, held));
+            others.0.retain(|_| need != Need::No && !policy.survives(policy.minimum, coding, held));
+            chores.is_retry = others.0.is_empty() && others.1.is_empty();
+            if !chores.is_retry {
+                (copies, mends) = others;
+            }
+        }
+        let is_expected =
+            |node: &NodeId| turn.peers.is_expected(*node, turn.now, turn.options.away_ms);
+        let is_narrow = !away.is_empty() && held.keys().any(|node| !row.contains(node));
+        if need != Need::No && !policy.survives(policy.full, coding, held) {
+            let is_undecided = need == Need::Perhaps && !turn.reaches_all();
+            let waits = !away.is_empty() || is_unreadable || is_undecided || chores.is_retry;
+            chores.risk = if waits { Risk::Waiting } else { Risk::Repairing };
+        }
+        let waits =
+            margin.is_some() || !away.is_empty() || spread.has_duplicates() && !copies.is_empty();
+        // Nobody is to wait until a disk has room again, unless this node has to get rid of the part.
+        if !chores.is_retry || !row.contains(&turn.me) {
+            chores.left = spares.len().max(waits.into()) as u64;
+        }
+        if away.iter().any(is_expected) {
+            return chores;
+        }
+        if held.keys().nth(part.id.0 as usize % held.len().max(1)) == Some(&turn.me) {
+            chores.mends = mends;
+        }
+        chores.is_awaited = true;
+        if is_narrow || turn.view.epoch.target().is_some() && chores.risk == Risk::None {
+            return chores;
+        }
+        let is_own = |(index, _): &Move| source(&spread, held, *index) == Some(turn.me);
+        chores.copies = copies.iter().copied().filter(is_own).collect();
+        let lacks_some = margin.is_some() && (need == Need::Yes || spread.has_duplicates());
+        let ignores_away = Planted::DropsSparesInOutage.is_armed(turn.options.planted);
+        let is_planned = (away.is_empty() || ignores_away) && (!is_blocked || chores.is_retry);
+        let is_last = is_planned && chores.copies == copies && !lacks_some;
+        chores.is_awaited = chores.risk != Risk::None || !is_last || spread.has_duplicates();
+        if is_last {
+            let keeper = |index: &u8| Some((*index, keeper(&spread, held, *index)?));
+            chores.spares = Spares {
+                keepers: spares.iter().filter_map(keeper).collect(),
+                staying: spread.places().filter(|(index, _)| found.contains(index)).collect(),
+            };
+        } else if !spares.is_empty() && !is_blocked {
+            let sources = copies.iter().filter_map(|(index, _)| source(&spread, held, *index));
+            chores.awaits = sources.filter(|node| *node != turn.me).collect();
+        }
+        chores
+    }
+}
+
+/// The node that keeps a fragment in this node's place.
+fn keeper(spread: &Spread, held: &Holdings, index: u8) -> Option<Keeper> {
+    let node = spread.keeper(index)?;
+    let has = held.get(&node).cloned().unwrap_or_default();
+    Some(Keeper { node, most: has.union(&spread.share(node)).count() as u8 })
+}
+
+/// The holder that copies a fragment: rather one that does not keep it.
+fn source(spread: &Spread, held: &Holdings, index: u8) -> Option<NodeId> {
+    let holders = held.iter().filter(|(_, held)| held.contains(&index)).map(|(node, _)| *node);
+    holders.min_by_key(|node| spread.share(*node).contains(&index))
+}

@@ -1,0 +1,161 @@
+//! Mending a part: fragments that are missing are computed from the others, and given to nodes that have few.
+//!
+//! The pieces are read like those of any reader, cut again, and written at their new holders. They are sealed there only if all of them together
+//! have the hash of the part. The task answers only if a fragment was sealed.
+
+use bytes::Bytes;
+use kvorum_protocol::message::{GetRange, Nothing, Request, RequestOptions, Response, TaskKind};
+use kvorum_protocol::{Actor, ContentHash, OperationId, Part, RecordKey};
+use kvorum_ring::NodeId;
+use kvorum_store::{FragmentHead, FragmentName};
+
+use crate::bulk::maintenance::targets::Move;
+use crate::bulk::message::{BulkMessage, FragmentWrite, UploadName};
+use crate::bulk::task::{Progress, Question, Task, Turn};
+use crate::engine::Verdict;
+use crate::engine::planted::Planted;
+
+/// See the module's page.
+pub(crate) struct Mend {
+    key: RecordKey,
+    upload: Actor,
+    number: u32,
+    part: Part,
+    moves: Vec<Move>,
+    /// The hashes of the pieces that were written.
+    pieces: Vec<ContentHash>,
+    is_sealing: bool,
+}
+
+impl Mend {
+    pub(crate) fn new(
+        (key, upload): (RecordKey, Actor),
+        (number, part): (u32, Part),
+        mut moves: Vec<Move>,
+    ) -> Mend {
+        // A fragment that is to be stored twice is copied afterwards.
+        moves.sort_unstable();
+        moves.dedup_by_key(|(index, _)| *index);
+        Mend { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
+    }
+
+    /// The number of the present question about a fragment. An answer that comes twice must not be taken for that to the next question.
+    fn number_of(&self, (index, _): Move) -> u32 {
+        (self.pieces.len() as u32 + u32::from(self.is_sealing)) << u8::BITS | u32::from(index)
+    }
+
+    /// Reads the next piece, or seals after the last one.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.wait_long();
+        let Part { coding, length, hash, .. } = self.part;
+        let piece = self.pieces.len() as u32;
+        if piece == coding.pieces(length) {
+            // What is not sealed is dropped after a while.
+            let is_right = ContentHash::of_part(&self.pieces) == hash;
+            return if is_right { self.seal(turn) } else { Progress::Done };
+        }
+        let RecordKey { bucket, key, .. } = self.key.clone();
+        let (offset, part) = (piece * coding.piece_bytes, self.part);
+        let length = coding.piece_length(length, piece);
+        let options = RequestOptions::new(OperationId(0));
+        let upload = self.upload;
+        let range = GetRange { bucket, key, upload, part, offset, length, options };
+        turn.request = Some(Request::GetRange(range));
+        Progress::Waiting
+    }
+
+    fn write(&mut self, turn: &mut Turn<'_>, bytes: &Bytes) -> Progress {
+        let Part { id: part, partition, coding, .. } = self.part;
+        let fragments = coding.encode(bytes);
+        let (piece, piece_length) = (self.pieces.len() as u32, bytes.len() as u32);
+        let piece_hash = ContentHash::of_piece(bytes);
+        self.pieces.push(piece_hash);
+        *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
+        self.moves.retain(|(_, node)| turn.reaches(*node));
+        for (index, node) in self.moves.clone() {
+            let (key, upload, number) = (self.key.clone(), self.upload, self.number);
+            let head = FragmentHead { key, upload, part, number, partition, coding, index };
+            let bytes = fragments[usize::from(index)].clone();
+            let write = FragmentWrite { head, piece, piece_length, piece_hash, bytes };
+            turn.ask(node, self.number_of((index, node)), BulkMessage::Write(write));
+        }
+        if self.moves.is_empty() { Progress::Done } else { Progress::Waiting }
+    }
+
+    fn seal(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_sealing = true;
+        *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
+        let (key, upload, part) = (self.key.key_hash(), self.upload, self.part.id);
+        for (index, node) in self.moves.clone() {
+            let name = FragmentName { key, upload, part, index };
+            let length = self.part.length;
+            turn.ask(node, self.number_of((index, node)), BulkMessage::Seal { name, length });
+        }
+        if self.moves.is_empty() { Progress::Done } else { Progress::Waiting }
+    }
+}
+
+impl Task for Mend {
+    /// Nothing is computed for a value that was replaced meanwhile, or its holders would bring back what the others have just dropped.
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if Planted::MendedUnasked.is_armed(turn.options.planted) {
+            return self.go_on(turn);
+        }
+        let (key, upload) = (self.key.clone(), self.upload);
+        let work = Some((TaskKind::Mendings, self.part.length as usize));
+        turn.judge = Some(Question { key, upload, thoroughly: false, work });
+        turn.wait_long();
+        Progress::Waiting
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        match verdict {
+            Verdict::Value { manifest, .. } if manifest.parts.contains(&self.part) => {
+                self.go_on(turn)
+            }
+            Verdict::Open => self.go_on(turn),
+            _ => Progress::Done,
+        }
+    }
+
+    fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
+        match response {
+            Response::Range(range) => self.write(turn, &range.bytes),
+            // It is tried again the next time round.
+            _ => Progress::Done,
+        }
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        let is_done = matches!(answer, BulkMessage::Written | BulkMessage::Sealed(_));
+        if is_done {
+            turn.peers.note_write(from);
+        } else {
+            // One bad target does not end the others.
+            turn.hear(from, answer.refusal());
+            self.moves.retain(|(index, _)| *index != number as u8);
+        }
+        match turn.open.is_empty() {
+            false => Progress::Waiting,
+            true if self.is_sealing || self.moves.is_empty() => {
+                let (key, upload) = (self.key.key_hash(), self.upload);
+                turn.located.forget(UploadName { key, upload });
+                match self.moves.is_empty() {
+                    true => Progress::Done,
+                    false => turn.answer(Response::Done(Nothing {})),
+                }
+            }
+            true => self.go_on(turn),
+        }
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Done
+    }
+}

@@ -1,0 +1,113 @@
+//! The check after a start: does this node lack fragments?
+//!
+//! A node cannot tell by itself. Its disk may be new, and no record says which fragments it had. So it tells every member that it has started.
+//! Each then checks all values of which it holds fragments, and reports how many are unchecked or being repaired. The node asks again until
+//! these are none. Values that wait for a third node, and lost ones, do not count: nothing that happens here would help them.
+//!
+//! Readiness is reached once and then stays. Else one node's return would take all nodes out of a load balancer that had started in its absence.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::Features;
+use kvorum_ring::NodeId;
+use kvorum_store::Now;
+use kvorum_store::clock::NS_PER_MS;
+
+use crate::bulk::message::Backlog;
+use crate::bulk::task::Holders;
+use crate::engine::ClusterView;
+use crate::engine::planted::Planted;
+use crate::limits;
+
+/// See the module's page.
+#[derive(Clone, Debug)]
+pub(crate) struct Startup {
+    me: NodeId,
+    /// Names this run of the node, and is the task number of its questions.
+    pub(crate) run: u64,
+    /// The node has started with fragments, so its disk is not new.
+    had_fragments: bool,
+    began_ns: Option<u64>,
+    next_ns: u64,
+    /// The last report of each member.
+    reports: BTreeMap<NodeId, Backlog>,
+    /// Members that have reported an empty backlog.
+    done: BTreeSet<NodeId>,
+    /// Members that can be reached and have not.
+    awaited: Vec<NodeId>,
+    is_ready: bool,
+    /// The run of each peer that has asked.
+    runs: BTreeMap<NodeId, u64>,
+}
+
+impl Startup {
+    pub(crate) fn new(me: NodeId, run: u64, had_fragments: bool) -> Startup {
+        Startup {
+            me,
+            run,
+            had_fragments,
+            began_ns: None,
+            next_ns: 0,
+            reports: BTreeMap::new(),
+            done: BTreeSet::new(),
+            awaited: Vec::new(),
+            is_ready: false,
+            runs: BTreeMap::new(),
+        }
+    }
+
+    /// Whether clients may be sent here, and an orchestrator may go on to the next node.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
+    /// Whether a member has yet to confirm that nothing is missing.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.is_ready || !self.awaited.is_empty()
+    }
+
+    /// When the members are to be asked again, in monotonic nanoseconds.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        self.is_open().then_some(self.next_ns)
+    }
+
+    /// A peer asks. Says whether it has started since it last asked.
+    pub(crate) fn is_new_run(&mut self, peer: NodeId, run: u64, planted: Option<Planted>) -> bool {
+        let known = self.runs.insert(peer, run);
+        known != Some(run) && !(known.is_some() && Planted::RestartUnnoticed.is_armed(planted))
+    }
+
+    /// A member reports.
+    pub(crate) fn hear(&mut self, member: NodeId, backlog: Backlog) {
+        self.reports.insert(member, backlog);
+        if backlog == Backlog::default() {
+            self.done.insert(member);
+        }
+    }
+
+    /// Judges the reports so far, and returns the peers to ask now.
+    pub(crate) fn advance(&mut self, now: Now, view: &ClusterView, peers: &Holders) -> Vec<NodeId> {
+        let passed_ms =
+            now.mono_ns.saturating_sub(*self.began_ns.get_or_insert(now.mono_ns)) / NS_PER_MS;
+        // An older release does not understand the question.
+        let members = view.members.iter().filter(|it| it.features.contains(Features::REDUNDANCY));
+        let open = members.map(|member| member.id).filter(|node| !self.done.contains(node));
+        let (awaited, away): (Vec<NodeId>, Vec<NodeId>) =
+            open.partition(|node| *node == self.me || peers.up.contains(node));
+        let has_more = awaited.iter().any(|node| !self.awaited.contains(node));
+        self.awaited = awaited;
+        // Checking millions of values takes long. If none of the first lacked a fragment, a disk that is not new is whole.
+        let trusts_sample = self.had_fragments && passed_ms >= limits::STARTUP_SAMPLE_MS;
+        let is_clear = |node: &NodeId| {
+            trusts_sample && self.reports.get(node).is_some_and(|report| report.repairing == 0)
+        };
+        let has_waited = passed_ms >= limits::STARTUP_CONNECT_MS && !peers.up.is_empty();
+        self.is_ready |= self.awaited.iter().all(is_clear) && (away.is_empty() || has_waited);
+        if now.mono_ns < self.next_ns && !has_more {
+            return Vec::new();
+        }
+        let pause_ms = (passed_ms / 16).clamp(limits::STARTUP_ASK_MS, limits::HURRY_MS);
+        self.next_ns = now.after_ms(pause_ms);
+        self.awaited.iter().copied().filter(|node| *node != self.me).collect()
+    }
+}

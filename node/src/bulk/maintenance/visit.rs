@@ -1,0 +1,412 @@
+//! Looking after what this node holds of an upload.
+//!
+//! ```text
+//!   whose is it?  read the fragments' heads
+//!     │
+//!   what became of it?  the engine asks the key's owners
+//!     ├─ replaced or unknown: drop all of it
+//!     ├─ a value without some of these parts, left by interrupted requests: drop them once all owners agree on the value
+//!     │
+//!   who holds what of it?  (`chores.rs`)
+//!     ├─ less than full redundancy: note the risk (`unsettled.rs`); too little to read it, twice in a row: the value is lost
+//!     ├─ fragments that nobody holds: compute them anew, if the upload is open or a value (`mend.rs`)
+//!     └─ fragments that belong elsewhere: hand them over, whatever became of the upload (`hand.rs`)
+//! ```
+//!
+//! So a node that leaves never has to wait until somebody can say whether its fragments are needed. Parts whose turn has not come are put off
+//! (`round.rs`). What is left to do is noted, and a new epoch ends the visit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::{Response, TaskKind};
+use kvorum_protocol::{Part, PartId, RecordKey};
+use kvorum_ring::NodeId;
+
+use crate::bulk::maintenance::backlog::Risk;
+use crate::bulk::maintenance::migrate::HandOver;
+use crate::bulk::maintenance::plan::{Chores, Need};
+use crate::bulk::maintenance::reconstruct::Mend;
+use crate::bulk::maintenance::round::{Margin, Visit};
+use crate::bulk::maintenance::targets::{Holdings, pairs};
+use crate::bulk::message::{BulkMessage, HeldPart};
+use crate::bulk::task::{Progress, Question, Task, Turn};
+use crate::engine::Verdict;
+use crate::engine::planted::Planted;
+use crate::limits;
+
+/// Who holds what of each part.
+type Found = BTreeMap<PartId, Holdings>;
+
+/// How far it is.
+enum Phase {
+    Describing,
+    /// The engine is asked; the second time for what all owners agree on.
+    Judging {
+        thoroughly: bool,
+    },
+    /// Everybody is asked what they hold.
+    Finding(Found),
+    /// Parts are mended and moved, one after the other.
+    Working(Vec<Due>),
+}
+
+/// What this node is to do now about a part.
+struct Due {
+    margin: Margin,
+    task: Box<dyn Task>,
+    /// By so many fragments less is left to do after it.
+    settles: u64,
+}
+
+/// What follows from one look at all holders.
+#[derive(Default)]
+struct Findings {
+    due: Vec<Due>,
+    /// Fragments that this node has still to hand over or to see reconstructed.
+    left: u64,
+    /// The holders that have to act first.
+    awaits: BTreeSet<NodeId>,
+    risk: Risk,
+    /// The upload is a value, and too few fragments of one of its parts were found.
+    is_unreadable: bool,
+}
+
+/// A part of which this node holds something, or which the value has.
+struct Held {
+    number: u32,
+    part: Part,
+    need: Need,
+}
+
+/// See the module's page.
+pub(crate) struct Tend {
+    visit: Visit,
+    /// The number of the epoch in which it began.
+    epoch: u64,
+    key: Option<RecordKey>,
+    held: BTreeMap<PartId, Held>,
+    /// The key's owners have said that the upload is a value.
+    is_value: bool,
+    phase: Phase,
+    /// That of the work which is under way.
+    settles: u64,
+    /// Something was done since everybody was asked.
+    has_changed: bool,
+    /// How often they were.
+    looks: u32,
+    /// Who was asked the last time.
+    asked: Vec<NodeId>,
+    /// What was found when the value could not be read.
+    unreadable: Option<Found>,
+    /// Nodes that wait for this node's work, and are then to look after the upload themselves.
+    waiting: BTreeSet<NodeId>,
+}
+
+impl Tend {
+    pub(crate) fn new(visit: Visit, epoch: u64) -> Tend {
+        Tend {
+            visit,
+            epoch,
+            key: None,
+            held: BTreeMap::new(),
+            is_value: false,
+            phase: Phase::Describing,
+            settles: 0,
+            has_changed: false,
+            looks: 0,
+            asked: Vec::new(),
+            unreadable: None,
+            waiting: BTreeSet::new(),
+        }
+    }
+
+    /// This node's disk has said what it holds of the upload.
+    fn described(
+        &mut self,
+        turn: &mut Turn<'_>,
+        key: Option<RecordKey>,
+        parts: &[HeldPart],
+    ) -> Progress {
+        let upload = self.visit.upload;
+        let held = |held: &HeldPart| {
+            (held.id, Held { number: held.number, part: held.part(), need: Need::Perhaps })
+        };
+        let entry = turn.holder.unsettled().get(upload).cloned().unwrap_or_default();
+        (self.key, self.held) =
+            (key.or(entry.key.map(|key| *key)), parts.iter().map(held).collect());
+        if entry.is_news {
+            let others = turn.reachable().into_iter().filter(|node| *node != turn.me);
+            for node in others.collect::<Vec<_>>() {
+                turn.notify(node, BulkMessage::Doubt { upload, key: None });
+            }
+        }
+        let holds = turn.holder.holds(upload);
+        let unsettled = turn.holder.unsettled_mut();
+        unsettled.update(upload, |entry| entry.is_news = false);
+        unsettled.begin_check(upload);
+        match self.key {
+            // Its files cannot be read now.
+            None if holds => unsettled.end_check(upload, |entry| entry.risk = Risk::Waiting),
+            None => unsettled.forget(upload),
+            Some(_) if Planted::MendedUnasked.is_armed(turn.options.planted) => {
+                self.need_all(Need::Yes);
+                return self.find(turn);
+            }
+            Some(_) => return self.judge(turn, false),
+        }
+        Progress::Done
+    }
+
+    fn judge(&mut self, turn: &mut Turn<'_>, thoroughly: bool) -> Progress {
+        let Some(key) = self.key.clone() else { return Progress::Done };
+        self.phase = Phase::Judging { thoroughly };
+        // Readiness waits for checks, so they are neither paced nor paused. A node makes one at a time.
+        let is_check = turn.holder.unsettled().is_unchecked(self.visit.upload);
+        let work = (!is_check).then_some((TaskKind::Collections, 0));
+        turn.judge = Some(Question { key, upload: self.visit.upload.upload, thoroughly, work });
+        turn.wait_long();
+        Progress::Waiting
+    }
+
+    fn need_all(&mut self, need: Need) {
+        self.held.values_mut().for_each(|held| held.need = need);
+    }
+
+    fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
+        (self.phase, self.has_changed) = (Phase::Finding(BTreeMap::new()), false);
+        (self.looks, self.asked) = (self.looks + 1, turn.reachable());
+        // A late answer to one look must not be taken for that to the next.
+        let first = self.looks << u16::BITS;
+        for (number, node) in (first..).zip(turn.reachable()) {
+            let ask =
+                if self.waiting.remove(&node) { BulkMessage::Tend } else { BulkMessage::Find };
+            turn.ask(node, number, ask(self.visit.upload));
+        }
+        *turn.alarm_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
+        Progress::Waiting
+    }
+
+    /// Everybody who can be reached has said what they hold.
+    fn found(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let (Phase::Finding(found), Some(key)) = (&mut self.phase, self.key.clone()) else {
+            return Progress::Done;
+        };
+        let (found, upload) = (std::mem::take(found), self.visit.upload);
+        if turn.view.epoch.number != self.epoch || turn.reachable() != self.asked {
+            return Progress::Done;
+        }
+        let lowest = found.values().filter_map(|holdings| holdings.keys().next()).min().copied();
+        if lowest.is_some() && !turn.holder.holds(upload) {
+            // The holders report on it.
+            turn.holder.unsettled_mut().forget(upload);
+            return Progress::Done;
+        }
+        let Findings { mut due, left, awaits, mut risk, is_unreadable } =
+            self.examine(turn, &key, &found);
+        if self.visit.is_repeated() {
+            // They may see nothing wrong with their own fragments, and would wait for their next round.
+            awaits.into_iter().for_each(|node| turn.notify(node, BulkMessage::Tend(upload)));
+        }
+        let unsettled = turn.holder.unsettled();
+        let before = unsettled.get(upload).map(|entry| entry.risk);
+        if is_unreadable && turn.reaches_all() {
+            // The value may have been replaced since its owners were asked, or its fragments be on their way.
+            let is_same = self.unreadable.as_ref() == Some(&found);
+            if !is_same && self.unreadable.replace(found).is_none() {
+                return self.judge(turn, false);
+            }
+            risk = if is_same { Risk::Lost } else { Risk::Repairing };
+        } else if before == Some(Risk::Lost) && (is_unreadable || !self.is_value) {
+            risk = Risk::Lost;
+        }
+        // The parts of an open upload lack fragments while they are being sealed.
+        if !self.is_value && !unsettled.is_unchecked(upload) && before <= Some(Risk::None) {
+            risk = Risk::None;
+        }
+        let is_counted = lowest.or(self.asked.first().copied()) == Some(turn.me);
+        if Planted::StaleCheckClearsMark.is_armed(turn.options.planted) {
+            turn.holder.unsettled_mut().begin_check(upload);
+        }
+        turn.holder.unsettled_mut().end_check(upload, |entry| {
+            // Nobody waits for a fragment that is merely not in its preferred place, unless the layout has changed.
+            let is_awaited = before.is_some() || risk != Risk::None;
+            let is_repaired = matches!(risk, Risk::Waiting | Risk::Repairing);
+            entry.fragments = if is_awaited { left.max(is_repaired.into()) } else { 0 };
+            (entry.risk, entry.is_counted) = (risk, is_counted);
+        });
+        if risk == Risk::Repairing {
+            turn.round.keep_looking(turn.now);
+        }
+        let is_unasked = Planted::MendedUnasked.is_armed(turn.options.planted);
+        let is_later = |due: &mut Due| Some(due.margin) > self.visit.mends && !is_unasked;
+        due.extract_if(.., is_later).for_each(|later| turn.round.put_off(upload, later.margin));
+        // Those of which fewest are left come first, and so last in the list.
+        due.sort_by_key(|due| std::cmp::Reverse(due.margin));
+        self.phase = Phase::Working(due);
+        self.work(turn)
+    }
+
+    /// Judges each part by who holds what of it.
+    fn examine(&mut self, turn: &mut Turn<'_>, key: &RecordKey, found: &Found) -> Findings {
+        let (policy, upload, nothing) = (turn.policy(key), self.visit.upload, Holdings::new());
+        // These have come meanwhile, or their heads could not be read.
+        let unknown = found.iter().filter(|(id, _)| !self.held.contains_key(id));
+        let left = unknown.filter_map(|(_, holdings)| holdings.get(&turn.me)).flatten().count();
+        let mut findings = Findings { left: left as u64, ..Findings::default() };
+        for (id, Held { number, part, need }) in &self.held {
+            let holdings = found.get(id).unwrap_or(&nothing);
+            if !self.is_value && *need != Need::No {
+                let has_answered = |node| self.asked.contains(&node);
+                turn.holder.confirm(
+                    turn.now,
+                    (upload, *id),
+                    pairs(holdings).collect(),
+                    has_answered,
+                );
+            }
+            let chores = Chores::of(turn, &policy, (part, *need), holdings);
+            findings.is_unreadable |= chores.is_unreadable && self.is_value && *need == Need::Yes;
+            // An open upload cannot end with a part that cannot be read.
+            if !chores.is_unreadable || self.is_value || *need == Need::Perhaps {
+                findings.risk = findings.risk.max(chores.risk);
+            }
+            if !holdings.contains_key(&turn.me) {
+                continue;
+            }
+            findings.left += chores.left;
+            findings.awaits.extend(&chores.awaits);
+            let Chores { mut mends, margin, copies, spares, .. } = chores;
+            if chores.is_retry && !self.visit.retries {
+                continue;
+            }
+            mends.retain(|_| *need == Need::Yes);
+            if chores.is_awaited && !(mends.is_empty() && copies.is_empty()) {
+                let targets = mends.iter().chain(&copies).map(|(_, node)| node);
+                self.waiting.extend(holdings.keys().chain(targets).filter(|it| **it != turn.me));
+            }
+            if let Some(margin) = margin.filter(|_| !mends.is_empty()) {
+                let mend = Mend::new((key.clone(), upload.upload), (*number, *part), mends);
+                let (margin, settles) = (Margin::Fragments(margin), 0);
+                findings.due.push(Due { margin, task: Box::new(mend), settles });
+            }
+            if !copies.is_empty() || !spares.keepers.is_empty() {
+                let settles = spares.keepers.len() as u64;
+                let task = Box::new(HandOver::new((key.clone(), upload), *part, copies, spares));
+                findings.due.push(Due { margin: Margin::Whole, task, settles });
+            }
+        }
+        findings
+    }
+
+    fn work(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Phase::Working(due) = &mut self.phase else { return Progress::Done };
+        match due.pop() {
+            _ if turn.view.epoch.number != self.epoch => Progress::Done,
+            Some(Due { task, settles, .. }) => {
+                (self.settles, turn.start) = (settles, Some(task));
+                turn.wait_long();
+                Progress::Waiting
+            }
+            None if Planted::MendedUnasked.is_armed(turn.options.planted) => {
+                self.judge(turn, false)
+            }
+            None if self.has_changed && self.looks < limits::TEND_LOOKS => self.find(turn),
+            None => Progress::Done,
+        }
+    }
+
+    /// The upload is a value with these parts. Says whether this node holds others, too.
+    fn compare(&mut self, parts: &[Part]) -> bool {
+        self.need_all(Need::No);
+        for (number, part) in (0..).zip(parts) {
+            self.held.insert(part.id, Held { number, part: *part, need: Need::Yes });
+        }
+        self.held.values().any(|held| held.need == Need::No)
+    }
+}
+
+impl Task for Tend {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.ask(turn.me, 0, BulkMessage::Describe(self.visit.upload));
+        turn.wait_long();
+        Progress::Waiting
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        match (&mut self.phase, answer) {
+            (Phase::Describing, BulkMessage::Described { key, parts }) => {
+                self.described(turn, key, &parts)
+            }
+            (Phase::Finding(found), BulkMessage::Found { fragments }) => {
+                for held in fragments {
+                    found.entry(held.part).or_default().entry(from).or_default().insert(held.index);
+                }
+                if turn.open.is_empty() { self.found(turn) } else { Progress::Waiting }
+            }
+            // Who has not said what it holds would be taken for empty. It is looked at next time.
+            (Phase::Describing | Phase::Finding(_), _) => Progress::Done,
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        let Phase::Judging { thoroughly } = self.phase else { return Progress::Waiting };
+        self.is_value = matches!(verdict, Verdict::Value { .. });
+        match verdict {
+            Verdict::Replaced | Verdict::Unknown => {
+                turn.drop_fragments(self.visit.upload, |_| true);
+                turn.holder.unsettled_mut().forget(self.visit.upload);
+                return Progress::Done;
+            }
+            Verdict::Postponed => return Progress::Done,
+            Verdict::Unsure => self.need_all(Need::Perhaps),
+            Verdict::Open => self.need_all(Need::Yes),
+            Verdict::Ending => self.need_all(Need::No),
+            Verdict::Value { manifest, is_agreed } => {
+                turn.holder.end_upload(turn.now, self.visit.upload, turn.options.round_ms);
+                let has_more = self.compare(&manifest.parts);
+                if has_more && is_agreed {
+                    let is_needed =
+                        |id| self.held.get(&id).is_none_or(|held| held.need == Need::Yes);
+                    turn.drop_fragments(self.visit.upload, |name| !is_needed(name.part));
+                } else if has_more && !thoroughly {
+                    return self.judge(turn, true);
+                }
+            }
+        }
+        match Planted::MendedUnasked.is_armed(turn.options.planted) {
+            true => Progress::Done,
+            false => self.find(turn),
+        }
+    }
+
+    /// A part was mended or moved, or such work has to wait.
+    fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
+        if let Response::Error { .. } = response {
+            turn.round.put_off(self.visit.upload, Margin::Whole);
+            return Progress::Done;
+        }
+        self.has_changed = true;
+        if turn.view.epoch.number == self.epoch {
+            turn.holder.note_done(self.visit.upload, self.settles);
+        }
+        self.work(turn)
+    }
+
+    /// A part was left for the next time.
+    fn on_child(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.work(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // Who is silent may hold something. It is looked at next time.
+        turn.give_up();
+        Progress::Done
+    }
+}

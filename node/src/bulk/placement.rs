@@ -1,0 +1,123 @@
+//! Which nodes hold the fragments of a new part.
+//!
+//! A part names a partition, and its fragments are stored on that partition's owners and fallbacks: six nodes in as many zones as there are, or
+//! all nodes where there are fewer. A node that is down or cannot write is left out. The others get the cheapest coding with which they give
+//! the part its tolerance (`tolerance.rs`).
+//!
+//! The layout is the one that is in force: while records are copied for another one, that may still be cancelled. So nothing is placed on a node
+//! that joins, leaves or holds no data.
+
+use kvorum_protocol::message::{OwnerCause, OwnerFailure, RequestError};
+use kvorum_protocol::{Coding, PartId, PartPlace, RecordKey, limits as bounds};
+use kvorum_ring::{ClassId, NodeId, PartitionId};
+
+use crate::bulk::message::Refusal;
+use crate::bulk::task::Turn;
+use crate::bulk::tolerance::Policy;
+use crate::engine::ClusterView;
+
+/// The class in whose table parts are placed. It always exists.
+const CLASS: ClassId = ClassId(0);
+
+/// Partitions that are drawn for a part at most, to find one all of whose nodes can be reached.
+const DRAWS: u32 = 16;
+
+/// The nodes that hold the fragments of a partition's parts. Other members of the layout take the places of those that are gone.
+pub fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
+    let Some(preference) = view.layout().preference(CLASS, partition) else { return Vec::new() };
+    let members = view.layout().members();
+    let (before, behind) = members.split_at(partition.0 as usize % members.len().max(1));
+    let others = behind.iter().chain(before).map(|member| member.id);
+    let others = others.filter(|node| preference.nodes().all(|other| other != *node));
+    let nodes = preference.nodes().chain(others).filter(|node| !view.epoch.gone.contains(node));
+    nodes.take(preference.nodes().count()).collect()
+}
+
+/// Chooses where to store a part of a key's value.
+///
+/// # Errors
+/// `Unavailable` when the nodes that can be reached cannot give the part the minimum tolerance.
+pub(crate) fn place(
+    turn: &mut Turn<'_>,
+    key: &RecordKey,
+    number: u32,
+) -> Result<PartPlace, RequestError> {
+    let (policy, partitions) = (turn.policy(key), turn.view.layout().partitions().get());
+    let mut best: Option<(Rank, PartitionId, Coding, Vec<NodeId>)> = None;
+    let mut last = Vec::new();
+    for _ in 0..DRAWS {
+        let partition = PartitionId((turn.draws.next() % u64::from(partitions)) as u32);
+        last = row(turn.view, partition);
+        let Some((rank, coding, nodes)) = choose(turn, &policy, &last) else { continue };
+        let is_whole = rank == (false, 0);
+        if best.as_ref().is_none_or(|(best, ..)| rank < *best) {
+            best = Some((rank, partition, coding, nodes));
+        }
+        if is_whole {
+            break;
+        }
+    }
+    let Some((_, partition, coding, nodes)) = best else {
+        let down = last.iter().filter(|node| !turn.reaches(**node));
+        let causes: Vec<OwnerFailure> =
+            down.map(|node| OwnerFailure { node: *node, cause: OwnerCause::Unreachable }).collect();
+        let got = (last.len() - causes.len()) as u8;
+        let needed = (policy.minimum.nodes as u8).max(got) + 1;
+        return Err(RequestError::Unavailable { needed, got, causes });
+    };
+    let holders = policy.holders(coding.fragments(), &nodes);
+    Ok(PartPlace { id: PartId(turn.draws.next()), number, partition, coding, holders })
+}
+
+/// Whether a choice has nodes that could not write, and how many nodes it leaves out. The lower, the better.
+type Rank = (bool, usize);
+
+/// The nodes of a preference list that get a part, and its coding.
+///
+/// A node that was slow is left out only if that costs no space. One that could not write is taken only if nothing else is possible: it may have
+/// room again, and if not, the client is told the true reason.
+fn choose(turn: &Turn<'_>, policy: &Policy, row: &[NodeId]) -> Option<(Rank, Coding, Vec<NodeId>)> {
+    let (now, avoid_ms) = (turn.now, turn.options.avoid_ms);
+    let without = |nodes: &[NodeId], is_out: &dyn Fn(NodeId) -> bool| -> Vec<NodeId> {
+        nodes.iter().copied().filter(|node| !is_out(*node)).collect()
+    };
+    let reachable = without(row, &|node| !turn.reaches(node));
+    let writing = without(&reachable, &|node| turn.peers.has_refused(node, now, avoid_ms));
+    let quick = without(&writing, &|node| turn.peers.is_avoided(node, now));
+    let with = |nodes: Vec<NodeId>, is_doubtful: bool| {
+        let coding = policy.coding(&nodes, turn.options.piece_bytes)?;
+        Some(((is_doubtful, row.len() - nodes.len()), coding, nodes))
+    };
+    let Some(usual) = with(writing, false) else { return with(reachable, true) };
+    with(quick, false).filter(|quick| quick.1 == usual.1).or(Some(usual))
+}
+
+/// Whether a client's place can be one that a node gave it, of this release or a later one.
+pub(crate) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
+    // Since the place was given some may have gone, and of those that have joined this node may know only the ids.
+    let is_member = |node: &NodeId| {
+        view.member(*node).is_some()
+            || view.epoch.gone.contains(node)
+            || view.layout().member(*node).is_some()
+    };
+    place.coding.is_valid()
+        && (place.number as usize) < bounds::PARTS
+        && place.holders.len() == place.coding.fragments()
+        && place.holders.iter().all(is_member)
+}
+
+/// What a client is told when too few holders took something.
+pub(crate) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)]) -> RequestError {
+    if refusals.iter().any(|(_, refusal)| refusal.cause() == OwnerCause::DiskFull) {
+        return RequestError::DiskFull;
+    }
+    let failure = |(node, refusal): &(NodeId, Refusal)| {
+        let cause = if refusal.is_of_disk() { OwnerCause::DiskError } else { refusal.cause() };
+        OwnerFailure { node: *node, cause }
+    };
+    RequestError::Unavailable {
+        needed: u8::try_from(coding.fragments()).unwrap_or(u8::MAX),
+        got: u8::try_from(held).unwrap_or(u8::MAX),
+        causes: refusals.iter().map(failure).collect(),
+    }
+}

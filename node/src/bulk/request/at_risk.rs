@@ -1,0 +1,88 @@
+//! A page of the values that this node counts as below full redundancy or lost.
+//!
+//! Their keys are read from the heads of their fragments. An outage can put millions of values at risk, so keys are not kept in memory.
+
+use kvorum_protocol::message::{AtRiskPage, ListAtRisk, RequestError, Response, ValueAtRisk};
+use kvorum_protocol::{RecordKey, codec};
+use kvorum_ring::NodeId;
+
+use crate::bulk::maintenance::backlog::Risk;
+use crate::bulk::message::{BulkMessage, Refusal, UploadName};
+use crate::bulk::task::{Progress, Task, Turn};
+use crate::limits;
+
+/// See the module's page.
+pub(crate) struct ListValues {
+    /// The upload that was looked at last.
+    last: Option<UploadName>,
+    values: Vec<ValueAtRisk>,
+}
+
+impl ListValues {
+    /// `None` if the request continues from a position that no page has given.
+    pub(crate) fn new(list: &ListAtRisk) -> Option<ListValues> {
+        let last = match &list.after {
+            Some(after) => Some(codec::decode(after.clone()).ok()?),
+            None => None,
+        };
+        Some(ListValues { last, values: Vec::new() })
+    }
+
+    fn next(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let mut entries = turn.holder.unsettled().after(self.last);
+        let next = entries.find(|(_, entry)| entry.risk != Risk::None && entry.is_counted);
+        let next = next.map(|(upload, _)| *upload);
+        drop(entries);
+        match next {
+            Some(upload) if self.values.len() < limits::AT_RISK_PAGE => {
+                self.last = Some(upload);
+                turn.ask(turn.me, 0, BulkMessage::Describe(upload));
+                Progress::Waiting
+            }
+            _ => {
+                let next = next.and(self.last).map(|last| codec::encode(&last));
+                let values = std::mem::take(&mut self.values);
+                turn.answer(Response::AtRisk(AtRiskPage { values, next }))
+            }
+        }
+    }
+}
+
+impl Task for ListValues {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.next(turn)
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        _from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        let key = match answer {
+            BulkMessage::Described { key, .. } => key,
+            BulkMessage::Refused { reason: Refusal::Overloaded } => {
+                let retry_after_ms = limits::RETRY_AFTER_MS;
+                return turn.fail(RequestError::Overloaded { retry_after_ms });
+            }
+            _ => None,
+        };
+        if let Some(UploadName { upload, .. }) = self.last
+            && let Some(entry) = self.last.and_then(|last| turn.holder.unsettled().get(last))
+            && let Some(RecordKey { bucket, key, .. }) = key.or(entry.key.as_deref().cloned())
+        {
+            self.values.push(ValueAtRisk {
+                bucket,
+                key,
+                upload,
+                is_lost: entry.risk == Risk::Lost,
+            });
+        }
+        self.next(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.fail(RequestError::DeadlineExceeded)
+    }
+}

@@ -1,0 +1,127 @@
+//! The direct path: what a client asks that cuts its pieces itself, and talks to their holders.
+//!
+//! It saves a hop and decides nothing. A part counts by its sealing, however its fragments came; and whoever is asked for a range answers it,
+//! from its own disk or not.
+
+use std::sync::Arc;
+
+use kvorum_protocol::message::{Nothing, PartHolders, PutFragment, Response};
+use kvorum_protocol::{Part, RecordKey};
+use kvorum_ring::NodeId;
+
+use crate::bulk::message::{BulkMessage, FragmentWrite, Refusal, UploadName};
+use crate::bulk::placement::too_few;
+use crate::bulk::request::location_cache::Places;
+use crate::bulk::task::{Progress, Task, Turn};
+
+/// Has one fragment written by its holder, which usually is this node.
+pub(crate) struct StoreFragment {
+    holder: NodeId,
+    write: FragmentWrite,
+}
+
+impl StoreFragment {
+    /// `None` if its piece has no such fragment. Its place is valid.
+    pub(crate) fn new(key: RecordKey, fragment: PutFragment) -> Option<StoreFragment> {
+        let holder = fragment.holder()?;
+        let length = fragment.place.coding.fragment_length(fragment.piece_length);
+        let fits = fragment.bytes.len() == length as usize;
+        fits.then(|| StoreFragment { holder, write: FragmentWrite::of(key, fragment) })
+    }
+
+    fn fail(&self, turn: &mut Turn<'_>, refusal: Refusal) -> Progress {
+        turn.hear(self.holder, refusal);
+        turn.fail(too_few(self.write.head.coding, 0, &[(self.holder, refusal)]))
+    }
+}
+
+impl Task for StoreFragment {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !turn.reaches(self.holder) {
+            return self.fail(turn, Refusal::Unreachable);
+        }
+        turn.ask(self.holder, 0, BulkMessage::Write(self.write.clone()));
+        Progress::Waiting
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        _from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        match answer {
+            BulkMessage::Written => turn.answer(Response::Done(Nothing {})),
+            other => self.fail(turn, other.refusal()),
+        }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.give_up();
+        self.fail(turn, Refusal::Unreachable)
+    }
+}
+
+/// Says who holds the fragments of a part.
+pub(crate) struct Locate {
+    upload: UploadName,
+    part: Part,
+    places: Places,
+    /// Members that have said what they hold.
+    heard: usize,
+}
+
+impl Locate {
+    pub(crate) fn new(upload: UploadName, part: Part) -> Locate {
+        Locate { upload, part, places: Places::new(), heard: 0 }
+    }
+
+    fn answer(&self, turn: &mut Turn<'_>, places: &Places) -> Progress {
+        let held = places.get(&self.part.id).map_or(&[][..], Vec::as_slice);
+        let holder = |wanted: usize| {
+            let holders = held.iter().filter(|(index, _)| usize::from(*index) == wanted);
+            holders.map(|(_, node)| *node).find(|node| turn.reaches(*node))
+        };
+        let holders = (0..self.part.coding.fragments()).map(holder).collect();
+        turn.answer(Response::PartHolders(PartHolders { holders }))
+    }
+}
+
+impl Task for Locate {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(places) = turn.located.get(turn.now, self.upload) {
+            return self.answer(turn, &places);
+        }
+        *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(*turn.alarm_ns);
+        turn.ask_all(&BulkMessage::Find(self.upload));
+        Progress::Waiting
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        if let BulkMessage::Found { fragments } = answer {
+            self.heard += 1;
+            for held in fragments {
+                self.places.entry(held.part).or_default().push((held.index, from));
+            }
+        }
+        if !turn.open.is_empty() {
+            return Progress::Waiting;
+        }
+        let places = Arc::new(std::mem::take(&mut self.places));
+        if self.heard == turn.view.members.len() {
+            turn.located.insert(turn.now, self.upload, Arc::clone(&places));
+        }
+        self.answer(turn, &places)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.answer(turn, &self.places)
+    }
+}

@@ -1,0 +1,43 @@
+//! Removing the parts of an upload that its client gives up.
+//!
+//! An abort alone frees nothing at once, because an end may be under way beside it. Only the client knows that it has sent none.
+//! A holder that misses the message removes its fragments when the owners have forgotten the upload.
+
+use kvorum_protocol::message::{Nothing, RequestError, Response};
+use kvorum_protocol::{Actor, RecordKey};
+use kvorum_ring::NodeId;
+
+use crate::bulk::message::{BulkMessage, UploadName};
+use crate::bulk::task::{Progress, Task, Turn};
+use crate::engine::Verdict;
+
+/// See the module's page.
+pub(crate) struct Discard {
+    pub(crate) key: RecordKey,
+    pub(crate) upload: Actor,
+}
+
+impl Task for Discard {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.judge_now(self.key.clone(), self.upload)
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        if verdict != Verdict::Open {
+            return turn.fail(RequestError::NoSuchUpload);
+        }
+        let upload = UploadName { key: self.key.key_hash(), upload: self.upload };
+        for node in turn.reachable() {
+            turn.notify(node, BulkMessage::Discard(upload));
+        }
+        turn.answer(Response::Done(Nothing {}))
+    }
+
+    fn on_answer(&mut self, _: &mut Turn<'_>, _: NodeId, _: u32, _: BulkMessage) -> Progress {
+        Progress::Waiting
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.fail(RequestError::DeadlineExceeded)
+    }
+}

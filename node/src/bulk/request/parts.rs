@@ -1,0 +1,199 @@
+//! Which parts an upload has: asked by a client that goes on with a broken one, and by this node before an upload ends.
+//!
+//! To go on with a broken upload is to begin another one and to give it the parts of the first. So an upload has one client, whose end of it is the
+//! same whenever it is repeated; two ends with different values would have one dot.
+//!
+//! A key may show a value only when each of its parts has the minimum tolerance (`tolerance.rs`). Only fragments count that are known to be
+//! durable for this very upload: their holder reports them now, or it does not answer and another holder has its confirmation. A fragment that is
+//! being handed over may be found at neither of its holders, so an end is refused only when they have said the same twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::{
+    FinishUpload, Request, RequestError, Response, UploadedPart, UploadedParts,
+};
+use kvorum_protocol::{Actor, Part, PartId, RecordKey};
+use kvorum_ring::NodeId;
+
+use crate::bulk::maintenance::targets::Move;
+use crate::bulk::message::{BulkMessage, HeldPart, UploadName};
+use crate::bulk::placement::row;
+use crate::bulk::task::{Outcome, Progress, Task, Turn};
+use crate::bulk::tolerance::{Policy, holdings, left};
+use crate::engine::planted::Planted;
+
+/// What is done with the parts.
+pub(crate) enum Wanted {
+    /// Those of another upload are given to this one, too. Then the same as [`Wanted::Durable`].
+    Take(UploadName),
+    /// Those with which the upload could end are listed.
+    Durable,
+    /// Those that can be read are listed: they take space, and may be worth taking.
+    Readable,
+    /// The upload ends, if it has what its end names.
+    Finish(FinishUpload),
+}
+
+/// What the holders have said of one part.
+#[derive(PartialEq, Eq)]
+struct Reported {
+    part: Part,
+    /// Fragments that their holders have reported.
+    found: BTreeSet<Move>,
+    /// Fragments that some holder knows to have been sealed.
+    confirmed: BTreeSet<Move>,
+}
+
+/// Parts by their numbers and names.
+type Found = BTreeMap<(u32, PartId), Reported>;
+
+/// See the module's page.
+pub(crate) struct FindParts {
+    key: RecordKey,
+    upload: UploadName,
+    wanted: Wanted,
+    deadline_ns: u64,
+    parts: Found,
+    /// The nodes that have reported these.
+    heard: BTreeSet<NodeId>,
+    /// What was found the time before.
+    earlier: Option<Found>,
+    /// The parts that were good enough at any of these times.
+    good: BTreeMap<(u32, PartId), Part>,
+    /// Those that were found with their full redundancy.
+    full: BTreeSet<PartId>,
+}
+
+impl FindParts {
+    pub(crate) fn new(key: RecordKey, upload: Actor, wanted: Wanted) -> FindParts {
+        FindParts {
+            upload: UploadName { key: key.key_hash(), upload },
+            key,
+            wanted,
+            deadline_ns: 0,
+            parts: Found::new(),
+            heard: BTreeSet::new(),
+            earlier: None,
+            good: BTreeMap::new(),
+            full: BTreeSet::new(),
+        }
+    }
+
+    fn hear(&mut self, from: NodeId, held: HeldPart) {
+        let (part, found, confirmed) = (held.part(), BTreeSet::new(), BTreeSet::new());
+        let known = self.parts.entry((held.number, held.id));
+        let known = known.or_insert(Reported { part, found, confirmed });
+        if known.part == part {
+            known.found.extend(held.fragments.into_iter().map(|index| (index, from)));
+            known.confirmed.extend(held.confirmed);
+        }
+    }
+
+    /// Whether a part is good enough for what is wanted.
+    fn is_good(&self, turn: &Turn<'_>, policy: &Policy, reported: &Reported) -> bool {
+        let Reported { part, found, confirmed } = reported;
+        let indexes = left(&holdings(found.iter().copied()), &[]);
+        let counts_lost = Planted::LostHolderCounts.is_armed(turn.options.planted);
+        let is_gone = |node: &NodeId| turn.view.epoch.gone.contains(node) && !counts_lost;
+        let is_silent = |node: &NodeId| !self.heard.contains(node) && !is_gone(node);
+        // A fragment that was found may have been moved since it was confirmed.
+        let counts = |(index, node): &&Move| is_silent(node) && !indexes.contains(index);
+        let mut held: Vec<Move> =
+            found.iter().chain(confirmed.iter().filter(counts)).copied().collect();
+        if Planted::AbsentHolderCounts.is_armed(turn.options.planted) {
+            let missing = (0..part.coding.fragments() as u8).filter(|it| !indexes.contains(it));
+            held.extend(
+                missing.zip(row(turn.view, part.partition).into_iter().filter(is_silent).cycle()),
+            );
+        }
+        let needs_less = matches!(self.wanted, Wanted::Readable)
+            || Planted::FinishWithBareK.is_armed(turn.options.planted);
+        indexes.len() >= part.coding.data.into()
+            && (needs_less || policy.survives(policy.minimum, part.coding, &holdings(held)))
+    }
+
+    fn ask(&self, turn: &mut Turn<'_>, question: &BulkMessage) -> Progress {
+        turn.ask_all(question);
+        let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
+        *turn.alarm_ns = turn.now.mono_ns + left_ns / 2;
+        Progress::Waiting
+    }
+
+    /// Everybody has answered, or was waited for long enough.
+    fn conclude(&mut self, turn: &mut Turn<'_>, has_time: bool) -> Progress {
+        if let Wanted::Take(_) = self.wanted {
+            self.wanted = Wanted::Durable;
+            return self.ask(turn, &BulkMessage::Describe(self.upload));
+        }
+        let (found, policy) = (std::mem::take(&mut self.parts), turn.policy(&self.key));
+        for (place, reported) in &found {
+            let Reported { part, found, .. } = reported;
+            if self.is_good(turn, &policy, reported) {
+                self.good.insert(*place, *part);
+            }
+            if policy.survives(policy.full, part.coding, &holdings(found.iter().copied())) {
+                self.full.insert(part.id);
+            }
+        }
+        self.heard.clear();
+        match std::mem::replace(&mut self.wanted, Wanted::Durable) {
+            Wanted::Take(_) | Wanted::Durable | Wanted::Readable => {
+                let parts = self.good.iter();
+                let parts = parts
+                    .map(|((number, _), part)| UploadedPart { number: *number, part: *part })
+                    .collect();
+                turn.answer(Response::UploadedParts(UploadedParts { parts }))
+            }
+            Wanted::Finish(finish) => {
+                let has = |(number, part): &(u32, &Part)| {
+                    self.good.get(&(*number, part.id)) == Some(*part)
+                };
+                let numbered = (0..).zip(&finish.parts);
+                let numbers: Vec<u32> =
+                    numbered.filter(|part| !has(part)).map(|(number, _)| number).collect();
+                if !numbers.is_empty() && has_time && self.earlier.as_ref() != Some(&found) {
+                    (self.wanted, self.earlier) = (Wanted::Finish(finish), Some(found));
+                    return self.ask(turn, &BulkMessage::Describe(self.upload));
+                }
+                if !numbers.is_empty() {
+                    return turn.fail(RequestError::PartsMissing { numbers });
+                }
+                if finish.parts.iter().any(|part| !self.full.contains(&part.id)) {
+                    turn.doubt(self.upload, None);
+                }
+                turn.outcome = Some(Outcome::Pass(Request::FinishUpload(finish)));
+                Progress::Done
+            }
+        }
+    }
+}
+
+impl Task for FindParts {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.deadline_ns = *turn.alarm_ns;
+        let question = match self.wanted {
+            Wanted::Take(from) => BulkMessage::Share { from, upload: self.upload.upload },
+            _ => BulkMessage::Describe(self.upload),
+        };
+        self.ask(turn, &question)
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        _number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        if let BulkMessage::Described { parts, .. } = answer {
+            self.heard.insert(from);
+            parts.into_iter().for_each(|part| self.hear(from, part));
+        }
+        if turn.open.is_empty() { self.conclude(turn, true) } else { Progress::Waiting }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.give_up();
+        self.conclude(turn, false)
+    }
+}

@@ -1,0 +1,450 @@
+//! Reading a range of a part.
+//!
+//! The first k fragments of a piece are its own bytes, so the range is read from the holders of those that it lies on, and no others. Where one
+//! of them has not answered for a while, or cannot, the same cells of other fragments are read, and what is missing is computed from any k.
+//!
+//! When too little is left, the value may have been replaced meanwhile, and its fragments dropped. So the key is read again, from a majority
+//! of its owners: only if they still hold the value, data are lost. Or fragments are being handed over, and each was looked for at its new holder
+//! too early and at its old one too late. So the holders are asked until they say the same twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvorum_protocol::RecordKey;
+use kvorum_protocol::large::Slice;
+use kvorum_protocol::limits::CELL_BYTES;
+use kvorum_protocol::message::{
+    Get, GetRange, OwnerCause, OwnerFailure, RangeDone, Request, RequestError, RequestOptions,
+    Response,
+};
+use kvorum_protocol::{Coding, Part};
+use kvorum_ring::{KeyHash, NodeId};
+use kvorum_store::FragmentName;
+
+use crate::bulk::message::{BulkMessage, Refusal, UploadName};
+use crate::bulk::request::location_cache::Places;
+use crate::bulk::task::{Progress, Task, Turn};
+use crate::engine::Verdict;
+
+/// The same cells of the fragments of one piece.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Cells {
+    piece: u32,
+    /// In bytes of the fragment.
+    from: u32,
+    to: u32,
+}
+
+/// What is read of some cells.
+#[derive(Default, Debug)]
+struct Gathering {
+    /// The fragments whose bytes are wanted.
+    wanted: BTreeSet<u8>,
+    found: Vec<(u8, Bytes)>,
+    /// Holders that were asked.
+    tried: BTreeSet<(u8, NodeId)>,
+}
+
+/// Where the bytes of a range lie.
+fn cells_of(part: &Part, offset: u32, length: u32) -> BTreeMap<Cells, Gathering> {
+    let Part { coding, length: part_length, .. } = *part;
+    let cell = CELL_BYTES as u32;
+    let mut gathered: BTreeMap<Cells, Gathering> = BTreeMap::new();
+    for Slice { piece, index, from, to, is_end } in part.slices(offset, length) {
+        let whole = coding.fragment_length(coding.piece_length(part_length, piece));
+        // What pads the last fragment is read, too, so that a whole piece is the same cells of all fragments.
+        let to = if is_end { whole } else { to.next_multiple_of(cell).min(whole) };
+        let cells = Cells { piece, from: from / cell * cell, to };
+        gathered.entry(cells).or_default().wanted.insert(index);
+    }
+    gathered
+}
+
+/// How far a read is.
+enum Phase {
+    /// Everybody is asked which fragments they hold.
+    Finding(Places),
+    Reading(Arc<Places>),
+    /// Too little is left. The key's owners are asked whether it still has the value.
+    Asking,
+}
+
+/// See the module's page.
+pub(crate) struct ReadRange {
+    key: RecordKey,
+    hash: KeyHash,
+    range: GetRange,
+    phase: Phase,
+    gathered: BTreeMap<Cells, Gathering>,
+    /// What each open question asks for.
+    asked: BTreeMap<u32, (Cells, u8)>,
+    next: u32,
+    deadline_ns: u64,
+    /// Whoever was asked so far is slow: others are asked beside them.
+    is_slow: bool,
+    /// The holders were asked for this read itself.
+    is_fresh: bool,
+    /// Somebody who may hold something could not be asked, or did not answer in time.
+    lacks_words: bool,
+    /// Too little was found without them, so everybody is waited for.
+    is_patient: bool,
+    /// Who held what of the part when they were asked last, and before that.
+    findings: [Option<BTreeSet<(u8, NodeId)>>; 2],
+    refused: Vec<(NodeId, Refusal)>,
+    /// Fragments that their holders failed to read since the last search.
+    unreadable: BTreeSet<(u8, NodeId)>,
+}
+
+impl ReadRange {
+    pub(crate) fn new(key: RecordKey, range: GetRange) -> ReadRange {
+        ReadRange {
+            hash: key.key_hash(),
+            key,
+            gathered: cells_of(&range.part, range.offset, range.length),
+            range,
+            phase: Phase::Finding(Places::new()),
+            asked: BTreeMap::new(),
+            next: 0,
+            deadline_ns: 0,
+            is_slow: false,
+            is_fresh: false,
+            lacks_words: false,
+            is_patient: false,
+            findings: [None, None],
+            refused: Vec::new(),
+            unreadable: BTreeSet::new(),
+        }
+    }
+
+    fn upload(&self) -> UploadName {
+        UploadName { key: self.hash, upload: self.range.upload }
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, node: NodeId, question: BulkMessage) -> u32 {
+        self.next += 1;
+        turn.ask(node, self.next, question);
+        self.next
+    }
+
+    fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_fresh = true;
+        self.unreadable.clear();
+        self.lacks_words = !turn.reaches_all();
+        self.gathered.values_mut().for_each(|gathering| gathering.tried.clear());
+        self.phase = Phase::Finding(Places::new());
+        let question = BulkMessage::Find(self.upload());
+        for node in turn.reachable() {
+            self.ask(turn, node, question.clone());
+        }
+        Progress::Waiting
+    }
+
+    /// Whether the part can be read from those who have said what they hold.
+    fn knows_enough(&self) -> bool {
+        let Phase::Finding(places) = &self.phase else { return true };
+        let held = places.get(&self.range.part.id).map_or(&[][..], Vec::as_slice);
+        let found: BTreeSet<u8> = held.iter().map(|(index, _)| *index).collect();
+        found.len() >= usize::from(self.range.part.coding.data)
+    }
+
+    /// Everybody has said what they hold, or was waited for long enough.
+    fn found(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Phase::Finding(places) = &mut self.phase else { return Progress::Waiting };
+        let places = Arc::new(std::mem::take(places));
+        let held = places.get(&self.range.part.id).into_iter().flatten().copied().collect();
+        self.findings = [Some(held), self.findings[0].take()];
+        // Who was silent would never be asked for what it holds.
+        if !self.refused.iter().any(is_away) {
+            turn.located.insert(turn.now, self.upload(), Arc::clone(&places));
+        }
+        self.phase = Phase::Reading(places);
+        self.read(turn)
+    }
+
+    /// Asks for what is missing, and answers once nothing is.
+    fn read(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Phase::Reading(places) = &self.phase else { return Progress::Waiting };
+        let places = Arc::clone(places);
+        let holders = places.get(&self.range.part.id).map_or(&[][..], Vec::as_slice);
+        let data = usize::from(self.range.part.coding.data);
+        let mut questions = Vec::new();
+        let mut is_whole = true;
+        for (cells, gathering) in &mut self.gathered {
+            if gathering.is_complete(data) {
+                continue;
+            }
+            is_whole = false;
+            let open = self.asked.values().filter(|(asked, _)| asked == cells);
+            let open: BTreeSet<u8> = open.map(|(_, index)| *index).collect();
+            let expected = if self.is_slow { BTreeSet::new() } else { open.clone() };
+            let more = gathering.more(data, &expected, holders, |node| turn.reaches(node));
+            let Some(more) = more else {
+                if self.is_slow && !open.is_empty() {
+                    continue;
+                }
+                return self.lack(turn);
+            };
+            questions.extend(more.into_iter().map(|(index, node)| (*cells, index, node)));
+        }
+        for (cells, index, node) in questions {
+            let Cells { piece, from, to } = cells;
+            let (key, part) = (self.hash, self.range.part.id);
+            let name = FragmentName { key, upload: self.range.upload, part, index };
+            let question = BulkMessage::Read { name, piece, offset: from, length: to - from };
+            let number = self.ask(turn, node, question);
+            self.asked.insert(number, (cells, index));
+        }
+        self.is_slow = false;
+        if is_whole { self.succeed(turn) } else { Progress::Waiting }
+    }
+
+    fn succeed(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let GetRange { part, offset, length, .. } = &self.range;
+        if !self.gathered.values_mut().all(|gathering| gathering.compute(part.coding)) {
+            return turn.fail(RequestError::Damaged);
+        }
+        let mut slices = Vec::new();
+        for slice in part.slices(*offset, *length) {
+            let holds = |cells: &Cells| {
+                cells.piece == slice.piece && cells.from <= slice.from && slice.to <= cells.to
+            };
+            let (cells, gathering) = self
+                .gathered
+                .iter()
+                .find(|(cells, gathering)| holds(cells) && gathering.wanted.contains(&slice.index))
+                .expect("every slice lies in cells that were read");
+            let found = gathering.bytes_of(slice.index).expect("it was found or computed");
+            let (from, to) = ((slice.from - cells.from) as usize, (slice.to - cells.from) as usize);
+            slices.push(found.slice(from..to));
+        }
+        let bytes = match &slices[..] {
+            [only] => only.clone(),
+            several => several.concat().into(),
+        };
+        turn.answer(Response::Range(RangeDone { bytes }))
+    }
+
+    /// Too few fragments are left of some cells, as far as is known.
+    fn lack(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.located.forget(self.upload());
+        turn.open.clear();
+        self.asked.clear();
+        if !self.is_fresh {
+            return self.find(turn);
+        }
+        self.phase = Phase::Asking;
+        let GetRange { bucket, key, options, .. } = &self.range;
+        let (bucket, key) = (bucket.clone(), key.clone());
+        let options = RequestOptions { strict: true, ..RequestOptions::new(options.operation) };
+        turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
+        Progress::Waiting
+    }
+
+    /// The error when too few fragments are reachable. It counts fragments, and names the nodes that are down or did not deliver.
+    fn unavailable(&self, turn: &Turn<'_>) -> RequestError {
+        let needed = self.range.part.coding.data;
+        let readable = self.findings[0].iter().flat_map(|held| held.difference(&self.unreadable));
+        let reachable: BTreeSet<u8> =
+            readable.filter(|(_, node)| turn.reaches(*node)).map(|(index, _)| *index).collect();
+        let cause = |node: NodeId| {
+            if !turn.reaches(node) {
+                return Some(OwnerCause::Unreachable);
+            }
+            match self.refused.iter().rfind(|(refuser, _)| *refuser == node)?.1 {
+                Refusal::Unreachable => Some(OwnerCause::TimedOut),
+                refusal => Some(refusal.cause()),
+            }
+        };
+        let members = turn.view.members.iter().map(|member| member.id);
+        let causes = members
+            .filter(|node| !turn.view.epoch.gone.contains(node))
+            .filter_map(|node| Some(OwnerFailure { node, cause: cause(node)? }));
+        let got = reachable.len().min(usize::from(needed) - 1) as u8;
+        RequestError::Unavailable { needed, got, causes: causes.collect() }
+    }
+}
+
+fn is_away((_, refusal): &(NodeId, Refusal)) -> bool {
+    *refusal == Refusal::Unreachable
+}
+
+impl Gathering {
+    fn bytes_of(&self, index: u8) -> Option<&Bytes> {
+        self.found.iter().find(|(found, _)| *found == index).map(|(_, bytes)| bytes)
+    }
+
+    fn has_wanted(&self) -> bool {
+        self.wanted.iter().all(|index| self.bytes_of(*index).is_some())
+    }
+
+    fn is_complete(&self, data: usize) -> bool {
+        self.found.len() >= data || self.has_wanted()
+    }
+
+    /// Computes what is wanted and was not found; false if that cannot be done.
+    fn compute(&mut self, coding: Coding) -> bool {
+        if !self.has_wanted() {
+            self.found = (0..).zip(coding.restore(&self.found).unwrap_or_default()).collect();
+        }
+        self.has_wanted()
+    }
+
+    /// The holders to ask beside those that are expected to answer: of what is wanted, or, where that cannot be had, of so many others that
+    /// it can be computed. `None` if too few are left.
+    fn more(
+        &mut self,
+        data: usize,
+        expected: &BTreeSet<u8>,
+        holders: &[(u8, NodeId)],
+        reaches: impl Fn(NodeId) -> bool,
+    ) -> Option<Vec<(u8, NodeId)>> {
+        let mut more = Vec::new();
+        let mut known: BTreeSet<u8> = self.found.iter().map(|(index, _)| *index).collect();
+        known.extend(expected);
+        let mut ask = |tried: &mut BTreeSet<(u8, NodeId)>, index: u8| {
+            let untried =
+                |one: &&(u8, NodeId)| one.0 == index && reaches(one.1) && !tried.contains(*one);
+            let next = holders.iter().find(untried).copied();
+            next.inspect(|next| {
+                tried.insert(*next);
+                more.push(*next);
+            })
+        };
+        let missing: Vec<u8> = self.wanted.difference(&known).copied().collect();
+        let mut lacks = false;
+        for index in missing {
+            match ask(&mut self.tried, index) {
+                Some(_) => drop(known.insert(index)),
+                None => lacks = true,
+            }
+        }
+        if lacks {
+            for (index, _) in holders {
+                if known.len() < data
+                    && !known.contains(index)
+                    && ask(&mut self.tried, *index).is_some()
+                {
+                    known.insert(*index);
+                }
+            }
+            if known.len() < data {
+                return None;
+            }
+        }
+        Some(more)
+    }
+}
+
+impl Task for ReadRange {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.deadline_ns = *turn.alarm_ns;
+        *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
+        match turn.located.get(turn.now, self.upload()) {
+            Some(places) => {
+                self.phase = Phase::Reading(places);
+                self.read(turn)
+            }
+            None => self.find(turn),
+        }
+    }
+
+    fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        number: u32,
+        answer: BulkMessage,
+    ) -> Progress {
+        let asked = self.asked.remove(&number);
+        match (&mut self.phase, answer, asked) {
+            (Phase::Finding(places), BulkMessage::Found { fragments }, _) => {
+                for held in fragments {
+                    places.entry(held.part).or_default().push((held.index, from));
+                }
+            }
+            (Phase::Reading(_), BulkMessage::Range { bytes }, Some((cells, index))) => {
+                let gathering = self.gathered.get_mut(&cells).expect("it was asked for");
+                let is_new = gathering.bytes_of(index).is_none();
+                if is_new && bytes.len() == (cells.to - cells.from) as usize {
+                    gathering.found.push((index, bytes));
+                }
+            }
+            (_, answer, asked) => {
+                self.unreadable.extend(asked.map(|(_, index)| (index, from)));
+                let refusal = answer.refusal();
+                self.lacks_words |= matches!(refusal, Refusal::Unreachable | Refusal::Overloaded);
+                self.refused.push((from, refusal));
+                if refusal == Refusal::Missing {
+                    turn.located.forget(self.upload());
+                }
+            }
+        }
+        match self.phase {
+            Phase::Finding(_) if turn.open.is_empty() => self.found(turn),
+            Phase::Reading(_) => self.read(turn),
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
+        let upload = self.range.upload;
+        let error = match response {
+            Response::Get(done) => {
+                let holds = done
+                    .values
+                    .iter()
+                    .any(|value| value.large.is_some() && value.dot.actor == upload);
+                let is_everybody_here = turn.reaches_all();
+                match holds {
+                    // It was replaced, or this majority has not heard of it yet.
+                    false => return turn.judge_now(self.key.clone(), self.range.upload),
+                    true if self.findings[0] != self.findings[1] => return self.find(turn),
+                    true if is_everybody_here && !self.lacks_words => RequestError::Damaged,
+                    true if is_everybody_here && !self.is_patient => {
+                        self.is_patient = true;
+                        return self.find(turn);
+                    }
+                    true => self.unavailable(turn),
+                }
+            }
+            // The client asked for fragments. How many owners answered this node's own read would mislead it.
+            Response::Error { error: RequestError::Unavailable { .. } } => self.unavailable(turn),
+            Response::Error { error } => error,
+            _ => RequestError::Damaged,
+        };
+        // If no fragment is left, no holder would notice the loss.
+        if error == RequestError::Damaged {
+            turn.doubt(self.upload(), Some(&self.key));
+        }
+        turn.fail(error)
+    }
+
+    fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        let is_gone = matches!(verdict, Verdict::Replaced | Verdict::Unknown);
+        let error = if is_gone { RequestError::Replaced } else { self.unavailable(turn) };
+        turn.fail(error)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.now.mono_ns >= self.deadline_ns {
+            return turn.fail(RequestError::DeadlineExceeded);
+        }
+        *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
+        match self.phase {
+            // Whoever is silent may hold what is needed. Where the others have enough, nobody waits for it.
+            Phase::Finding(_) if self.is_patient || !self.knows_enough() => Progress::Waiting,
+            Phase::Finding(_) => {
+                self.lacks_words = true;
+                let silent = turn.give_up().into_values();
+                self.refused.extend(silent.map(|node| (node, Refusal::Unreachable)));
+                self.found(turn)
+            }
+            Phase::Reading(_) => {
+                self.is_slow = true;
+                self.read(turn)
+            }
+            Phase::Asking => Progress::Waiting,
+        }
+    }
+}

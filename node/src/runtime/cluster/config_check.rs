@@ -1,0 +1,156 @@
+//! Whether the other nodes are of the same cluster as this one, and when it may begin to serve.
+//!
+//! Founders whose settings differ derive different layouts under one number. That shows in the first exchange of facts, in every release.
+//! Such a peer is down for this node: no fact and no record passes between the two.
+//!
+//! A node that starts may be the one that is wrong, or may have missed epochs, or been removed. So it lets clients in when a majority of the
+//! members is in accord with it and it has caught up with them, or when they have had [`limits::HEARD_WITHIN`] to object. A founder without
+//! facts wants to hear all: it cannot tell the cluster's first day from a wipe after years, when most members are unknown to it.
+
+use std::collections::BTreeMap;
+
+use kvorum_gossip::{Fact, FactKind, FactVersion, FactsMessage};
+use kvorum_ring::NodeId;
+
+use crate::runtime::cluster::initial_layout::current_layout_key;
+use crate::runtime::cluster::{Cluster, ClusterOutput};
+use crate::runtime::limits;
+
+/// What the peers have shown.
+pub(super) struct Accord {
+    /// Whether each has the same layout 1, when it last said so.
+    peers: BTreeMap<NodeId, bool>,
+    /// This start has derived layout 1, and no majority has confirmed it. It is not saved before the node serves, so that wrong settings can be corrected.
+    is_new: bool,
+    /// Until when peers are waited for, from the first tick on.
+    until_ns: Option<u64>,
+    has_waited: bool,
+    /// The latest epoch that a peer has stamped a message with.
+    latest: u64,
+    serves: bool,
+}
+
+impl Accord {
+    pub(super) fn new(is_new: bool) -> Accord {
+        Accord {
+            peers: BTreeMap::new(),
+            is_new,
+            until_ns: None,
+            has_waited: false,
+            latest: 0,
+            serves: false,
+        }
+    }
+
+    /// Whether clients are let in.
+    pub(super) fn serves(&self) -> bool {
+        self.serves
+    }
+
+    /// Whether the facts may be saved.
+    pub(super) fn may_save(&self) -> bool {
+        self.serves || !self.is_new
+    }
+
+    /// Whether any peer has the same layout 1.
+    pub(super) fn has_ally(&self) -> bool {
+        self.peers.values().any(|agrees| *agrees)
+    }
+
+    /// When the wait is over, while it lasts.
+    pub(super) fn deadline_ns(&self) -> Option<u64> {
+        self.until_ns.filter(|_| !self.has_waited && !self.serves)
+    }
+
+    pub(super) fn tick(&mut self, now_ns: u64) {
+        let within_ns = u64::try_from(limits::HEARD_WITHIN.as_nanos()).unwrap_or(u64::MAX);
+        self.has_waited = now_ns >= *self.until_ns.get_or_insert(now_ns.saturating_add(within_ns));
+    }
+
+    /// Whether facts may pass to or from a peer. What is derived from settings waits until these are known to be the same.
+    fn lets_pass(&self, peer: NodeId, fact: &Fact) -> bool {
+        let is_written = fact.version != FactVersion::DERIVED;
+        let is_shared = !matches!(fact.key.kind, FactKind::CURRENT_LAYOUT | FactKind::KEPT);
+        is_shared && self.peers.get(&peer).copied().unwrap_or(is_written)
+    }
+
+    /// What of a message may pass.
+    pub(super) fn sift(&self, peer: NodeId, mut message: FactsMessage) -> Option<FactsMessage> {
+        if let FactsMessage::Bodies { facts } = &mut message {
+            facts.retain(|fact| self.lets_pass(peer, fact));
+            if facts.is_empty() {
+                return None;
+            }
+        }
+        Some(message)
+    }
+}
+
+impl Cluster {
+    /// Whether a peer's settings have made another layout 1.
+    pub(crate) fn is_at_odds_with(&self, peer: NodeId) -> bool {
+        self.accord.peers.get(&peer) == Some(&false)
+    }
+
+    /// A peer acts by the epoch of this number.
+    pub(crate) fn note_stamp(&mut self, epoch: u64) {
+        self.accord.latest = self.accord.latest.max(epoch);
+    }
+
+    /// Notes what a message shows of its sender's layout 1.
+    pub(super) fn judge(&mut self, peer: NodeId, message: &FactsMessage) {
+        let (set, key) = (self.facts.set(), current_layout_key());
+        let agrees = match message {
+            FactsMessage::Digest { digest } if *digest == set.digest() => true,
+            FactsMessage::Summaries { summaries } => {
+                let theirs = summaries.iter().find(|summary| summary.key == key);
+                theirs.is_none() || theirs == set.summary(&key).as_ref()
+            }
+            _ => return,
+        };
+        if self.accord.peers.insert(peer, agrees).unwrap_or(true) == agrees {
+            return;
+        }
+        if !agrees {
+            tracing::error!(
+                %peer, name = self.name_of(peer),
+                "this peer began with other members, zones, weights or partitions in its kvorum.toml than this node: it counts as down"
+            );
+        }
+        self.outputs.push_back(ClusterOutput::Judged(peer));
+    }
+
+    /// Begins to serve, or gives up, when enough is known.
+    pub(super) fn weigh_accord(&mut self) {
+        let Accord { peers, is_new, has_waited, serves, latest, .. } = &self.accord;
+        let members = &self.view.members;
+        let count =
+            |verdict| members.iter().filter(|it| peers.get(&it.id) == Some(&verdict)).count();
+        let (with, against) = (count(true) + 1, count(false));
+        let is_outvoted = 2 * against > members.len();
+        if is_outvoted && *is_new {
+            return self.outputs.push_back(ClusterOutput::Outvoted);
+        }
+        let is_doubted = is_outvoted || (*is_new && against > 0);
+        // Its epoch file is lost: layout 1 is known to hold no more.
+        let is_behind = self.marks.has_changed && self.view.epoch.number == 0 && members.len() > 1;
+        let has_majority = 2 * with > members.len();
+        // Nobody can have joined a cluster of `kv dev` before its first start.
+        let has_all = with == members.len() && (with > 1 || self.config.listen.dev_plaintext);
+        let is_confirmed = if *is_new { has_all } else { has_majority };
+        let may_serve = match has_waited {
+            true => has_majority || !is_doubted,
+            false => is_confirmed && self.view.epoch.number >= *latest,
+        };
+        if !serves && !is_behind && may_serve {
+            self.serve();
+        }
+        self.accord.is_new &= !(has_majority && self.accord.serves);
+    }
+
+    /// Clients are let in from now on.
+    pub(super) fn serve(&mut self) {
+        self.accord.serves = true;
+        self.outputs.push_back(ClusterOutput::Serves);
+    }
+}

@@ -1,0 +1,173 @@
+//! What a node knows of itself, gathered by the driver for an answer.
+
+use std::rc::Rc;
+
+use kvorum_protocol::message::{NodeStatus, TaskKind};
+use kvorum_ring::NodeId;
+use kvorum_store::{ShardStats, TargetHints};
+
+use crate::engine::{EngineStats, PeerStats, TaskFigures};
+use crate::runtime::admission::GateStats;
+use crate::runtime::metrics::{LargeValues, Meters, ProcessUse};
+use crate::runtime::storage::disk_space::Measured;
+
+/// What the open connections to a peer have carried.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) pending_bytes: usize,
+    pub(crate) sent_bytes: u64,
+    pub(crate) received_bytes: u64,
+    pub(crate) sent_packets: u64,
+    pub(crate) lost_packets: u64,
+    pub(crate) congestion_events: u64,
+}
+
+/// A peer as the driver sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct PeerFigures {
+    pub(crate) node: NodeId,
+    /// Believed up by the engine.
+    pub(crate) up: bool,
+    /// Membership says it is alive.
+    pub(crate) alive: bool,
+    /// This node held records when the peer came up, the last time.
+    pub(crate) may_lack: bool,
+    /// Round trip on the requests connection in microseconds, while it is open.
+    pub(crate) rtt_us: Option<u64>,
+    /// How it answers, as the engine has learned.
+    pub(crate) answers: PeerStats,
+    /// Frames that its full buffer did not take.
+    pub(crate) dropped: u64,
+    pub(crate) traffic: Traffic,
+}
+
+/// How failure detection goes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Detection {
+    /// Times that membership found its own timing broken.
+    pub(crate) irregularities: u64,
+    /// How late this node was of late.
+    pub(crate) lateness: u64,
+    /// Peers that may be down.
+    pub(crate) suspects: usize,
+}
+
+/// The partitions as this node sees their owners, each in the class in which it is worst off.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PartitionFigures {
+    pub(crate) all: u32,
+    /// With an owner down.
+    pub(crate) degraded: u32,
+    /// Among them, those with fewer owners up than a majority.
+    pub(crate) below_quorum: u32,
+    /// Among those, the ones of which that is so in the default class.
+    pub(crate) unserved: u32,
+}
+
+/// All figures of one node.
+#[derive(Clone)]
+pub(crate) struct Figures {
+    /// The node's own, ready to be sent. Its name is filled in from the view.
+    pub(crate) node: NodeStatus,
+    /// Ascending by id, without this node.
+    pub(crate) peers: Vec<PeerFigures>,
+    pub(crate) engine: EngineStats,
+    pub(crate) store: ShardStats,
+    /// The disks under log and index.
+    pub(crate) disks: Measured,
+    /// What is held for owners that were away, ascending by id.
+    pub(crate) hinted: Vec<TargetHints>,
+    /// Logs that were set aside and lie beside the one in use.
+    pub(crate) set_aside: Rc<[String]>,
+    /// Background work.
+    pub(crate) tasks: Vec<TaskFigures>,
+    /// Its steps since the start, by kind.
+    pub(crate) steps: Vec<(TaskKind, u64)>,
+    pub(crate) process: ProcessUse,
+    /// What the runtime counts, shared with it.
+    pub(crate) meters: Rc<Meters>,
+    pub(crate) gate: GateStats,
+    /// Client connections.
+    pub(crate) clients: usize,
+    pub(crate) detection: Detection,
+    pub(crate) partitions: PartitionFigures,
+    /// It was told to stop, and answers what is under way.
+    pub(crate) is_stopping: bool,
+}
+
+impl Figures {
+    /// Whether a node is up, this one included.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        node == self.node.node || self.peers.iter().any(|peer| peer.node == node && peer.up)
+    }
+
+    /// The state of its large values.
+    pub(crate) fn large(&self) -> LargeValues {
+        self.meters.fragments.get(self.disks.mean_fragment_bytes)
+    }
+
+    /// How many records are held here for an owner that was away, and for how long the oldest, in milliseconds.
+    pub(crate) fn hinted_for(&self, node: NodeId) -> (u64, u64) {
+        let hinted = self.hinted.iter().find(|hinted| hinted.target == node);
+        hinted.map_or((0, 0), |hinted| (hinted.keys as u64, hinted.oldest_ms))
+    }
+
+    /// Node 1 of four, alone with three peers that are up.
+    #[cfg(test)]
+    pub(crate) fn sample() -> Figures {
+        let peer = |node| PeerFigures {
+            node: NodeId(node),
+            up: true,
+            alive: true,
+            may_lack: false,
+            rtt_us: Some(100),
+            answers: PeerStats::default(),
+            dropped: 0,
+            traffic: Traffic::default(),
+        };
+        let node = NodeStatus {
+            node: NodeId(1),
+            name: String::new(),
+            version: "0".to_owned(),
+            run: 1,
+            uptime_ms: 0,
+            keys: 3,
+            log_bytes: 0,
+            live_bytes: 0,
+            index_backlog: 0,
+            refilling: false,
+            requests: 0,
+            hinted_keys: 0,
+            certificate_expires_at_ms: 0,
+            disk_free_bytes: 0,
+            disk: kvorum_protocol::message::DiskRoom::Unknown(0),
+            clock_ahead_ms: 0,
+            clock_behind_ms: 0,
+            index_bytes: 0,
+            index_limit_bytes: 0,
+            disk_fault: None,
+            certificate_errors: None,
+        };
+        Figures {
+            node,
+            peers: (2..=4).map(peer).collect(),
+            engine: EngineStats::default(),
+            store: ShardStats::default(),
+            disks: Measured::default(),
+            hinted: Vec::new(),
+            set_aside: Rc::new([]),
+            tasks: Vec::new(),
+            steps: vec![(TaskKind::Hints, 0)],
+            process: ProcessUse::default(),
+            meters: Rc::new(Meters {
+                fragments: crate::runtime::metrics::FragmentCounts::ready().into(),
+                ..Meters::default()
+            }),
+            gate: GateStats::default(),
+            clients: 1,
+            detection: Detection::default(),
+            partitions: PartitionFigures { all: 64, ..PartitionFigures::default() },
+            is_stopping: false,
+        }
+    }
+}

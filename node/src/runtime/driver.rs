@@ -1,0 +1,841 @@
+//! The driver: the loop that owns the engine, the store's core, membership and the cluster's facts.
+//!
+//! Everything that happens arrives in one of a few bounded queues. The driver takes a batch, gives each event to the machine that it is
+//! for, and carries out what the machines want until none wants anything more: replies and messages are encoded straight into the
+//! buffers of their connections, jobs go to the store's threads. Then it waits again. One timer stands for the earliest deadline of all
+//! machines. There is no lock, and nothing here waits for a disk or a peer. While more events wait than one batch takes, the
+//! connections get their turn after each.
+//!
+//! **Order.** Effects are carried out in the order in which they come. The engine sees to it that nothing is said before it is durable;
+//! the driver ends the process when the store is poisoned.
+//!
+//! **Deadlines** travel as the time that is left. The driver subtracts how long a message has waited here, and does not begin what has
+//! no time left.
+//!
+//! **Stopping.** New requests are refused, requests under way are finished, the index is completed, and the connections write their last
+//! replies.
+
+mod checks;
+mod clients;
+mod inbox;
+mod members;
+mod peers;
+mod stats;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+pub(crate) use inbox::Inbox;
+use kvorum_gossip::{FactsMessage, Membership, MembershipOutput, Seed};
+use kvorum_protocol::codec::Wire;
+use kvorum_protocol::frame::write_frame;
+use kvorum_protocol::limits::PEER_FRAME_BYTES;
+use kvorum_protocol::message::{HintsAsk, TaskKind, TasksAsk};
+use kvorum_protocol::{Request, RequestError, Response, codec};
+use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
+use kvorum_store::{DamageNotice, Shard, StoreEvent};
+pub(crate) use members::seed;
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use crate::bulk::Bulk;
+use crate::engine::pace::Foreground;
+use crate::engine::{ClientId, Effect, Engine, Input, Now};
+use crate::epoch::Kept;
+use crate::limits::RETRY_AFTER_MS;
+use crate::peer_message::{PeerFrame, PeerMessage};
+use crate::runtime::access::AccessTokens;
+use crate::runtime::admission::Gate;
+use crate::runtime::bulk::{BulkReport, BulkThread};
+use crate::runtime::clock::{Clock, ClockOff};
+use crate::runtime::cluster::{Cluster, ClusterOutput};
+use crate::runtime::driver::checks::Losses;
+use crate::runtime::driver::checks::WrongClocks;
+use crate::runtime::driver::clients::{Arrival, Clients};
+use crate::runtime::driver::peers::{Change, Peers};
+use crate::runtime::error::{Listener, RunError};
+use crate::runtime::limits;
+use crate::runtime::listener::{ClientEvent, ClientNumber};
+use crate::runtime::metrics::Meters;
+use crate::runtime::peers::{
+    Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose, say_goodbye,
+};
+use crate::runtime::storage::disk_space::Disks;
+use crate::runtime::storage::epoch_file;
+use crate::runtime::storage::index_memory::MemoryNotice;
+use crate::runtime::storage::saver::Saver;
+use crate::runtime::storage::workers::{WorkerReport, Workers};
+use crate::runtime::telemetry;
+use crate::runtime::tls::Current;
+
+/// What a driver is made of.
+pub(crate) struct Parts {
+    pub(crate) me: NodeId,
+    pub(crate) clock: Clock,
+    pub(crate) clock_off: ClockOff,
+    pub(crate) engine: Engine,
+    pub(crate) shard: Shard,
+    pub(crate) workers: Workers,
+    pub(crate) bulk: BulkThread,
+    pub(crate) disks: Disks,
+    pub(crate) memory: MemoryNotice,
+    pub(crate) membership: Membership,
+    pub(crate) cluster: Cluster,
+    pub(crate) saver: Saver,
+    /// Writes the epoch file.
+    pub(crate) keeper: Saver,
+    /// Becomes true when clients may come in.
+    pub(crate) serves: watch::Sender<bool>,
+    pub(crate) dialler: Rc<Dialler>,
+    pub(crate) members: watch::Sender<Members>,
+    pub(crate) access: watch::Sender<Arc<AccessTokens>>,
+    pub(crate) security: Current,
+    /// The certificate revocation lists in the cluster metadata.
+    pub(crate) revocation_lists: watch::Sender<Vec<bytes::Bytes>>,
+    pub(crate) meters: Rc<Meters>,
+    pub(crate) gate: Rc<Gate>,
+    /// How often this node has been started.
+    pub(crate) starts: u64,
+    /// Logs that were set aside and lie beside the one in use.
+    pub(crate) set_aside: Rc<[String]>,
+    /// Begins the jitter of reconnections.
+    pub(crate) seed: u64,
+}
+
+/// See the module's page.
+pub(crate) struct Driver {
+    parts: Parts,
+    peers: Peers,
+    clients: Clients,
+    /// Peers that a dialling task has been started for.
+    dialled: BTreeSet<NodeId>,
+    /// What is being written to the epoch file.
+    keeping: Option<Arc<Kept>>,
+    losses: Losses,
+    wrong_clocks: WrongClocks,
+    stopping: Option<Stopping>,
+    /// Set when the process must end: after a poisoned store, a dead worker, a second process with this id.
+    failed: Option<RunError>,
+}
+
+impl Driver {
+    /// Begins with everything opened and nobody connected.
+    pub(crate) fn new(parts: Parts) -> Driver {
+        let clients = Clients::new(Rc::clone(&parts.meters));
+        let mut driver = Driver {
+            parts,
+            peers: Peers::default(),
+            clients,
+            dialled: BTreeSet::new(),
+            keeping: None,
+            losses: Losses::default(),
+            wrong_clocks: WrongClocks::default(),
+            stopping: None,
+            failed: None,
+        };
+        driver.follow_members(driver.parts.clock.now());
+        driver
+    }
+
+    /// Runs until told to stop, or until it must. Everything acknowledged is on disk either way.
+    ///
+    /// # Errors
+    /// Why the process must end.
+    pub(crate) async fn run(mut self, mut inbox: Inbox) -> Result<(), RunError> {
+        self.turn(|driver, now| driver.parts.membership.tick(now.mono_ns));
+        loop {
+            if let Some(error) = self.failed.take() {
+                self.end(&mut inbox).await;
+                return Err(error);
+            }
+            if self.stopping.as_ref().is_some_and(Stopping::is_done) {
+                self.end(&mut inbox).await;
+                return Ok(());
+            }
+            let deadline = self.next_deadline().map(|deadline| self.parts.clock.instant(deadline));
+            let first = inbox.next(deadline).await;
+            self.let_read().await;
+            self.parts.gate.turn_begins();
+            let mut more = false;
+            self.turn(|driver, now| {
+                driver.take(now, first);
+                more = inbox.drain(|event| driver.take(now, event));
+                driver.tick(now);
+            });
+            if more {
+                // A long queue does not keep the connections from writing what is answered and refusing what is too much.
+                yield_now().await;
+            }
+        }
+    }
+
+    /// While requests come in crowds, lets the conversations read what waits in the sockets, where nothing counts it.
+    async fn let_read(&self) {
+        for _ in 0..limits::READS_PER_TURN {
+            if !self.parts.gate.is_crowded() {
+                return;
+            }
+            yield_now().await;
+        }
+    }
+
+    /// One batch of work and all that follows from it, at one moment.
+    fn turn(&mut self, work: impl FnOnce(&mut Driver, Now)) {
+        let now = self.parts.clock.now();
+        work(self, now);
+        self.settle(now);
+        if self.look_for_losses(now) {
+            self.settle(now);
+        }
+    }
+
+    fn take(&mut self, now: Now, event: inbox::Event) {
+        if self.is_gone() {
+            return;
+        }
+        match event {
+            inbox::Event::Peer(event) => self.take_peer(now, event),
+            inbox::Event::Client(event) => self.take_client(now, event),
+            inbox::Event::Worker(WorkerReport::Done(done)) => {
+                self.parts.workers.retry();
+                self.parts.shard.complete(self.parts.engine.time(now), done);
+            }
+            inbox::Event::Worker(WorkerReport::Died(worker)) => {
+                self.fail(RunError::WorkerDied(worker))
+            }
+            inbox::Event::Bulk(report) => self.take_bulk(now, report),
+            inbox::Event::Question(question) => {
+                // Whoever asked may have gone.
+                let _ = question.send(self.figures(now));
+            }
+            inbox::Event::Saved(Ok(())) => self.parts.cluster.saved(),
+            inbox::Event::Saved(Err(error)) => self.fail(RunError::Facts(error)),
+            inbox::Event::Kept(Ok(())) => {
+                self.keeping.take().inspect(|kept| self.parts.cluster.note_kept(&kept.epoch));
+            }
+            inbox::Event::Kept(Err(error)) => self.fail(RunError::Epoch(error)),
+            inbox::Event::Stop => self.begin_stop(now),
+            inbox::Event::Deadline => {}
+        }
+    }
+
+    fn take_bulk(&mut self, now: Now, report: BulkReport) {
+        let (client, request_id, request) = match report {
+            BulkReport::Reply { client, request_id, response } => {
+                return self.clients.answer(now, ClientNumber(client.0), request_id, &response);
+            }
+            BulkReport::Died(thread) => return self.fail(RunError::WorkerDied(thread)),
+            BulkReport::Judge(judged) => {
+                return self.parts.engine.handle(now, Input::Judge(judged));
+            }
+            BulkReport::Fragments(count) => return self.parts.engine.handle(now, count.into()),
+            BulkReport::Pass { client, request_id, request } => (client, request_id, request),
+            BulkReport::Ask { task, request } => (ClientId::BULK, task, request),
+        };
+        self.parts.engine.handle(now, Input::Client { client, request_id, request });
+    }
+
+    fn take_client(&mut self, now: Now, event: ClientEvent) {
+        match event {
+            ClientEvent::Opened { client, caller, outgoing, account } => {
+                self.clients.opened(client, caller, outgoing, account)
+            }
+            ClientEvent::Deaf => self.fail(RunError::Deaf(Listener::ClientsQuic)),
+            ClientEvent::Gone { client } => {
+                self.clients.gone(client);
+                self.parts.engine.handle(now, Input::ClientGone { client: ClientId(client.0) });
+            }
+            ClientEvent::Request { client, request_id, request, arrived_ns, ticket } => {
+                let arrival = Arrival { at_ns: arrived_ns, ticket };
+                self.ask(now, client, request_id, request, arrival)
+            }
+        }
+    }
+
+    fn ask(
+        &mut self,
+        now: Now,
+        client: ClientNumber,
+        request_id: u64,
+        mut request: Request,
+        arrival: Arrival,
+    ) {
+        if self.stopping.is_some() {
+            return self.refuse(now, (client, request_id), &request, RequestError::Stopping);
+        }
+        // Nobody waits for the answer to one that is gone.
+        let Some(caller) = self.clients.caller(client) else { return };
+        let partitions = self.parts.cluster.view().layout().partitions();
+        let arrived_ns = arrival.at_ns;
+        self.clients.began(client, request_id, &request, arrival, partitions);
+        if !age_request(now, arrived_ns, &mut request) {
+            self.parts.gate.expired();
+            let error = RequestError::DeadlineExceeded;
+            return self.refuse(now, (client, request_id), &request, error);
+        }
+        let wall_ms = self.parts.engine.time(now).wall_ms;
+        if let Err(error) = self.parts.cluster.access().check(caller, &request, wall_ms) {
+            return self.refuse(now, (client, request_id), &request, error);
+        }
+        if Bulk::takes(&request) {
+            let retry_after_ms = RETRY_AFTER_MS;
+            if !self.parts.bulk.ask(ClientId(client.0), request_id, request) {
+                let response =
+                    Response::Error { error: RequestError::Overloaded { retry_after_ms } };
+                self.clients.answer(now, client, request_id, &response);
+            }
+        } else if request.options().is_some() {
+            self.parts.bulk.make_way();
+            self.parts
+                .engine
+                .handle(now, Input::Client { client: ClientId(client.0), request_id, request });
+        } else if let Request::CertificateRevoke(revoke) = request {
+            let security = self.parts.security.borrow().clone();
+            let enforced = security.credentials.revoked();
+            self.parts.cluster.revoke_certificates((client, request_id), revoke.list, enforced);
+        } else if let Request::Tombstones(_) = request {
+            let response = Response::Tombstones(self.parts.engine.tombstones(now));
+            self.clients.answer(now, client, request_id, &response);
+        } else {
+            for (kind, paused) in paused_by(&request) {
+                tracing::info!(task = kind.name(), paused, "background work");
+                self.parts.engine.handle(now, Input::TaskPaused { kind, paused });
+            }
+            let figures = self.figures(now);
+            self.parts.cluster.request((client, caller), request_id, request, &figures);
+        }
+    }
+
+    /// Answers a request about which nothing was done.
+    fn refuse(
+        &mut self,
+        now: Now,
+        (client, request_id): (ClientNumber, u64),
+        request: &Request,
+        error: RequestError,
+    ) {
+        let error = request.refused(error);
+        self.clients.answer(now, client, request_id, &Response::Error { error });
+    }
+
+    fn take_peer(&mut self, now: Now, event: PeerEvent) {
+        match event {
+            // It was greeted just before it was gone.
+            PeerEvent::Up { peer, link, .. } if self.parts.dialler.whereabouts.is_gone(peer) => {
+                CloseCode::Gone.close(&link.connection)
+            }
+            PeerEvent::Frame { peer, channel: Channel::Requests, .. }
+            | PeerEvent::Gone { by: peer }
+                if !self.heeds(peer) => {}
+            PeerEvent::Up { peer, purpose, link } => {
+                self.parts.cluster.greeted(peer, link.features);
+                // A connection that replaces another one: what was outstanding on the other is lost.
+                if let Some(earlier) = self.peers.link(peer, purpose).map(|link| link.id) {
+                    self.lost(now, peer, purpose, earlier);
+                }
+                self.peers.connected(peer, purpose, link);
+                match purpose {
+                    Purpose::Membership => self.parts.membership.reachable(now.mono_ns, peer),
+                    Purpose::Requests => {
+                        self.show_epoch(now, peer);
+                        self.parts.cluster.peer_up(peer);
+                        self.tell_engine(now, peer);
+                    }
+                    Purpose::Bulk => {}
+                }
+            }
+            PeerEvent::Down { peer, purpose, id } => self.lost(now, peer, purpose, id),
+            PeerEvent::Frame { peer, channel: Channel::Requests, frame, arrived_ns } => {
+                self.hear(now, peer, frame, arrived_ns)
+            }
+            PeerEvent::Frame { peer, channel: Channel::Facts, frame, .. } => {
+                match codec::decode::<FactsMessage>(frame) {
+                    Ok(message) => self.parts.cluster.message(peer, message),
+                    Err(error) => tracing::warn!(%peer, %error, "facts that cannot be read"),
+                }
+            }
+            PeerEvent::Frame { channel: Channel::Silent | Channel::Bulk, .. } => {}
+            PeerEvent::Datagram { peer, datagram } => {
+                if let Err(error) = self.parts.membership.datagram(now.mono_ns, peer, &datagram) {
+                    tracing::debug!(%peer, %error, "a membership datagram was refused");
+                }
+            }
+            PeerEvent::Duplicate => self.fail(RunError::DuplicateNode(self.parts.me)),
+            PeerEvent::Gone { .. } => self.be_gone(),
+            PeerEvent::CameBy { peer } => self.keep_in_touch(peer),
+            PeerEvent::Knock { member, answer } => {
+                // It may have given up.
+                let _ = answer.send(self.parts.cluster.welcome(&member));
+            }
+            PeerEvent::Deaf => self.fail(RunError::Deaf(Listener::Peers)),
+        }
+    }
+
+    fn hear(&mut self, now: Now, peer: NodeId, frame: Bytes, arrived_ns: u64) {
+        match codec::decode::<PeerFrame>(frame) {
+            Ok(mut frame) => {
+                self.parts.cluster.note_stamp(frame.epoch);
+                if !age_message(now, arrived_ns, &mut frame.message) {
+                    self.parts.gate.expired();
+                }
+                let partitions = self.parts.cluster.view().layout().partitions();
+                let _span = telemetry::peer_span(peer, &frame.message, partitions).entered();
+                tracing::trace!("heard");
+                if Foreground::of_message(&frame.message).is_some() {
+                    self.parts.bulk.make_way();
+                }
+                self.parts.engine.handle(now, Input::Peer { from: peer, frame });
+            }
+            // Of a later version, or damaged: whoever waits for an answer has a deadline.
+            Err(error) => tracing::warn!(%peer, %error, "a message that cannot be read"),
+        }
+    }
+
+    fn lost(&mut self, now: Now, peer: NodeId, purpose: Purpose, id: LinkId) {
+        if !self.peers.disconnected(peer, purpose, id) {
+            return;
+        }
+        match purpose {
+            Purpose::Requests => {
+                self.parts.cluster.peer_down(peer);
+                self.tell_engine(now, peer);
+            }
+            // The engine sees one connection to each peer. A reconnection makes rebuilds and layout changes repeat what was lost. It also
+            // fails the requests in flight to that peer, so the engine is told only if it may be waiting.
+            Purpose::Bulk if self.peers.take_heavy_wait(now, peer) => {
+                tracing::info!(%peer, "the bulk connection was lost; transfers of records resume");
+                self.parts.engine.handle(now, Input::PeerDown { node: peer });
+                self.parts.engine.handle(now, Input::PeerUp { node: peer });
+            }
+            Purpose::Bulk | Purpose::Membership => {}
+        }
+    }
+
+    /// Tells the engine when a peer has come up or gone down by what is known now.
+    fn tell_engine(&mut self, now: Now, node: NodeId) {
+        let belongs = self.heeds(node) && self.parts.cluster.view().member(node).is_some();
+        let Some(change) = self.peers.change(node, belongs) else { return };
+        tracing::info!(peer = %node, ?change, "peer");
+        self.parts.bulk.set_alive(node, change == Change::Up);
+        let input = match change {
+            Change::Up => {
+                let store = self.parts.shard.stats();
+                self.peers.note_may_lack(
+                    node,
+                    store.keys > 0 || store.index_backlog > 0 || store.rebuilding,
+                );
+                Input::PeerUp { node }
+            }
+            Change::Down => Input::PeerDown { node },
+        };
+        self.parts.engine.handle(now, input);
+    }
+
+    fn tick(&mut self, now: Now) {
+        if self.is_gone() {
+            return;
+        }
+        if self.parts.engine.next_deadline().is_some_and(|due| due <= now.mono_ns) {
+            self.parts.engine.handle(now, Input::Tick);
+        }
+        if self.parts.shard.next_deadline().is_some_and(|due| due <= now.mono_ns) {
+            self.parts.shard.tick(self.parts.engine.time(now));
+        }
+        if self.parts.membership.next_deadline().is_some_and(|due| due <= now.mono_ns) {
+            self.parts.membership.tick(now.mono_ns);
+        }
+        if self.parts.cluster.next_deadline() <= now.mono_ns {
+            self.parts.cluster.tick(now.mono_ns);
+        }
+        self.tell_wrong_clocks(now);
+        self.look_at_disks(now);
+        self.go_on_stopping(now);
+    }
+
+    fn next_deadline(&self) -> Option<u64> {
+        let Parts { engine, shard, membership, cluster, .. } = &self.parts;
+        let stop = self.stopping.as_ref().map(Stopping::deadline_ns);
+        let cluster = Some(cluster.next_deadline());
+        [engine.next_deadline(), shard.next_deadline(), membership.next_deadline(), cluster, stop]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// The first failure is the one to report.
+    fn fail(&mut self, error: RunError) {
+        tracing::error!(%error, "the node must stop");
+        self.failed.get_or_insert(error);
+    }
+}
+
+/// The kinds of background work that a request stops or lets go on.
+fn paused_by(request: &Request) -> Vec<(TaskKind, bool)> {
+    match request {
+        Request::Hints(HintsAsk { paused: Some(paused) }) => vec![(TaskKind::Hints, *paused)],
+        Request::Tasks(TasksAsk { kinds, paused: Some(paused) }) => {
+            let is_meant =
+                |kind: &TaskKind| kind.can_wait() && (kinds.is_empty() || kinds.contains(kind));
+            TaskKind::ALL.into_iter().filter(is_meant).map(|kind| (kind, *paused)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Whole milliseconds since something arrived.
+fn waited_ms(now: Now, arrived_ns: u64) -> u32 {
+    u32::try_from(now.mono_ns.saturating_sub(arrived_ns) / NS_PER_MS).unwrap_or(u32::MAX)
+}
+
+/// Takes a request's wait off its deadline; false when nothing is left.
+pub(super) fn age_request(now: Now, arrived_ns: u64, request: &mut Request) -> bool {
+    let waited_ms = waited_ms(now, arrived_ns);
+    if waited_ms == 0 {
+        return true;
+    }
+    let Some(options) = request.options_mut() else { return true };
+    // A deadline that is none is the engine's to refuse.
+    if options.deadline_ms > 0 && options.deadline_ms <= waited_ms {
+        return false;
+    }
+    options.deadline_ms = options.deadline_ms.saturating_sub(waited_ms);
+    true
+}
+
+/// The same of a peer's message. Answers do not age: the machine that waits for them has its own alarm.
+pub(super) fn age_message(now: Now, arrived_ns: u64, message: &mut PeerMessage) -> bool {
+    let (PeerMessage::Replicate { deadline_ms, .. }
+    | PeerMessage::Hold { deadline_ms, .. }
+    | PeerMessage::Deliver { deadline_ms, .. }
+    | PeerMessage::Fetch { deadline_ms, .. }
+    | PeerMessage::Explain { deadline_ms, .. }
+    | PeerMessage::Forward { deadline_ms, .. }
+    | PeerMessage::Scan { deadline_ms, .. }) = message
+    else {
+        return true;
+    };
+    *deadline_ms = deadline_ms.saturating_sub(waited_ms(now, arrived_ns));
+    *deadline_ms > 0
+}
+
+impl Driver {
+    /// Carries out everything, until no machine wants anything more.
+    pub(super) fn settle(&mut self, now: Now) {
+        loop {
+            let mut quiet = true;
+            while let Some(output) = self.parts.membership.poll_output() {
+                quiet = false;
+                self.carry_membership(now, output);
+            }
+            while let Some(output) = self.parts.cluster.poll_output() {
+                quiet = false;
+                self.carry_cluster(now, output);
+            }
+            while let Some(effect) = self.parts.engine.poll_effect() {
+                quiet = false;
+                self.carry_engine(now, effect);
+            }
+            while let Some(event) = self.parts.shard.poll_event() {
+                quiet = false;
+                self.carry_store(now, event);
+            }
+            if quiet {
+                break;
+            }
+        }
+        while let Some(job) = self.parts.shard.poll_job() {
+            self.parts.workers.hand_out(job);
+        }
+    }
+
+    fn carry_engine(&mut self, now: Now, effect: Effect) {
+        match effect {
+            Effect::Reply { client: ClientId::BULK, request_id, response } => {
+                self.parts.bulk.answered(request_id, response);
+            }
+            Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
+                self.parts.cluster.answered(request_id, response);
+            }
+            // The client asks another node when its connection ends.
+            Effect::Reply { response: Response::Error { .. }, .. } if self.is_gone() => {}
+            Effect::Reply { client, request_id, response } => {
+                self.clients.answer(now, ClientNumber(client.0), request_id, &response);
+            }
+            Effect::Judged { number, verdict } => self.parts.bulk.judged(number, verdict),
+            Effect::Send { to, frame } => self.send(now, to, &frame),
+            Effect::Store(request) => {
+                let Parts { workers, shard, engine, .. } = &mut self.parts;
+                workers.submit(shard, engine.time(now), request);
+            }
+            Effect::Keep(kept) => {
+                self.parts.keeper.save(epoch_file::encode(self.parts.shard.store_id(), &kept));
+                self.keeping = Some(kept);
+            }
+            Effect::Adopted(epoch) => self.adopted(&epoch),
+            Effect::KeepUp(upkeep) => self.parts.shard.keep_up(self.parts.engine.time(now), upkeep),
+        }
+    }
+
+    /// Encodes a message straight into the peer's buffer. Lost when there is no connection or the buffer is full: then
+    /// the engine has heard, or will hear from its deadline.
+    fn send(&mut self, now: Now, to: NodeId, frame: &PeerFrame) {
+        if let Some(link) = self.peers.route(now, to, frame) {
+            let write = |out: &mut Vec<u8>| {
+                write_frame(out, PEER_FRAME_BYTES, |writer| frame.write(writer)).is_ok()
+            };
+            if !link.main.push(write) {
+                tracing::debug!(peer = %to, "a message was dropped");
+            }
+        }
+    }
+
+    fn carry_store(&mut self, now: Now, event: StoreEvent) {
+        match &event {
+            StoreEvent::Poisoned { reason } if self.stopping.is_some() && reason.is_no_space() => {
+                tracing::warn!("the disk is full: the next start reads more of the log");
+                self.store_closed();
+            }
+            StoreEvent::Poisoned { reason } => self.fail(RunError::Poisoned(*reason)),
+            StoreEvent::Damage(notice) => log_damage(notice),
+            StoreEvent::Refilling { .. } => {
+                tracing::info!(
+                    "refilling begins: the other owners are asked for all that this one should hold"
+                );
+            }
+            StoreEvent::Refilled { is_over: true, .. } => {
+                tracing::info!("refilling is over: every other owner has given what it holds");
+            }
+            StoreEvent::Closed => self.store_closed(),
+            _ => {}
+        }
+        self.parts.engine.handle(now, Input::Store(event));
+    }
+
+    fn carry_membership(&mut self, now: Now, output: MembershipOutput) {
+        match output {
+            MembershipOutput::Send { to, datagram } => {
+                if let Some(Link { connection, .. }) = self.peers.link(to, Purpose::Membership)
+                    && let Err(error) = connection.send_datagram(datagram)
+                {
+                    // Too large for the path, or lost with the connection. Membership repeats what matters.
+                    tracing::debug!(peer = %to, %error, "a membership datagram was not sent");
+                }
+            }
+            MembershipOutput::Up(Seed { node, .. }) => {
+                self.peers.set_alive(node, true);
+                self.tell_engine(now, node);
+            }
+            MembershipOutput::Down(node) => {
+                self.peers.set_alive(node, false);
+                self.tell_engine(now, node);
+            }
+            MembershipOutput::News { from, summary } => self.parts.cluster.heard(from, &summary),
+            MembershipOutput::Renewed(renewal) => {
+                tracing::warn!(
+                    renewal,
+                    "the cluster had declared this node down; it goes on under a new renewal"
+                );
+            }
+        }
+    }
+
+    fn carry_cluster(&mut self, now: Now, output: ClusterOutput) {
+        match output {
+            ClusterOutput::Send { to, message } => {
+                if let Some(facts) =
+                    self.peers.link(to, Purpose::Requests).and_then(|link| link.facts.as_ref())
+                {
+                    facts.push(|out| {
+                        write_frame(out, PEER_FRAME_BYTES, |writer| message.write(writer)).is_ok()
+                    });
+                }
+            }
+            ClusterOutput::Ask { number: request_id, request } => {
+                let (client, request) = (ClientId::CLUSTER, *request);
+                self.parts.engine.handle(now, Input::Client { client, request_id, request });
+            }
+            ClusterOutput::Announce(summary) => self.parts.membership.announce_fact(&summary),
+            ClusterOutput::View(view) => {
+                self.parts.bulk.see(Arc::clone(&view));
+                self.parts.engine.handle(now, Input::View(view));
+                self.follow_members(now);
+                self.losses.look_again();
+                // Greetings ask the same tokens that every request is checked against.
+                self.parts.access.send_replace(self.parts.cluster.access().clone());
+                self.parts.revocation_lists.send_replace(self.parts.cluster.revocation_lists());
+            }
+            ClusterOutput::Save(content) => self.parts.saver.save(content),
+            ClusterOutput::Kept => self.parts.engine.handle(now, Input::Kept),
+            ClusterOutput::Judged(peer) => self.tell_engine(now, peer),
+            ClusterOutput::Serves if self.is_gone() => {}
+            ClusterOutput::Serves => self.parts.serves.send_modify(|serves| *serves = true),
+            ClusterOutput::Outvoted if self.failed.is_some() => {}
+            ClusterOutput::Outvoted => self.fail(RunError::OtherFounders),
+            ClusterOutput::Reply { client, request_id, response } => {
+                self.clients.answer(now, client, request_id, &response);
+            }
+        }
+    }
+}
+
+/// Says what was damaged. Keys are the clients' own, so only their hashes are told.
+fn log_damage(notice: &DamageNotice) {
+    match notice {
+        DamageNotice::Record { key, segment, offset } => tracing::warn!(
+            partition = key.partition.0, key_hash = ?key.key_hash(), %segment, offset,
+            "a record is damaged; the other owners are asked for it"
+        ),
+        DamageNotice::Doubt { key } => tracing::info!(
+            partition = key.partition.0, key_hash = ?key.key_hash(),
+            "a record that took the place of a damaged one is in doubt until all other owners were asked"
+        ),
+        DamageNotice::Unreadable { segment, offset } => {
+            tracing::warn!(%segment, offset, "a file of the log cannot be read now; it is tried again");
+        }
+        DamageNotice::Segment { segment, bytes } => {
+            tracing::warn!(%segment, bytes, "bytes of the log are damaged");
+        }
+        DamageNotice::IndexRebuildStarted => {
+            tracing::warn!("the index is missing or damaged, and is rebuilt from the log");
+        }
+        DamageNotice::IndexRebuilt { repaired } => tracing::warn!(repaired, "the index is rebuilt"),
+        DamageNotice::Tree { class, partition } => tracing::warn!(
+            class = class.0,
+            partition = partition.0,
+            "the hash tree of a partition was not that of its records and was counted anew"
+        ),
+    }
+}
+
+/// How far a stop has come.
+pub(crate) struct Stopping {
+    deadline_ns: u64,
+    closing_store: bool,
+    done: bool,
+}
+
+impl Stopping {
+    /// When waiting ends, whatever is still open.
+    pub(crate) fn deadline_ns(&self) -> u64 {
+        self.deadline_ns
+    }
+
+    /// Whether the process can end.
+    pub(crate) fn is_done(&self) -> bool {
+        self.done
+    }
+}
+
+impl Driver {
+    /// New requests are refused from now on, and the peers are told.
+    pub(super) fn begin_stop(&mut self, now: Now) {
+        if self.stopping.is_some() {
+            return;
+        }
+        tracing::info!("stopping");
+        let wait_ns = u64::try_from(limits::STOP_WITHIN.as_nanos()).unwrap_or(u64::MAX);
+        let deadline_ns = now.mono_ns.saturating_add(wait_ns);
+        self.stopping = Some(Stopping { deadline_ns, closing_store: false, done: false });
+        self.parts.membership.leave(now.mono_ns);
+    }
+
+    /// Closes the store once the requests under way are answered, and ends at the deadline in any case: what is
+    /// acknowledged is in the log, and the next start replays it.
+    pub(super) fn go_on_stopping(&mut self, now: Now) {
+        let Some(stopping) = &mut self.stopping else { return };
+        if now.mono_ns >= stopping.deadline_ns {
+            tracing::warn!("stopping with requests under way");
+            stopping.done = true;
+        } else if !stopping.closing_store && self.parts.engine.stats().requests == 0 {
+            stopping.closing_store = true;
+            self.parts.shard.begin_close(self.parts.engine.time(now));
+        }
+    }
+
+    pub(super) fn store_closed(&mut self) {
+        if let Some(stopping) = &mut self.stopping {
+            stopping.done = true;
+        }
+    }
+
+    /// Lets the connections write what is pending, as far as the other sides take it, and ends the threads.
+    pub(super) async fn end(mut self, inbox: &mut Inbox) {
+        // Reports are no longer read, and the bulk thread must not block on a full queue.
+        inbox.bulk.close();
+        let links =
+            self.peers.links().flat_map(|link| std::iter::once(&link.main).chain(&link.facts));
+        let connections: Vec<_> = self.clients.all().chain(links).cloned().collect();
+        connections.iter().for_each(|outgoing| outgoing.close());
+        let all_written = async {
+            for outgoing in &connections {
+                outgoing.finished().await;
+            }
+        };
+        if timeout(limits::WRITE_OUT_WITHIN, all_written).await.is_err() {
+            tracing::debug!("some connections did not take their last answers");
+        }
+        self.parts.workers.stop();
+        say_goodbye(&self.parts.dialler.endpoint).await;
+        self.parts.bulk.stop();
+        self.parts.saver.stop();
+        self.parts.keeper.stop();
+    }
+}
+
+#[cfg(test)]
+mod late_tests {
+    use kvorum_protocol::message::{Get, Nothing, RequestOptions};
+    use kvorum_protocol::{Key, OperationId, Request};
+
+    use super::{age_message, age_request};
+    use crate::engine::Now;
+    use crate::peer_message::PeerMessage;
+
+    const MS: u64 = 1_000_000;
+
+    fn now(ms: u64) -> Now {
+        Now { mono_ns: ms * MS, wall_ms: 0 }
+    }
+
+    fn get(deadline_ms: u32) -> Request {
+        let options = RequestOptions { deadline_ms, ..RequestOptions::new(OperationId(1)) };
+        let (bucket, key) = ("default".parse().unwrap(), Key::new(vec![1]).unwrap());
+        Request::Get(Get::new(bucket, key, options))
+    }
+
+    fn left_ms(request: &Request) -> u32 {
+        request.options().unwrap().deadline_ms
+    }
+
+    #[test]
+    fn what_a_request_waited_for_is_taken_off_and_no_time_is_no_request() {
+        let mut request = get(100);
+        assert!(age_request(now(130), 100 * MS, &mut request));
+        assert_eq!(left_ms(&request), 70);
+        assert!(!age_request(now(170), 100 * MS, &mut request));
+        let mut wrong = get(0);
+        assert!(age_request(now(170), 100 * MS, &mut wrong), "wrong, and not late");
+        assert!(age_request(now(9_999), 0, &mut Request::Topology(Nothing {})));
+    }
+
+    #[test]
+    fn a_peers_question_ages_and_its_answer_does_not() {
+        let forward = |deadline_ms| PeerMessage::Forward {
+            stamp: 0,
+            hops: 1,
+            request: Box::new(get(1_000)),
+            deadline_ms,
+        };
+        let mut message = forward(50);
+        assert!(age_message(now(40), 0, &mut message));
+        assert!(matches!(message, PeerMessage::Forward { deadline_ms: 10, .. }));
+        assert!(!age_message(now(10), 0, &mut message));
+        let outcome = crate::peer_message::ReplicateOutcome::Durable;
+        let mut answer = PeerMessage::Replicated { outcome, held_for: 0 };
+        assert!(age_message(now(9_999), 0, &mut answer));
+    }
+}

@@ -1,0 +1,161 @@
+//! A node's figures, gathered for an answer. The store's own work is shown like all other background work.
+
+use std::rc::Rc;
+
+use kvorum_protocol::message::{CertificateErrors, NodeStatus, TaskKind, TaskState};
+use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
+use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
+
+use crate::engine::{Now, Reading, TaskFigures};
+use crate::runtime::cluster::{Detection, Figures};
+use crate::runtime::driver::{Driver, Parts};
+use crate::runtime::metrics::ProcessUse;
+use crate::runtime::storage::index_memory::told_limit_bytes;
+
+impl Driver {
+    pub(super) fn figures(&self, now: Now) -> Figures {
+        let Parts { me, engine, shard, membership, cluster, starts, .. } = &self.parts;
+        let (store, stats) = (shard.stats(), engine.stats());
+        let disks = self.parts.disks.latest();
+        let clock_off_ms = stats.clock_off_ms;
+        let stepped = TaskKind::ALL.into_iter().filter(|kind| !kind.is_upkeep());
+        let errors = self.parts.meters.credentials.errors.borrow().clone();
+        let node = NodeStatus {
+            node: *me,
+            name: String::new(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            run: *starts,
+            uptime_ms: now.mono_ns / NS_PER_MS,
+            keys: store.keys.saturating_sub(store.hints.keys as u64),
+            log_bytes: store.log_bytes,
+            live_bytes: store.live_bytes,
+            index_backlog: store.index_backlog as u64,
+            // Either way it counts for no quorum yet, and whoever restarts one node after the other has to wait.
+            refilling: store.refilling || store.rebuilding,
+            requests: self.clients.answered(),
+            hinted_keys: store.hints.keys as u64,
+            certificate_expires_at_ms: self.parts.security.borrow().expires_at_ms,
+            disk_free_bytes: disks.free_bytes(&store),
+            disk: disks.room(&store),
+            clock_ahead_ms: u64::try_from(clock_off_ms).unwrap_or(0),
+            clock_behind_ms: u64::try_from(clock_off_ms.saturating_neg()).unwrap_or(0),
+            index_bytes: store.index_bytes,
+            index_limit_bytes: told_limit_bytes(&store),
+            disk_fault: disks.fault(),
+            certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
+        };
+        let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
+        let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);
+        Figures {
+            node,
+            peers: others.map(|peer| self.peers.figures(peer, engine.peer_stats(peer))).collect(),
+            engine: stats,
+            store,
+            disks,
+            hinted: shard.hint_targets(),
+            set_aside: Rc::clone(&self.parts.set_aside),
+            tasks: with_upkeep(engine.tasks(now), engine.upkeep(), &store),
+            steps: stepped.map(|kind| (kind, engine.steps(kind))).collect(),
+            process: ProcessUse::now(),
+            meters: Rc::clone(&self.parts.meters),
+            gate: self.parts.gate.stats(),
+            clients: self.clients.count(),
+            detection: Detection {
+                irregularities: membership.irregularities(),
+                lateness: membership.lateness(),
+                suspects: membership.suspects(),
+            },
+            partitions: cluster.partitions(is_up),
+            is_stopping: self.stopping.is_some(),
+        }
+    }
+}
+
+/// Fills in how far the store's own work is, in bytes.
+pub(super) fn with_upkeep(
+    mut tasks: Vec<TaskFigures>,
+    upkeep: Upkeep,
+    store: &ShardStats,
+) -> Vec<TaskFigures> {
+    let (scrub, compaction, rebuild) = (store.scrub, store.compaction, store.rebuild);
+    for task in &mut tasks {
+        let (is_slow, is_at_work, reading) = match task.kind {
+            TaskKind::Scrubs => (
+                upkeep.scrub_percent < 100,
+                scrub.phase != ScrubPhase::Idle,
+                reading(scrub.done_bytes, scrub.total_bytes, scrub.took_ms),
+            ),
+            TaskKind::Compactions => (
+                false,
+                compaction.total_bytes > 0,
+                reading(compaction.done_bytes, compaction.total_bytes, compaction.took_ms),
+            ),
+            TaskKind::Rebuilds => (
+                false,
+                store.rebuilding,
+                reading(rebuild.done_bytes, rebuild.total_bytes, rebuild.took_ms),
+            ),
+            _ => continue,
+        };
+        if !is_at_work {
+            continue;
+        }
+        task.reading = reading;
+        task.state = match task.state {
+            TaskState::Idle if is_slow => TaskState::Yielding,
+            TaskState::Idle => TaskState::Running,
+            state => state,
+        };
+    }
+    tasks
+}
+
+fn reading(done: u64, total: u64, running_ms: u64) -> Reading {
+    // What is to be read is an estimate, and may turn out to be more.
+    let total = total.max(done);
+    let per_s = done.saturating_mul(1_000) / running_ms.max(1);
+    Reading { done, total, per_s, running_ms, ..Reading::default() }
+}
+
+#[cfg(test)]
+mod upkeep_tests {
+    use kvorum_protocol::message::{TaskKind, TaskState};
+    use kvorum_store::{
+        CompactionProgress, RebuildProgress, ScrubPhase, ScrubProgress, ShardStats, Upkeep,
+    };
+
+    use super::with_upkeep;
+    use crate::engine::{Reading, TaskFigures};
+
+    #[test]
+    fn the_stores_own_work_is_shown_while_it_is_done() {
+        let idle = |kind| TaskFigures {
+            kind,
+            peer: None,
+            state: TaskState::Idle,
+            reading: Reading::default(),
+        };
+        let tasks =
+            vec![idle(TaskKind::Scrubs), idle(TaskKind::Compactions), idle(TaskKind::Rebuilds)];
+        let slow = Upkeep { scrub_percent: 25, ..Upkeep::default() };
+        assert_eq!(with_upkeep(tasks.clone(), slow, &ShardStats::default()), tasks);
+        let scrub = ScrubProgress {
+            phase: ScrubPhase::Log,
+            done_bytes: 1_000,
+            total_bytes: 4_000,
+            took_ms: 500,
+            ..ScrubProgress::default()
+        };
+        let compaction = CompactionProgress { done_bytes: 10, total_bytes: 20, took_ms: 0 };
+        let rebuild = RebuildProgress { done_bytes: 30, total_bytes: 120, took_ms: 100 };
+        let store =
+            ShardStats { scrub, compaction, rebuilding: true, rebuild, ..ShardStats::default() };
+        let shown = with_upkeep(tasks, slow, &store);
+        assert_eq!((shown[0].state, shown[1].state), (TaskState::Yielding, TaskState::Running));
+        let reading = shown[0].reading;
+        assert_eq!((reading.per_s, reading.left_ms()), (2_000, Some(1_500)));
+        assert_eq!(shown[1].reading.total, 20);
+        assert_eq!((shown[2].state, shown[2].reading.left_ms()), (TaskState::Running, Some(300)));
+    }
+}

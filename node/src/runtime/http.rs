@@ -1,0 +1,494 @@
+//! The admin port: figures for scrapers and a sign of life, over HTTP.
+//!
+//! `/metrics` gives every figure (`node/METRICS.md`), `/healthz` says that the driver answers, `/readyz` whether clients should be
+//! sent here (`docs/status.md`). On a loopback address it
+//! is plain HTTP: whoever is on this machine may see figures, and there is nothing else to see. On any other address it is
+//! mutual TLS under the cluster's authority, like the port for clients. One request a connection, a handful of connections, a
+//! deadline on each: nobody here can take anything from the clients. Who has not shown a certificate stands among the
+//! [`Strangers`] of this port, and keeps nobody from a place who has.
+
+use std::future::{Future, ready};
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use crate::runtime::cluster::{Figures, PartitionFigures};
+use crate::runtime::limits;
+use crate::runtime::metrics::{CONTENT_TYPE, expose};
+use crate::runtime::net::handshakes::{Stranger, Strangers};
+use crate::runtime::net::transport;
+use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::{Faults, Gate, Who};
+
+/// A question for the driver: what it knows now.
+pub(crate) type Question = oneshot::Sender<Figures>;
+
+/// How connections are secured.
+#[derive(Clone)]
+pub(crate) enum AdminSecurity {
+    /// On loopback.
+    Plaintext,
+    /// Everywhere else.
+    Tls(Current),
+}
+
+impl AdminSecurity {
+    /// What an address needs.
+    pub(crate) fn of(address: SocketAddr, current: &Current) -> AdminSecurity {
+        if address.ip().is_loopback() {
+            return AdminSecurity::Plaintext;
+        }
+        AdminSecurity::Tls(current.clone())
+    }
+}
+
+/// Answers for as long as the task runs.
+pub(crate) async fn accept_admin(
+    listener: TcpListener,
+    security: AdminSecurity,
+    driver: mpsc::Sender<Question>,
+    faults: Rc<Faults>,
+) {
+    let port = Rc::new(Port::new(security, driver, faults));
+    loop {
+        match listener.accept().await {
+            Ok((stream, address)) => {
+                let address = transport::unmapped(address);
+                let (port, stranger) = (port.clone(), port.strangers.enter(address.ip()));
+                let strangers = port.strangers.clone();
+                spawn_local(async move { port.serve(stream, address, stranger).await });
+                strangers.pace().await;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept on the admin port");
+                sleep(limits::ADMIN_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// The open port. Who shows nothing stands among the strangers and takes none of the places.
+struct Port {
+    security: AdminSecurity,
+    driver: mpsc::Sender<Question>,
+    faults: Rc<Faults>,
+    strangers: Rc<Strangers>,
+    places: Semaphore,
+}
+
+impl Port {
+    fn new(security: AdminSecurity, driver: mpsc::Sender<Question>, faults: Rc<Faults>) -> Port {
+        let places = Semaphore::new(limits::ADMIN_CONNECTIONS);
+        Port { security, driver, faults, strangers: Strangers::new(), places }
+    }
+
+    async fn serve(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        address: SocketAddr,
+        stranger: Stranger,
+    ) {
+        match &self.security {
+            AdminSecurity::Plaintext => self.answer(stranger, ready(Ok(stream))).await,
+            AdminSecurity::Tls(current) => {
+                let acceptor = TlsAcceptor::from(current.borrow().admin.clone());
+                let handshake = async {
+                    let stream = acceptor.accept(stream).await.inspect_err(|error| {
+                        self.faults.in_io(Gate::Admin, Who::Somebody(address), error);
+                    })?;
+                    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                    if current.borrow().revokes(shown) {
+                        return Err(io::ErrorKind::PermissionDenied.into());
+                    }
+                    Ok(stream)
+                };
+                self.answer(stranger, handshake).await;
+            }
+        }
+    }
+
+    /// Answers once it is known who asks and there is a place.
+    async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut stranger: Stranger,
+        handshake: impl Future<Output = io::Result<S>>,
+    ) {
+        let let_in = async {
+            let stream = handshake.await?;
+            io::Result::Ok((stream, self.places.acquire().await))
+        };
+        let Ok(Ok((stream, Ok(_place)))) = stranger.until(let_in).await else { return };
+        drop(stranger);
+        // Too slow or broken off: nobody waits for the answer.
+        let _ = timeout(limits::ADMIN_WITHIN, answer(stream, self.driver.clone())).await;
+    }
+}
+
+/// How a TLS record with a handshake begins (RFC 8446, 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// Reads one request's head and answers it.
+async fn answer(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    driver: mpsc::Sender<Question>,
+) -> io::Result<()> {
+    let mut head = Vec::new();
+    // Who begins with TLS waits for an answer before it says more. That this is HTTP tells it what is wrong.
+    while head.first() != Some(&TLS_HANDSHAKE)
+        && !head.windows(4).any(|window| window == b"\r\n\r\n")
+    {
+        if head.len() >= limits::ADMIN_HEAD_BYTES || stream.read_buf(&mut head).await? == 0 {
+            return Ok(());
+        }
+    }
+    let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
+    stream.write_all(respond(&String::from_utf8_lossy(line), driver).await.as_bytes()).await?;
+    stream.shutdown().await
+}
+
+const TEXT: &str = "text/plain; charset=utf-8";
+
+const PATHS: &str = "/metrics, /healthz, /readyz";
+
+/// What is asked for in a request's first line, `GET /healthz HTTP/1.1`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Page {
+    Metrics,
+    Health,
+    Readiness,
+}
+
+/// A request that is not served: its status, and what is wrong.
+type Refusal = (&'static str, String);
+
+impl Page {
+    /// The page of a request line, and whether its body is wanted: HEAD asks for everything else.
+    fn asked(line: &str) -> Result<(Page, bool), Refusal> {
+        let words: Vec<&str> = line.split(' ').collect();
+        let &[method, target, version] = &words[..] else {
+            return Err(("400 Bad Request", "this is not HTTP\n".to_owned()));
+        };
+        if !version.starts_with("HTTP/1.") {
+            return Err(("400 Bad Request", "only HTTP/1 is known here\n".to_owned()));
+        }
+        // A proxy may name the host as well.
+        let absolute = target.strip_prefix("http://").or(target.strip_prefix("https://"));
+        let target = absolute.map_or(target, |rest| rest.find('/').map_or("/", |at| &rest[at..]));
+        let page = match target.split('?').next().unwrap_or_default() {
+            "/metrics" => Page::Metrics,
+            "/healthz" => Page::Health,
+            "/readyz" => Page::Readiness,
+            _ => return Err(("404 Not Found", format!("what is here: {PATHS}\n"))),
+        };
+        match method {
+            "GET" => Ok((page, true)),
+            "HEAD" => Ok((page, false)),
+            _ => Err(("405 Method Not Allowed", "only GET and HEAD are known here\n".to_owned())),
+        }
+    }
+}
+
+/// The answer to a request line.
+async fn respond(line: &str, driver: mpsc::Sender<Question>) -> String {
+    let (page, with_body) = match Page::asked(line) {
+        Ok(asked) => asked,
+        Err((status, body)) => return written(status, TEXT, &body, !line.starts_with("HEAD ")),
+    };
+    let (question, told) = oneshot::channel();
+    let asked = driver.send(question).await.is_ok();
+    let Some(figures) = told.await.ok().filter(|_| asked) else {
+        return written("503 Service Unavailable", TEXT, "the node is stopping\n", with_body);
+    };
+    match page {
+        Page::Metrics => written("200 OK", CONTENT_TYPE, &expose(&figures), with_body),
+        Page::Health => written("200 OK", TEXT, "ok\n", with_body),
+        Page::Readiness => match readiness(&figures) {
+            Ok(reason) => written("200 OK", TEXT, &reason, with_body),
+            Err(reason) => written("503 Service Unavailable", TEXT, &reason, with_body),
+        },
+    }
+}
+
+fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
+    let allow = if status.starts_with("405") { "allow: GET, HEAD\r\n" } else { "" };
+    let length = body.len();
+    let body = if with_body { body } else { "" };
+    format!(
+        "HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {length}\r\n{allow}connection: close\r\n\r\n{body}"
+    )
+}
+
+/// Whether clients should be sent to this node, and why, in a line.
+///
+/// What all nodes see alike must not take all of them out of service: a few partitions without a quorum do not count, only
+/// that this node reaches none for most. Nor do buckets with one or two copies, which lose theirs with any node. Nor do
+/// unusable certificate files, while the certificate in use is good.
+fn readiness(figures: &Figures) -> Result<String, String> {
+    let PartitionFigures { all, unserved, .. } = figures.partitions;
+    if figures.is_stopping {
+        return Err("stopping: it takes no new requests\n".to_owned());
+    }
+    let errors = figures.node.certificate_errors.clone().unwrap_or_default();
+    if let Some(error) = &errors.in_use {
+        return Err(format!("certificate refused: it {error}\n"));
+    }
+    if figures.node.refilling {
+        return Err("refilling: it lost records, and the other owners give them back\n".to_owned());
+    }
+    let served = all.saturating_sub(unserved);
+    if served < unserved {
+        return Err(format!("below quorum: it reaches one for {served} of {all} partitions\n"));
+    }
+    if !figures.large().is_ready {
+        return Err(
+            "checking fragments: its large values are not known to have their full redundancy\n"
+                .to_owned(),
+        );
+    }
+    let files = errors.files.map(|error| format!("; certificate files cannot be used: {error}"));
+    let files = files.unwrap_or_default();
+    Ok(format!("ready: it reaches a quorum for {served} of {all} partitions{files}\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::rc::Rc;
+    use std::sync::Arc;
+    use std::time::{Duration, SystemTime};
+
+    use kvorum_ring::NodeId;
+    use rustls::pki_types::ServerName;
+    use tempfile::TempDir;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::sync::mpsc;
+    use tokio::task::{LocalSet, spawn_local};
+    use tokio::time::{Instant, timeout};
+    use tokio_rustls::TlsConnector;
+
+    use super::{AdminSecurity, Port, Question, answer, readiness};
+    use crate::fuzz::Target;
+    use crate::identity::{
+        AUTHORITY_FILE, CERTIFICATE_FILE, ClusterAuthority, Credentials, KEY_FILE, dial,
+    };
+    use crate::runtime::cluster::{Figures, PartitionFigures};
+    use crate::runtime::limits;
+    use crate::runtime::tls::Current;
+    use crate::runtime::tls::renewal::{Home, Renewal};
+
+    const NODE: NodeId = NodeId(1);
+
+    /// What comes back for these bytes, from a driver that answers or does not.
+    async fn ask(request: &[u8], answers: bool) -> String {
+        let (mut client, server) = duplex(1 << 20);
+        let (driver, mut questions) = mpsc::channel::<Question>(1);
+        client.write_all(request).await.expect("there is room");
+        let drive = async {
+            while let Some(question) = questions.recv().await {
+                if answers {
+                    assert!(question.send(Figures::sample()).is_ok());
+                }
+            }
+        };
+        let (answered, ()) = tokio::join!(answer(server, driver), drive);
+        answered.expect("written");
+        let mut text = String::new();
+        client.read_to_string(&mut text).await.expect("text");
+        text
+    }
+
+    #[tokio::test]
+    async fn figures_and_health_are_told_and_anything_else_is_refused() {
+        let figures = ask(b"GET /metrics?x=1 HTTP/1.1\r\nhost: a\r\n\r\n", true).await;
+        assert!(figures.starts_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4"));
+        assert!(figures.contains("kvorum_build_info{version=\"0\""), "{figures}");
+        let (head, body) = figures.split_once("\r\n\r\n").expect("a head");
+        assert!(head.contains(&format!("content-length: {}\r\n", body.len())), "{head}");
+        let healthy = ask(b"GET /healthz HTTP/1.0\r\n\r\n", true).await;
+        assert!(healthy.ends_with("\r\n\r\nok\n"), "{healthy}");
+    }
+
+    #[tokio::test]
+    async fn every_request_line_gets_the_status_that_it_should() {
+        for (line, status) in [
+            ("GET /healthz?verbose HTTP/1.1", "200 OK"),
+            ("GET http://n1:7402/readyz HTTP/1.1", "200 OK"),
+            ("GET / HTTP/1.1", "404 Not Found"),
+            ("HEAD /nothing HTTP/1.1", "404 Not Found"),
+            ("POST /nothing HTTP/1.1", "404 Not Found"),
+            ("GET http://n1:7402 HTTP/1.1", "404 Not Found"),
+            ("POST /metrics HTTP/1.1", "405 Method Not Allowed"),
+            ("get /healthz HTTP/1.1", "405 Method Not Allowed"),
+            ("GET /healthz", "400 Bad Request"),
+            ("PRI * HTTP/2.0", "400 Bad Request"),
+            ("", "400 Bad Request"),
+        ] {
+            let answer = ask(format!("{line}\r\n\r\n").as_bytes(), true).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{line}: {answer}");
+            assert_eq!(
+                answer.contains("allow: GET, HEAD\r\n"),
+                status.starts_with("405"),
+                "{line}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_path_with_a_slash_behind_it_is_another_one() {
+        for path in ["/metrics", "/healthz", "/readyz"] {
+            let answer = ask(format!("GET {path}/ HTTP/1.1\r\n\r\n").as_bytes(), true).await;
+            assert!(answer.starts_with("HTTP/1.1 404 Not Found\r\n"), "{path}: {answer}");
+        }
+    }
+
+    #[tokio::test]
+    async fn head_is_answered_like_get_without_the_body() {
+        for path in ["/metrics", "/healthz", "/readyz", "/nothing"] {
+            let get = ask(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes(), true).await;
+            let head = ask(format!("HEAD {path} HTTP/1.1\r\n\r\n").as_bytes(), true).await;
+            let (expected, body) = get.split_once("\r\n\r\n").expect("a head");
+            assert_eq!(head.strip_suffix("\r\n\r\n"), Some(expected), "{path}");
+            assert!(!body.is_empty(), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_node_is_ready_while_it_reaches_quorums_for_most_partitions() {
+        let told = |below_quorum, refilling, is_stopping| {
+            let mut figures = Figures::sample();
+            figures.partitions = PartitionFigures {
+                all: 64,
+                degraded: 64,
+                below_quorum: 64,
+                unserved: below_quorum,
+            };
+            (figures.node.refilling, figures.is_stopping) = (refilling, is_stopping);
+            readiness(&figures)
+        };
+        assert!(told(0, false, false).is_ok_and(|reason| reason.contains("64 of 64")));
+        assert!(told(20, false, false).is_ok_and(|reason| reason.contains("44 of 64")));
+        assert!(told(64, false, false).is_err_and(|reason| reason.starts_with("below quorum")));
+        assert!(told(0, true, false).is_err_and(|reason| reason.starts_with("refilling")));
+        assert!(told(0, true, true).is_err_and(|reason| reason.starts_with("stopping")));
+    }
+
+    #[tokio::test]
+    async fn a_driver_that_does_not_answer_is_not_healthy() {
+        let text = ask(b"GET /healthz HTTP/1.1\r\n\r\n", false).await;
+        assert!(text.starts_with("HTTP/1.1 503"), "{text}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_speaks_tls_to_the_plain_port_is_answered_at_once() {
+        let answer = timeout(Duration::from_secs(1), ask(&[22, 3, 1, 2, 0, 1], true)).await;
+        assert!(answer.expect("an answer").starts_with("HTTP/1.1 400 Bad Request\r\n"));
+    }
+
+    #[tokio::test]
+    async fn a_head_without_an_end_is_not_gathered_for_ever() {
+        assert_eq!(ask(&[b'a'; 20_000], true).await, "");
+    }
+
+    /// Node 1 with fresh credentials.
+    fn home() -> (TempDir, Current) {
+        let directory = tempfile::tempdir().expect("a directory");
+        let now = SystemTime::now();
+        let authority = ClusterAuthority::create("test", now).expect("an authority");
+        let issued = authority.issue_node(NODE, now).expect("a certificate");
+        let write = |name, pem: &str| {
+            std::fs::write(directory.path().join(name), pem).expect("written");
+        };
+        write(AUTHORITY_FILE, authority.certificate_pem());
+        write(CERTIFICATE_FILE, &issued.certificate_pem);
+        write(KEY_FILE, &issued.key_pem);
+        let home = Home { node: NODE, directory: directory.path().to_owned() };
+        let (_renewal, current) = Renewal::begin(home, now).expect("credentials");
+        (directory, current)
+    }
+
+    /// The clock jumps to the next deadline whenever everybody waits, so that waiting shows.
+    #[tokio::test(start_paused = true)]
+    async fn who_shows_nothing_keeps_nobody_waiting_who_shows_a_certificate() {
+        let (directory, current) = home();
+        let (driver, mut questions) = mpsc::channel::<Question>(1);
+        let port = Rc::new(Port::new(AdminSecurity::Tls(current), driver, Rc::default()));
+        let connect = || {
+            let (client, server) = duplex(1 << 16);
+            let (port, address) = (port.clone(), SocketAddr::from(([10, 0, 0, 1], 9)));
+            let stranger = port.strangers.enter(address.ip());
+            spawn_local(async move { port.serve(server, address, stranger).await });
+            client
+        };
+        let asked = async {
+            let silent: Vec<_> = (0..=limits::ADMIN_CONNECTIONS).map(|_| connect()).collect();
+            spawn_local(async move {
+                while let Some(question) = questions.recv().await {
+                    assert!(question.send(Figures::sample()).is_ok());
+                }
+            });
+            let begun = Instant::now();
+            let credentials = Credentials::load(directory.path()).expect("credentials");
+            let config = dial(&credentials, b"http/1.1").expect("a configuration");
+            let name = ServerName::try_from(NODE.dns_name()).expect("a name");
+            let tls = TlsConnector::from(Arc::new(config)).connect(name, connect());
+            let mut stream = tls.await.expect("a handshake");
+            stream.write_all(b"GET /healthz HTTP/1.1\r\n\r\n").await.expect("written");
+            let mut text = String::new();
+            stream.read_to_string(&mut text).await.expect("text");
+            assert!(text.ends_with("\r\n\r\nok\n"), "{text}");
+            assert_eq!(begun.elapsed(), Duration::ZERO, "it waited for somebody");
+            drop(silent);
+        };
+        LocalSet::new().run_until(asked).await;
+    }
+
+    #[test]
+    fn plaintext_is_for_loopback_only() {
+        let (_directory, current) = home();
+        let of = |address: &str| AdminSecurity::of(address.parse().expect("an address"), &current);
+        assert!(matches!(of("127.0.0.1:7402"), AdminSecurity::Plaintext));
+        assert!(matches!(of("[::1]:7402"), AdminSecurity::Plaintext));
+        for address in ["0.0.0.0:7402", "10.0.0.1:7402", "[::]:7402"] {
+            assert!(matches!(of(address), AdminSecurity::Tls(_)), "{address}");
+        }
+    }
+
+    /// Whatever is answered is HTTP. A request counts as accepted when it gets its page.
+    #[test]
+    fn fuzz_admin_requests() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let samples = [
+            "GET /healthz?x=1 HTTP/1.1\r\nhost: a\r\n\r\n",
+            "HEAD http://n1:7402/healthz HTTP/1.0\r\n\r\n",
+        ];
+        Target::new(samples).textual().rounds(1_000).run(|input| {
+            let (driver, mut questions) = mpsc::channel::<Question>(1);
+            let drive = async {
+                while let Some(question) = questions.recv().await {
+                    assert!(question.send(Figures::sample()).is_ok());
+                }
+            };
+            let mut written = Vec::new();
+            let answered = answer(tokio::io::join(input, &mut written), driver);
+            runtime.block_on(async { tokio::join!(answered, drive) }).0.expect("written");
+            let text = String::from_utf8(written).expect("text");
+            let Some((head, body)) = text.split_once("\r\n\r\n") else {
+                assert_eq!(text, "");
+                return None;
+            };
+            let has_length = head.contains(&format!("content-length: {}\r\n", body.len()));
+            assert!(
+                head.starts_with("HTTP/1.1 ") && (has_length || input.starts_with(b"HEAD ")),
+                "{text}"
+            );
+            head.starts_with("HTTP/1.1 200").then_some(())
+        });
+    }
+}

@@ -1,0 +1,233 @@
+//! What the connections of all transports share, and what they tell the driver.
+//!
+//! A connection ends when the certificate that its client has shown is revoked: reading from it fails then, as if it were broken.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use kvorum_protocol::message::{AccessRefusal, Features};
+use kvorum_protocol::{Request, ShownToken};
+use kvorum_ring::NodeId;
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::{mpsc, watch};
+
+use crate::identity::{NameError, PeerName};
+use crate::runtime::access::{AccessTokens, Caller, Shown};
+use crate::runtime::admission::{Gate, Ticket};
+use crate::runtime::admission::{Tenant, TenantId};
+use crate::runtime::clock::{Clock, ClockOff};
+use crate::runtime::limits;
+use crate::runtime::listener::conversation::Account;
+use crate::runtime::metrics::Meters;
+use crate::runtime::net::handshakes::Strangers;
+use crate::runtime::net::outgoing::Outgoing;
+use crate::runtime::net::quota::Source;
+use crate::runtime::net::quota::{Quota, Taken};
+use crate::runtime::peers::Members;
+use crate::runtime::tls::rejections::Faults;
+use crate::runtime::tls::{Current, until_revoked};
+
+/// A client's connection. Numbers are not reused within a process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct ClientNumber(pub(crate) u64);
+
+/// One thing that happened on a client's connection.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all are requests, and a box for each would cost more"
+)]
+pub(crate) enum ClientEvent {
+    /// A client has been greeted. Its answers go here, and what it makes the node hold is counted there.
+    Opened { client: ClientNumber, caller: Caller, outgoing: Rc<Outgoing>, account: Rc<Account> },
+    /// It asks. A request for data has been let in, and brings its ticket.
+    Request {
+        client: ClientNumber,
+        request_id: u64,
+        request: Request,
+        /// When its bytes had come, in monotonic nanoseconds.
+        arrived_ns: u64,
+        ticket: Option<Ticket>,
+    },
+    /// It is gone.
+    Gone { client: ClientNumber },
+    /// The port for clients over QUIC has failed, and hears nothing any more.
+    Deaf,
+}
+
+/// What a door asks whether to let somebody in, and where it sends who is in.
+pub(crate) struct Guard {
+    pub(crate) access: watch::Receiver<Arc<AccessTokens>>,
+    pub(crate) clock: Clock,
+    pub(crate) clock_off: ClockOff,
+    pub(crate) events: mpsc::Sender<ClientEvent>,
+    /// Certificates that are not accepted.
+    pub(crate) faults: Rc<Faults>,
+    pub(crate) gate: Rc<Gate>,
+    pub(crate) meters: Rc<Meters>,
+}
+
+impl Guard {
+    /// With a gate through which nobody has come yet.
+    pub(crate) fn new(
+        access: watch::Receiver<Arc<AccessTokens>>,
+        clock: Clock,
+        events: mpsc::Sender<ClientEvent>,
+        meters: &Rc<Meters>,
+    ) -> Guard {
+        let (faults, meters) = (meters.faults.clone(), Rc::clone(meters));
+        let (clock_off, gate) = (ClockOff::default(), Gate::new());
+        Guard { access, clock, clock_off, events, faults, gate, meters }
+    }
+}
+
+/// A certificate of our authority that does not let anybody in as a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CertificateRefusal {
+    /// It stands for nobody.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// It stands for a node that is no member.
+    #[error("{0} is no member of this cluster")]
+    NotAMember(NodeId),
+}
+
+/// Who is let in, and where what they say goes.
+pub(crate) struct Door {
+    pub(crate) me: NodeId,
+    pub(crate) cluster: String,
+    pub(crate) members: watch::Receiver<Members>,
+    access: watch::Receiver<Arc<AccessTokens>>,
+    pub(super) clock: Clock,
+    clock_off: ClockOff,
+    pub(crate) events: mpsc::Sender<ClientEvent>,
+    pub(crate) faults: Rc<Faults>,
+    pub(super) gate: Rc<Gate>,
+    pub(super) meters: Rc<Meters>,
+    pub(super) strangers: Rc<Strangers>,
+    places: Rc<Quota>,
+    requests: Rc<Quota>,
+    unread: Rc<Quota>,
+    numbers: Cell<u64>,
+}
+
+impl Door {
+    /// A door with room for so many clients.
+    pub(crate) fn new(
+        places: usize,
+        me: NodeId,
+        cluster: String,
+        members: watch::Receiver<Members>,
+        guard: Guard,
+    ) -> Door {
+        let Guard { access, clock, clock_off, events, faults, gate, meters } = guard;
+        Door {
+            me,
+            cluster,
+            members,
+            access,
+            clock,
+            clock_off,
+            events,
+            faults,
+            gate,
+            meters,
+            strangers: Strangers::new(),
+            places: Quota::new(places),
+            requests: Quota::new(limits::REQUEST_BYTES),
+            unread: Quota::new(limits::UNREAD_BYTES),
+            numbers: Cell::new(0),
+        }
+    }
+
+    /// A place for one more client, given back when it is dropped; `None` when all are taken, or all for this source.
+    pub(super) fn place(&self, source: Source) -> Option<Taken> {
+        self.places.take(source, 1)
+    }
+
+    /// A client's account.
+    pub(super) fn account(&self, source: Source, features: Features) -> Rc<Account> {
+        Rc::new(Account::new((source, features), self.requests.clone(), self.unread.clone()))
+    }
+
+    /// Who a client is, by its greeting and by what the transport knows of it.
+    ///
+    /// # Errors
+    /// Why it is not let in.
+    pub(super) fn caller(&self, shown: Shown, token: &ShownToken) -> Result<Caller, AccessRefusal> {
+        let off_ms = self.clock_off.get().saturating_neg();
+        let now_ms = self.clock.now().wall_ms.saturating_add_signed(off_ms);
+        self.access.borrow().admit(shown, token, now_ms)
+    }
+
+    /// The tenant that a client belongs to, who counts for all of its connections.
+    pub(super) fn tenant(&self, caller: Caller, source: Source) -> Rc<Tenant> {
+        let limits = self.access.borrow().limits(caller);
+        self.gate.tenant(TenantId::of(caller, source), limits, self.clock.now().mono_ns)
+    }
+
+    /// What a certificate chain that TLS has verified, or the lack of one, stands for here. Certificates are for clients
+    /// and for members, who could do more on the peers' port anyway; without one there has to be a token.
+    ///
+    /// # Errors
+    /// Why the certificate is refused.
+    pub(super) fn shown(
+        &self,
+        verified: &[CertificateDer<'_>],
+    ) -> Result<Shown, CertificateRefusal> {
+        if verified.is_empty() {
+            return Ok(Shown::Nothing);
+        }
+        match PeerName::of(verified)? {
+            PeerName::Node(node) if !self.members.borrow().contains_key(&node) => {
+                Err(CertificateRefusal::NotAMember(node))
+            }
+            PeerName::Client | PeerName::Node(_) => Ok(Shown::Certificate),
+            // It opens the admin ports. Here its owner needs a token like anybody, and is told so.
+            PeerName::Scraper => Ok(Shown::Nothing),
+        }
+    }
+
+    pub(crate) fn next_number(&self) -> ClientNumber {
+        self.numbers.set(self.numbers.get() + 1);
+        ClientNumber(self.numbers.get())
+    }
+}
+
+/// The receiving half of a client's connection.
+pub(super) struct Revocable<R> {
+    reader: R,
+    revoked: Pin<Box<dyn Future<Output = ()>>>,
+}
+
+impl<R> Revocable<R> {
+    /// Reads for a client that has shown these certificates, or none, in the handshake.
+    pub(super) fn new(
+        reader: R,
+        current: &Current,
+        shown: &[CertificateDer<'static>],
+    ) -> Revocable<R> {
+        let revoked = until_revoked(current.clone(), shown.first().cloned());
+        Revocable { reader, revoked: Box::pin(revoked) }
+    }
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Revocable<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.revoked.as_mut().poll(context).is_ready() {
+            let error =
+                io::Error::new(io::ErrorKind::ConnectionAborted, "its certificate is revoked");
+            return Poll::Ready(Err(error));
+        }
+        Pin::new(&mut self.reader).poll_read(context, buffer)
+    }
+}

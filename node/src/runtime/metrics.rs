@@ -1,0 +1,133 @@
+//! What a node counts about itself, and how it tells it.
+//!
+//! Counters and gauges live where things happen: in the engine, the shard, the connections, and here for what only the
+//! runtime sees. Nothing is gathered before somebody asks; then all of it becomes one text in Prometheus' format, which
+//! scrapers read at the admin port and `kv` through a diagnosis. `node/METRICS.md` explains every family, and a test holds it
+//! against this code.
+//!
+//! **Invariant:** counting takes no lock and reads no clock on the way of a request; the store's threads count with atomics.
+
+mod exposition;
+mod histogram;
+mod large_values;
+mod render;
+mod requests;
+mod timed_files;
+
+use std::cell::{Cell, RefCell};
+use std::fs;
+use std::rc::Rc;
+use std::sync::Arc;
+
+pub(crate) use exposition::{CONTENT_TYPE, Exposition, Kind};
+pub(crate) use large_values::{FragmentCounts, LargeValues};
+pub(crate) use render::expose;
+pub(crate) use requests::{Operation, RequestCounts};
+pub(crate) use timed_files::{SyncTimes, TimedFiles};
+
+use kvorum_protocol::message::CertificateErrors;
+
+use crate::runtime::tls::rejections::Faults;
+
+/// What the runtime itself counts.
+#[derive(Default)]
+pub(crate) struct Meters {
+    /// The clients' requests.
+    pub(crate) requests: RequestCounts,
+    /// Syncs of the store's files, counted by its threads.
+    pub(crate) syncs: Arc<SyncTimes>,
+    /// Fragments of large values, counted by their thread.
+    pub(crate) fragments: Arc<FragmentCounts>,
+    /// Changed certificate files.
+    pub(crate) credentials: CredentialCounts,
+    /// Certificates that ended a handshake, shared with all doors.
+    pub(crate) faults: Rc<Faults>,
+}
+
+impl Meters {
+    /// Nothing counted yet but what `syncs` already holds: the store opens before anything else begins.
+    pub(crate) fn new(syncs: Arc<SyncTimes>) -> Meters {
+        Meters { syncs, ..Meters::default() }
+    }
+}
+
+/// How often changed files were taken into use, how often not, and what is wrong now.
+#[derive(Default)]
+pub(crate) struct CredentialCounts {
+    taken: Cell<u64>,
+    refused: Cell<u64>,
+    pub(crate) errors: RefCell<CertificateErrors>,
+}
+
+impl CredentialCounts {
+    /// Renewed certificates are in use.
+    pub(crate) fn taken(&self) {
+        self.taken.set(self.taken.get() + 1);
+    }
+
+    /// Changed files could not be used.
+    pub(crate) fn refused(&self) {
+        self.refused.set(self.refused.get() + 1);
+    }
+
+    /// Writes them, and when the certificate expires, in milliseconds since 1970.
+    pub(crate) fn expose(&self, out: &mut Exposition, expires_at_ms: u64) {
+        let help = "When the node's certificate expires, in seconds since 1970.";
+        let name = "kvorum_certificate_expires_timestamp_seconds";
+        out.single(name, Kind::Gauge, help, expires_at_ms as f64 / 1e3);
+        let help = "Changed certificate files: taken into use, or refused.";
+        out.family("kvorum_certificate_renewals_total", Kind::Counter, help);
+        for (result, count) in [("taken", &self.taken), ("refused", &self.refused)] {
+            out.sample(&[("result", result)], count.get() as f64);
+        }
+        let help = "1 while others refuse the certificate in use, or the node cannot use its certificate files.";
+        out.family("kvorum_certificate_unusable", Kind::Gauge, help);
+        let errors = self.errors.borrow();
+        for (what, error) in [("in_use", &errors.in_use), ("files", &errors.files)] {
+            out.sample(&[("what", what)], f64::from(error.is_some()));
+        }
+    }
+}
+
+/// Use of the machine by this process, all threads together.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct ProcessUse {
+    /// Seconds of processor time, in user mode and in the kernel.
+    pub(crate) cpu_seconds: f64,
+    /// Bytes in memory; `None` where the system does not tell them in a file.
+    pub(crate) resident_bytes: Option<u64>,
+}
+
+impl ProcessUse {
+    /// Asks the system.
+    pub(crate) fn now() -> ProcessUse {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+        ProcessUse {
+            cpu_seconds: time.tv_sec as f64 + time.tv_nsec as f64 / 1e9,
+            resident_bytes: resident_bytes(),
+        }
+    }
+}
+
+fn resident_bytes() -> Option<u64> {
+    let text = fs::read_to_string("/proc/self/statm").ok()?;
+    let pages: u64 = text.split_whitespace().nth(1)?.parse().ok()?;
+    Some(pages * rustix::param::page_size() as u64)
+}
+
+#[cfg(test)]
+mod process_tests {
+    use super::ProcessUse;
+
+    #[test]
+    fn a_process_that_works_uses_the_processor() {
+        let before = ProcessUse::now();
+        let mut sum = 0_u64;
+        while ProcessUse::now().cpu_seconds <= before.cpu_seconds {
+            sum = std::hint::black_box(sum.wrapping_add(1));
+        }
+        if cfg!(target_os = "linux") {
+            assert!(before.resident_bytes.is_some_and(|bytes| bytes > 100_000), "{before:?}");
+        }
+    }
+}

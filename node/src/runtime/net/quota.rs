@@ -1,0 +1,134 @@
+//! A bounded amount of something, of which each source may have half.
+//!
+//! Whatever clients can make a node hold is counted here: their number, the bytes of their requests, the bytes of replies that they have
+//! not read. What is taken comes back when the [`Taken`] is dropped, so that no way out of a task can forget it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::rc::Rc;
+
+/// How much there is, and who has it.
+pub(crate) struct Quota {
+    limit: usize,
+    limit_per_source: usize,
+    taken: Cell<usize>,
+    by_source: RefCell<BTreeMap<Source, usize>>,
+}
+
+/// A part of a quota.
+pub(crate) struct Taken {
+    quota: Rc<Quota>,
+    source: Source,
+    amount: usize,
+}
+
+impl Quota {
+    /// `limit` of something, half of it for one source.
+    pub(crate) fn new(limit: usize) -> Rc<Quota> {
+        let (taken, by_source) = Default::default();
+        Rc::new(Quota { limit, limit_per_source: limit.div_ceil(2), taken, by_source })
+    }
+
+    /// Takes `amount`; `None` when there is not so much left, or not for this source.
+    pub(crate) fn take(self: &Rc<Quota>, source: Source, amount: usize) -> Option<Taken> {
+        let taken = self.taken.get() + amount;
+        let mut by_source = self.by_source.borrow_mut();
+        let of_source = by_source.get(&source).unwrap_or(&0) + amount;
+        if taken > self.limit || of_source > self.limit_per_source {
+            return None;
+        }
+        self.taken.set(taken);
+        by_source.insert(source, of_source);
+        Some(Taken { quota: self.clone(), source, amount })
+    }
+
+    /// How much is taken.
+    #[cfg(test)]
+    pub(crate) fn taken(&self) -> usize {
+        self.taken.get()
+    }
+}
+
+impl Taken {
+    /// How much it is.
+    pub(crate) fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Makes it the larger by what `more` is.
+    pub(crate) fn join(&mut self, mut more: Taken) {
+        assert!(Rc::ptr_eq(&self.quota, &more.quota) && self.source == more.source);
+        self.amount += std::mem::take(&mut more.amount);
+    }
+}
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        let Quota { taken, by_source, .. } = &*self.quota;
+        taken.set(taken.get() - self.amount);
+        let mut by_source = by_source.borrow_mut();
+        let left = by_source.get(&self.source).unwrap_or(&0).saturating_sub(self.amount);
+        match left {
+            0 => by_source.remove(&self.source),
+            left => by_source.insert(self.source, left),
+        };
+    }
+}
+
+/// One machine, or what must be taken for one: an IPv4 address, or the 64 leading bits of an IPv6 address, behind which
+/// a machine may take as many addresses as it likes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Source(IpAddr);
+
+impl Source {
+    /// The source of a connection.
+    pub(crate) fn of(address: IpAddr) -> Source {
+        Source(match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            v4 => v4,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::Quota;
+    use crate::runtime::net::quota::Source;
+
+    fn source(last: u8) -> Source {
+        Source::of(IpAddr::from([127, 0, 0, last]))
+    }
+
+    #[test]
+    fn one_source_gets_half_and_what_is_dropped_comes_back() {
+        let quota = Quota::new(10);
+        let first = quota.take(source(1), 5).unwrap();
+        assert!(quota.take(source(1), 1).is_none(), "its share is taken");
+        let mut second = quota.take(source(2), 3).unwrap();
+        assert!(quota.take(source(3), 3).is_none(), "more than is left");
+        second.join(quota.take(source(2), 2).unwrap());
+        assert_eq!((second.amount(), quota.taken()), (5, 10));
+        drop(first);
+        assert_eq!(quota.take(source(3), 5).unwrap().amount(), 5);
+        drop(second);
+        assert_eq!(quota.taken(), 0);
+        assert!(quota.by_source.borrow().is_empty());
+    }
+}
+
+#[cfg(test)]
+mod source_tests {
+    use super::Source;
+
+    #[test]
+    fn a_network_of_64_bits_is_one_source() {
+        let source = |text: &str| Source::of(text.parse().unwrap());
+        assert_eq!(source("2001:db8::1"), source("2001:db8::ffff:1"));
+        assert_ne!(source("2001:db8::1"), source("2001:db8:0:1::1"));
+        assert_eq!(source("::ffff:10.0.0.1"), source("10.0.0.1"));
+        assert_ne!(source("10.0.0.2"), source("10.0.0.1"));
+    }
+}

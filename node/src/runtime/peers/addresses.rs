@@ -1,0 +1,143 @@
+//! Where a peer may be found.
+//!
+//! Nodes move, and whoever does not know it yet looks in the wrong place. So a peer is looked for at all addresses that anybody
+//! names: first the one that the cluster's facts have, then the one in this node's own settings, then the one from which the
+//! peer came by last. An old one costs an attempt and no more: whoever answers there has to show the peer's certificate.
+//!
+//! A name is looked up anew for every attempt, and stands for all of its addresses.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+
+use kvorum_ring::NodeId;
+use quinn::Connection;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::runtime::limits;
+use crate::runtime::net::transport::unmapped;
+use crate::runtime::peers::link::Members;
+
+/// The addresses that a `host:port` stands for, once they are known.
+pub(crate) type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>>>;
+
+/// Looks a `host:port` up.
+pub(crate) type Lookup = Rc<dyn Fn(String) -> Found>;
+
+/// The system's resolver. It blocks a thread of the runtime's pool for as long as it likes, so the runtime must end without
+/// waiting for that.
+pub(crate) fn system_lookup() -> Lookup {
+    Rc::new(|address| {
+        Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
+    })
+}
+
+/// See the module's page.
+pub(crate) struct Whereabouts {
+    members: watch::Receiver<Members>,
+    /// As this node's settings have them.
+    settings: Members,
+    /// From where peers came by that cannot be dialled at another address, perhaps.
+    seen: RefCell<BTreeMap<NodeId, SocketAddr>>,
+    /// The last connection to each peer that was dialled.
+    found: RefCell<BTreeMap<NodeId, Connection>>,
+    /// Those that are looked for no more.
+    gone: RefCell<BTreeSet<NodeId>>,
+    lookup: Lookup,
+}
+
+impl Whereabouts {
+    pub(crate) fn new(
+        members: watch::Receiver<Members>,
+        settings: Members,
+        lookup: Lookup,
+    ) -> Whereabouts {
+        let (seen, found) = (RefCell::default(), RefCell::default());
+        Whereabouts { members, settings, seen, found, gone: RefCell::default(), lookup }
+    }
+
+    /// A peer has left the cluster, or is lost, for good. Returns whether that is news.
+    pub(crate) fn forget(&self, peer: NodeId) -> bool {
+        self.seen.borrow_mut().remove(&peer);
+        self.found.borrow_mut().remove(&peer);
+        self.gone.borrow_mut().insert(peer)
+    }
+
+    /// Whether it has.
+    pub(crate) fn is_gone(&self, peer: NodeId) -> bool {
+        self.gone.borrow().contains(&peer)
+    }
+
+    /// A peer was dialled and has answered.
+    pub(crate) fn found(&self, peer: NodeId, connection: Connection) {
+        self.found.borrow_mut().insert(peer, connection);
+    }
+
+    /// Whether it still does, at another address than this one.
+    pub(crate) fn is_found_elsewhere(&self, peer: NodeId, address: SocketAddr) -> bool {
+        let is_elsewhere = |found: &Connection| unmapped(found.remote_address()) != address;
+        let found = self.found.borrow();
+        found.get(&peer).is_some_and(|found| found.close_reason().is_none() && is_elsewhere(found))
+    }
+
+    /// A peer has shown itself at an address.
+    pub(crate) fn saw(&self, peer: NodeId, address: SocketAddr) {
+        self.seen.borrow_mut().insert(peer, address);
+    }
+
+    /// All that is said of where a peer listens, the likeliest first.
+    pub(crate) fn of(&self, peer: NodeId) -> Vec<String> {
+        let seen = self.seen.borrow().get(&peer).map(SocketAddr::to_string);
+        let members = self.members.borrow();
+        let said = [members.get(&peer), self.settings.get(&peer), seen.as_ref()];
+        let mut places = Vec::new();
+        for place in said.into_iter().flatten() {
+            if !places.contains(place) {
+                places.push(place.clone());
+            }
+        }
+        places
+    }
+
+    /// The addresses that a place has now; none when it cannot be looked up.
+    pub(crate) async fn look_up(&self, place: String) -> Vec<SocketAddr> {
+        if let Ok(address) = place.parse() {
+            return vec![address];
+        }
+        let found = (self.lookup)(place.clone()).await;
+        found.unwrap_or_else(|error| {
+            tracing::debug!(place, %error, "a peer's address does not resolve");
+            Vec::new()
+        })
+    }
+}
+
+/// What the first attempt gives that succeeds. The next one begins when one has failed, or when none has ended for
+/// [`limits::NEXT_ADDRESS_AFTER`]; those that are not needed are broken off.
+pub(crate) async fn first_of<T: 'static, A>(
+    attempts: impl IntoIterator<Item = A, IntoIter: ExactSizeIterator>,
+) -> Option<T>
+where
+    A: Future<Output = Option<T>> + 'static,
+{
+    let mut waiting = attempts.into_iter();
+    let mut trying = JoinSet::new();
+    loop {
+        match waiting.next() {
+            Some(attempt) => drop(trying.spawn_local(attempt)),
+            None if trying.is_empty() => return None,
+            None => {}
+        }
+        tokio::select! {
+            ended = trying.join_next() => if let Some(Ok(Some(found))) = ended {
+                return Some(found);
+            },
+            () = sleep(limits::NEXT_ADDRESS_AFTER), if waiting.len() > 0 => {}
+        }
+    }
+}

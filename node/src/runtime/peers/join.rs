@@ -1,0 +1,245 @@
+//! How an invited node gets in: one question to any member, on a connection of its own, before the node has opened its store.
+//!
+//! The answer has the context keys, all facts and the epoch. So a node that joins derives nothing from its settings, and only who has
+//! shown a node's certificate ever sees the keys. A node that has lost its facts asks again.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvorum_gossip::MemberFact;
+use kvorum_protocol::codec::{self, Wire};
+use kvorum_ring::NodeId;
+use quinn::{Connection, ConnectionId, Endpoint, Incoming, RecvStream, SendStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::{Config, MemberConfig};
+use crate::epoch::Epoch;
+use crate::runtime::error::{JoinError, RunError};
+use crate::runtime::limits;
+use crate::runtime::net::transport;
+use crate::runtime::peers::addresses::{first_of, system_lookup};
+use crate::runtime::peers::link::{CloseCode, PeerEvent, marked_connection_id};
+use crate::runtime::tls::Current;
+
+/// Marks the first packets of such a connection. A release that does not know it refuses the node as no member.
+const KNOCK_MARK: [u8; 8] = *b"kv join\0";
+
+kvorum_protocol::wire_struct! {
+    /// What the invited node says.
+    struct Knock {
+        /// The cluster that it was invited to.
+        cluster: String,
+        /// Itself.
+        member: MemberFact,
+    }
+}
+
+kvorum_protocol::wire_struct! {
+    /// What a node needs to start as a member. Secret.
+    pub(crate) struct Welcome {
+        /// As in their file.
+        pub(crate) context_keys: String,
+        /// As in their file.
+        pub(crate) facts: Bytes,
+        /// The one by which the member acts.
+        pub(crate) epoch: Arc<Epoch>,
+    }
+}
+
+kvorum_protocol::wire_enum! {
+    /// What the member answers.
+    pub(crate) enum Answer {
+        /// The node is a member.
+        1 = Welcome {
+            /// What it lacks.
+            welcome: Welcome,
+        },
+        /// This member cannot say: ask again, or another one.
+        2 = NotNow,
+        /// Another node has its name.
+        3 = NameTaken,
+        /// A member has not said that it knows epochs.
+        4 = OldMember {
+            /// That one's.
+            name: String,
+        },
+    }
+}
+
+/// Whether a connection that begins is an invited node's.
+pub(super) fn is_knock(incoming: &Incoming) -> bool {
+    incoming.orig_dst_cid().starts_with(&KNOCK_MARK)
+}
+
+fn knock_connection_id() -> ConnectionId {
+    marked_connection_id(KNOCK_MARK)
+}
+
+/// The member's side: has the driver answer a node that has shown its certificate.
+pub(super) async fn answer(
+    (peer, connection): (NodeId, &Connection),
+    cluster: &str,
+    events: &mpsc::Sender<PeerEvent>,
+) -> Result<(), CloseCode> {
+    let (mut send, mut receive) = connection.accept_bi().await.or(Err(CloseCode::Protocol))?;
+    let knock: Knock =
+        hear(&mut receive, limits::GREETING_BYTES).await.ok_or(CloseCode::Protocol)?;
+    if knock.cluster != cluster {
+        return Err(CloseCode::OtherCluster);
+    }
+    if knock.member.id != peer {
+        return Err(CloseCode::Protocol);
+    }
+    let (answer, answered) = oneshot::channel();
+    let event = PeerEvent::Knock { member: Box::new(knock.member), answer };
+    events.send(event).await.or(Err(CloseCode::Stopping))?;
+    let answer = answered.await.or(Err(CloseCode::Stopping))?;
+    say(&mut send, &answer).await.ok_or(CloseCode::Protocol)?;
+    // To close it here would discard what is under way.
+    connection.closed().await;
+    Ok(())
+}
+
+async fn say(stream: &mut SendStream, message: &impl Wire) -> Option<()> {
+    stream.write_chunk(codec::encode(message)).await.ok()?;
+    stream.finish().ok()
+}
+
+async fn hear<T: Wire>(stream: &mut RecvStream, most_bytes: usize) -> Option<T> {
+    codec::decode(stream.read_to_end(most_bytes).await.ok()?.into()).ok()
+}
+
+/// The invited node's side.
+struct Knocker {
+    endpoint: Endpoint,
+    security: Current,
+    knock: Knock,
+    /// What went wrong last with each member, by its name.
+    troubles: RefCell<BTreeMap<String, String>>,
+}
+
+/// Asks the members that the settings name until one of them decides, for [`limits::JOIN_WITHIN`].
+///
+/// # Errors
+/// [`RunError::Join`], or [`RunError::Gone`] for a node that has been a member.
+pub(crate) async fn knock(
+    config: &Config,
+    member: MemberFact,
+    (endpoint, security): (&Endpoint, &Current),
+) -> Result<Welcome, RunError> {
+    let knocker = Rc::new(Knocker {
+        endpoint: endpoint.clone(),
+        security: security.clone(),
+        knock: Knock { cluster: config.cluster.name.clone(), member },
+        troubles: RefCell::default(),
+    });
+    let others = config.cluster.members.iter().filter(|member| member.id != config.node.id);
+    let others: Vec<MemberConfig> = others.cloned().collect();
+    tracing::info!(members = others.len(), "asking to be let into the cluster");
+    let until = Instant::now() + limits::JOIN_WITHIN;
+    while Instant::now() < until {
+        let attempts = others.iter().map(|member| knocker.clone().ask(member.clone()));
+        if let Some(decided) = first_of(attempts).await {
+            return decided;
+        }
+        sleep(limits::RECONNECT_MAX).await;
+    }
+    let troubles = knocker.troubles.take().into_values().collect();
+    Err(JoinError::Unanswered { troubles }.into())
+}
+
+/// What a member has decided; `None` when it has not.
+type Decided = Option<Result<Welcome, RunError>>;
+
+impl Knocker {
+    async fn ask(self: Rc<Knocker>, member: MemberConfig) -> Decided {
+        self.note(&member, "no answer");
+        let found =
+            timeout(limits::GREETING_WITHIN, system_lookup()(member.addresses.peers.clone()));
+        let Ok(Ok(mut addresses)) = found.await else {
+            self.note(&member, "the name does not resolve");
+            return None;
+        };
+        addresses.retain(|address| transport::reaches(&self.endpoint, *address));
+        first_of(addresses.into_iter().map(|at| self.clone().ask_at(member.clone(), at))).await
+    }
+
+    async fn ask_at(self: Rc<Knocker>, member: MemberConfig, address: SocketAddr) -> Decided {
+        let mut tls = self.security.borrow().dial.clone();
+        tls.initial_dst_cid_provider(Arc::new(knock_connection_id));
+        let connecting = self.endpoint.connect_with(tls, address, &member.id.dns_name()).ok()?;
+        let connected = timeout(limits::GREETING_WITHIN, connecting).await.ok()?;
+        let connection = connected.inspect_err(|error| self.note(&member, error)).ok()?;
+        let exchange = async {
+            let (mut send, mut receive) = connection.open_bi().await.ok()?;
+            say(&mut send, &self.knock).await?;
+            hear(&mut receive, limits::WELCOME_BYTES).await
+        };
+        let name = self.knock.member.name.clone();
+        let refused = match timeout(limits::JOIN_WITHIN, exchange).await.ok()? {
+            Some(Answer::Welcome { welcome }) => return Some(Ok(welcome)),
+            Some(Answer::NotNow) => return None,
+            Some(Answer::NameTaken) => JoinError::NameTaken { name }.into(),
+            Some(Answer::OldMember { name }) => JoinError::OldMember { name }.into(),
+            None => match connection.close_reason()? {
+                reason if CloseCode::Gone.is_reason_of(&reason) => RunError::Gone { name },
+                reason if CloseCode::NotAMember.is_reason_of(&reason) => {
+                    JoinError::OldMember { name: member.name }.into()
+                }
+                reason => {
+                    self.note(&member, reason);
+                    return None;
+                }
+            },
+        };
+        Some(Err(refused))
+    }
+
+    fn note(&self, member: &MemberConfig, trouble: impl std::fmt::Display) {
+        let line = format!("{} at {}: {trouble}", member.name, member.addresses.peers);
+        self.troubles.borrow_mut().insert(member.name.clone(), line);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kvorum_gossip::MemberFact;
+    use kvorum_gossip::facts::NodeAddresses;
+    use kvorum_protocol::codec::encode;
+    use kvorum_ring::{Layout, LayoutInput, NodeId, PartitionCount};
+
+    use super::{Answer, Knock, Welcome};
+    use crate::epoch::Epoch;
+    use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
+    use crate::runtime::peers::link::{PeerHello, Purpose};
+
+    /// What is said first on a connection between nodes, by a member or by a node that wants to be one.
+    #[test]
+    fn fuzz_first_words_of_peers() {
+        let addresses = NodeAddresses::from_base(([10, 0, 0, 1], 7_400).into());
+        let (zone, weight) = Default::default();
+        let member = MemberFact::new(NodeId(1), "n1".to_owned(), addresses, zone, weight);
+        let (partitions, classes) = (PartitionCount::new(1).unwrap(), vec![Default::default()]);
+        let members = vec![member.placement()];
+        let input = LayoutInput { lineage: 0, version: 1, partitions, classes, members };
+        let epoch = Arc::new(Epoch::first(Arc::new(Layout::plan(input, None).unwrap())));
+        let welcome = Welcome { context_keys: "keys".to_owned(), facts: "facts".into(), epoch };
+        let samples = [
+            encode(&PeerHello::new("test", 7, Purpose::Bulk)),
+            encode(&Knock { cluster: "test".to_owned(), member }),
+            encode(&Answer::Welcome { welcome }),
+            encode(&Answer::OldMember { name: "n2".to_owned() }),
+        ];
+        Target::new(samples).memory(LAYOUT_MEMORY_BYTES).run(|input| {
+            let hello = reads_back::<PeerHello>(input).map(drop);
+            hello.or(reads_back::<Knock>(input).map(drop)).or(reads_back::<Answer>(input).map(drop))
+        });
+    }
+}

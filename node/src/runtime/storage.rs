@@ -1,0 +1,10 @@
+//! The node's directory and the threads that use it, with the checks of disk space, index memory and a hung index.
+
+pub(super) mod directory;
+pub(super) mod disk_space;
+pub(super) mod epoch_file;
+pub(super) mod index_memory;
+pub(super) mod saver;
+pub(super) mod set_aside;
+pub(super) mod watchdog;
+pub(super) mod workers;

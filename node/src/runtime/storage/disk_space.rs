@@ -1,0 +1,375 @@
+//! How much room the disks under the log and the index have, and who is told.
+//!
+//! A thread of its own asks the system every few seconds: a disk that hangs keeps whoever asks waiting, and nobody else may be. The
+//! driver looks at what it found, tells the store and the operator, and answers for it in the node's status.
+//!
+//! The same thread finds out whether the disk accepts fragments. After a failed fragment write, or when the directory is not writable, it writes
+//! a probe file at each measurement until that succeeds. A healthy disk is never written to.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+use kvorum_protocol::message::{DiskFault, DiskRoom};
+use kvorum_store::files::FileErrorKind;
+use kvorum_store::{FragmentError, Now, ShardStats};
+use rustix::fs::{Access, access, statvfs};
+
+use crate::runtime::limits;
+use crate::runtime::storage::set_aside::FRAGMENTS;
+
+const MIB: u64 = 1 << 20;
+
+/// A file system's size, and what is left for programs without special rights.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct DiskSpace {
+    pub(crate) total_bytes: u64,
+    pub(crate) free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// The disk that a directory is on; `None` when the system does not say.
+    pub(crate) fn of(directory: &Path) -> Option<DiskSpace> {
+        let disk = statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Some(DiskSpace { total_bytes: bytes(disk.f_blocks), free_bytes: bytes(disk.f_bavail) })
+    }
+
+    fn is_low(self) -> bool {
+        let share = self.total_bytes / limits::DISK_LOW_SHARE;
+        self.free_bytes < share.min(limits::DISK_LOW_BYTES)
+    }
+}
+
+/// What was found last.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Measured {
+    pub(crate) log: Option<DiskSpace>,
+    pub(crate) index: Option<DiskSpace>,
+    /// The mean size of a fragment of a large value; 0 when there is none.
+    pub(crate) mean_fragment_bytes: u64,
+    /// The disk of the log, the index or the fragments has almost no free inodes.
+    lacks_inodes: bool,
+    /// Why fragments cannot be written.
+    write_error: Option<FragmentError>,
+}
+
+impl Measured {
+    /// Why the disk does not accept fragments.
+    pub(crate) fn fault(&self) -> Option<DiskFault> {
+        if self.lacks_inodes {
+            return Some(DiskFault::NoInodes);
+        }
+        Some(match self.write_error? {
+            FragmentError::Full => DiskFault::NoSpace,
+            FragmentError::Disk(error) => match error.kind {
+                FileErrorKind::Io(io::ErrorKind::ReadOnlyFilesystem) => DiskFault::ReadOnly,
+                FileErrorKind::Io(io::ErrorKind::PermissionDenied) => DiskFault::NoPermission,
+                _ => DiskFault::Io,
+            },
+            _ => DiskFault::Io,
+        })
+    }
+
+    /// What that means beside what the store says. A disk without room for another segment is not full yet: clients may use up some of
+    /// those in stock.
+    pub(crate) fn room(&self, store: &ShardStats) -> DiskRoom {
+        let mut disks = [self.log, self.index].into_iter().flatten();
+        if store.refuses_clients || store.index_full {
+            DiskRoom::Full
+        } else if store.disk_full || disks.any(DiskSpace::is_low) {
+            DiskRoom::Low
+        } else if self.log.is_some() {
+            DiskRoom::Enough
+        } else {
+            DiskRoom::Unknown(0)
+        }
+    }
+
+    /// Free bytes of the disk that this is about: the log's, unless the index alone is short of space.
+    pub(crate) fn free_bytes(&self, store: &ShardStats) -> u64 {
+        let log_is_short = store.refuses_clients || self.log.is_some_and(DiskSpace::is_low);
+        let index_is_short = store.index_full || self.index.is_some_and(DiskSpace::is_low);
+        let disk = if index_is_short && !log_is_short { self.index } else { self.log };
+        disk.map_or(0, |disk| disk.free_bytes)
+    }
+}
+
+/// The disks of one node.
+pub(crate) struct Disks {
+    directories: [PathBuf; 2],
+    latest: Arc<Mutex<(u64, Measured)>>,
+    /// How many measurements the driver has seen.
+    seen: u64,
+    notices: Notices,
+    /// The fault that the log named last.
+    logged_fault: Option<DiskFault>,
+    /// The thread ends when this and its clones are dropped.
+    write_errors: SyncSender<FragmentError>,
+}
+
+impl Disks {
+    /// Starts the thread. `probe` tests whether a fragment can be written.
+    ///
+    /// # Errors
+    /// When the system gives none.
+    pub(crate) fn start(
+        log: PathBuf,
+        index: PathBuf,
+        probe: impl Fn() -> Result<(), FragmentError> + Send + 'static,
+    ) -> io::Result<Disks> {
+        let latest = Arc::<Mutex<(u64, Measured)>>::default();
+        let (write_errors, reported) = sync_channel(1);
+        let directories = [log, index];
+        let (measured, paths) = (Arc::clone(&latest), directories.clone());
+        let measure = move || measure(&paths, probe, &measured, &reported);
+        thread::Builder::new().name("kv-disks".to_owned()).spawn(measure)?;
+        let notices = Notices::default();
+        Ok(Disks { directories, latest, seen: 0, notices, logged_fault: None, write_errors })
+    }
+
+    /// Where the writers of fragments report failed writes.
+    pub(crate) fn write_errors(&self) -> SyncSender<FragmentError> {
+        self.write_errors.clone()
+    }
+
+    /// What was found last.
+    pub(crate) fn latest(&self) -> Measured {
+        locked(&self.latest).1
+    }
+
+    /// What was found since this was last asked.
+    pub(crate) fn news(&mut self) -> Option<Measured> {
+        let (number, measured) = *locked(&self.latest);
+        let is_new = number > self.seen;
+        self.seen = number;
+        is_new.then_some(measured)
+    }
+
+    /// Tells the operator when the state has changed, and what to do.
+    pub(crate) fn tell(&mut self, now: Now, measured: &Measured, store: &ShardStats) {
+        self.log_fault(measured);
+        let room = measured.room(store);
+        if !self.notices.is_due(now, room) {
+            return;
+        }
+        let mib = |disk: Option<DiskSpace>| disk.map_or(0, |disk| disk.free_bytes / MIB);
+        let (log_free_mib, index_free_mib) = (mib(measured.log), mib(measured.index));
+        let [log, index] = self.directories.each_ref().map(|directory| directory.display());
+        match room {
+            DiskRoom::Full => tracing::error!(
+                %log, log_free_mib, %index, index_free_mib,
+                "THE DISK IS FULL. This node refuses writes, and the other owners take them; deletes still work. Give the disk more room, \
+                 or delete something"
+            ),
+            DiskRoom::Low => tracing::warn!(
+                %log, log_free_mib, %index, index_free_mib,
+                "the disk is nearly full: give it more room, or delete something, before this node has to refuse writes"
+            ),
+            DiskRoom::Enough | DiskRoom::Unknown(_) => {
+                tracing::info!(%log, log_free_mib, %index, index_free_mib, "the disk has room again");
+            }
+        }
+    }
+
+    fn log_fault(&mut self, measured: &Measured) {
+        let fault = measured.fault();
+        if std::mem::replace(&mut self.logged_fault, fault) == fault {
+            return;
+        }
+        let directory = self.directories[0].join(FRAGMENTS);
+        let (directory, error) =
+            (directory.display(), measured.write_error.map(tracing::field::display));
+        match fault {
+            Some(fault) => tracing::error!(
+                %directory, error,
+                "this node cannot store large values: {fault}. Fix the disk; the node needs no restart"
+            ),
+            None => tracing::info!(%directory, "this node can store large values again"),
+        }
+    }
+}
+
+fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
+    latest.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn measure(
+    [log, index]: &[PathBuf; 2],
+    probe: impl Fn() -> Result<(), FragmentError>,
+    latest: &Mutex<(u64, Measured)>,
+    write_errors: &Receiver<FragmentError>,
+) {
+    let fragments = log.join(FRAGMENTS);
+    let (mut reported, mut write_error) = (None, None);
+    loop {
+        let is_suspect = write_error.is_some() || access(&fragments, Access::WRITE_OK).is_err();
+        write_error = reported.or_else(|| is_suspect.then(&probe)?.err());
+        let measured = Measured {
+            log: DiskSpace::of(log),
+            index: DiskSpace::of(index),
+            mean_fragment_bytes: mean_file_bytes(&fragments),
+            lacks_inodes: [log, index, &fragments].into_iter().any(|path| lacks_inodes(path)),
+            write_error,
+        };
+        let mut latest = locked(latest);
+        *latest = (latest.0 + 1, measured);
+        drop(latest);
+        // The first error is published at once. Further ones wait for the next measurement.
+        let mut wait = limits::DISK_MEASURED_EVERY;
+        if write_error.is_some() {
+            thread::sleep(std::mem::take(&mut wait));
+        }
+        reported = match write_errors.recv_timeout(wait) {
+            Err(RecvTimeoutError::Disconnected) => return,
+            received => received.ok(),
+        };
+    }
+}
+
+/// File systems that allocate inodes on demand report a total of 0.
+fn lacks_inodes(directory: &Path) -> bool {
+    statvfs(directory).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < limits::INODES_NEEDED)
+}
+
+/// The mean size of the first files that a directory lists. Fragments are named by hashes, so these are a fair sample.
+fn mean_file_bytes(directory: &Path) -> u64 {
+    let files = fs::read_dir(directory).into_iter().flatten().take(limits::FRAGMENTS_SAMPLED);
+    let sizes: Vec<u64> =
+        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect();
+    sizes.iter().sum::<u64>().checked_div(sizes.len() as u64).unwrap_or(0)
+}
+
+/// What the operator was told last. That it got worse is told at once, that it got better after a pause: a disk at the edge goes back and
+/// forth.
+#[derive(Default, Debug)]
+struct Notices {
+    told: u8,
+    at_ns: u64,
+}
+
+impl Notices {
+    fn is_due(&mut self, now: Now, room: DiskRoom) -> bool {
+        let badness = match room {
+            DiskRoom::Enough | DiskRoom::Unknown(_) => 0,
+            DiskRoom::Low => 1,
+            DiskRoom::Full => 2,
+        };
+        let pause_ns = u64::try_from(limits::DISK_NOTICE_PAUSE.as_nanos()).unwrap_or(u64::MAX);
+        let is_rested = now.mono_ns >= self.at_ns.saturating_add(pause_ns);
+        let is_due = badness > self.told || (badness < self.told && is_rested);
+        if is_due {
+            (self.told, self.at_ns) = (badness, now.mono_ns);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use kvorum_protocol::message::{DiskFault, DiskRoom};
+    use kvorum_store::files::FileOperation;
+    use kvorum_store::{FileError, FragmentError, Now, ShardStats};
+    use rustix::io::Errno;
+
+    use super::{DiskSpace, Disks, Measured, Notices};
+    use crate::runtime::limits::DISK_NOTICE_PAUSE;
+
+    #[test]
+    fn a_disk_is_low_before_it_is_full_and_the_worse_of_two_counts() {
+        let disk = |free_bytes| Some(DiskSpace { total_bytes: 1_000, free_bytes });
+        let of = |log, index, store: ShardStats| {
+            Measured { log, index, ..Measured::default() }.room(&store)
+        };
+        let fine = ShardStats::default();
+        assert_eq!(of(disk(500), disk(500), fine), DiskRoom::Enough);
+        assert_eq!(of(disk(99), disk(500), fine), DiskRoom::Low);
+        assert_eq!(of(disk(500), disk(99), fine), DiskRoom::Low);
+        assert_eq!(of(disk(500), None, ShardStats { disk_full: true, ..fine }), DiskRoom::Low);
+        let refusing = ShardStats { refuses_clients: true, disk_full: true, ..fine };
+        assert_eq!(of(disk(500), None, refusing), DiskRoom::Full);
+        assert_eq!(of(None, None, ShardStats { index_full: true, ..fine }), DiskRoom::Full);
+        assert_eq!(of(None, None, fine), DiskRoom::Unknown(0));
+    }
+
+    #[test]
+    fn the_free_bytes_are_those_of_the_disk_that_is_short_of_space() {
+        let disk = |free_bytes| Some(DiskSpace { total_bytes: 1_000, free_bytes });
+        let of = |log, index, store: ShardStats| {
+            Measured { log, index, ..Measured::default() }.free_bytes(&store)
+        };
+        let fine = ShardStats::default();
+        assert_eq!(of(disk(500), disk(400), fine), 500);
+        assert_eq!(of(disk(500), disk(30), fine), 30);
+        assert_eq!(of(disk(50), disk(30), fine), 50);
+        assert_eq!(of(disk(500), disk(200), ShardStats { index_full: true, ..fine }), 200);
+        assert_eq!(of(disk(150), disk(900), ShardStats { refuses_clients: true, ..fine }), 150);
+        assert_eq!(of(None, disk(500), fine), 0);
+    }
+
+    #[test]
+    fn a_fault_is_named_by_the_error_of_the_system_and_a_lack_of_inodes_first() {
+        let of = |errno: Errno, lacks_inodes| {
+            let error = FileError::from_io(FileOperation::Create, &io::Error::from(errno));
+            let write_error = Some(FragmentError::from(error));
+            Measured { lacks_inodes, write_error, ..Measured::default() }.fault()
+        };
+        for (errno, fault) in [
+            (Errno::NOSPC, DiskFault::NoSpace),
+            (Errno::DQUOT, DiskFault::NoSpace),
+            (Errno::ROFS, DiskFault::ReadOnly),
+            (Errno::ACCESS, DiskFault::NoPermission),
+            (Errno::PERM, DiskFault::NoPermission),
+            (Errno::IO, DiskFault::Io),
+        ] {
+            assert_eq!(of(errno, false), Some(fault));
+        }
+        assert_eq!(of(Errno::NOSPC, true), Some(DiskFault::NoInodes));
+        assert_eq!(Measured::default().fault(), None);
+    }
+
+    #[test]
+    fn a_large_disk_with_room_for_days_is_not_low() {
+        let of = |free_bytes| {
+            let log = Some(DiskSpace { total_bytes: 1 << 40, free_bytes });
+            Measured { log, ..Measured::default() }.room(&ShardStats::default())
+        };
+        assert_eq!((of(50 << 30), of(9 << 30)), (DiskRoom::Enough, DiskRoom::Low));
+    }
+
+    #[test]
+    fn worse_is_told_at_once_and_better_after_a_pause() {
+        let mut notices = Notices::default();
+        let at = |ms| Now { mono_ns: 1, wall_ms: 0 }.after_ms(ms);
+        let mut is_due = |ms, room| notices.is_due(Now { mono_ns: at(ms), wall_ms: 0 }, room);
+        let pause_ms = u64::try_from(DISK_NOTICE_PAUSE.as_millis()).unwrap();
+        assert!(!is_due(0, DiskRoom::Enough));
+        assert!(is_due(1, DiskRoom::Low) && is_due(2, DiskRoom::Full));
+        assert!(!is_due(3, DiskRoom::Low) && !is_due(4, DiskRoom::Full), "at the edge");
+        assert!(is_due(2 + pause_ms, DiskRoom::Enough));
+        assert!(!is_due(2 + 2 * pause_ms, DiskRoom::Enough));
+    }
+
+    #[test]
+    fn the_disk_of_a_directory_is_measured() {
+        let root = tempfile::tempdir().unwrap();
+        let space = DiskSpace::of(root.path()).expect("the system says");
+        assert!(space.total_bytes >= space.free_bytes && space.total_bytes > 0);
+        assert_eq!(DiskSpace::of(&root.path().join("absent")), None);
+        let path = root.path().to_owned();
+        let mut disks = Disks::start(path.clone(), path, || Ok(())).unwrap();
+        let measured = loop {
+            if let Some(measured) = disks.news() {
+                break measured;
+            }
+            std::thread::yield_now();
+        };
+        assert_eq!(measured.log.map(|log| log.total_bytes), Some(space.total_bytes));
+        assert_eq!(disks.latest().index.map(|index| index.total_bytes), Some(space.total_bytes));
+    }
+}

@@ -1,0 +1,114 @@
+//! Saves a small file, the cluster's facts or the epoch, on a thread of its own, so that the driver never waits for a disk.
+//!
+//! On a full disk it is saved again until there is space. Whoever changed it has no answer meanwhile, and the node serves on.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use crate::runtime::limits;
+use crate::runtime::storage::directory;
+
+/// The thread that writes one file.
+pub(crate) struct Saver {
+    files: SyncSender<Vec<u8>>,
+    thread: JoinHandle<()>,
+}
+
+impl Saver {
+    /// Starts the thread. Each file handed to [`Saver::save`] is answered on `saved`.
+    ///
+    /// # Errors
+    /// When the system gives no thread.
+    pub(crate) fn start(
+        name: &str,
+        path: PathBuf,
+        saved: mpsc::Sender<io::Result<()>>,
+    ) -> io::Result<Saver> {
+        // One file at a time is what is asked for.
+        let (files, queue) = sync_channel::<Vec<u8>>(1);
+        let write = move || {
+            while let Ok(content) = queue.recv() {
+                let replace = || directory::replace(&path, &content);
+                let Some(result) = patiently(replace, &queue, limits::FACTS_RETRY) else { return };
+                if saved.blocking_send(result).is_err() {
+                    return;
+                }
+            }
+        };
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(write)?;
+        Ok(Saver { files, thread })
+    }
+
+    /// Replaces the file, durably. Called again only after the answer.
+    pub(crate) fn save(&self, content: Vec<u8>) {
+        // The thread lives as long as this does, and its queue is empty between an answer and the next file.
+        let _ = self.files.try_send(content);
+    }
+
+    /// Ends the thread after what it is writing.
+    pub(crate) fn stop(self) {
+        drop(self.files);
+        let _ = self.thread.join();
+    }
+}
+
+/// Saves until there is space; `None` when the queue was closed before.
+fn patiently(
+    mut save: impl FnMut() -> io::Result<()>,
+    queue: &Receiver<Vec<u8>>,
+    pause: Duration,
+) -> Option<io::Result<()>> {
+    let mut is_told = false;
+    loop {
+        match save() {
+            Err(error) if is_full(&error) => {
+                if !is_told {
+                    tracing::error!(
+                        "the disk is full: changes of buckets, tokens and members wait for space"
+                    );
+                    is_told = true;
+                }
+            }
+            result => return Some(result),
+        }
+        if queue.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+            return None;
+        }
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::mpsc::sync_channel;
+    use std::time::Duration;
+
+    use super::patiently;
+
+    #[test]
+    fn what_finds_no_space_is_saved_again_until_there_is_some_or_the_node_stops() {
+        let (files, queue) = sync_channel(1);
+        let full = || Err(io::Error::from(io::ErrorKind::StorageFull));
+        let pause = Duration::from_millis(1);
+        let mut tries = 0;
+        let save = || {
+            tries += 1;
+            if tries < 4 { full() } else { Ok(()) }
+        };
+        assert!(matches!(patiently(save, &queue, pause), Some(Ok(()))));
+        assert_eq!(tries, 4);
+        let broken = || Err(io::Error::from(io::ErrorKind::PermissionDenied));
+        assert!(matches!(patiently(broken, &queue, pause), Some(Err(_))));
+        drop(files);
+        assert!(patiently(full, &queue, pause).is_none());
+    }
+}

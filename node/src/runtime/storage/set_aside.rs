@@ -1,0 +1,216 @@
+//! Whose log a directory holds, and what becomes of one that cannot be read.
+//!
+//! A log that cannot be read any more is *set aside*: its directory is renamed, with the reason in its name, and never deleted,
+//! and the node begins with an empty one. A directory that cannot be renamed, because it is a mount point, keeps the log in a
+//! directory within it. It knows that it lost what it had, so its absences count for nothing until the other
+//! owners have given it everything. An error of the disk is no such case: the disk may come back, and so the node stops.
+//!
+//! A file in the log's directory says which node's it is. A node never opens another's, nor sets it aside: two nodes that were
+//! given each other's disks would each lose what the other one still has.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use kvorum_ring::NodeId;
+
+use crate::config::Config;
+use crate::runtime::error::RunError;
+use crate::runtime::limits;
+use crate::runtime::storage::directory::{replace, sync_directory};
+
+/// The file that says whose log it is.
+const OWNER_FILE: &str = "owner";
+
+/// The directory that a file system of its own has at its top.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// The directory of large values within a log's. They are not the log, and stay in use when it is set aside.
+pub(crate) const FRAGMENTS: &str = "fragments";
+
+/// What stands behind a log's name when it was set aside.
+const ASIDE: &str = ".set-aside-";
+
+fn owner_of(config: &Config) -> (NodeId, &str) {
+    (config.node.id, &config.cluster.name)
+}
+
+/// Checks that a log is this node's, or nobody's yet.
+///
+/// # Errors
+/// [`RunError::OtherOwner`] names whose it is.
+pub(crate) fn check_owner(log: &Path, config: &Config) -> Result<(), RunError> {
+    let path = log.join(OWNER_FILE);
+    let text = match fs::read(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(RunError::file(path)(error)),
+    };
+    // A damaged file names nobody. It is written again once the log is open.
+    let text = String::from_utf8_lossy(&text);
+    let named = text.lines().next().and_then(|line| line.split_once(" of "));
+    let owner = named.and_then(|(node, cluster)| Some((node.parse().ok()?, cluster)));
+    match owner {
+        Some(owner) if owner != owner_of(config) => {
+            let (node, cluster) = (owner.0, owner.1.to_owned());
+            Err(RunError::OtherOwner { path: log.to_owned(), node, cluster })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Notes that a log is this node's.
+pub(crate) fn note_owner(log: &Path, config: &Config) -> Result<(), RunError> {
+    let path = log.join(OWNER_FILE);
+    let (node, cluster) = owner_of(config);
+    let text = format!("{node} of {cluster}\n");
+    match fs::read(&path) {
+        Ok(noted) if noted == text.as_bytes() => Ok(()),
+        _ => replace(&path, text.as_bytes()).map_err(RunError::file(path)),
+    }
+}
+
+/// Where a log's directory is, whatever link leads there.
+fn place_of(log: &Path) -> PathBuf {
+    fs::canonicalize(log).unwrap_or_else(|_| log.to_owned())
+}
+
+/// The names of logs that were set aside beside this one or within its directory, ascending.
+pub(crate) fn found(log: &Path) -> Result<Vec<String>, RunError> {
+    let log = place_of(log);
+    let (Some(parent), Some(name)) = (log.parent(), log.file_name()) else {
+        return Ok(Vec::new());
+    };
+    let prefix = format!("{}{ASIDE}", name.to_string_lossy());
+    let mut names = Vec::new();
+    for place in [parent, &log] {
+        let entries = match fs::read_dir(place) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(RunError::file(place)(error)),
+        };
+        for entry in entries {
+            let name = entry.map_err(RunError::file(place))?.file_name();
+            names.extend(name.to_str().filter(|name| name.starts_with(&prefix)).map(str::to_owned));
+        }
+    }
+    names.sort();
+    Ok(names)
+}
+
+/// Sets a log aside, leaves an empty directory in its place, and says where it is now.
+///
+/// # Errors
+/// [`RunError::TooManySetAside`] when it has happened too often: then a person should look before the disk is full of them.
+pub(crate) fn set_aside(log: &Path, reason: &str) -> Result<PathBuf, RunError> {
+    let earlier = found(log)?;
+    if earlier.len() >= limits::SET_ASIDE {
+        return Err(RunError::TooManySetAside { path: log.to_owned(), count: earlier.len() });
+    }
+    let log = &place_of(log);
+    let name = log.file_name().unwrap_or_default().to_string_lossy();
+    let free = (1..).find(|number| {
+        let taken = format!("{name}{ASIDE}{number}-");
+        !earlier.iter().any(|name| name.starts_with(&taken))
+    });
+    let number = free.unwrap_or(earlier.len() + 1);
+    let aside = format!("{name}{ASIDE}{number}-{reason}");
+    let beside = log.with_file_name(&aside);
+    match fs::rename(log, &beside) {
+        Ok(()) => {
+            let replaced = fs::create_dir(log).and_then(|()| keep_fragments(&beside, log));
+            replaced.map_err(RunError::file(log)).map(|()| beside)
+        }
+        Err(_) => move_within(log, &aside).map_err(RunError::file(log)),
+    }
+}
+
+/// Gives an empty log the large values of the one that was set aside.
+fn keep_fragments(aside: &Path, log: &Path) -> io::Result<()> {
+    match fs::rename(aside.join(FRAGMENTS), log.join(FRAGMENTS)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    sync_directory(Some(aside))?;
+    sync_directory(Some(log))?;
+    sync_directory(log.parent())
+}
+
+/// Moves what a directory holds into a new one within it: all but what was moved so before, large values, and what the file system keeps
+/// there.
+fn move_within(log: &Path, aside: &str) -> io::Result<PathBuf> {
+    let within = log.join(aside);
+    fs::create_dir(&within)?;
+    for entry in fs::read_dir(log)? {
+        let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
+        let stays = [LOST_AND_FOUND, FRAGMENTS].iter().any(|kept| name == *kept)
+            || name.to_string_lossy().contains(ASIDE);
+        if !stays {
+            fs::rename(path, within.join(name))?;
+        }
+    }
+    sync_directory(Some(&within))?;
+    sync_directory(Some(log))?;
+    Ok(within)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{FRAGMENTS, found, move_within, set_aside};
+    use crate::runtime::RunError;
+    use crate::runtime::limits;
+
+    #[test]
+    fn what_is_set_aside_stays_beside_with_its_reason_and_only_a_few_times() {
+        let root = tempfile::tempdir().unwrap();
+        let log = root.path().join("log");
+        fs::create_dir(&log).unwrap();
+        for number in 1..=limits::SET_ASIDE {
+            fs::write(log.join("0.main"), b"kept").unwrap();
+            fs::create_dir_all(log.join(FRAGMENTS)).unwrap();
+            let aside = set_aside(&log, "unreadable").unwrap();
+            assert_eq!(aside, root.path().join(format!("log.set-aside-{number}-unreadable")));
+            assert_eq!(fs::read(aside.join("0.main")).unwrap(), b"kept");
+            let left = fs::read_dir(&log).unwrap().map(|entry| entry.unwrap().file_name());
+            assert!(left.eq([FRAGMENTS]), "an empty one takes its place, with the large values");
+            assert_eq!(found(&log).unwrap().len(), number);
+        }
+        let refused = set_aside(&log, "unreadable");
+        assert!(
+            matches!(refused, Err(RunError::TooManySetAside { count, .. }) if count == limits::SET_ASIDE)
+        );
+        assert!(log.exists(), "and nothing was touched");
+    }
+
+    #[test]
+    fn a_mount_point_keeps_what_is_set_aside_within_it() {
+        let root = tempfile::tempdir().unwrap();
+        let log = root.path().join("log");
+        fs::create_dir_all(log.join("lost+found")).unwrap();
+        fs::create_dir_all(log.join(FRAGMENTS)).unwrap();
+        for number in 1..=2 {
+            fs::write(log.join("0.main"), b"kept").unwrap();
+            let name = format!("log.set-aside-{number}-unreadable");
+            let within = move_within(&log, &name).unwrap();
+            assert_eq!(fs::read(within.join("0.main")).unwrap(), b"kept");
+            assert!(log.join("lost+found").exists() && !log.join("0.main").exists());
+            assert!(log.join(FRAGMENTS).exists());
+            assert_eq!(found(&log).unwrap().len(), number);
+        }
+    }
+
+    #[test]
+    fn a_log_behind_a_link_is_set_aside_on_its_own_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let (disk, link) = (root.path().join("disk"), root.path().join("log"));
+        fs::create_dir_all(disk.join("data")).unwrap();
+        std::os::unix::fs::symlink(disk.join("data"), &link).unwrap();
+        fs::write(link.join("0.main"), b"kept").unwrap();
+        let aside = set_aside(&link, "unreadable").unwrap();
+        assert!(aside.starts_with(fs::canonicalize(&disk).unwrap()), "{}", aside.display());
+        assert_eq!(fs::read_dir(&link).unwrap().count(), 0);
+        assert_eq!(found(&link).unwrap().len(), 1);
+    }
+}

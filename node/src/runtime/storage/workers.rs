@@ -1,0 +1,207 @@
+//! The store's workers, each on a thread of its own.
+//!
+//! Jobs go out through bounded queues that never make the driver wait; finished jobs come back through one bounded
+//! channel that makes the threads wait when the driver is behind. A thread that panics says so before it is gone, because
+//! a store without one of its workers must not look merely slow.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::thread::{self, JoinHandle};
+
+use kvorum_store::{
+    CommitJob, Committer, CompactJob, Compactor, Done, Files, Index, IndexJob, Indexer, Job, Now,
+    ReadJob, Reader, Shard, StoreRequest,
+};
+use tokio::sync::mpsc;
+
+use crate::runtime::limits;
+use crate::runtime::storage::watchdog::{Pulse, Watchdog};
+
+/// What a worker's thread reports.
+pub(crate) enum WorkerReport<D = Done> {
+    /// A job is finished.
+    Done(D),
+    /// The thread panicked and is gone.
+    Died(&'static str),
+}
+
+type Submit = dyn Fn(&mut Shard, Now, StoreRequest);
+
+/// Queues to the threads.
+pub(crate) struct Workers {
+    commit: Lane<CommitJob>,
+    index: Lane<IndexJob>,
+    compact: Lane<CompactJob>,
+    readers: Vec<Lane<ReadJob>>,
+    next_reader: usize,
+    /// A reader for the driver's own thread.
+    at_once: Box<Submit>,
+    threads: Vec<JoinHandle<()>>,
+    watchdog: Watchdog,
+}
+
+/// The workers of an opened store.
+pub(crate) struct StoreWorkers<F: Files, I: Index> {
+    pub(crate) committer: Committer<F>,
+    pub(crate) reader: Reader<F, I>,
+    pub(crate) indexer: Indexer<F, I>,
+    pub(crate) compactor: Compactor<F, I>,
+}
+
+impl Workers {
+    /// Starts the threads, and who looks after those that use the index; `remove_index` is called if that hangs. They end when this is
+    /// dropped.
+    ///
+    /// # Errors
+    /// When the system gives no thread.
+    pub(crate) fn start<F, I>(
+        workers: StoreWorkers<F, I>,
+        reports: &mpsc::Sender<WorkerReport>,
+        remove_index: impl FnOnce() + Send + 'static,
+    ) -> io::Result<Workers>
+    where
+        F: Files + Send + Sync + 'static,
+        I: Index + Send + Sync + 'static,
+    {
+        let StoreWorkers { mut committer, reader, mut indexer, mut compactor } = workers;
+        let mut threads = Vec::new();
+        let commit =
+            Lane::start("committer", move |job| committer.run(job), reports, &mut threads)?;
+        let index = Lane::start("indexer", move |job| indexer.run(job), reports, &mut threads)?;
+        let compact =
+            Lane::start("compactor", move |job| compactor.run(job), reports, &mut threads)?;
+        let mut readers = Vec::new();
+        for _ in 0..limits::READERS {
+            let reader = reader.clone();
+            readers.push(Lane::start("reader", move |job| reader.run(job), reports, &mut threads)?);
+        }
+        let using = [&index.pulse, &compact.pulse].into_iter();
+        let using = using.chain(readers.iter().map(|reader| &reader.pulse)).cloned().collect();
+        let watchdog = Watchdog::start(using, remove_index)?;
+        let at_once = Box::new(move |shard: &mut Shard, now, request| {
+            reader.submit_at_once(shard, now, request)
+        });
+        Ok(Workers { commit, index, compact, readers, next_reader: 0, at_once, threads, watchdog })
+    }
+
+    /// Gives the shard a request, and its key with it if memory has that.
+    pub(crate) fn submit(&self, shard: &mut Shard, now: Now, request: StoreRequest) {
+        (self.at_once)(shard, now, request);
+    }
+
+    /// Hands a job to its worker.
+    pub(crate) fn hand_out(&mut self, job: Job) {
+        match job {
+            Job::Commit(job) => self.commit.push(job),
+            Job::Index(job) => self.index.push(job),
+            Job::Compact(job) => self.compact.push(job),
+            Job::Read(job) => {
+                let reader = self.next_reader % self.readers.len();
+                self.next_reader = reader + 1;
+                self.readers[reader].push(job);
+            }
+        }
+    }
+
+    /// A job was finished: a queue that was full may have room.
+    pub(crate) fn retry(&mut self) {
+        self.commit.flush();
+        self.index.flush();
+        self.compact.flush();
+        self.readers.iter_mut().for_each(Lane::flush);
+    }
+
+    /// Ends the threads after their current jobs, and waits for that. Files are closed then.
+    pub(crate) fn stop(self) {
+        let Workers { commit, index, compact, readers, at_once, threads, watchdog, .. } = self;
+        drop((commit, index, compact, readers, at_once));
+        for thread in threads {
+            // A panic was reported when it happened.
+            let _ = thread.join();
+        }
+        drop(watchdog);
+    }
+}
+
+/// The queue of one thread. Whoever fills it bounds what it has under way, so little ever waits here.
+pub(crate) struct Lane<J> {
+    sender: SyncSender<J>,
+    waiting: VecDeque<J>,
+    pulse: Arc<Pulse>,
+}
+
+impl<J: Send + 'static> Lane<J> {
+    /// Starts a thread that does the jobs one after the other, until this is dropped.
+    ///
+    /// # Errors
+    /// When the system gives none.
+    pub(crate) fn start<D: Send + 'static>(
+        name: &'static str,
+        run: impl FnMut(J) -> D + Send + 'static,
+        reports: &mpsc::Sender<WorkerReport<D>>,
+        threads: &mut Vec<JoinHandle<()>>,
+    ) -> io::Result<Lane<J>> {
+        let (sender, jobs) = sync_channel(limits::WORKER_JOBS);
+        let obituary = Obituary { name, reports: reports.clone() };
+        let pulse = Arc::<Pulse>::default();
+        let beating = Arc::clone(&pulse);
+        let thread = thread::Builder::new()
+            .name(format!("kv-{name}"))
+            .spawn(move || work(&jobs, run, &obituary, &beating))?;
+        threads.push(thread);
+        Ok(Lane { sender, waiting: VecDeque::new(), pulse })
+    }
+
+    pub(crate) fn push(&mut self, job: J) {
+        self.waiting.push_back(job);
+        self.flush();
+    }
+
+    /// Hands over what waited for room.
+    pub(crate) fn flush(&mut self) {
+        while let Some(job) = self.waiting.pop_front() {
+            match self.sender.try_send(job) {
+                Ok(()) => {}
+                // A thread that is gone has reported its death: the driver is about to stop.
+                Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => {
+                    self.waiting.push_front(job);
+                    return;
+                }
+            }
+        }
+    }
+}
+
+fn work<J, D>(
+    jobs: &Receiver<J>,
+    mut run: impl FnMut(J) -> D,
+    obituary: &Obituary<D>,
+    pulse: &Pulse,
+) {
+    pulse.take_thread();
+    while let Ok(job) = jobs.recv() {
+        pulse.beat();
+        let done = run(job);
+        pulse.beat();
+        if obituary.reports.blocking_send(WorkerReport::Done(done)).is_err() {
+            return;
+        }
+    }
+}
+
+/// Reports the end of its thread when that was a panic.
+struct Obituary<D> {
+    name: &'static str,
+    reports: mpsc::Sender<WorkerReport<D>>,
+}
+
+impl<D> Drop for Obituary<D> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            // Without a driver nobody needs to know.
+            let _ = self.reports.blocking_send(WorkerReport::Died(self.name));
+        }
+    }
+}

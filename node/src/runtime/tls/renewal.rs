@@ -1,0 +1,287 @@
+//! Takes renewed certificates into use while the node runs.
+//!
+//! The node reads its few small files every other moment and compares them with what it uses. That needs no signal that
+//! somebody might forget, and works the same for `kv cert renew`, for a copy over the network and for whatever else replaces
+//! files. Content that has changed is looked at twice before it counts, because several files are not replaced in one
+//! step. Then it is checked as at a start; what does not pass is logged once and leaves the old credentials in use.
+//!
+//! Revocation lists also come from the cluster metadata. They are enforced at once, whatever state the files are in.
+//!
+//! Handshakes that begin later use the new credentials, at every door and when dialling. Open connections live on, but for those of clients
+//! whose certificate has been revoked. A
+//! certificate that nobody renews is warned of, 30, 7 and 1 days ahead and when it is over.
+//!
+//! **Not here:** the context keys and the settings, which a node reads at its start only.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use kvorum_protocol::message::CertificateErrors;
+use kvorum_ring::NodeId;
+use quinn::Endpoint;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::identity::{
+    CLIENT_NAME, CredentialFiles, Credentials, CredentialsError, ExpiryStage, METRICS_FILE,
+    METRICS_NAME, PeerName, REVOKED_FILE,
+};
+use crate::runtime::clock::Clock;
+use crate::runtime::error::RunError;
+use crate::runtime::limits;
+use crate::runtime::metrics::Meters;
+use crate::runtime::tls::{Current, Security};
+
+/// Whose credentials, and where they are.
+#[derive(Clone)]
+pub(crate) struct Home {
+    /// The node.
+    pub(crate) node: NodeId,
+    /// The directory of the files.
+    pub(crate) directory: PathBuf,
+}
+
+impl Home {
+    /// Understands the files and checks that they are this node's.
+    ///
+    /// # Errors
+    /// What is wrong with them.
+    pub(crate) fn credentials(&self, files: &CredentialFiles) -> Result<Credentials, RunError> {
+        let credentials = Credentials::parse(&self.directory, files)?;
+        let configured = self.node;
+        match PeerName::of(&credentials.chain())? {
+            PeerName::Node(node) if node == configured => Ok(credentials),
+            PeerName::Node(node) => {
+                Err(RunError::OtherNode { configured, certified: node.to_string() })
+            }
+            PeerName::Client => {
+                Err(RunError::OtherNode { configured, certified: CLIENT_NAME.to_owned() })
+            }
+            PeerName::Scraper => {
+                Err(RunError::OtherNode { configured, certified: METRICS_NAME.to_owned() })
+            }
+        }
+    }
+}
+
+/// What a look at the files found.
+enum Look {
+    /// Nothing, or nothing new.
+    Same,
+    /// Renewed credentials, checked.
+    Renewed(Box<Security>),
+    /// Something new that cannot be used.
+    Refused(String),
+}
+
+/// Compares what is found with what is used.
+struct Comparison {
+    home: Home,
+    used: CredentialFiles,
+    /// The revocation lists in the cluster metadata.
+    spread: Vec<Bytes>,
+    /// What the last look found, when it was something else.
+    last: Option<Result<CredentialFiles, String>>,
+    /// Why the files were refused last, until they are usable again.
+    said: Option<String>,
+}
+
+impl Comparison {
+    fn look(&mut self, found: Result<CredentialFiles, CredentialsError>, now: SystemTime) -> Look {
+        let found = found.map_err(|error| error.to_string());
+        if found.as_ref() == Ok(&self.used) {
+            (self.last, self.said) = (None, None);
+            return Look::Same;
+        }
+        if self.last.as_ref() != Some(&found) {
+            self.last = Some(found);
+            return Look::Same;
+        }
+        // Twice the same: nobody is writing any more.
+        let checked = found.and_then(|files| {
+            let security = self.check(&files, now).map_err(|error| error.to_string())?;
+            Ok((files, security))
+        });
+        match checked {
+            Ok((files, security)) => {
+                self.used = files;
+                (self.last, self.said) = (None, None);
+                Look::Renewed(Box::new(security))
+            }
+            Err(error) if self.said.as_ref() == Some(&error) => Look::Same,
+            Err(error) => {
+                self.said = Some(error.clone());
+                Look::Refused(error)
+            }
+        }
+    }
+
+    fn check(&self, files: &CredentialFiles, now: SystemTime) -> Result<Security, RunError> {
+        let mut credentials = self.home.credentials(files)?;
+        if files.has_other_list_than(&self.used) && credentials.revoked().lists().is_empty() {
+            let path = self.home.directory.join(REVOKED_FILE);
+            return Err(CredentialsError::ForeignList(path).into());
+        }
+        credentials.revoke(&self.spread);
+        credentials.check(now)?;
+        Security::of(&credentials)
+    }
+}
+
+/// The endpoints that are told of renewed credentials.
+pub(crate) struct Endpoints {
+    /// Where nodes connect.
+    pub(crate) peers: Endpoint,
+    /// Where clients connect over QUIC.
+    pub(crate) clients: Endpoint,
+}
+
+/// Looks after a node's credentials.
+pub(crate) struct Renewal {
+    comparison: Comparison,
+    security: watch::Sender<Rc<Security>>,
+    warned: ExpiryStage,
+}
+
+impl Renewal {
+    /// Begins with the credentials of a start. They have to be the cluster's; being out of date does not keep a node from
+    /// starting, because its clock may be set right or its certificate renewed while it runs.
+    ///
+    /// # Errors
+    /// What is wrong with the credentials.
+    pub(crate) fn begin(home: Home, now: SystemTime) -> Result<(Renewal, Current), RunError> {
+        use kvorum_protocol::CertificateFault::{Expired, NotYetValid};
+        let used = CredentialFiles::read(&home.directory)?;
+        let credentials = home.credentials(&used)?;
+        match credentials.check(now) {
+            Err(error @ CredentialsError::Fault(Expired | NotYetValid)) => {
+                tracing::error!(%error, "nobody will accept this node's certificate");
+            }
+            checked => checked?,
+        }
+        let (security, current) = watch::channel(Rc::new(Security::of(&credentials)?));
+        let comparison = Comparison { home, used, spread: Vec::new(), last: None, said: None };
+        Ok((Renewal { comparison, security, warned: ExpiryStage::Far }, current))
+    }
+
+    /// Enforces the cluster's revocation lists before it returns, and starts the task that follows the files and the lists.
+    pub(crate) fn spawn(
+        mut self,
+        clock: Clock,
+        mut lists: watch::Receiver<Vec<Bytes>>,
+        endpoints: Endpoints,
+        meters: Rc<Meters>,
+    ) -> JoinHandle<()> {
+        let now = move || SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now().wall_ms);
+        if let Some(security) = self.enforce(lists.borrow_and_update().clone()) {
+            self.install(security, &endpoints);
+        }
+        spawn_local(async move {
+            let mut looks = interval(limits::CREDENTIALS_LOOKED_AT_EVERY);
+            looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                self.warn(clock.now().wall_ms);
+                meters.credentials.errors.replace(self.errors(now()));
+                let renewed = tokio::select! {
+                    Ok(()) = lists.changed() => self.enforce(lists.borrow_and_update().clone()),
+                    _ = looks.tick() => self.look(now(), &meters).await,
+                };
+                if let Some(security) = renewed {
+                    self.install(security, &endpoints);
+                }
+            }
+        })
+    }
+
+    /// Notes the cluster's revocation lists. Returns new credentials if they revoke more than is enforced.
+    fn enforce(&mut self, lists: Vec<Bytes>) -> Option<Security> {
+        if lists == self.comparison.spread {
+            return None;
+        }
+        let current = self.security.borrow().clone();
+        let mut credentials = current.credentials.clone();
+        credentials.revoke(&lists);
+        self.comparison.spread = lists;
+        if credentials.revoked() == current.credentials.revoked() {
+            return None;
+        }
+        Security::of(&credentials)
+            .inspect(|_| tracing::info!("the cluster's revocation lists are enforced"))
+            .inspect_err(|error| tracing::error!(%error, "a revocation list cannot be enforced"))
+            .ok()
+    }
+
+    /// Reads the files. Returns new credentials if they have changed and can be used.
+    async fn look(&mut self, now: SystemTime, meters: &Meters) -> Option<Security> {
+        let directory = self.comparison.home.directory.clone();
+        // A disk may hang, and then nothing else shall.
+        let found = spawn_blocking(move || CredentialFiles::read(&directory)).await.ok()?;
+        match self.comparison.look(found, now) {
+            Look::Same => None,
+            Look::Renewed(security) => {
+                meters.credentials.taken();
+                tracing::info!("renewed certificates are in use");
+                self.warned = ExpiryStage::Far;
+                Some(*security)
+            }
+            Look::Refused(error) => {
+                meters.credentials.refused();
+                let directory = self.directory().display();
+                tracing::error!(
+                    %directory, error,
+                    "the changed certificates cannot be used; those from before stay in use"
+                );
+                None
+            }
+        }
+    }
+
+    fn install(&self, security: Security, endpoints: &Endpoints) {
+        endpoints.peers.set_server_config(Some(security.peers.clone()));
+        endpoints.clients.set_server_config(Some(security.clients_quic.clone()));
+        self.security.send_replace(Rc::new(security));
+    }
+
+    /// What status, readiness and metrics report.
+    fn errors(&self, now: SystemTime) -> CertificateErrors {
+        let credentials = &self.security.borrow().credentials;
+        let in_use = credentials.fault(now).map(|fault| format!("{fault}: {}", fault.remedy()));
+        let metrics = credentials.metrics_fault(now).filter(|_| in_use.is_none());
+        let metrics = metrics.map(|fault| format!("{METRICS_FILE} {fault}: {}", fault.remedy()));
+        CertificateErrors { in_use, files: self.comparison.said.clone().or(metrics) }
+    }
+
+    fn directory(&self) -> &Path {
+        &self.comparison.home.directory
+    }
+
+    /// Says once in each stage that the end of the certificate comes nearer.
+    fn warn(&mut self, now_ms: u64) {
+        let expires_at_ms = self.security.borrow().expires_at_ms;
+        let stage = ExpiryStage::at(expires_at_ms, now_ms);
+        if stage > self.warned {
+            let directory = self.directory().display();
+            match stage {
+                ExpiryStage::Over => tracing::error!(
+                    %directory,
+                    "this node's certificate has expired: no new connection will be accepted; kv cert renew makes a new one"
+                ),
+                _ => tracing::warn!(
+                    %directory, days = days_left(expires_at_ms, now_ms),
+                    "this node's certificate expires soon; kv cert renew makes a new one"
+                ),
+            }
+        }
+        self.warned = stage;
+    }
+}
+
+fn days_left(expires_at_ms: u64, now_ms: u64) -> u64 {
+    expires_at_ms.saturating_sub(now_ms) / (24 * 3_600 * 1_000)
+}
+
+#[cfg(test)]
+mod tests;
