@@ -16,7 +16,7 @@ use std::sync::mpsc::SyncSender;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
-use kvorum_protocol::{Request, Response, codec};
+use kvorum_protocol::codec;
 use kvorum_ring::NodeId;
 use kvorum_store::{Files, FragmentDone, FragmentError, FragmentName, FragmentOptions};
 use quinn::{Connection, SendStream};
@@ -25,27 +25,15 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{LocalSet, spawn_local, yield_now};
 use tokio::time::sleep_until;
 
-use crate::bulk::{
-    Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, FragmentCount, Refusal,
-};
-use crate::engine::{ClientId, ClusterView, Judged, Verdict};
+use crate::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, Refusal};
+use crate::engine::ClusterView;
 use crate::runtime::bulk::lanes::{Lanes, Numbered};
 use crate::runtime::bulk::throttle::{SmallRequests, Span};
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkDoor, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
-use crate::runtime::storage::workers::WorkerReport;
-
-/// What the driver hands over.
-enum Order {
-    /// A client's request.
-    Ask { client: ClientId, request_id: u64, request: Request },
-    /// The engine's answer to a task.
-    Answered { task: u64, response: Response },
-    /// What became of an upload.
-    Judged { task: u64, verdict: Verdict },
-}
+use crate::runtime::storage::workers::{Obituary, WorkerReport};
 
 /// The cluster as the driver sees it.
 struct Seen {
@@ -54,25 +42,12 @@ struct Seen {
     dead: BTreeSet<NodeId>,
 }
 
-/// What the driver is handed.
-pub(crate) enum BulkReport {
-    /// An answer for a client.
-    Reply { client: ClientId, request_id: u64, response: Response },
-    /// The engine goes on with a client's request.
-    Pass { client: ClientId, request_id: u64, request: Request },
-    /// A question for the engine.
-    Ask { task: u64, request: Request },
-    /// What became of an upload?
-    Judge(Judged),
-    /// What this node holds.
-    Fragments(FragmentCount),
-    /// A thread panicked and is gone.
-    Died(&'static str),
-}
+/// An effect that the driver has to carry out, or the death of a thread.
+pub(crate) type BulkReport = WorkerReport<BulkEffect>;
 
 /// The driver's end.
 pub(crate) struct BulkThread {
-    orders: Option<mpsc::Sender<Order>>,
+    orders: Option<mpsc::Sender<BulkInput>>,
     seen: watch::Sender<Seen>,
     small: SmallRequests,
     thread: Option<JoinHandle<()>>,
@@ -118,21 +93,6 @@ impl BulkThread {
         self.small.count_one();
     }
 
-    /// Hands a client's request over; false when too many wait.
-    pub(crate) fn ask(&self, client: ClientId, request_id: u64, request: Request) -> bool {
-        self.order(Order::Ask { client, request_id, request })
-    }
-
-    /// Hands over what the engine answered. An answer that is lost here is one that comes too late.
-    pub(crate) fn answered(&self, task: u64, response: Response) {
-        self.order(Order::Answered { task, response });
-    }
-
-    /// Hands over what became of an upload.
-    pub(crate) fn judged(&self, task: u64, verdict: Verdict) {
-        self.order(Order::Judged { task, verdict });
-    }
-
     /// Tells whether a peer is alive.
     pub(crate) fn set_alive(&self, peer: NodeId, alive: bool) {
         self.seen.send_modify(|seen| {
@@ -145,7 +105,8 @@ impl BulkThread {
         self.seen.send_modify(|seen| seen.view = view);
     }
 
-    fn order(&self, order: Order) -> bool {
+    /// Queues an input for the machine. Returns false and drops the input if the queue is full.
+    pub(crate) fn send(&self, order: BulkInput) -> bool {
         self.orders.as_ref().is_some_and(|orders| orders.try_send(order).is_ok())
     }
 
@@ -159,7 +120,7 @@ impl BulkThread {
 
 /// Where everything arrives.
 struct Inbox {
-    orders: mpsc::Receiver<Order>,
+    orders: mpsc::Receiver<BulkInput>,
     links: mpsc::Receiver<BulkLink>,
     sights: watch::Receiver<Seen>,
     small: SmallRequests,
@@ -175,30 +136,18 @@ fn yield_to_small_requests() {
 }
 
 fn run<F: Files>(runtime: Runtime, parts: BulkParts<F>, inbox: Inbox) {
-    let obituary = Obituary(parts.reports.clone());
+    let obituary = Obituary { name: "bulk", reports: parts.reports.clone() };
     yield_to_small_requests();
     LocalSet::new().block_on(&runtime, async {
         match Hall::open(parts, &inbox.small) {
             Ok(hall) => hall.serve(inbox).await,
             Err(error) => {
                 tracing::error!(%error, "no threads for the files of large values");
-                let _ = obituary.0.send(BulkReport::Died("fragments")).await;
+                let _ = obituary.reports.send(BulkReport::Died("fragments")).await;
             }
         }
     });
     runtime.shutdown_background();
-}
-
-/// Reports the end of the thread when that was a panic.
-struct Obituary(mpsc::Sender<BulkReport>);
-
-impl Drop for Obituary {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            // Without a driver nobody needs to know.
-            let _ = self.0.blocking_send(BulkReport::Died("bulk"));
-        }
-    }
 }
 
 /// An open connection.
@@ -314,7 +263,7 @@ impl Hall {
             tokio::select! {
                 order = inbox.orders.recv() => match order {
                     Some(order) => {
-                        self.obey(order);
+                        self.handle(order);
                         // To code a piece takes milliseconds. The connections get their turn between two.
                         yield_now().await;
                     }
@@ -343,18 +292,6 @@ impl Hall {
 
     fn handle(&mut self, input: BulkInput) {
         self.machine.handle(self.clock.now(), input);
-    }
-
-    fn obey(&mut self, order: Order) {
-        match order {
-            Order::Ask { client, request_id, request } => {
-                self.handle(BulkInput::Client { client, request_id, request });
-            }
-            Order::Answered { task, response } => {
-                self.handle(BulkInput::Answered { task, response })
-            }
-            Order::Judged { task, verdict } => self.handle(BulkInput::Judged { task, verdict }),
-        }
     }
 
     fn see(&mut self, seen: &Seen) {
@@ -415,27 +352,12 @@ impl Hall {
     /// Carries out everything that the machine wants.
     async fn settle(&mut self) {
         while let Some(effect) = self.machine.poll_effect() {
-            let report = match effect {
-                BulkEffect::Reply { client, request_id, response } => {
-                    BulkReport::Reply { client, request_id, response }
-                }
-                BulkEffect::Pass { client, request_id, request } => {
-                    BulkReport::Pass { client, request_id, request }
-                }
-                BulkEffect::Ask { task, request } => BulkReport::Ask { task, request },
-                BulkEffect::Judge(judged) => BulkReport::Judge(judged),
-                BulkEffect::Fragments(count) => BulkReport::Fragments(count),
-                BulkEffect::Disk { job, what } => {
-                    self.lanes.hand_out(job, what);
-                    continue;
-                }
-                BulkEffect::Send { to, frame } => {
-                    self.send(to, frame);
-                    continue;
-                }
-            };
-            // A driver that is gone ends this thread, too.
-            let _ = self.reports.send(report).await;
+            match effect {
+                BulkEffect::Disk { job, what } => self.lanes.hand_out(job, what),
+                BulkEffect::Send { to, frame } => self.send(to, frame),
+                // This fails only if the driver is gone, which also ends this thread.
+                effect => drop(self.reports.send(BulkReport::Done(effect)).await),
+            }
         }
     }
 

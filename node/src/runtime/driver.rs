@@ -42,7 +42,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::bulk::Bulk;
+use crate::bulk::{Bulk, BulkEffect, BulkInput};
 use crate::engine::pace::Foreground;
 use crate::engine::{ClientId, Effect, Engine, Input, Now};
 use crate::epoch::Kept;
@@ -50,7 +50,7 @@ use crate::limits::RETRY_AFTER_MS;
 use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::access::AccessTokens;
 use crate::runtime::admission::Gate;
-use crate::runtime::bulk::{BulkReport, BulkThread};
+use crate::runtime::bulk::BulkThread;
 use crate::runtime::clock::{Clock, ClockOff};
 use crate::runtime::cluster::{Cluster, ClusterOutput};
 use crate::runtime::driver::checks::Losses;
@@ -204,10 +204,11 @@ impl Driver {
                 self.parts.workers.retry();
                 self.parts.shard.complete(self.parts.engine.time(now), done);
             }
-            inbox::Event::Worker(WorkerReport::Died(worker)) => {
+            inbox::Event::Worker(WorkerReport::Died(worker))
+            | inbox::Event::Bulk(WorkerReport::Died(worker)) => {
                 self.fail(RunError::WorkerDied(worker))
             }
-            inbox::Event::Bulk(report) => self.take_bulk(now, report),
+            inbox::Event::Bulk(WorkerReport::Done(effect)) => self.take_bulk(now, effect),
             inbox::Event::Question(question) => {
                 // Whoever asked may have gone.
                 let _ = question.send(self.figures(now));
@@ -223,18 +224,20 @@ impl Driver {
         }
     }
 
-    fn take_bulk(&mut self, now: Now, report: BulkReport) {
-        let (client, request_id, request) = match report {
-            BulkReport::Reply { client, request_id, response } => {
+    fn take_bulk(&mut self, now: Now, effect: BulkEffect) {
+        let (client, request_id, request) = match effect {
+            BulkEffect::Reply { client, request_id, response } => {
                 return self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
-            BulkReport::Died(thread) => return self.fail(RunError::WorkerDied(thread)),
-            BulkReport::Judge(judged) => {
+            BulkEffect::Judge(judged) => {
                 return self.parts.engine.handle(now, Input::Judge(judged));
             }
-            BulkReport::Fragments(count) => return self.parts.engine.handle(now, count.into()),
-            BulkReport::Pass { client, request_id, request } => (client, request_id, request),
-            BulkReport::Ask { task, request } => (ClientId::BULK, task, request),
+            BulkEffect::Fragments(count) => return self.parts.engine.handle(now, count.into()),
+            BulkEffect::Pass { client, request_id, request } => (client, request_id, request),
+            BulkEffect::Ask { task, request } => (ClientId::BULK, task, request),
+            BulkEffect::Send { .. } | BulkEffect::Disk { .. } => {
+                unreachable!("the bulk thread carries these out")
+            }
         };
         self.parts.engine.handle(now, Input::Client { client, request_id, request });
     }
@@ -283,7 +286,8 @@ impl Driver {
         }
         if Bulk::takes(&request) {
             let retry_after_ms = RETRY_AFTER_MS;
-            if !self.parts.bulk.ask(ClientId(client.0), request_id, request) {
+            let input = BulkInput::Client { client: ClientId(client.0), request_id, request };
+            if !self.parts.bulk.send(input) {
                 let response =
                     Response::Error { error: RequestError::Overloaded { retry_after_ms } };
                 self.clients.answer(now, client, request_id, &response);
@@ -555,7 +559,7 @@ impl Driver {
     fn carry_engine(&mut self, now: Now, effect: Effect) {
         match effect {
             Effect::Reply { client: ClientId::BULK, request_id, response } => {
-                self.parts.bulk.answered(request_id, response);
+                self.parts.bulk.send(BulkInput::Answered { task: request_id, response });
             }
             Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
                 self.parts.cluster.answered(request_id, response);
@@ -565,7 +569,9 @@ impl Driver {
             Effect::Reply { client, request_id, response } => {
                 self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
-            Effect::Judged { number, verdict } => self.parts.bulk.judged(number, verdict),
+            Effect::Judged { number, verdict } => {
+                self.parts.bulk.send(BulkInput::Judged { task: number, verdict });
+            }
             Effect::Send { to, frame } => self.send(now, to, &frame),
             Effect::Store(request) => {
                 let Parts { workers, shard, engine, .. } = &mut self.parts;

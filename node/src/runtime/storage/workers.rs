@@ -192,9 +192,9 @@ fn work<J, D>(
 }
 
 /// Reports the end of its thread when that was a panic.
-struct Obituary<D> {
-    name: &'static str,
-    reports: mpsc::Sender<WorkerReport<D>>,
+pub(crate) struct Obituary<D> {
+    pub(crate) name: &'static str,
+    pub(crate) reports: mpsc::Sender<WorkerReport<D>>,
 }
 
 impl<D> Drop for Obituary<D> {
