@@ -33,17 +33,17 @@ pub use message::{BulkFrame, BulkMessage, Refusal};
 pub use placement::row;
 pub use tolerance::{Policy, Tolerance};
 
-use crate::bulk::holder::{Asker, Holder, Reaction};
+use crate::bulk::holder::{Holder, Reaction, Requester};
 use crate::bulk::maintenance::backlog::Risk;
 use crate::bulk::maintenance::repair::RepairValues;
 use crate::bulk::maintenance::round::Round;
 use crate::bulk::maintenance::startup::Startup;
-use crate::bulk::maintenance::visit::Tend;
+use crate::bulk::maintenance::visit::VisitUpload;
 use crate::bulk::message::{Backlog, UploadName};
 use crate::bulk::request::at_risk::ListValues;
 use crate::bulk::request::direct::{Locate, StoreFragment};
 use crate::bulk::request::discard::Discard;
-use crate::bulk::request::location_cache::Located;
+use crate::bulk::request::location_cache::LocationCache;
 use crate::bulk::request::parts::{FindParts, Wanted};
 use crate::bulk::request::read::ReadRange;
 use crate::bulk::request::write::{SealAll, StorePiece};
@@ -271,7 +271,7 @@ pub struct Bulk {
     view: Arc<ClusterView>,
     peers: Holders,
     holder: Holder,
-    located: Located,
+    locations: LocationCache,
     draws: Draws,
     running: BTreeMap<u64, Running>,
     next_task: u64,
@@ -284,7 +284,7 @@ pub struct Bulk {
     /// Until then the peers need not be told again that this node cannot write, in monotonic nanoseconds.
     warned_ns: u64,
     /// What the engine was told last.
-    told: Option<FragmentCount>,
+    reported_count: Option<FragmentCount>,
     effects: VecDeque<BulkEffect>,
 }
 
@@ -304,7 +304,7 @@ impl Bulk {
         let mut holder =
             Holder::new(held, KeyHash(u128::from(draws.next()) << 64), options.planted);
         holder.expect_moves();
-        holder.doubt_all();
+        holder.mark_all_unchecked();
         holder.set_leaving(is_leaving(&view, me));
         let mut bulk = Bulk {
             me,
@@ -312,7 +312,7 @@ impl Bulk {
             view,
             peers: Holders::default(),
             holder,
-            located: Located::default(),
+            locations: LocationCache::default(),
             draws,
             running: BTreeMap::new(),
             next_task,
@@ -321,11 +321,11 @@ impl Bulk {
             round: Round::default(),
             startup,
             warned_ns: 0,
-            told: None,
+            reported_count: None,
             effects: VecDeque::new(),
         };
-        bulk.follow(Now::default());
-        bulk.tell_count();
+        bulk.retry_migrations(Now::default());
+        bulk.report_count();
         bulk
     }
 
@@ -401,16 +401,16 @@ impl Bulk {
                 self.ask(now, Origin::Client { client, request_id }, request);
             }
             BulkInput::Peer { from, .. } if self.view.epoch.gone.contains(&from) => {}
-            BulkInput::Peer { from, frame } => self.hear(now, from, frame),
+            BulkInput::Peer { from, frame } => self.handle_message(now, from, frame),
             BulkInput::PeerUp(node) => {
-                self.peers.rise(node);
+                self.peers.on_peer_up(node);
                 self.holder.unsettled_mut().mark_waiting();
                 self.round.hurry(now);
-                self.follow(now);
+                self.retry_migrations(now);
             }
             BulkInput::PeerDown(node) => {
                 self.round.hurry(now);
-                self.lose(now, node);
+                self.handle_peer_down(now, node);
             }
             BulkInput::Disk { job, done } => self.finish_job(now, job, done),
             BulkInput::Answered { task, response } => {
@@ -419,7 +419,7 @@ impl Bulk {
             BulkInput::Judged { task, verdict } => {
                 self.turn(now, task, Event::Verdict(verdict));
             }
-            BulkInput::View(view) => self.see(now, view),
+            BulkInput::View(view) => self.set_view(now, view),
             BulkInput::Tick => {}
         }
         while let Some((at_ns, task)) =
@@ -429,20 +429,20 @@ impl Bulk {
             self.turn(now, task, Event::Deadline);
         }
         if let Some(visit) = self.round.next(now, self.options.round_ms, &self.holder) {
-            let tend = Tend::new(visit, self.view.epoch.number);
-            self.start(now, Origin::Round, 0, Box::new(tend), 0);
+            let task = VisitUpload::new(visit, self.view.epoch.number);
+            self.start(now, Origin::Round, 0, Box::new(task), 0);
         }
-        let scrubbed = self.holder.look_after(now, &self.options);
+        let scrubbed = self.holder.maintain(now, &self.options);
         for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
             self.effects.push_back(BulkEffect::Disk { job, what });
         }
-        self.startup.hear(self.me, self.backlog());
+        self.startup.handle_report(self.me, self.backlog());
         for to in self.startup.advance(now, &self.view, &self.peers) {
             let frame =
                 BulkFrame { task: self.startup.run, number: 0, message: BulkMessage::Check };
             self.effects.push_back(BulkEffect::Send { to, frame });
         }
-        self.tell_count();
+        self.report_count();
     }
 
     fn backlog(&self) -> Backlog {
@@ -451,7 +451,7 @@ impl Bulk {
         Backlog { unchecked: unsettled.unchecked(), repairing }
     }
 
-    fn tell_count(&mut self) {
+    fn report_count(&mut self) {
         let (to_move, held) = (self.holder.unsettled().fragments(), self.holder.relied_on());
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
@@ -459,13 +459,13 @@ impl Bulk {
         // Until then the other holders may not have counted what this node lacks. They count again when a node has left, and some of
         // their checks cannot end before that.
         let is_known = self.is_ready() || is_leaving(&self.view, self.me);
-        if is_known && self.told.replace(count) != Some(count) {
+        if is_known && self.reported_count.replace(count) != Some(count) {
             self.effects.push_back(BulkEffect::Fragments(count));
         }
     }
 
     /// Goes by another view from now on.
-    fn see(&mut self, now: Now, view: Arc<ClusterView>) {
+    fn set_view(&mut self, now: Now, view: Arc<ClusterView>) {
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         let policy = |view, class| Policy::of(view, class, self.options.planted);
         let mut classes = view.layout().classes().map(|class| class.id());
@@ -474,26 +474,26 @@ impl Bulk {
         self.holder.set_leaving(is_leaving(&view, self.me));
         if asks_more || before.layout.name() != epoch.layout.name() || before.gone != epoch.gone {
             self.holder.expect_moves();
-            self.round.begin_anew();
-            self.located = Located::default();
+            self.round.restart();
+            self.locations = LocationCache::default();
         }
         let skips_check = Planted::StricterPolicyUnchecked.is_armed(self.options.planted);
         if asks_more && !skips_check || before.gone != epoch.gone {
-            self.holder.doubt_all();
+            self.holder.mark_all_unchecked();
         }
         if before.number != epoch.number {
-            self.told = None;
-            self.follow(now);
+            self.reported_count = None;
+            self.retry_migrations(now);
         }
         for node in epoch.gone.difference(&before.gone) {
-            self.lose(now, *node);
+            self.handle_peer_down(now, *node);
         }
     }
 
     /// Where the layout has changed, somebody may be waiting for the fragments to follow.
-    fn follow(&mut self, now: Now) {
+    fn retry_migrations(&mut self, now: Now) {
         if self.view.epoch.number > 0 {
-            self.round.look_again(now);
+            self.round.retry_soon(now);
         }
     }
 
@@ -501,7 +501,7 @@ impl Bulk {
         match done {
             FragmentDone::Written => self.peers.note_write(self.me),
             FragmentDone::Failed(error)
-                if self.holder.is_writing(job) && holder::is_of_disk(error) =>
+                if self.holder.is_writing(job) && holder::is_disk_failure(error) =>
             {
                 self.warn_peers(now);
             }
@@ -519,10 +519,10 @@ impl Bulk {
         let answer = self.holder.done(now, job, done, &self.options);
         for name in &doubted {
             self.holder.expect_move(name);
-            self.follow(now);
+            self.retry_migrations(now);
         }
-        if let Some((asker, answer)) = answer {
-            self.answer(now, asker, answer);
+        if let Some((requester, answer)) = answer {
+            self.answer(now, requester, answer);
         }
     }
 
@@ -574,47 +574,49 @@ impl Bulk {
         }
     }
 
-    fn hear(&mut self, now: Now, from: NodeId, frame: BulkFrame) {
+    fn handle_message(&mut self, now: Now, from: NodeId, frame: BulkFrame) {
         let BulkFrame { task, number, message } = frame;
-        let asker = Asker { node: from, task, number };
+        let requester = Requester { node: from, task, number };
         match message {
             BulkMessage::Checked(backlog) if task == self.startup.run => {
-                return self.startup.hear(from, backlog);
+                return self.startup.handle_report(from, backlog);
             }
-            _ if message.is_answer() => return self.settle(now, from, task, number, message),
+            _ if message.is_answer() => {
+                return self.handle_answer(now, from, task, number, message);
+            }
             // The checks would take a node for down that is not known to be up.
             BulkMessage::Check if !self.peers.up.contains(&from) => return,
             BulkMessage::Check => {
                 if self.startup.is_new_run(from, task, self.options.planted) {
-                    self.holder.doubt_node(from);
+                    self.holder.on_node_restart(from);
                 }
-                return self.answer(now, asker, BulkMessage::Checked(self.backlog()));
+                return self.answer(now, requester, BulkMessage::Checked(self.backlog()));
             }
             BulkMessage::CannotWrite => return self.peers.note_refusal(from, now),
             BulkMessage::Tend(upload) => {
                 self.round.order(upload);
                 // Two holders that wait for each other must not reset each other's pauses.
                 if number != UNAWAITED {
-                    self.follow(now);
+                    self.retry_migrations(now);
                 }
             }
             _ => {}
         }
-        match self.holder.hear(now, message, &self.options) {
+        match self.holder.handle_message(now, message, &self.options) {
             Reaction::Nothing => {}
-            Reaction::Answer(answer) => self.answer(now, asker, answer),
+            Reaction::Answer(answer) => self.answer(now, requester, answer),
             Reaction::Disk(what) => {
-                let job = self.holder.wait_for(asker, &what);
+                let job = self.holder.wait_for(requester, &what);
                 self.effects.push_back(BulkEffect::Disk { job, what });
             }
         }
     }
 
     /// Gives an answer of this node's holder to whoever asked.
-    fn answer(&mut self, now: Now, asker: Asker, message: BulkMessage) {
-        let Asker { node, task, number } = asker;
+    fn answer(&mut self, now: Now, requester: Requester, message: BulkMessage) {
+        let Requester { node, task, number } = requester;
         match node == self.me {
-            true => self.settle(now, node, task, number, message),
+            true => self.handle_answer(now, node, task, number, message),
             false => {
                 let frame = BulkFrame { task, number, message };
                 self.effects.push_back(BulkEffect::Send { to: node, frame });
@@ -623,7 +625,14 @@ impl Bulk {
     }
 
     /// A question of a task is answered. Only the first answer of whoever was asked counts.
-    fn settle(&mut self, now: Now, from: NodeId, task: u64, number: u32, answer: BulkMessage) {
+    fn handle_answer(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        task: u64,
+        number: u32,
+        answer: BulkMessage,
+    ) {
         let Some(running) = self.running.get_mut(&task) else { return };
         if running.open.get(&number) == Some(&from) {
             running.open.remove(&number);
@@ -632,8 +641,8 @@ impl Bulk {
     }
 
     /// A peer will not answer what it was asked.
-    fn lose(&mut self, now: Now, node: NodeId) {
-        self.peers.fall(node, now);
+    fn handle_peer_down(&mut self, now: Now, node: NodeId) {
+        self.peers.on_peer_down(node, now);
         let asked = |(task, running): (&u64, &Running)| {
             let open = running.open.iter().filter(|(_, asked)| **asked == node);
             open.map(|(number, _)| (*task, *number)).collect::<Vec<_>>()
@@ -641,7 +650,7 @@ impl Bulk {
         let lost: Vec<(u64, u32)> = self.running.iter().flat_map(asked).collect();
         for (task, number) in lost {
             let answer = BulkMessage::Refused { reason: Refusal::Unreachable };
-            self.settle(now, node, task, number, answer);
+            self.handle_answer(now, node, task, number, answer);
         }
     }
 }
@@ -773,7 +782,7 @@ impl Bulk {
         let Some(mut running) = self.running.remove(&number) else { return };
         self.alarms.remove(&(running.alarm_ns, number));
         let mut turn = turn_of(self, now, &mut running.alarm_ns, &mut running.open);
-        let progress = tell(running.task.as_mut(), &mut turn, event);
+        let progress = dispatch(running.task.as_mut(), &mut turn, event);
         let Turn { questions, to_engine, request, judge, start, outcome, .. } = turn;
         let origin = running.origin;
         match progress {
@@ -793,7 +802,7 @@ impl Bulk {
         for (node, question, message) in questions {
             let frame = BulkFrame { task: number, number: question, message };
             match node == self.me {
-                true => self.hear(now, node, frame),
+                true => self.handle_message(now, node, frame),
                 false => self.effects.push_back(BulkEffect::Send { to: node, frame }),
             }
         }
@@ -808,7 +817,7 @@ impl Bulk {
             None if progress == Progress::Waiting => {}
             None => match origin {
                 Origin::Task(parent) => self.turn(now, parent, Event::ChildEnded),
-                Origin::Round => self.round.go_on(),
+                Origin::Round => self.round.finish_visit(),
                 Origin::Client { .. } => unreachable!("a request ends with an answer"),
             },
         }
@@ -819,7 +828,7 @@ fn is_leaving(view: &ClusterView, node: NodeId) -> bool {
     view.epoch.leaving.contains(&node) || view.epoch.gone.contains(&node)
 }
 
-fn tell(task: &mut dyn Task, turn: &mut Turn<'_>, event: Event) -> Progress {
+fn dispatch(task: &mut dyn Task, turn: &mut Turn<'_>, event: Event) -> Progress {
     match event {
         Event::Start => task.start(turn),
         Event::Answer { from, number, answer } => task.on_answer(turn, from, number, answer),
@@ -843,7 +852,7 @@ fn turn_of<'a>(
         options: bulk.options,
         view: &bulk.view,
         peers: &mut bulk.peers,
-        located: &mut bulk.located,
+        locations: &mut bulk.locations,
         draws: &mut bulk.draws,
         holder: &mut bulk.holder,
         round: &mut bulk.round,

@@ -57,7 +57,7 @@ struct Host {
 
 /// The files of the node's `certificates`, PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Papers {
+pub(crate) struct PemFiles {
     pub(crate) node: String,
     pub(crate) metrics: String,
     pub(crate) authority: String,
@@ -74,7 +74,7 @@ pub struct Invitation {
     partitions: PartitionCount,
     node: Guest,
     members: Vec<Host>,
-    pub(crate) certificates: Papers,
+    pub(crate) certificates: PemFiles,
 }
 
 impl Invitation {
@@ -103,7 +103,7 @@ impl Invitation {
             partitions: cluster.partitions,
             node: guest,
             members: cluster.members.into_iter().map(host).collect(),
-            certificates: Papers {
+            certificates: PemFiles {
                 node: certified.node_pem,
                 metrics: certified.metrics_pem,
                 authority: authority.certificate_pem().to_owned(),
@@ -205,7 +205,7 @@ mod tests {
     use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
     use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-    use super::{Guest, Invitation, InvitationError, Papers};
+    use super::{Guest, Invitation, InvitationError, PemFiles};
     use crate::config::{ClusterConfig, ListenConfig, MemberConfig};
     use crate::fuzz::Target;
     use crate::identity::{ClusterAuthority, PeerName};
@@ -267,7 +267,7 @@ mod tests {
     fn fuzz_invitations() {
         // Real papers have fresh keys, and no seed would repeat a run.
         let [node, metrics, authority, key] = ["a\nb\n", "c", "d", "e"].map(str::to_owned);
-        let certificates = Papers { node, metrics, authority, revoked: None, key: Some(key) };
+        let certificates = PemFiles { node, metrics, authority, revoked: None, key: Some(key) };
         let [peers, clients, admin] = [1, 2, 3].map(|port| ([10, 0, 0, 4], port).into());
         let listen = ListenConfig { peers, clients, admin, dev_plaintext: false };
         let sample = Invitation { certificates, ..invitation() }.render();

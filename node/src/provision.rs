@@ -117,21 +117,21 @@ pub fn write_invited(
         }
         _ => check_unused(directory)?,
     }
-    let papers = &invitation.certificates;
+    let pem_files = &invitation.certificates;
     let certificates = directory.join(&config.paths.certificates);
     let key_path = certificates.join(KEY_FILE);
-    let key = fs::read_to_string(&key_path).ok().or_else(|| papers.key.clone());
+    let key = fs::read_to_string(&key_path).ok().or_else(|| pem_files.key.clone());
     let public = key.as_deref().and_then(PublicKey::of_private);
-    if public.is_none() || public != PublicKey::of_certificate(&papers.node) {
+    if public.is_none() || public != PublicKey::of_certificate(&pem_files.node) {
         return Err(ProvisionError::OtherKey(key_path));
     }
     make(&certificates)?;
     for (name, content) in [
         (KEY_FILE, key.as_ref()),
-        (AUTHORITY_FILE, Some(&papers.authority)),
-        (CERTIFICATE_FILE, Some(&papers.node)),
-        (METRICS_FILE, Some(&papers.metrics)),
-        (REVOKED_FILE, papers.revoked.as_ref()),
+        (AUTHORITY_FILE, Some(&pem_files.authority)),
+        (CERTIFICATE_FILE, Some(&pem_files.node)),
+        (METRICS_FILE, Some(&pem_files.metrics)),
+        (REVOKED_FILE, pem_files.revoked.as_ref()),
     ] {
         content.map_or(Ok(()), |content| replace(&certificates.join(name), content))?;
     }

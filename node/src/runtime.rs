@@ -49,7 +49,7 @@ pub use signals::told_to_stop;
 pub use storage::directory::GONE_FILE;
 
 use crate::config::Config;
-use crate::runtime::signals::Outlived;
+use crate::runtime::signals::NonFatalSignals;
 
 /// Runs a node until a signal tells it to stop, then stops it in good order: no new requests, those under way are answered, the
 /// index is brought up to the log. `directory` is the node's directory, from which the settings' paths start.
@@ -75,7 +75,7 @@ pub fn run_until(
         .build_local(LocalOptions::default())
         .map_err(RunError::Runtime)?;
     let ended = runtime.block_on(async {
-        let outlived = Outlived::watch().map_err(RunError::Runtime)?;
+        let non_fatal = NonFatalSignals::watch().map_err(RunError::Runtime)?;
         let mut stop = Box::pin(stop);
         // The kernel drops a signal for which process 1, as in a container, has no handler. The first poll installs the handlers.
         if std::process::id() == 1
@@ -86,7 +86,7 @@ pub fn run_until(
         let stop = async {
             tokio::select! {
                 () = stop => {}
-                () = outlived.terminal_closed() => {}
+                () = non_fatal.terminal_closed() => {}
             }
         };
         start::serve(directory, config, stop).await

@@ -23,7 +23,7 @@ use crate::limits;
 
 /// Whom an answer goes to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker {
+pub(crate) struct Requester {
     pub(crate) node: NodeId,
     pub(crate) task: u64,
     pub(crate) number: u32,
@@ -45,7 +45,7 @@ struct Unsealed {
     /// A request for its part has failed since, or the part was sealed without it.
     is_abandoned: bool,
     /// Since it was begun a node has started, which may have lost another fragment of its part.
-    is_doubted: bool,
+    needs_check: bool,
 }
 
 /// A part of an upload.
@@ -67,9 +67,9 @@ fn names_of((UploadName { key, upload }, part): PartName) -> RangeInclusive<Frag
 
 /// Why the disk has a job.
 #[derive(Clone, Copy, Debug, Default)]
-struct Reason {
+struct PendingJob {
     /// Nobody, if this node looks after what it holds.
-    asker: Option<Asker>,
+    requester: Option<Requester>,
     /// The one fragment that is written, read or checked.
     name: Option<FragmentName>,
     /// It gives fragments more names.
@@ -96,7 +96,7 @@ pub(crate) struct Holder {
     /// Those whose files are to go.
     dropped: Vec<FragmentName>,
     /// By the numbers of the jobs.
-    reasons: BTreeMap<u64, Reason>,
+    jobs: BTreeMap<u64, PendingJob>,
     last_job: u64,
     scrub: Scrub,
     /// Fragments that were found damaged or gone since the start.
@@ -132,7 +132,7 @@ impl Holder {
 
     /// Everything that somebody may rely on, or will when the disk has done its jobs.
     pub(crate) fn relied_on(&self) -> u64 {
-        let sharing = self.reasons.values().filter(|reason| reason.is_sharing).count();
+        let sharing = self.jobs.values().filter(|reason| reason.is_sharing).count();
         (self.held.len() + self.unsealed.len() + sharing) as u64
     }
 
@@ -151,8 +151,8 @@ impl Holder {
     }
 
     /// Any value may have lost redundancy.
-    pub(crate) fn doubt_all(&mut self) {
-        self.unsealed.values_mut().for_each(|unsealed| unsealed.is_doubted = true);
+    pub(crate) fn mark_all_unchecked(&mut self) {
+        self.unsealed.values_mut().for_each(|unsealed| unsealed.needs_check = true);
         let mut next = self.next_upload(None);
         while let Some(upload) = next {
             self.unsettled.mark(upload);
@@ -161,9 +161,9 @@ impl Holder {
     }
 
     /// A node has started, perhaps without its fragments.
-    pub(crate) fn doubt_node(&mut self, node: NodeId) {
+    pub(crate) fn on_node_restart(&mut self, node: NodeId) {
         self.confirmed.values_mut().for_each(|(held, _)| held.retain(|(_, other)| *other != node));
-        self.doubt_all();
+        self.mark_all_unchecked();
     }
 
     /// One value may have lost redundancy. With its key it is checked although this node holds nothing of it.
@@ -255,7 +255,7 @@ impl Holder {
     }
 
     /// An offer has ended, with the fragment or without.
-    pub(crate) fn take_back(&mut self, name: FragmentName) {
+    pub(crate) fn withdraw_offer(&mut self, name: FragmentName) {
         self.offered.remove(&name);
     }
 
@@ -297,7 +297,7 @@ impl Holder {
     }
 
     /// Takes a message that is no answer.
-    pub(crate) fn hear(
+    pub(crate) fn handle_message(
         &mut self,
         now: Now,
         message: BulkMessage,
@@ -335,7 +335,7 @@ impl Holder {
             return refuse(reason);
         }
         match question {
-            _ if self.reasons.len() >= limits::FRAGMENT_JOBS => refuse(Refusal::Overloaded),
+            _ if self.jobs.len() >= limits::FRAGMENT_JOBS => refuse(Refusal::Overloaded),
             BulkMessage::Write(write) if self.is_leaving && !self.knows(&write.head.name()) => {
                 refuse(Refusal::Leaving)
             }
@@ -423,7 +423,7 @@ impl Holder {
     /// The other holders of an upload have to check it.
     fn report_loss(&mut self, upload: UploadName) {
         self.unsettled.mark(upload);
-        self.unsettled.update(upload, |entry| entry.is_news = true);
+        self.unsettled.update(upload, |entry| entry.has_unreported_loss = true);
     }
 
     /// When a fragment is removed that nobody continues to write, in monotonic nanoseconds.
@@ -440,7 +440,7 @@ impl Holder {
     }
 
     /// Gives up what nobody goes on writing, and checks the next fragment if it is time to.
-    pub(crate) fn look_after(
+    pub(crate) fn maintain(
         &mut self,
         now: Now,
         options: &BulkOptions,
@@ -450,7 +450,7 @@ impl Holder {
         let idle: Vec<FragmentName> = idle.map(|(name, _)| *name).collect();
         idle.into_iter().for_each(|name| self.lose(name));
         let name = self.scrub.next(now, options, &self.held)?;
-        let job = self.next_job(Reason { name: Some(name), ..Reason::default() });
+        let job = self.next_job(PendingJob { name: Some(name), ..PendingJob::default() });
         Some((job, FragmentJob::Scrub { name }))
     }
 
@@ -468,7 +468,7 @@ impl Holder {
     }
 
     /// The number of a job for the disk.
-    pub(crate) fn wait_for(&mut self, asker: Asker, job: &FragmentJob) -> u64 {
+    pub(crate) fn wait_for(&mut self, requester: Requester, job: &FragmentJob) -> u64 {
         let name = match job {
             FragmentJob::Write { head, .. } => Some(head.name()),
             FragmentJob::Seal { name, .. }
@@ -479,24 +479,24 @@ impl Holder {
         };
         let is_sharing = matches!(job, FragmentJob::Share { .. });
         let is_writing = matches!(job, FragmentJob::Write { .. } | FragmentJob::Seal { .. });
-        self.next_job(Reason { asker: Some(asker), name, is_sharing, is_writing })
+        self.next_job(PendingJob { requester: Some(requester), name, is_sharing, is_writing })
     }
 
     /// Whether a job writes or seals a fragment.
     pub(crate) fn is_writing(&self, job: u64) -> bool {
-        self.reasons.get(&job).is_some_and(|reason| reason.is_writing)
+        self.jobs.get(&job).is_some_and(|reason| reason.is_writing)
     }
 
-    fn next_job(&mut self, reason: Reason) -> u64 {
+    fn next_job(&mut self, reason: PendingJob) -> u64 {
         self.last_job += 1;
-        self.reasons.insert(self.last_job, reason);
+        self.jobs.insert(self.last_job, reason);
         self.last_job
     }
 
     /// A job that removes what is to go, if there is anything.
     pub(crate) fn remove_dropped(&mut self) -> Option<(u64, FragmentJob)> {
         let names = std::mem::take(&mut self.dropped);
-        let job = (!names.is_empty()).then(|| self.next_job(Reason::default()))?;
+        let job = (!names.is_empty()).then(|| self.next_job(PendingJob::default()))?;
         Some((job, FragmentJob::Remove { names }))
     }
 
@@ -507,8 +507,8 @@ impl Holder {
         job: u64,
         done: FragmentDone,
         options: &BulkOptions,
-    ) -> Option<(Asker, BulkMessage)> {
-        let Reason { asker, name, is_writing, .. } = self.reasons.remove(&job)?;
+    ) -> Option<(Requester, BulkMessage)> {
+        let PendingJob { requester, name, is_writing, .. } = self.jobs.remove(&job)?;
         let answer = match done {
             FragmentDone::Written => BulkMessage::Written,
             // It was given up meanwhile, and its file is about to go.
@@ -518,7 +518,7 @@ impl Holder {
             FragmentDone::Sealed(fragment) => {
                 let name = fragment.head.name();
                 self.held.insert(name);
-                if self.unsealed.remove(&name).is_some_and(|unsealed| unsealed.is_doubted) {
+                if self.unsealed.remove(&name).is_some_and(|unsealed| unsealed.needs_check) {
                     self.unsettled.mark(UploadName::of(&name));
                 }
                 BulkMessage::Sealed(fragment)
@@ -543,25 +543,25 @@ impl Holder {
             }
             FragmentDone::Failed(error) => {
                 self.note_failure(name, error);
-                if let Some(name) = name.filter(|_| is_writing && is_of_disk(error)) {
+                if let Some(name) = name.filter(|_| is_writing && is_disk_failure(error)) {
                     self.give_up(now, part_of(&name), error.into(), options);
                 }
-                if asker.is_none() {
-                    self.scrub.go_on(now, 0, options);
+                if requester.is_none() {
+                    self.scrub.finish_read(now, 0, options);
                 }
                 BulkMessage::Refused { reason: Refusal::from(error) }
             }
-            FragmentDone::Sound { .. } if asker.is_some() => match self.reservation(&name?) {
+            FragmentDone::Sound { .. } if requester.is_some() => match self.reservation(&name?) {
                 Some(reason) => BulkMessage::Refused { reason },
                 None => BulkMessage::Vouched,
             },
             FragmentDone::Sound { bytes } => {
-                self.scrub.go_on(now, bytes, options);
+                self.scrub.finish_read(now, bytes, options);
                 return None;
             }
             FragmentDone::Removed => return None,
         };
-        asker.map(|asker| (asker, answer))
+        requester.map(|requester| (requester, answer))
     }
 
     /// What is damaged or gone is no longer held, so others find it missing and compute it anew.
@@ -607,6 +607,6 @@ impl Holder {
 }
 
 /// Whether a write has failed because the disk takes none.
-pub(crate) fn is_of_disk(error: FragmentError) -> bool {
+pub(crate) fn is_disk_failure(error: FragmentError) -> bool {
     matches!(error, FragmentError::Full | FragmentError::Disk(_))
 }

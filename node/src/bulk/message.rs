@@ -322,7 +322,7 @@ wire_enum! {
 
 impl Refusal {
     /// Whether a holder that refuses a write for this reason has a disk that takes none.
-    pub(crate) fn is_of_disk(self) -> bool {
+    pub(crate) fn is_disk_failure(self) -> bool {
         matches!(self, Refusal::Full | Refusal::Damaged)
     }
 

@@ -112,7 +112,7 @@ pub(crate) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)
         return RequestError::DiskFull;
     }
     let failure = |(node, refusal): &(NodeId, Refusal)| {
-        let cause = if refusal.is_of_disk() { OwnerCause::DiskError } else { refusal.cause() };
+        let cause = if refusal.is_disk_failure() { OwnerCause::DiskError } else { refusal.cause() };
         OwnerFailure { node: *node, cause }
     };
     RequestError::Unavailable {

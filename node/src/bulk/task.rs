@@ -15,7 +15,7 @@ use kvorum_store::{FragmentName, Now};
 use crate::bulk::holder::Holder;
 use crate::bulk::maintenance::round::Round;
 use crate::bulk::message::{BulkMessage, Refusal, UploadName};
-use crate::bulk::request::location_cache::Located;
+use crate::bulk::request::location_cache::LocationCache;
 use crate::bulk::tolerance::Policy;
 use crate::bulk::{BulkOptions, Draws};
 use crate::engine::{ClusterView, Verdict};
@@ -87,7 +87,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) options: BulkOptions,
     pub(crate) view: &'a Arc<ClusterView>,
     pub(crate) peers: &'a mut Holders,
-    pub(crate) located: &'a mut Located,
+    pub(crate) locations: &'a mut LocationCache,
     pub(crate) draws: &'a mut Draws,
     pub(crate) alarm_ns: &'a mut u64,
     /// Questions that were not answered yet, by their numbers.
@@ -167,8 +167,8 @@ impl Turn<'_> {
     }
 
     /// Takes note of what the refusal of a write says about later ones.
-    pub(crate) fn hear(&mut self, node: NodeId, refusal: Refusal) {
-        if refusal.is_of_disk() {
+    pub(crate) fn note_refusal(&mut self, node: NodeId, refusal: Refusal) {
+        if refusal.is_disk_failure() {
             self.peers.note_refusal(node, self.now);
         } else if refusal == Refusal::Leaving {
             self.peers.avoid(node, self.now.after_ms(self.options.avoid_ms));
@@ -231,13 +231,13 @@ pub(crate) struct Holders {
 }
 
 impl Holders {
-    pub(crate) fn rise(&mut self, node: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         self.up.insert(node);
         self.away.remove(&node);
         self.refused.remove(&node);
     }
 
-    pub(crate) fn fall(&mut self, node: NodeId, now: Now) {
+    pub(crate) fn on_peer_down(&mut self, node: NodeId, now: Now) {
         self.up.remove(&node);
         self.away.entry(node).or_insert(now.mono_ns);
     }

@@ -11,13 +11,13 @@ const JOINED: &str = "\
 joined = true
 ";
 
-const FOUNDERS: &str = "\
+const INITIAL_MEMBERS: &str = "\
 # The members that the cluster began with, this node among them. They derive the first layout from this list, so it is the
 # same in each one's file, and ids, zones and weights stay as they are: `kv cluster` changes members, this file does not.
 # Addresses are host:port as the other machines reach them.
 ";
 
-const HOSTS: &str = "\
+const JOIN_MEMBERS: &str = "\
 # This node, and the members that it asks to be let in. Once it is in, it knows the members from the cluster, and only its
 # own addresses matter. Addresses are host:port as the other machines reach them.
 ";
@@ -29,7 +29,8 @@ pub(crate) fn render(config: &Config) -> String {
         LogFormat::Text => "text",
         LogFormat::Json => "json",
     };
-    let (joined, members) = if cluster.joined { (JOINED, HOSTS) } else { ("", FOUNDERS) };
+    let (joined, members) =
+        if cluster.joined { (JOINED, JOIN_MEMBERS) } else { ("", INITIAL_MEMBERS) };
     let mut out = format!(
         r#"# Settings of one Kvorum node. Read once, when the node starts. Unknown keys are errors.
 

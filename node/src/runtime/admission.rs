@@ -56,7 +56,7 @@ const WITHIN_NS_MIN: u64 = 10_000_000;
 
 /// What a gate counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct GateStats {
+pub(crate) struct AdmissionStats {
     /// Gauge: requests that may be at work.
     pub(crate) limit: usize,
     /// Gauge: requests at work.
@@ -91,7 +91,7 @@ struct Window {
     began_ns: u64,
     answered: u64,
     /// Those that had come since the bound was lowered, the slow and late ones of them, and what they took in all.
-    told: u64,
+    samples: u64,
     slow: u64,
     late: u64,
     late_ns: u64,
@@ -103,7 +103,7 @@ struct Window {
 
 impl Window {
     fn mean_ns(&self) -> u64 {
-        self.took_ns / self.told.max(1)
+        self.took_ns / self.samples.max(1)
     }
 
     /// Answers in a time, at the rate of a window that lasted so long.
@@ -126,13 +126,13 @@ struct Lowered {
 
 /// The bound and what is counted against it. Pure: the time is an argument.
 #[derive(Debug)]
-struct Room {
+struct Limiter {
     /// The highest bound.
     ceiling: usize,
     /// What an answer may take.
     within_ns: u64,
-    stats: GateStats,
-    company: Company,
+    stats: AdmissionStats,
+    recent_tenants: RecentTenants,
     window: Window,
     /// What answers took lately, on average; 0 when nothing tells.
     usual_ns: u64,
@@ -141,16 +141,16 @@ struct Room {
     patient_until_ns: u64,
 }
 
-impl Room {
-    fn new(ceiling: usize) -> Room {
-        let stats = GateStats { limit: ceiling, ..GateStats::default() };
-        let (company, window) = Default::default();
+impl Limiter {
+    fn new(ceiling: usize) -> Limiter {
+        let stats = AdmissionStats { limit: ceiling, ..AdmissionStats::default() };
+        let (recent_tenants, window) = Default::default();
         let (within_ns, usual_ns, patient_until_ns) = (WINDOW_NS, 0, 0);
-        Room {
+        Limiter {
             ceiling,
             within_ns,
             stats,
-            company,
+            recent_tenants,
             window,
             usual_ns,
             lowered: None,
@@ -160,7 +160,7 @@ impl Room {
 
     /// Whether there is room for one more of a tenant that has so many inside.
     fn enter(&mut self, tenant: TenantId, its_inside: usize, now_ns: u64) -> bool {
-        let is_shared = self.company.came(tenant, now_ns);
+        let is_shared = self.recent_tenants.came(tenant, now_ns);
         if self.stats.inside == 0 {
             self.stats.limit = self.ceiling;
             self.within_ns = WINDOW_NS;
@@ -190,7 +190,7 @@ impl Room {
         let came_ns = now_ns.saturating_sub(took_ns);
         if self.lowered.is_none_or(|lowered| came_ns >= lowered.at_ns) {
             let is_late = matches!(pace, Pace::Late(_));
-            self.window.told += 1;
+            self.window.samples += 1;
             self.window.slow += u64::from(is_late || took_ns > self.within_ns);
             self.window.late += u64::from(is_late);
             self.window.late_ns += if is_late { took_ns } else { 0 };
@@ -203,22 +203,22 @@ impl Room {
     fn decide(&mut self, now_ns: u64) {
         let window = self.window;
         let lasted_ns = now_ns.saturating_sub(window.began_ns);
-        if lasted_ns < WINDOW_NS || window.told < limits::ADMISSION_SAMPLES {
+        if lasted_ns < WINDOW_NS || window.samples < limits::ADMISSION_SAMPLES {
             return;
         }
         self.usual_ns = window.mean_ns();
-        if window.slow * 2 <= window.told {
+        if window.slow * 2 <= window.samples {
             self.lowered = None;
             // Clients may have become more patient. Slowly: to find out that they have not costs answers.
             self.within_ns = (self.within_ns + self.within_ns / 256).min(WINDOW_NS);
             if window.refused {
                 self.set_limit(self.stats.limit + self.stats.limit / 8);
             }
-        } else if window.late * 2 > window.told {
+        } else if window.late * 2 > window.samples {
             let patience_ns = window.late_ns / window.late * 3 / 4;
             self.within_ns = self.within_ns.min(patience_ns).max(WITHIN_NS_MIN);
             self.lower(now_ns, lasted_ns);
-        } else if self.lowering_was_in_vain(window.per(WINDOW_NS, lasted_ns)) {
+        } else if self.lowering_did_not_help(window.per(WINDOW_NS, lasted_ns)) {
             self.set_limit(self.lowered.map_or(self.ceiling, |lowered| lowered.from));
             self.lowered = None;
             self.patient_until_ns = now_ns + limits::ADMISSION_PATIENCE.as_nanos() as u64;
@@ -245,7 +245,7 @@ impl Room {
 
     /// Whether there is room for a quarter less than was at work before, or even less, and the rate of answers fell by half of
     /// that part or more.
-    fn lowering_was_in_vain(&self, rate: usize) -> bool {
+    fn lowering_did_not_help(&self, rate: usize) -> bool {
         self.lowered.is_some_and(|before| {
             let at_work = before.rate as u128 * u128::from(before.mean_ns) / u128::from(WINDOW_NS);
             let limit = self.stats.limit as u128;
@@ -271,8 +271,8 @@ impl Room {
 
 /// See the module's page. One for each node, shared by its conversations and its driver.
 #[derive(Debug)]
-pub(crate) struct Gate {
-    room: RefCell<Room>,
+pub(crate) struct Admission {
+    limiter: RefCell<Limiter>,
     tenants: RefCell<Tenants>,
     /// Refusals since the driver's last turn began.
     refusals: Cell<usize>,
@@ -283,7 +283,7 @@ pub(crate) struct Gate {
 /// A request that was let in; it has left when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    gate: Rc<Gate>,
+    admission: Rc<Admission>,
     tenant: Rc<Tenant>,
     /// As how many requests it counts.
     weight: usize,
@@ -296,16 +296,16 @@ pub(crate) struct Refused {
     pub(crate) retry_after_ms: u32,
 }
 
-impl Gate {
+impl Admission {
     /// Nobody is inside, and as many as the engine takes may be.
-    pub(crate) fn new() -> Rc<Gate> {
-        Gate::of(MAX_REQUESTS)
+    pub(crate) fn new() -> Rc<Admission> {
+        Admission::of(MAX_REQUESTS)
     }
 
     /// One that never lets in more than so many at a time.
-    pub(crate) fn of(ceiling: usize) -> Rc<Gate> {
+    pub(crate) fn of(ceiling: usize) -> Rc<Admission> {
         let (tenants, refusals, came) = Default::default();
-        Rc::new(Gate { room: RefCell::new(Room::new(ceiling)), tenants, refusals, came })
+        Rc::new(Admission { limiter: RefCell::new(Limiter::new(ceiling)), tenants, refusals, came })
     }
 
     /// The tenant of one more connection.
@@ -318,51 +318,51 @@ impl Gate {
     /// # Errors
     /// When to come again.
     pub(crate) fn enter(
-        self: &Rc<Gate>,
+        self: &Rc<Admission>,
         tenant: &Rc<Tenant>,
         weight: usize,
         now_ns: u64,
     ) -> Result<Ticket, Refused> {
         self.came.set(self.came.get() + 1);
-        let mut room = self.room.borrow_mut();
+        let mut limiter = self.limiter.borrow_mut();
         if let Err(over) = tenant.check(now_ns) {
             let retry_after_ms = match over {
                 OverLimit::InFlight => {
-                    room.stats.over_in_flight += 1;
-                    room.retry_after_ms()
+                    limiter.stats.over_in_flight += 1;
+                    limiter.retry_after_ms()
                 }
                 OverLimit::Rate { retry_after_ms } => {
-                    room.stats.over_rate += 1;
+                    limiter.stats.over_rate += 1;
                     retry_after_ms
                 }
             };
             return Err(Refused { retry_after_ms });
         }
-        if !room.enter(tenant.id(), tenant.inside(), now_ns) {
-            return Err(Refused { retry_after_ms: room.retry_after_ms() });
+        if !limiter.enter(tenant.id(), tenant.inside(), now_ns) {
+            return Err(Refused { retry_after_ms: limiter.retry_after_ms() });
         }
         tenant.began(weight, now_ns);
-        Ok(Ticket { gate: Rc::clone(self), tenant: Rc::clone(tenant), weight })
+        Ok(Ticket { admission: Rc::clone(self), tenant: Rc::clone(tenant), weight })
     }
 
     /// Lets a request in of the only tenant that there is.
     #[cfg(test)]
-    pub(crate) fn enter_alone(self: &Rc<Gate>) -> Option<Ticket> {
+    pub(crate) fn enter_alone(self: &Rc<Admission>) -> Option<Ticket> {
         self.enter_alone_at(0)
     }
 
     /// The same at a time.
     #[cfg(test)]
-    pub(crate) fn enter_alone_at(self: &Rc<Gate>, now_ns: u64) -> Option<Ticket> {
+    pub(crate) fn enter_alone_at(self: &Rc<Admission>, now_ns: u64) -> Option<Ticket> {
         self.enter(&Tenant::anybody(), 1, now_ns).ok()
     }
 
     /// A connection has as many requests at work as it may, and sends another one.
     pub(crate) fn over_connection(&self) -> Refused {
         self.came.set(self.came.get() + 1);
-        let mut room = self.room.borrow_mut();
-        room.stats.over_connection += 1;
-        Refused { retry_after_ms: room.retry_after_ms() }
+        let mut limiter = self.limiter.borrow_mut();
+        limiter.stats.over_connection += 1;
+        Refused { retry_after_ms: limiter.retry_after_ms() }
     }
 
     /// The driver begins a turn.
@@ -384,12 +384,12 @@ impl Gate {
 
     /// Something came too late to be looked at.
     pub(crate) fn expired(&self) {
-        self.room.borrow_mut().stats.expired += 1;
+        self.limiter.borrow_mut().stats.expired += 1;
     }
 
     /// What it has counted.
-    pub(crate) fn stats(&self) -> GateStats {
-        self.room.borrow().stats
+    pub(crate) fn stats(&self) -> AdmissionStats {
+        self.limiter.borrow().stats
     }
 }
 
@@ -397,14 +397,14 @@ impl Ticket {
     /// The request has ended. Tells the gate how quickly the node works; not to be called of what takes long by its nature,
     /// unless it was late.
     pub(crate) fn ended(self, now_ns: u64, pace: Pace) {
-        self.gate.room.borrow_mut().ended(now_ns, pace);
+        self.admission.limiter.borrow_mut().ended(now_ns, pace);
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
         self.tenant.ended(self.weight);
-        self.gate.room.borrow_mut().stats.inside -= 1;
+        self.admission.limiter.borrow_mut().stats.inside -= 1;
     }
 }
 
@@ -453,7 +453,7 @@ pub(crate) enum OverLimit {
 
 /// A token bucket: what may begin now.
 #[derive(Debug)]
-struct Allowance {
+struct TokenBucket {
     rate: u32,
     /// What is there, in parts of a request; negative when a batch has taken more.
     parts: i128,
@@ -461,10 +461,10 @@ struct Allowance {
     at_ns: u64,
 }
 
-impl Allowance {
+impl TokenBucket {
     /// Full: one second's requests.
-    fn new(rate: u32, now_ns: u64) -> Allowance {
-        Allowance { rate, parts: i128::from(rate) * PARTS, at_ns: now_ns }
+    fn new(rate: u32, now_ns: u64) -> TokenBucket {
+        TokenBucket { rate, parts: i128::from(rate) * PARTS, at_ns: now_ns }
     }
 
     /// What is there at a moment.
@@ -494,12 +494,12 @@ pub(crate) struct Tenant {
     inside: Cell<usize>,
     /// Its requests at work, items of batches counted singly.
     at_work: Cell<usize>,
-    allowance: RefCell<Option<Allowance>>,
+    allowance: RefCell<Option<TokenBucket>>,
 }
 
 impl Tenant {
     fn new(id: TenantId, limits: TenantLimits, now_ns: u64) -> Tenant {
-        let allowance = limits.rate.map(|rate| Allowance::new(rate, now_ns));
+        let allowance = limits.rate.map(|rate| TokenBucket::new(rate, now_ns));
         let (inside, at_work) = Default::default();
         Tenant { id, in_flight: limits.in_flight, inside, at_work, allowance: allowance.into() }
     }
@@ -546,7 +546,7 @@ impl Tenant {
 
     /// Whether a new one would be the same.
     fn is_rested(&self, now_ns: u64) -> bool {
-        let is_full = |it: &Allowance| it.parts_at(now_ns) == i128::from(it.rate) * PARTS;
+        let is_full = |it: &TokenBucket| it.parts_at(now_ns) == i128::from(it.rate) * PARTS;
         self.at_work.get() == 0 && self.allowance.borrow().as_ref().is_none_or(is_full)
     }
 
@@ -574,13 +574,13 @@ impl Tenants {
 
 /// Who came last, and when another one did: enough to tell whether a tenant is alone.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Company {
+pub(crate) struct RecentTenants {
     last: Option<(TenantId, u64)>,
     /// When one came last that was not `last`'s.
     another_ns: Option<u64>,
 }
 
-impl Company {
+impl RecentTenants {
     /// A tenant asks. Whether another one has asked within [`limits::SHARED_FOR`].
     pub(crate) fn came(&mut self, id: TenantId, now_ns: u64) -> bool {
         if let Some((last, at_ns)) = self.last
@@ -612,7 +612,7 @@ mod tenant_tests {
 
     use kvorum_protocol::TokenId;
 
-    use super::{Allowance, Company, OverLimit, Tenant, TenantId, TenantLimits, Tenants};
+    use super::{OverLimit, RecentTenants, Tenant, TenantId, TenantLimits, Tenants, TokenBucket};
     use crate::runtime::limits::SHARED_FOR;
 
     const MS: u64 = 1_000_000;
@@ -672,7 +672,7 @@ mod tenant_tests {
 
     #[test]
     fn the_highest_rate_and_the_longest_life_do_not_overflow() {
-        let mut allowance = Allowance::new(u32::MAX, 0);
+        let mut allowance = TokenBucket::new(u32::MAX, 0);
         allowance.take(usize::MAX, 0);
         assert!(allowance.wait_ns(0) > SECOND);
         assert_eq!(allowance.wait_ns(u64::MAX), 0);
@@ -712,11 +712,11 @@ mod tenant_tests {
     #[test]
     fn a_tenant_has_company_while_another_one_asks() {
         let shared_for_ns = SHARED_FOR.as_nanos() as u64;
-        let mut company = Company::default();
-        assert!(!company.came(ONE, 0) && !company.came(ONE, 1));
-        assert!(company.came(OTHER, 2) && company.came(ONE, 3));
-        assert!(company.came(ONE, 1 + shared_for_ns));
-        assert!(!company.came(ONE, 2 + shared_for_ns));
-        assert!(company.came(OTHER, 3 + shared_for_ns));
+        let mut recent_tenants = RecentTenants::default();
+        assert!(!recent_tenants.came(ONE, 0) && !recent_tenants.came(ONE, 1));
+        assert!(recent_tenants.came(OTHER, 2) && recent_tenants.came(ONE, 3));
+        assert!(recent_tenants.came(ONE, 1 + shared_for_ns));
+        assert!(!recent_tenants.came(ONE, 2 + shared_for_ns));
+        assert!(recent_tenants.came(OTHER, 3 + shared_for_ns));
     }
 }

@@ -32,11 +32,11 @@ use crate::runtime::bulk::throttle::{SmallRequests, Span};
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::metrics::FragmentCounts;
-use crate::runtime::peers::{BulkDoor, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
-use crate::runtime::storage::workers::{Obituary, WorkerReport};
+use crate::runtime::peers::{BulkHandle, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
+use crate::runtime::storage::workers::{PanicGuard, WorkerReport};
 
 /// The cluster as the driver sees it.
-struct Seen {
+struct ClusterState {
     view: Arc<ClusterView>,
     /// Peers that membership takes for dead, though they may be connected.
     dead: BTreeSet<NodeId>,
@@ -47,8 +47,8 @@ pub(crate) type BulkReport = WorkerReport<BulkEffect>;
 
 /// The driver's end.
 pub(crate) struct BulkThread {
-    orders: Option<mpsc::Sender<BulkInput>>,
-    seen: watch::Sender<Seen>,
+    inputs: Option<mpsc::Sender<BulkInput>>,
+    state: watch::Sender<ClusterState>,
     small: SmallRequests,
     thread: Option<JoinHandle<()>>,
 }
@@ -74,45 +74,45 @@ impl BulkThread {
     ///
     /// # Errors
     /// When the system gives no thread.
-    pub(crate) fn start<F: Files>(parts: BulkParts<F>) -> io::Result<(BulkThread, BulkDoor)> {
+    pub(crate) fn start<F: Files>(parts: BulkParts<F>) -> io::Result<(BulkThread, BulkHandle)> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (orders, inbox) = mpsc::channel(limits::BULK_ORDERS);
+        let (inputs, inbox) = mpsc::channel(limits::BULK_ORDERS);
         let (links, new_links) = mpsc::channel(limits::BULK_ORDERS);
         let view = Arc::clone(&parts.view);
-        let (seen, sights) = watch::channel(Seen { view, dead: BTreeSet::new() });
-        let door = BulkDoor { runtime: runtime.handle().clone(), links };
+        let (state, cluster) = watch::channel(ClusterState { view, dead: BTreeSet::new() });
+        let handle = BulkHandle { runtime: runtime.handle().clone(), links };
         let small = SmallRequests::default();
-        let inbox = Inbox { orders: inbox, links: new_links, sights, small: small.clone() };
+        let inbox = Inbox { inputs: inbox, links: new_links, cluster, small: small.clone() };
         let thread = thread::Builder::new().name("kv-bulk".to_owned());
         let thread = thread.spawn(move || run(runtime, parts, inbox))?;
-        Ok((BulkThread { orders: Some(orders), seen, small, thread: Some(thread) }, door))
+        Ok((BulkThread { inputs: Some(inputs), state, small, thread: Some(thread) }, handle))
     }
 
     /// A small request has come, for which transfers are to make way.
-    pub(crate) fn make_way(&self) {
+    pub(crate) fn count_small_request(&self) {
         self.small.count_one();
     }
 
     /// Tells whether a peer is alive.
     pub(crate) fn set_alive(&self, peer: NodeId, alive: bool) {
-        self.seen.send_modify(|seen| {
-            let _ = if alive { seen.dead.remove(&peer) } else { seen.dead.insert(peer) };
+        self.state.send_modify(|state| {
+            let _ = if alive { state.dead.remove(&peer) } else { state.dead.insert(peer) };
         });
     }
 
     /// Members or layout have changed.
-    pub(crate) fn see(&self, view: Arc<ClusterView>) {
-        self.seen.send_modify(|seen| seen.view = view);
+    pub(crate) fn set_view(&self, view: Arc<ClusterView>) {
+        self.state.send_modify(|state| state.view = view);
     }
 
     /// Queues an input for the machine. Returns false and drops the input if the queue is full.
-    pub(crate) fn send(&self, order: BulkInput) -> bool {
-        self.orders.as_ref().is_some_and(|orders| orders.try_send(order).is_ok())
+    pub(crate) fn send(&self, input: BulkInput) -> bool {
+        self.inputs.as_ref().is_some_and(|inputs| inputs.try_send(input).is_ok())
     }
 
     /// Ends the thread, and waits for that.
     pub(crate) fn stop(&mut self) {
-        self.orders = None;
+        self.inputs = None;
         // A panic was reported when it happened.
         self.thread.take().map(JoinHandle::join);
     }
@@ -120,9 +120,9 @@ impl BulkThread {
 
 /// Where everything arrives.
 struct Inbox {
-    orders: mpsc::Receiver<BulkInput>,
+    inputs: mpsc::Receiver<BulkInput>,
     links: mpsc::Receiver<BulkLink>,
-    sights: watch::Receiver<Seen>,
+    cluster: watch::Receiver<ClusterState>,
     small: SmallRequests,
 }
 
@@ -136,14 +136,14 @@ fn yield_to_small_requests() {
 }
 
 fn run<F: Files>(runtime: Runtime, parts: BulkParts<F>, inbox: Inbox) {
-    let obituary = Obituary { name: "bulk", reports: parts.reports.clone() };
+    let guard = PanicGuard { name: "bulk", reports: parts.reports.clone() };
     yield_to_small_requests();
     LocalSet::new().block_on(&runtime, async {
-        match Hall::open(parts, &inbox.small) {
-            Ok(hall) => hall.serve(inbox).await,
+        match EventLoop::open(parts, &inbox.small) {
+            Ok(event_loop) => event_loop.serve(inbox).await,
             Err(error) => {
                 tracing::error!(%error, "no threads for the files of large values");
-                let _ = obituary.reports.send(BulkReport::Died("fragments")).await;
+                let _ = guard.reports.send(BulkReport::Died("fragments")).await;
             }
         }
     });
@@ -203,7 +203,7 @@ impl Chunks {
 }
 
 /// What the thread works with.
-struct Hall {
+struct EventLoop {
     clock: Clock,
     machine: Bulk,
     lanes: Lanes,
@@ -218,8 +218,8 @@ struct Hall {
     counts: Arc<FragmentCounts>,
 }
 
-impl Hall {
-    fn open<F: Files>(parts: BulkParts<F>, small: &SmallRequests) -> io::Result<Hall> {
+impl EventLoop {
+    fn open<F: Files>(parts: BulkParts<F>, small: &SmallRequests) -> io::Result<EventLoop> {
         let BulkParts {
             me,
             clock,
@@ -234,7 +234,7 @@ impl Hall {
         } = parts;
         let (done, disk) = mpsc::channel(limits::DONE_JOBS);
         let (to_frames, frames) = mpsc::channel(limits::BULK_ORDERS);
-        Ok(Hall {
+        Ok(EventLoop {
             clock,
             machine: Bulk::new(me, options, rand::random(), view, held),
             lanes: Lanes::start(&files, fragment_options, small, &write_errors, &done)?,
@@ -261,17 +261,17 @@ impl Hall {
                 }
             };
             tokio::select! {
-                order = inbox.orders.recv() => match order {
-                    Some(order) => {
-                        self.handle(order);
+                input = inbox.inputs.recv() => match input {
+                    Some(input) => {
+                        self.handle(input);
                         // To code a piece takes milliseconds. The connections get their turn between two.
                         yield_now().await;
                     }
                     None => break,
                 },
                 Some(link) = inbox.links.recv() => self.connect(link),
-                Ok(()) = inbox.sights.changed() => self.see(&inbox.sights.borrow_and_update()),
-                Some(event) = self.frames.recv() => self.hear(event),
+                Ok(()) = inbox.cluster.changed() => self.set_view(&inbox.cluster.borrow_and_update()),
+                Some(event) = self.frames.recv() => self.handle_peer_event(event),
                 Some(report) = self.disk.recv() => match report {
                     WorkerReport::Done((job, done)) => {
                         self.lanes.retry();
@@ -294,12 +294,12 @@ impl Hall {
         self.machine.handle(self.clock.now(), input);
     }
 
-    fn see(&mut self, seen: &Seen) {
-        self.handle(BulkInput::View(Arc::clone(&seen.view)));
-        let before = std::mem::replace(&mut self.dead, seen.dead.clone());
-        for peer in before.symmetric_difference(&seen.dead) {
+    fn set_view(&mut self, state: &ClusterState) {
+        self.handle(BulkInput::View(Arc::clone(&state.view)));
+        let before = std::mem::replace(&mut self.dead, state.dead.clone());
+        for peer in before.symmetric_difference(&state.dead) {
             if self.peers.contains_key(peer) {
-                let is_dead = seen.dead.contains(peer);
+                let is_dead = state.dead.contains(peer);
                 let up = BulkInput::PeerUp(*peer);
                 self.handle(if is_dead { BulkInput::PeerDown(*peer) } else { up });
             }
@@ -330,7 +330,7 @@ impl Hall {
         }
     }
 
-    fn hear(&mut self, event: PeerEvent) {
+    fn handle_peer_event(&mut self, event: PeerEvent) {
         match event {
             PeerEvent::Frame { peer, frame, .. } => match codec::decode::<BulkFrame>(frame) {
                 Ok(frame) => self.handle(BulkInput::Peer { from: peer, frame }),
@@ -353,7 +353,7 @@ impl Hall {
     async fn settle(&mut self) {
         while let Some(effect) = self.machine.poll_effect() {
             match effect {
-                BulkEffect::Disk { job, what } => self.lanes.hand_out(job, what),
+                BulkEffect::Disk { job, what } => self.lanes.dispatch(job, what),
                 BulkEffect::Send { to, frame } => self.send(to, frame),
                 // This fails only if the driver is gone, which also ends this thread.
                 effect => drop(self.reports.send(BulkReport::Done(effect)).await),

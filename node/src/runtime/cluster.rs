@@ -34,11 +34,11 @@ use crate::config::Config;
 use crate::engine::ClusterView;
 use crate::epoch::Epoch;
 use crate::runtime::access::AccessTokens;
-use crate::runtime::cluster::config_check::Accord;
+use crate::runtime::cluster::config_check::ConfigCheck;
 use crate::runtime::listener::ClientNumber;
 
 pub(crate) use initial_layout::{DeriveError, Marks, saved_layout};
-pub(crate) use stats::{Detection, Figures, PartitionFigures, PeerFigures, Traffic};
+pub(crate) use stats::{Detection, PartitionCounts, PeerState, Snapshot, Traffic};
 pub(crate) use view::own_member;
 
 /// What is asked of the surroundings.
@@ -85,7 +85,7 @@ pub(crate) struct Cluster {
     marks: Marks,
     /// The generation with which the marks have changed, until it is on disk.
     marked_at: Option<u64>,
-    accord: Accord,
+    config_check: ConfigCheck,
     /// The features that each peer lacked in its last greeting, of those that change what other nodes do.
     lacking_features: BTreeMap<NodeId, u64>,
     /// This node has written its own member fact since the last periodic exchange.
@@ -116,7 +116,7 @@ impl Cluster {
     ) -> Result<Cluster, DeriveError> {
         let me = config.node.id;
         let held = saved_layout(&saved);
-        let accord = Accord::new(held.is_none());
+        let config_check = ConfigCheck::new(held.is_none());
         let layout = initial_layout::layout(config, (held, &saved), marks)?;
         let first_layout = layout.name();
         let mut facts = Facts::new(me, initial_layout::lasting(&saved));
@@ -133,7 +133,7 @@ impl Cluster {
             first_layout,
             marks,
             marked_at: None,
-            accord,
+            config_check,
             lacking_features: BTreeMap::new(),
             has_corrected: false,
             view,
@@ -192,7 +192,7 @@ impl Cluster {
     /// A peer said something on its facts stream.
     pub(crate) fn message(&mut self, from: NodeId, message: FactsMessage) {
         self.judge(from, &message);
-        if let Some(message) = self.accord.sift(from, message) {
+        if let Some(message) = self.config_check.filter(from, message) {
             self.facts.handle(from, message);
         }
         self.settle();
@@ -210,13 +210,13 @@ impl Cluster {
             self.facts.tick(now_ns);
             self.has_corrected = false;
         }
-        self.accord.tick(now_ns);
+        self.config_check.tick(now_ns);
         self.settle();
     }
 
     /// When [`Cluster::tick`] wants to be called next.
     pub(crate) fn next_deadline(&self) -> u64 {
-        self.facts.next_deadline().min(self.accord.deadline_ns().unwrap_or(u64::MAX))
+        self.facts.next_deadline().min(self.config_check.deadline_ns().unwrap_or(u64::MAX))
     }
 
     /// The last [`ClusterOutput::Save`] is on disk.
@@ -261,7 +261,7 @@ impl Cluster {
         while let Some(output) = self.facts.poll_output() {
             match output {
                 FactsOutput::Send { to, message } => {
-                    let message = self.accord.sift(to, message);
+                    let message = self.config_check.filter(to, message);
                     self.outputs.extend(message.map(|message| ClusterOutput::Send { to, message }));
                 }
                 FactsOutput::Announce(summary) => {
@@ -278,9 +278,10 @@ impl Cluster {
             self.access = Arc::new(AccessTokens::of(self.facts.set()));
             self.show_view(&self.view.epoch.clone());
         }
-        self.weigh_accord();
+        self.decide_serving();
         // An epoch is adopted only when the facts tell of it, and a node that is behind does not serve before.
-        let may_save = self.accord.may_save() || self.marked_at.is_some() && self.accord.has_ally();
+        let may_save = self.config_check.may_save()
+            || self.marked_at.is_some() && self.config_check.has_matching_peer();
         // One write at a time; what changes meanwhile is in the next one.
         if self.generation > self.saved && self.saving.is_none() && may_save {
             self.saving = Some(self.generation);

@@ -49,7 +49,7 @@ use crate::epoch::Kept;
 use crate::limits::RETRY_AFTER_MS;
 use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::access::AccessTokens;
-use crate::runtime::admission::Gate;
+use crate::runtime::admission::Admission;
 use crate::runtime::bulk::BulkThread;
 use crate::runtime::clock::{Clock, ClockOff};
 use crate::runtime::cluster::{Cluster, ClusterOutput};
@@ -62,7 +62,7 @@ use crate::runtime::limits;
 use crate::runtime::listener::{ClientEvent, ClientNumber};
 use crate::runtime::metrics::Meters;
 use crate::runtime::peers::{
-    Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose, say_goodbye,
+    Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose, close_endpoint,
 };
 use crate::runtime::storage::disk_space::Disks;
 use crate::runtime::storage::epoch_file;
@@ -87,7 +87,7 @@ pub(crate) struct Parts {
     pub(crate) cluster: Cluster,
     pub(crate) saver: Saver,
     /// Writes the epoch file.
-    pub(crate) keeper: Saver,
+    pub(crate) epoch_saver: Saver,
     /// Becomes true when clients may come in.
     pub(crate) serves: watch::Sender<bool>,
     pub(crate) dialler: Rc<Dialler>,
@@ -97,7 +97,7 @@ pub(crate) struct Parts {
     /// The certificate revocation lists in the cluster metadata.
     pub(crate) revocation_lists: watch::Sender<Vec<bytes::Bytes>>,
     pub(crate) meters: Rc<Meters>,
-    pub(crate) gate: Rc<Gate>,
+    pub(crate) admission: Rc<Admission>,
     /// How often this node has been started.
     pub(crate) starts: u64,
     /// Logs that were set aside and lie beside the one in use.
@@ -159,7 +159,7 @@ impl Driver {
             let deadline = self.next_deadline().map(|deadline| self.parts.clock.instant(deadline));
             let first = inbox.next(deadline).await;
             self.let_read().await;
-            self.parts.gate.turn_begins();
+            self.parts.admission.turn_begins();
             let mut more = false;
             self.turn(|driver, now| {
                 driver.take(now, first);
@@ -176,7 +176,7 @@ impl Driver {
     /// While requests come in crowds, lets the conversations read what waits in the sockets, where nothing counts it.
     async fn let_read(&self) {
         for _ in 0..limits::READS_PER_TURN {
-            if !self.parts.gate.is_crowded() {
+            if !self.parts.admission.is_crowded() {
                 return;
             }
             yield_now().await;
@@ -188,7 +188,7 @@ impl Driver {
         let now = self.parts.clock.now();
         work(self, now);
         self.settle(now);
-        if self.look_for_losses(now) {
+        if self.check_lost_stores(now) {
             self.settle(now);
         }
     }
@@ -211,7 +211,7 @@ impl Driver {
             inbox::Event::Bulk(WorkerReport::Done(effect)) => self.take_bulk(now, effect),
             inbox::Event::Question(question) => {
                 // Whoever asked may have gone.
-                let _ = question.send(self.figures(now));
+                let _ = question.send(self.snapshot(now));
             }
             inbox::Event::Saved(Ok(())) => self.parts.cluster.saved(),
             inbox::Event::Saved(Err(error)) => self.fail(RunError::Facts(error)),
@@ -276,7 +276,7 @@ impl Driver {
         let arrived_ns = arrival.at_ns;
         self.clients.began(client, request_id, &request, arrival, partitions);
         if !age_request(now, arrived_ns, &mut request) {
-            self.parts.gate.expired();
+            self.parts.admission.expired();
             let error = RequestError::DeadlineExceeded;
             return self.refuse(now, (client, request_id), &request, error);
         }
@@ -293,7 +293,7 @@ impl Driver {
                 self.clients.answer(now, client, request_id, &response);
             }
         } else if request.options().is_some() {
-            self.parts.bulk.make_way();
+            self.parts.bulk.count_small_request();
             self.parts
                 .engine
                 .handle(now, Input::Client { client: ClientId(client.0), request_id, request });
@@ -309,8 +309,8 @@ impl Driver {
                 tracing::info!(task = kind.name(), paused, "background work");
                 self.parts.engine.handle(now, Input::TaskPaused { kind, paused });
             }
-            let figures = self.figures(now);
-            self.parts.cluster.request((client, caller), request_id, request, &figures);
+            let snapshot = self.snapshot(now);
+            self.parts.cluster.request((client, caller), request_id, request, &snapshot);
         }
     }
 
@@ -329,12 +329,12 @@ impl Driver {
     fn take_peer(&mut self, now: Now, event: PeerEvent) {
         match event {
             // It was greeted just before it was gone.
-            PeerEvent::Up { peer, link, .. } if self.parts.dialler.whereabouts.is_gone(peer) => {
+            PeerEvent::Up { peer, link, .. } if self.parts.dialler.address_book.is_gone(peer) => {
                 CloseCode::Gone.close(&link.connection)
             }
             PeerEvent::Frame { peer, channel: Channel::Requests, .. }
             | PeerEvent::Gone { by: peer }
-                if !self.heeds(peer) => {}
+                if !self.accepts_from(peer) => {}
             PeerEvent::Up { peer, purpose, link } => {
                 self.parts.cluster.greeted(peer, link.features);
                 // A connection that replaces another one: what was outstanding on the other is lost.
@@ -347,14 +347,14 @@ impl Driver {
                     Purpose::Requests => {
                         self.show_epoch(now, peer);
                         self.parts.cluster.peer_up(peer);
-                        self.tell_engine(now, peer);
+                        self.report_peer_state(now, peer);
                     }
                     Purpose::Bulk => {}
                 }
             }
             PeerEvent::Down { peer, purpose, id } => self.lost(now, peer, purpose, id),
             PeerEvent::Frame { peer, channel: Channel::Requests, frame, arrived_ns } => {
-                self.hear(now, peer, frame, arrived_ns)
+                self.handle_peer_frame(now, peer, frame, arrived_ns)
             }
             PeerEvent::Frame { peer, channel: Channel::Facts, frame, .. } => {
                 match codec::decode::<FactsMessage>(frame) {
@@ -369,9 +369,9 @@ impl Driver {
                 }
             }
             PeerEvent::Duplicate => self.fail(RunError::DuplicateNode(self.parts.me)),
-            PeerEvent::Gone { .. } => self.be_gone(),
-            PeerEvent::CameBy { peer } => self.keep_in_touch(peer),
-            PeerEvent::Knock { member, answer } => {
+            PeerEvent::Gone { .. } => self.stop_as_removed(),
+            PeerEvent::Announced { peer } => self.start_dialling(peer),
+            PeerEvent::JoinRequest { member, answer } => {
                 // It may have given up.
                 let _ = answer.send(self.parts.cluster.welcome(&member));
             }
@@ -379,18 +379,18 @@ impl Driver {
         }
     }
 
-    fn hear(&mut self, now: Now, peer: NodeId, frame: Bytes, arrived_ns: u64) {
+    fn handle_peer_frame(&mut self, now: Now, peer: NodeId, frame: Bytes, arrived_ns: u64) {
         match codec::decode::<PeerFrame>(frame) {
             Ok(mut frame) => {
                 self.parts.cluster.note_stamp(frame.epoch);
                 if !age_message(now, arrived_ns, &mut frame.message) {
-                    self.parts.gate.expired();
+                    self.parts.admission.expired();
                 }
                 let partitions = self.parts.cluster.view().layout().partitions();
                 let _span = telemetry::peer_span(peer, &frame.message, partitions).entered();
                 tracing::trace!("heard");
                 if Foreground::of_message(&frame.message).is_some() {
-                    self.parts.bulk.make_way();
+                    self.parts.bulk.count_small_request();
                 }
                 self.parts.engine.handle(now, Input::Peer { from: peer, frame });
             }
@@ -406,7 +406,7 @@ impl Driver {
         match purpose {
             Purpose::Requests => {
                 self.parts.cluster.peer_down(peer);
-                self.tell_engine(now, peer);
+                self.report_peer_state(now, peer);
             }
             // The engine sees one connection to each peer. A reconnection makes rebuilds and layout changes repeat what was lost. It also
             // fails the requests in flight to that peer, so the engine is told only if it may be waiting.
@@ -420,8 +420,8 @@ impl Driver {
     }
 
     /// Tells the engine when a peer has come up or gone down by what is known now.
-    fn tell_engine(&mut self, now: Now, node: NodeId) {
-        let belongs = self.heeds(node) && self.parts.cluster.view().member(node).is_some();
+    fn report_peer_state(&mut self, now: Now, node: NodeId) {
+        let belongs = self.accepts_from(node) && self.parts.cluster.view().member(node).is_some();
         let Some(change) = self.peers.change(node, belongs) else { return };
         tracing::info!(peer = %node, ?change, "peer");
         self.parts.bulk.set_alive(node, change == Change::Up);
@@ -455,9 +455,9 @@ impl Driver {
         if self.parts.cluster.next_deadline() <= now.mono_ns {
             self.parts.cluster.tick(now.mono_ns);
         }
-        self.tell_wrong_clocks(now);
-        self.look_at_disks(now);
-        self.go_on_stopping(now);
+        self.log_wrong_clocks(now);
+        self.check_disks(now);
+        self.continue_stop(now);
     }
 
     fn next_deadline(&self) -> Option<u64> {
@@ -552,7 +552,7 @@ impl Driver {
             }
         }
         while let Some(job) = self.parts.shard.poll_job() {
-            self.parts.workers.hand_out(job);
+            self.parts.workers.dispatch(job);
         }
     }
 
@@ -578,7 +578,7 @@ impl Driver {
                 workers.submit(shard, engine.time(now), request);
             }
             Effect::Keep(kept) => {
-                self.parts.keeper.save(epoch_file::encode(self.parts.shard.store_id(), &kept));
+                self.parts.epoch_saver.save(epoch_file::encode(self.parts.shard.store_id(), &kept));
                 self.keeping = Some(kept);
             }
             Effect::Adopted(epoch) => self.adopted(&epoch),
@@ -633,11 +633,11 @@ impl Driver {
             }
             MembershipOutput::Up(Seed { node, .. }) => {
                 self.peers.set_alive(node, true);
-                self.tell_engine(now, node);
+                self.report_peer_state(now, node);
             }
             MembershipOutput::Down(node) => {
                 self.peers.set_alive(node, false);
-                self.tell_engine(now, node);
+                self.report_peer_state(now, node);
             }
             MembershipOutput::News { from, summary } => self.parts.cluster.heard(from, &summary),
             MembershipOutput::Renewed(renewal) => {
@@ -666,7 +666,7 @@ impl Driver {
             }
             ClusterOutput::Announce(summary) => self.parts.membership.announce_fact(&summary),
             ClusterOutput::View(view) => {
-                self.parts.bulk.see(Arc::clone(&view));
+                self.parts.bulk.set_view(Arc::clone(&view));
                 self.parts.engine.handle(now, Input::View(view));
                 self.follow_members(now);
                 self.losses.look_again();
@@ -676,7 +676,7 @@ impl Driver {
             }
             ClusterOutput::Save(content) => self.parts.saver.save(content),
             ClusterOutput::Kept => self.parts.engine.handle(now, Input::Kept),
-            ClusterOutput::Judged(peer) => self.tell_engine(now, peer),
+            ClusterOutput::Judged(peer) => self.report_peer_state(now, peer),
             ClusterOutput::Serves if self.is_gone() => {}
             ClusterOutput::Serves => self.parts.serves.send_modify(|serves| *serves = true),
             ClusterOutput::Outvoted if self.failed.is_some() => {}
@@ -751,7 +751,7 @@ impl Driver {
 
     /// Closes the store once the requests under way are answered, and ends at the deadline in any case: what is
     /// acknowledged is in the log, and the next start replays it.
-    pub(super) fn go_on_stopping(&mut self, now: Now) {
+    pub(super) fn continue_stop(&mut self, now: Now) {
         let Some(stopping) = &mut self.stopping else { return };
         if now.mono_ns >= stopping.deadline_ns {
             tracing::warn!("stopping with requests under way");
@@ -785,10 +785,10 @@ impl Driver {
             tracing::debug!("some connections did not take their last answers");
         }
         self.parts.workers.stop();
-        say_goodbye(&self.parts.dialler.endpoint).await;
+        close_endpoint(&self.parts.dialler.endpoint).await;
         self.parts.bulk.stop();
         self.parts.saver.stop();
-        self.parts.keeper.stop();
+        self.parts.epoch_saver.stop();
     }
 }
 

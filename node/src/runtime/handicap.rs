@@ -77,21 +77,21 @@ fn slowly<T>(sync: impl FnOnce() -> T) -> T {
 
 /// A directory or a file that bears the handicap of the process.
 #[derive(Debug)]
-pub(crate) struct Handicapped<F>(pub(crate) F);
+pub(crate) struct FaultInjected<F>(pub(crate) F);
 
-impl<F: Files> Files for Handicapped<F> {
-    type File = Handicapped<F::File>;
+impl<F: Files> Files for FaultInjected<F> {
+    type File = FaultInjected<F::File>;
 
     fn create(&self, name: &str) -> Result<Self::File, FileError> {
-        self.0.create(name).map(Handicapped)
+        self.0.create(name).map(FaultInjected)
     }
 
     fn open(&self, name: &str) -> Result<Self::File, FileError> {
-        self.0.open(name).map(Handicapped)
+        self.0.open(name).map(FaultInjected)
     }
 
     fn open_to_read(&self, name: &str) -> Result<Self::File, FileError> {
-        self.0.open_to_read(name).map(Handicapped)
+        self.0.open_to_read(name).map(FaultInjected)
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), FileError> {
@@ -122,7 +122,7 @@ impl<F: Files> Files for Handicapped<F> {
     }
 }
 
-impl<F: File> File for Handicapped<F> {
+impl<F: File> File for FaultInjected<F> {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         if room().is_some() {
             let grown = (offset + bytes.len() as u64).saturating_sub(self.0.len()?);

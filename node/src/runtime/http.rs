@@ -19,16 +19,16 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::runtime::cluster::{Figures, PartitionFigures};
+use crate::runtime::cluster::{PartitionCounts, Snapshot};
 use crate::runtime::limits;
 use crate::runtime::metrics::{CONTENT_TYPE, expose};
-use crate::runtime::net::handshakes::{Stranger, Strangers};
+use crate::runtime::net::handshakes::{HandshakeSlot, Handshakes};
 use crate::runtime::net::transport;
 use crate::runtime::tls::Current;
-use crate::runtime::tls::rejections::{Faults, Gate, Who};
+use crate::runtime::tls::rejections::{PortKind, Rejections, Who};
 
 /// A question for the driver: what it knows now.
-pub(crate) type Question = oneshot::Sender<Figures>;
+pub(crate) type Question = oneshot::Sender<Snapshot>;
 
 /// How connections are secured.
 #[derive(Clone)]
@@ -54,17 +54,17 @@ pub(crate) async fn accept_admin(
     listener: TcpListener,
     security: AdminSecurity,
     driver: mpsc::Sender<Question>,
-    faults: Rc<Faults>,
+    rejections: Rc<Rejections>,
 ) {
-    let port = Rc::new(Port::new(security, driver, faults));
+    let port = Rc::new(Port::new(security, driver, rejections));
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
                 let address = transport::unmapped(address);
-                let (port, stranger) = (port.clone(), port.strangers.enter(address.ip()));
-                let strangers = port.strangers.clone();
-                spawn_local(async move { port.serve(stream, address, stranger).await });
-                strangers.pace().await;
+                let (port, slot) = (port.clone(), port.handshakes.enter(address.ip()));
+                let handshakes = port.handshakes.clone();
+                spawn_local(async move { port.serve(stream, address, slot).await });
+                handshakes.pace().await;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept on the admin port");
@@ -78,30 +78,34 @@ pub(crate) async fn accept_admin(
 struct Port {
     security: AdminSecurity,
     driver: mpsc::Sender<Question>,
-    faults: Rc<Faults>,
-    strangers: Rc<Strangers>,
+    rejections: Rc<Rejections>,
+    handshakes: Rc<Handshakes>,
     places: Semaphore,
 }
 
 impl Port {
-    fn new(security: AdminSecurity, driver: mpsc::Sender<Question>, faults: Rc<Faults>) -> Port {
+    fn new(
+        security: AdminSecurity,
+        driver: mpsc::Sender<Question>,
+        rejections: Rc<Rejections>,
+    ) -> Port {
         let places = Semaphore::new(limits::ADMIN_CONNECTIONS);
-        Port { security, driver, faults, strangers: Strangers::new(), places }
+        Port { security, driver, rejections, handshakes: Handshakes::new(), places }
     }
 
     async fn serve(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         address: SocketAddr,
-        stranger: Stranger,
+        slot: HandshakeSlot,
     ) {
         match &self.security {
-            AdminSecurity::Plaintext => self.answer(stranger, ready(Ok(stream))).await,
+            AdminSecurity::Plaintext => self.answer(slot, ready(Ok(stream))).await,
             AdminSecurity::Tls(current) => {
                 let acceptor = TlsAcceptor::from(current.borrow().admin.clone());
                 let handshake = async {
                     let stream = acceptor.accept(stream).await.inspect_err(|error| {
-                        self.faults.in_io(Gate::Admin, Who::Somebody(address), error);
+                        self.rejections.in_io(PortKind::Admin, Who::Somebody(address), error);
                     })?;
                     let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
                     if current.borrow().revokes(shown) {
@@ -109,7 +113,7 @@ impl Port {
                     }
                     Ok(stream)
                 };
-                self.answer(stranger, handshake).await;
+                self.answer(slot, handshake).await;
             }
         }
     }
@@ -117,15 +121,15 @@ impl Port {
     /// Answers once it is known who asks and there is a place.
     async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        mut stranger: Stranger,
+        mut slot: HandshakeSlot,
         handshake: impl Future<Output = io::Result<S>>,
     ) {
         let let_in = async {
             let stream = handshake.await?;
             io::Result::Ok((stream, self.places.acquire().await))
         };
-        let Ok(Ok((stream, Ok(_place)))) = stranger.until(let_in).await else { return };
-        drop(stranger);
+        let Ok(Ok((stream, Ok(_place)))) = slot.until(let_in).await else { return };
+        drop(slot);
         // Too slow or broken off: nobody waits for the answer.
         let _ = timeout(limits::ADMIN_WITHIN, answer(stream, self.driver.clone())).await;
     }
@@ -203,13 +207,13 @@ async fn respond(line: &str, driver: mpsc::Sender<Question>) -> String {
     };
     let (question, told) = oneshot::channel();
     let asked = driver.send(question).await.is_ok();
-    let Some(figures) = told.await.ok().filter(|_| asked) else {
+    let Some(snapshot) = told.await.ok().filter(|_| asked) else {
         return written("503 Service Unavailable", TEXT, "the node is stopping\n", with_body);
     };
     match page {
-        Page::Metrics => written("200 OK", CONTENT_TYPE, &expose(&figures), with_body),
+        Page::Metrics => written("200 OK", CONTENT_TYPE, &expose(&snapshot), with_body),
         Page::Health => written("200 OK", TEXT, "ok\n", with_body),
-        Page::Readiness => match readiness(&figures) {
+        Page::Readiness => match readiness(&snapshot) {
             Ok(reason) => written("200 OK", TEXT, &reason, with_body),
             Err(reason) => written("503 Service Unavailable", TEXT, &reason, with_body),
         },
@@ -230,23 +234,23 @@ fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
 /// What all nodes see alike must not take all of them out of service: a few partitions without a quorum do not count, only
 /// that this node reaches none for most. Nor do buckets with one or two copies, which lose theirs with any node. Nor do
 /// unusable certificate files, while the certificate in use is good.
-fn readiness(figures: &Figures) -> Result<String, String> {
-    let PartitionFigures { all, unserved, .. } = figures.partitions;
-    if figures.is_stopping {
+fn readiness(snapshot: &Snapshot) -> Result<String, String> {
+    let PartitionCounts { all, unserved, .. } = snapshot.partitions;
+    if snapshot.is_stopping {
         return Err("stopping: it takes no new requests\n".to_owned());
     }
-    let errors = figures.node.certificate_errors.clone().unwrap_or_default();
+    let errors = snapshot.node.certificate_errors.clone().unwrap_or_default();
     if let Some(error) = &errors.in_use {
         return Err(format!("certificate refused: it {error}\n"));
     }
-    if figures.node.refilling {
+    if snapshot.node.refilling {
         return Err("refilling: it lost records, and the other owners give them back\n".to_owned());
     }
     let served = all.saturating_sub(unserved);
     if served < unserved {
         return Err(format!("below quorum: it reaches one for {served} of {all} partitions\n"));
     }
-    if !figures.large().is_ready {
+    if !snapshot.large().is_ready {
         return Err(
             "checking fragments: its large values are not known to have their full redundancy\n"
                 .to_owned(),
@@ -278,7 +282,7 @@ mod tests {
     use crate::identity::{
         AUTHORITY_FILE, CERTIFICATE_FILE, ClusterAuthority, Credentials, KEY_FILE, dial,
     };
-    use crate::runtime::cluster::{Figures, PartitionFigures};
+    use crate::runtime::cluster::{PartitionCounts, Snapshot};
     use crate::runtime::limits;
     use crate::runtime::tls::Current;
     use crate::runtime::tls::renewal::{Home, Renewal};
@@ -293,7 +297,7 @@ mod tests {
         let drive = async {
             while let Some(question) = questions.recv().await {
                 if answers {
-                    assert!(question.send(Figures::sample()).is_ok());
+                    assert!(question.send(Snapshot::sample()).is_ok());
                 }
             }
         };
@@ -306,10 +310,10 @@ mod tests {
 
     #[tokio::test]
     async fn figures_and_health_are_told_and_anything_else_is_refused() {
-        let figures = ask(b"GET /metrics?x=1 HTTP/1.1\r\nhost: a\r\n\r\n", true).await;
-        assert!(figures.starts_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4"));
-        assert!(figures.contains("kvorum_build_info{version=\"0\""), "{figures}");
-        let (head, body) = figures.split_once("\r\n\r\n").expect("a head");
+        let snapshot = ask(b"GET /metrics?x=1 HTTP/1.1\r\nhost: a\r\n\r\n", true).await;
+        assert!(snapshot.starts_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4"));
+        assert!(snapshot.contains("kvorum_build_info{version=\"0\""), "{snapshot}");
+        let (head, body) = snapshot.split_once("\r\n\r\n").expect("a head");
         assert!(head.contains(&format!("content-length: {}\r\n", body.len())), "{head}");
         let healthy = ask(b"GET /healthz HTTP/1.0\r\n\r\n", true).await;
         assert!(healthy.ends_with("\r\n\r\nok\n"), "{healthy}");
@@ -362,15 +366,11 @@ mod tests {
     #[test]
     fn a_node_is_ready_while_it_reaches_quorums_for_most_partitions() {
         let told = |below_quorum, refilling, is_stopping| {
-            let mut figures = Figures::sample();
-            figures.partitions = PartitionFigures {
-                all: 64,
-                degraded: 64,
-                below_quorum: 64,
-                unserved: below_quorum,
-            };
-            (figures.node.refilling, figures.is_stopping) = (refilling, is_stopping);
-            readiness(&figures)
+            let mut snapshot = Snapshot::sample();
+            snapshot.partitions =
+                PartitionCounts { all: 64, degraded: 64, below_quorum: 64, unserved: below_quorum };
+            (snapshot.node.refilling, snapshot.is_stopping) = (refilling, is_stopping);
+            readiness(&snapshot)
         };
         assert!(told(0, false, false).is_ok_and(|reason| reason.contains("64 of 64")));
         assert!(told(20, false, false).is_ok_and(|reason| reason.contains("44 of 64")));
@@ -422,15 +422,15 @@ mod tests {
         let connect = || {
             let (client, server) = duplex(1 << 16);
             let (port, address) = (port.clone(), SocketAddr::from(([10, 0, 0, 1], 9)));
-            let stranger = port.strangers.enter(address.ip());
-            spawn_local(async move { port.serve(server, address, stranger).await });
+            let slot = port.handshakes.enter(address.ip());
+            spawn_local(async move { port.serve(server, address, slot).await });
             client
         };
         let asked = async {
             let silent: Vec<_> = (0..=limits::ADMIN_CONNECTIONS).map(|_| connect()).collect();
             spawn_local(async move {
                 while let Some(question) = questions.recv().await {
-                    assert!(question.send(Figures::sample()).is_ok());
+                    assert!(question.send(Snapshot::sample()).is_ok());
                 }
             });
             let begun = Instant::now();
@@ -472,7 +472,7 @@ mod tests {
             let (driver, mut questions) = mpsc::channel::<Question>(1);
             let drive = async {
                 while let Some(question) = questions.recv().await {
-                    assert!(question.send(Figures::sample()).is_ok());
+                    assert!(question.send(Snapshot::sample()).is_ok());
                 }
             };
             let mut written = Vec::new();

@@ -191,7 +191,7 @@ pub const STOP_WITHIN: Duration = Duration::from_secs(10);
 pub const WRITE_OUT_WITHIN: Duration = Duration::from_secs(2);
 
 /// How long a stop waits for the other sides to acknowledge that their connections are closed.
-pub(crate) const GOODBYE_WITHIN: Duration = Duration::from_millis(500);
+pub(crate) const CLOSE_WITHIN: Duration = Duration::from_millis(500);
 
 /// Connections to the admin port that are served at a time: scrapers are few, and each asks once.
 pub const ADMIN_CONNECTIONS: usize = 8;
@@ -288,7 +288,7 @@ pub(crate) const SHORT_BULK_FRAME_BYTES: usize = 16 << 10;
 
 /// For how long transfers make way for each small request. From a thousand a second on they do all that they can, and no more: they go on under
 /// any load.
-pub(crate) const WAY_FOR_A_REQUEST: Duration = Duration::from_millis(1);
+pub(crate) const THROTTLE_PER_REQUEST: Duration = Duration::from_millis(1);
 
 /// The longest rest of a writer of fragments. A disk that has hung for seconds must not cost a piece its deadline on top of that.
 pub(crate) const REST_LONGEST: Duration = Duration::from_millis(100);
@@ -307,7 +307,7 @@ pub(crate) const BYTES_PER_TURN: usize = 128 << 10;
 
 /// A node that starts lets clients in after so long though no majority has answered it. Peers that are up dial it within
 /// [`RECONNECT_MAX`], and would have told it by then that it is gone or has other settings.
-pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const CONFIG_CHECK_WITHIN: Duration = Duration::from_secs(2);
 
 /// An invited node asks for so long to be let in: members that are just restarting are back by then, and a wrong address is told soon.
 pub(crate) const JOIN_WITHIN: Duration = Duration::from_secs(20);

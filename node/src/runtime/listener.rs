@@ -25,5 +25,5 @@ mod tests;
 
 pub(crate) use conversation::{Account, push_answer};
 pub(crate) use quic::accept_quic;
-pub(crate) use shared::{ClientEvent, ClientNumber, Door, Guard};
+pub(crate) use shared::{ClientEvent, ClientNumber, ClientPort, Guard};
 pub(crate) use tcp::{TcpSecurity, accept_tcp};

@@ -27,7 +27,7 @@ pub(crate) use timed_files::{SyncTimes, TimedFiles};
 
 use kvorum_protocol::message::CertificateErrors;
 
-use crate::runtime::tls::rejections::Faults;
+use crate::runtime::tls::rejections::Rejections;
 
 /// What the runtime itself counts.
 #[derive(Default)]
@@ -41,7 +41,7 @@ pub(crate) struct Meters {
     /// Changed certificate files.
     pub(crate) credentials: CredentialCounts,
     /// Certificates that ended a handshake, shared with all doors.
-    pub(crate) faults: Rc<Faults>,
+    pub(crate) rejections: Rc<Rejections>,
 }
 
 impl Meters {

@@ -27,10 +27,10 @@ mod link;
 pub(super) mod tests;
 
 pub(crate) use accept::{Accepted, Acceptor, accept};
-pub(crate) use addresses::{Whereabouts, system_lookup};
+pub(crate) use addresses::{AddressBook, system_lookup};
 pub(crate) use dial::Dialler;
-pub(crate) use join::{Answer, Welcome, knock};
+pub(crate) use join::{Answer, Welcome, ask_to_join};
 pub(crate) use link::{
-    BulkDoor, BulkLink, Channel, CloseCode, Link, LinkId, LinkNumbers, Members, PeerEvent, Purpose,
-    read, say_goodbye, verified_chain,
+    BulkHandle, BulkLink, Channel, CloseCode, Link, LinkId, LinkNumbers, Members, PeerEvent,
+    Purpose, close_endpoint, read, verified_chain,
 };

@@ -15,7 +15,7 @@ use crate::epoch::{Epoch, Kept};
 use crate::identity::{parse_context_keys, write_private};
 use crate::runtime::cluster::{Cluster, Marks, own_member, saved_layout};
 use crate::runtime::error::{JoinError, RunError};
-use crate::runtime::peers::{Welcome, knock};
+use crate::runtime::peers::{Welcome, ask_to_join};
 use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::epoch_file::{self, Found};
 use crate::runtime::tls::Current;
@@ -51,7 +51,7 @@ impl Known {
         let mut given = None;
         if config.cluster.joined && (saved_layout(&facts).is_none() || !keys.exists()) {
             let Welcome { context_keys, facts: theirs, epoch } =
-                knock(config, own_member(config), way_out).await?;
+                ask_to_join(config, own_member(config), way_out).await?;
             let theirs = decode_file(&theirs).ok().filter(|facts| saved_layout(facts).is_some());
             for fact in theirs.ok_or(JoinError::Unreadable)?.iter() {
                 facts.merge(fact.clone());

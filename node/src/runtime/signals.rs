@@ -29,19 +29,19 @@ pub async fn told_to_stop() {
 }
 
 /// The signals that a node outlives.
-pub(super) struct Outlived {
+pub(super) struct NonFatalSignals {
     hang_up: Signal,
     users: [Signal; 2],
     /// It was started from a terminal.
     has_terminal: bool,
 }
 
-impl Outlived {
+impl NonFatalSignals {
     /// From now on none of them ends the process.
-    pub(super) fn watch() -> io::Result<Outlived> {
+    pub(super) fn watch() -> io::Result<NonFatalSignals> {
         let users = [signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?];
         let hang_up = signal(SignalKind::hangup())?;
-        Ok(Outlived { hang_up, users, has_terminal: is_on_terminal() })
+        Ok(NonFatalSignals { hang_up, users, has_terminal: is_on_terminal() })
     }
 
     /// Completes when the terminal is closed from which the node was started.

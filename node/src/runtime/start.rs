@@ -32,17 +32,17 @@ use crate::runtime::clock::Clock;
 use crate::runtime::cluster::Cluster;
 use crate::runtime::driver::{Driver, Inbox, Parts, seed};
 use crate::runtime::error::{Listener, RunError};
-use crate::runtime::handicap::{self, Handicapped};
+use crate::runtime::handicap::{self, FaultInjected};
 use crate::runtime::http::{AdminSecurity, Question, accept_admin};
 use crate::runtime::limits;
-use crate::runtime::listener::{Door, Guard, TcpSecurity, accept_quic, accept_tcp};
+use crate::runtime::listener::{ClientPort, Guard, TcpSecurity, accept_quic, accept_tcp};
 use crate::runtime::metrics::{Meters, SyncTimes, TimedFiles};
-use crate::runtime::net::handshakes::Strangers;
+use crate::runtime::net::handshakes::Handshakes;
 use crate::runtime::net::open_files::OpenFiles;
 use crate::runtime::net::transport;
 use crate::runtime::peers::{
-    Accepted, Acceptor, BulkDoor, Dialler, LinkNumbers, Members, PeerEvent, Whereabouts, accept,
-    say_goodbye, system_lookup,
+    Accepted, Acceptor, AddressBook, BulkHandle, Dialler, LinkNumbers, Members, PeerEvent, accept,
+    close_endpoint, system_lookup,
 };
 use crate::runtime::resume::Known;
 use crate::runtime::storage::directory::Directory;
@@ -52,7 +52,7 @@ use crate::runtime::storage::saver::Saver;
 use crate::runtime::storage::set_aside;
 use crate::runtime::storage::workers::{StoreWorkers, WorkerReport, Workers};
 use crate::runtime::tls::Current;
-use crate::runtime::tls::rejections::Faults;
+use crate::runtime::tls::rejections::Rejections;
 use crate::runtime::tls::renewal::{Endpoints, Home, Renewal};
 
 const MIB: u64 = 1 << 20;
@@ -103,7 +103,7 @@ pub(crate) async fn serve(
         directory.note_gone();
     }
     for endpoint in &endpoints {
-        say_goodbye(endpoint).await;
+        close_endpoint(endpoint).await;
     }
     ended
 }
@@ -131,23 +131,24 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let (driver_questions, questions) = mpsc::channel(limits::ADMIN_QUESTIONS);
     let (reports, workers) = mpsc::channel(limits::DONE_JOBS);
     let (saver, saved) = start_saver("kv-facts", directory.facts_path())?;
-    let (keeper, kept) = start_saver("kv-epoch", directory.epoch_path())?;
+    let (epoch_saver, kept) = start_saver("kv-epoch", directory.epoch_path())?;
     let (serves, admitted) = watch::channel(false);
     let (members, known_members) = watch::channel(Members::new());
 
     let meters = Rc::new(Meters::new(syncs));
     let (bulk_reports, bulk) = mpsc::channel(limits::BULK_ORDERS);
     let view = cluster.view().clone();
-    let (bulk_thread, door, disks) =
+    let (bulk_thread, bulk_handle, disks) =
         start_bulk(directory, config, (clock, view), (bulk_reports, &meters))?;
-    let faults = meters.faults.clone();
-    let process = Process::new(config, clock, known_members, (peer_events, door), faults);
+    let rejections = meters.rejections.clone();
+    let process =
+        Process::new(config, clock, known_members, (peer_events, bulk_handle), rejections);
     let (access, known_access) = watch::channel(cluster.access().clone());
     let (revocation_lists, lists) = watch::channel(cluster.revocation_lists());
     let dialler = dialler(config, &security, &ports.peers, &process);
     let guard = Guard::new(known_access, clock, client_events, &meters);
-    let (gate, clock_off) = (guard.gate.clone(), guard.clock_off.clone());
-    let doors = doors(config, &security, process, guard);
+    let (admission, clock_off) = (guard.admission.clone(), guard.clock_off.clone());
+    let acceptors = acceptors(config, &security, process, guard);
     let driver = Driver::new(Parts {
         me: config.node.id,
         clock,
@@ -161,7 +162,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         membership: membership(config, starts),
         cluster,
         saver,
-        keeper,
+        epoch_saver,
         serves,
         dialler,
         members,
@@ -169,14 +170,14 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         security,
         revocation_lists,
         meters: Rc::clone(&meters),
-        gate,
+        admission,
         starts,
         set_aside: set_aside::found(&directory.path(&config.paths.log))?.into(),
         seed: rand::random(),
     });
 
     let renewing = renewal.spawn(clock, lists, ports.endpoints(), meters);
-    let accepting = open_doors(ports, doors, driver_questions, &admitted);
+    let accepting = start_accepting(ports, acceptors, driver_questions, &admitted);
     tracing::info!(
         node = %config.node.id, name = config.node.name, peers = %config.listen.peers, clients = %config.listen.clients,
         starts, "ready"
@@ -250,7 +251,7 @@ fn open_ports(config: &Config, current: &Current) -> Result<Ports, RunError> {
     })
 }
 
-type LogFiles = TimedFiles<Handicapped<DiskFiles>>;
+type LogFiles = TimedFiles<FaultInjected<DiskFiles>>;
 
 type DiskShard = (Shard, StoreWorkers<LogFiles, kvorum_store::SledIndex>);
 
@@ -304,7 +305,7 @@ fn open_log(
 ) -> Result<OpenedLog, OpenError> {
     let log = directory.path(&config.paths.log);
     let files = DiskFiles::new(&log)?;
-    let files = TimedFiles::new(Handicapped(files), Arc::clone(syncs));
+    let files = TimedFiles::new(FaultInjected(files), Arc::clone(syncs));
     let opener = index_opener(directory, config);
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
     let mut options = ShardOptions {
@@ -363,10 +364,10 @@ fn start_bulk(
     config: &Config,
     (clock, view): (Clock, Arc<ClusterView>),
     (reports, meters): (mpsc::Sender<BulkReport>, &Meters),
-) -> Result<(BulkThread, BulkDoor, Disks), RunError> {
+) -> Result<(BulkThread, BulkHandle, Disks), RunError> {
     let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
     let path = log.join(set_aside::FRAGMENTS);
-    let files = Arc::new(Handicapped(DiskFiles::new(&path).map_err(OpenError::from)?));
+    let files = Arc::new(FaultInjected(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "files of large values open");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
@@ -389,8 +390,8 @@ fn start_bulk(
         counts,
         write_errors,
     };
-    let (thread, door) = BulkThread::start(parts).map_err(RunError::Runtime)?;
-    Ok((thread, door, disks))
+    let (thread, bulk_handle) = BulkThread::start(parts).map_err(RunError::Runtime)?;
+    Ok((thread, bulk_handle, disks))
 }
 
 /// Removes the index for good, so that the next start rebuilds it.
@@ -421,12 +422,12 @@ fn dialler(
         cluster: config.cluster.name.clone(),
         process: process.number,
         clock: process.clock,
-        whereabouts: process.whereabouts.clone(),
+        address_book: process.address_book.clone(),
         accepted: process.accepted.clone(),
         numbers: process.links.clone(),
         events: process.events.clone(),
         bulk: process.bulk.clone(),
-        faults: process.faults.clone(),
+        rejections: process.rejections.clone(),
     })
 }
 
@@ -447,9 +448,9 @@ struct Process {
     links: Rc<LinkNumbers>,
     members: watch::Receiver<Members>,
     events: mpsc::Sender<PeerEvent>,
-    bulk: BulkDoor,
-    faults: Rc<Faults>,
-    whereabouts: Rc<Whereabouts>,
+    bulk: BulkHandle,
+    rejections: Rc<Rejections>,
+    address_book: Rc<AddressBook>,
     accepted: Rc<Accepted>,
 }
 
@@ -458,19 +459,24 @@ impl Process {
         config: &Config,
         clock: Clock,
         members: watch::Receiver<Members>,
-        (events, bulk): (mpsc::Sender<PeerEvent>, BulkDoor),
-        faults: Rc<Faults>,
+        (events, bulk): (mpsc::Sender<PeerEvent>, BulkHandle),
+        rejections: Rc<Rejections>,
     ) -> Process {
         let listed = config.cluster.members.iter();
         let settings = listed.map(|member| (member.id, member.addresses.peers.clone())).collect();
-        let whereabouts = Rc::new(Whereabouts::new(members.clone(), settings, system_lookup()));
+        let address_book = Rc::new(AddressBook::new(members.clone(), settings, system_lookup()));
         let (number, links, accepted) = (rand::random(), Rc::default(), Rc::default());
-        Process { number, clock, links, members, events, bulk, faults, whereabouts, accepted }
+        Process { number, clock, links, members, events, bulk, rejections, address_book, accepted }
     }
 }
 
 /// Who lets nodes in, and who clients.
-fn doors(config: &Config, security: &Current, process: Process, guard: Guard) -> (Acceptor, Door) {
+fn acceptors(
+    config: &Config,
+    security: &Current,
+    process: Process,
+    guard: Guard,
+) -> (Acceptor, ClientPort) {
     let (me, cluster) = (config.node.id, config.cluster.name.clone());
     let acceptor = Acceptor {
         me,
@@ -482,30 +488,30 @@ fn doors(config: &Config, security: &Current, process: Process, guard: Guard) ->
         numbers: process.links,
         events: process.events,
         bulk: process.bulk,
-        strangers: Strangers::new(),
-        faults: process.faults,
+        handshakes: Handshakes::new(),
+        rejections: process.rejections,
         accepted: process.accepted,
-        whereabouts: process.whereabouts,
+        address_book: process.address_book,
     };
     let places = OpenFiles::raise().places();
-    (acceptor, Door::new(places, me, cluster, process.members, guard))
+    (acceptor, ClientPort::new(places, me, cluster, process.members, guard))
 }
 
 /// Begins to accept nodes, and clients once the node is `admitted`. Until then their connections wait.
-fn open_doors(
+fn start_accepting(
     ports: Ports,
-    (acceptor, door): (Acceptor, Door),
+    (acceptor, port): (Acceptor, ClientPort),
     driver: mpsc::Sender<Question>,
     admitted: &watch::Receiver<bool>,
 ) -> [JoinHandle<()>; 4] {
     let Ports { peers, clients_tcp, clients_quic, quic_security, tcp_security, .. } = ports;
     let Ports { admin, admin_security, .. } = ports;
-    let (faults, door) = (door.faults.clone(), Rc::new(door));
+    let (rejections, port) = (port.rejections.clone(), Rc::new(port));
     [
         spawn_local(accept(peers, Rc::new(acceptor))),
-        spawn_local(once(admitted.clone(), accept_quic(clients_quic, quic_security, door.clone()))),
-        spawn_local(once(admitted.clone(), accept_tcp(clients_tcp, tcp_security, door))),
-        spawn_local(accept_admin(admin, admin_security, driver, faults)),
+        spawn_local(once(admitted.clone(), accept_quic(clients_quic, quic_security, port.clone()))),
+        spawn_local(once(admitted.clone(), accept_tcp(clients_tcp, tcp_security, port))),
+        spawn_local(accept_admin(admin, admin_security, driver, rejections)),
     ]
 }
 

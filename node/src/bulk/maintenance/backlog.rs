@@ -35,7 +35,7 @@ pub(crate) struct Entry {
     /// Its key, where no fragment on this node's disk tells it.
     pub(crate) key: Option<Box<RecordKey>>,
     /// This node has lost a fragment, and the other holders have not been told.
-    pub(crate) is_news: bool,
+    pub(crate) has_unreported_loss: bool,
 }
 
 /// See the module's page.

@@ -60,7 +60,7 @@ enum Step {
 }
 
 /// See the module's page.
-pub(crate) struct HandOver {
+pub(crate) struct Migrate {
     key: RecordKey,
     upload: UploadName,
     part: Part,
@@ -72,15 +72,15 @@ pub(crate) struct HandOver {
     has_changed: bool,
 }
 
-impl HandOver {
+impl Migrate {
     pub(crate) fn new(
         (key, upload): (RecordKey, UploadName),
         part: Part,
         copies: Vec<Move>,
         spares: Spares,
-    ) -> HandOver {
+    ) -> Migrate {
         let step = Step::Judging;
-        HandOver { key, upload, part, copies, spares, step, asked: 0, has_changed: false }
+        Migrate { key, upload, part, copies, spares, step, asked: 0, has_changed: false }
     }
 
     fn name(&self, index: u8) -> FragmentName {
@@ -91,7 +91,7 @@ impl HandOver {
     fn ask(&mut self, turn: &mut Turn<'_>, step: Step, to: NodeId, what: BulkMessage) -> Progress {
         (self.step, self.asked) = (step, self.asked + 1);
         if !turn.reaches(to) {
-            return self.pass_over(turn);
+            return self.skip_step(turn);
         }
         turn.ask(to, self.asked, what);
         *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
@@ -114,7 +114,7 @@ impl HandOver {
         others.retain(|it| *it != kept && !Planted::AsksKeeperAlone.is_armed(turn.options.planted));
         self.step = Step::Vouching(spare);
         if !others.iter().all(|(_, node)| turn.reaches(*node)) {
-            return self.pass_over(turn);
+            return self.skip_step(turn);
         }
         for (index, node) in others {
             let (name, most) = (self.name(index), u8::MAX);
@@ -127,7 +127,7 @@ impl HandOver {
     }
 
     /// Begins with the next fragment, or ends.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some(copy) = self.copies.pop() {
             return self.copy(turn, copy, 0);
         }
@@ -139,25 +139,25 @@ impl HandOver {
         if !self.has_changed {
             return Progress::Done;
         }
-        turn.located.forget(self.upload);
+        turn.locations.forget(self.upload);
         turn.answer(Response::Done(Nothing {}))
     }
 
     /// The step has failed. What it was about stays here until the next time.
-    fn pass_over(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn skip_step(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.open.clear();
         match self.step {
             Step::Judging => return Progress::Done,
             // The part may need its spares until every copy is made.
             Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.keepers.clear(),
             Step::Vouching(_) if Planted::OfferNotWithdrawn.is_armed(turn.options.planted) => {}
-            Step::Vouching(index) => turn.holder.take_back(self.name(index)),
+            Step::Vouching(index) => turn.holder.withdraw_offer(self.name(index)),
         }
-        self.go_on(turn)
+        self.advance(turn)
     }
 }
 
-impl Task for HandOver {
+impl Task for Migrate {
     /// The question is how it gets its turn. Nothing is moved that nobody needs any more.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Part { length, coding, .. } = self.part;
@@ -176,7 +176,7 @@ impl Task for HandOver {
             Verdict::Postponed => {
                 turn.fail(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS })
             }
-            _ => self.go_on(turn),
+            _ => self.advance(turn),
         }
     }
 
@@ -195,25 +195,25 @@ impl Task for HandOver {
             (Step::Sealing, BulkMessage::Sealed(_)) => {
                 turn.peers.note_write(from);
                 self.has_changed = true;
-                self.go_on(turn)
+                self.advance(turn)
             }
             (Step::Writing(..) | Step::Sealing, refused) => {
-                turn.hear(from, refused.refusal());
-                self.pass_over(turn)
+                turn.note_refusal(from, refused.refusal());
+                self.skip_step(turn)
             }
             (Step::Vouching(_), BulkMessage::Vouched) if !turn.open.is_empty() => Progress::Waiting,
             (Step::Vouching(index), BulkMessage::Vouched) => {
                 let name = self.name(index);
                 turn.drop_fragments(self.upload, |other| *other == name);
-                turn.holder.take_back(name);
+                turn.holder.withdraw_offer(name);
                 self.has_changed = true;
-                self.go_on(turn)
+                self.advance(turn)
             }
-            _ => self.pass_over(turn),
+            _ => self.skip_step(turn),
         }
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.pass_over(turn)
+        self.skip_step(turn)
     }
 }

@@ -13,7 +13,7 @@ use kvorum_ring::NodeId;
 
 use crate::bulk::maintenance::backlog::Risk;
 use crate::bulk::maintenance::migrate::{Keeper, Spares};
-use crate::bulk::maintenance::targets::{Holdings, Move, Spread};
+use crate::bulk::maintenance::targets::{Holdings, Move, Targets};
 use crate::bulk::placement::row;
 use crate::bulk::task::Turn;
 use crate::bulk::tolerance::{Policy, left};
@@ -30,9 +30,9 @@ pub(crate) enum Need {
 
 /// See the module's page.
 #[derive(Debug, Default)]
-pub(crate) struct Chores {
+pub(crate) struct Plan {
     /// Fragments to reconstruct.
-    pub(crate) mends: Vec<Move>,
+    pub(crate) reconstructs: Vec<Move>,
     /// How many more the part can lose, if it lacks some that can be reconstructed.
     pub(crate) margin: Option<usize>,
     /// Own fragments to copy.
@@ -53,43 +53,43 @@ pub(crate) struct Chores {
     pub(crate) awaits: Vec<NodeId>,
 }
 
-impl Chores {
+impl Plan {
     /// `held` is what the nodes hold that can be reached.
     pub(crate) fn of(
         turn: &Turn<'_>,
         policy: &Policy,
         (part, need): (&Part, Need),
         held: &Holdings,
-    ) -> Chores {
+    ) -> Plan {
         let (row, coding, found) = (row(turn.view, part.partition), part.coding, left(held, &[]));
         let (mut nodes, away): (Vec<NodeId>, Vec<NodeId>) =
             row.iter().partition(|node| turn.reaches(**node));
         let margin = found.len().checked_sub(coding.data.into());
         let is_unreadable = margin.is_none();
         let margin = margin.filter(|_| need != Need::No && found.len() < coding.fragments());
-        let work = |spread: &Spread| -> (Vec<Move>, Vec<Move>) {
-            let (copies, mut mends): (Vec<Move>, Vec<Move>) =
-                spread.moves.iter().partition(|(index, _)| found.contains(index));
-            mends.retain(|_| margin.is_some());
-            (copies, mends)
+        let work = |targets: &Targets| -> (Vec<Move>, Vec<Move>) {
+            let (copies, mut reconstructs): (Vec<Move>, Vec<Move>) =
+                targets.moves.iter().partition(|(index, _)| found.contains(index));
+            reconstructs.retain(|_| margin.is_some());
+            (copies, reconstructs)
         };
-        let spread = Spread::plan(policy, coding, &nodes, held);
-        let (mut copies, mut mends) = work(&spread);
+        let targets = Targets::plan(policy, coding, &nodes, held);
+        let (mut copies, mut reconstructs) = work(&targets);
         let own = held.get(&turn.me).cloned().unwrap_or_default();
-        let spares: Vec<u8> = own.difference(&spread.share(turn.me)).copied().collect();
-        let mut chores = Chores { margin, is_unreadable, ..Chores::default() };
+        let spares: Vec<u8> = own.difference(&targets.share(turn.me)).copied().collect();
+        let mut plan = Plan { margin, is_unreadable, ..Plan::default() };
 
         // Each round tries such a node again.
         let lately_ms = turn.options.round_ms.saturating_mul(2);
         let cannot_write = |node: &NodeId| turn.peers.has_refused(*node, turn.now, lately_ms);
-        let is_blocked = copies.iter().chain(&mends).any(|(_, node)| cannot_write(node));
+        let is_blocked = copies.iter().chain(&reconstructs).any(|(_, node)| cannot_write(node));
         if is_blocked {
             nodes.retain(|node| !cannot_write(node));
-            let mut others = work(&Spread::plan(policy, coding, &nodes, held));
+            let mut others = work(&Targets::plan(policy, coding, &nodes, held));
             others.0.retain(|_| need != Need::No && !policy.survives(policy.minimum, coding, held));
-            chores.is_retry = others.0.is_empty() && others.1.is_empty();
-            if !chores.is_retry {
-                (copies, mends) = others;
+            plan.is_retry = others.0.is_empty() && others.1.is_empty();
+            if !plan.is_retry {
+                (copies, reconstructs) = others;
             }
         }
         let is_expected =
@@ -97,55 +97,55 @@ impl Chores {
         let is_narrow = !away.is_empty() && held.keys().any(|node| !row.contains(node));
         if need != Need::No && !policy.survives(policy.full, coding, held) {
             let is_undecided = need == Need::Perhaps && !turn.reaches_all();
-            let waits = !away.is_empty() || is_unreadable || is_undecided || chores.is_retry;
-            chores.risk = if waits { Risk::Waiting } else { Risk::Repairing };
+            let waits = !away.is_empty() || is_unreadable || is_undecided || plan.is_retry;
+            plan.risk = if waits { Risk::Waiting } else { Risk::Repairing };
         }
         let waits =
-            margin.is_some() || !away.is_empty() || spread.has_duplicates() && !copies.is_empty();
+            margin.is_some() || !away.is_empty() || targets.has_duplicates() && !copies.is_empty();
         // Nobody is to wait until a disk has room again, unless this node has to get rid of the part.
-        if !chores.is_retry || !row.contains(&turn.me) {
-            chores.left = spares.len().max(waits.into()) as u64;
+        if !plan.is_retry || !row.contains(&turn.me) {
+            plan.left = spares.len().max(waits.into()) as u64;
         }
         if away.iter().any(is_expected) {
-            return chores;
+            return plan;
         }
         if held.keys().nth(part.id.0 as usize % held.len().max(1)) == Some(&turn.me) {
-            chores.mends = mends;
+            plan.reconstructs = reconstructs;
         }
-        chores.is_awaited = true;
-        if is_narrow || turn.view.epoch.target().is_some() && chores.risk == Risk::None {
-            return chores;
+        plan.is_awaited = true;
+        if is_narrow || turn.view.epoch.target().is_some() && plan.risk == Risk::None {
+            return plan;
         }
-        let is_own = |(index, _): &Move| source(&spread, held, *index) == Some(turn.me);
-        chores.copies = copies.iter().copied().filter(is_own).collect();
-        let lacks_some = margin.is_some() && (need == Need::Yes || spread.has_duplicates());
+        let is_own = |(index, _): &Move| source(&targets, held, *index) == Some(turn.me);
+        plan.copies = copies.iter().copied().filter(is_own).collect();
+        let lacks_some = margin.is_some() && (need == Need::Yes || targets.has_duplicates());
         let ignores_away = Planted::DropsSparesInOutage.is_armed(turn.options.planted);
-        let is_planned = (away.is_empty() || ignores_away) && (!is_blocked || chores.is_retry);
-        let is_last = is_planned && chores.copies == copies && !lacks_some;
-        chores.is_awaited = chores.risk != Risk::None || !is_last || spread.has_duplicates();
+        let is_planned = (away.is_empty() || ignores_away) && (!is_blocked || plan.is_retry);
+        let is_last = is_planned && plan.copies == copies && !lacks_some;
+        plan.is_awaited = plan.risk != Risk::None || !is_last || targets.has_duplicates();
         if is_last {
-            let keeper = |index: &u8| Some((*index, keeper(&spread, held, *index)?));
-            chores.spares = Spares {
+            let keeper = |index: &u8| Some((*index, keeper(&targets, held, *index)?));
+            plan.spares = Spares {
                 keepers: spares.iter().filter_map(keeper).collect(),
-                staying: spread.places().filter(|(index, _)| found.contains(index)).collect(),
+                staying: targets.places().filter(|(index, _)| found.contains(index)).collect(),
             };
         } else if !spares.is_empty() && !is_blocked {
-            let sources = copies.iter().filter_map(|(index, _)| source(&spread, held, *index));
-            chores.awaits = sources.filter(|node| *node != turn.me).collect();
+            let sources = copies.iter().filter_map(|(index, _)| source(&targets, held, *index));
+            plan.awaits = sources.filter(|node| *node != turn.me).collect();
         }
-        chores
+        plan
     }
 }
 
 /// The node that keeps a fragment in this node's place.
-fn keeper(spread: &Spread, held: &Holdings, index: u8) -> Option<Keeper> {
-    let node = spread.keeper(index)?;
+fn keeper(targets: &Targets, held: &Holdings, index: u8) -> Option<Keeper> {
+    let node = targets.keeper(index)?;
     let has = held.get(&node).cloned().unwrap_or_default();
-    Some(Keeper { node, most: has.union(&spread.share(node)).count() as u8 })
+    Some(Keeper { node, most: has.union(&targets.share(node)).count() as u8 })
 }
 
 /// The holder that copies a fragment: rather one that does not keep it.
-fn source(spread: &Spread, held: &Holdings, index: u8) -> Option<NodeId> {
+fn source(targets: &Targets, held: &Holdings, index: u8) -> Option<NodeId> {
     let holders = held.iter().filter(|(_, held)| held.contains(&index)).map(|(node, _)| *node);
-    holders.min_by_key(|node| spread.share(*node).contains(&index))
+    holders.min_by_key(|node| targets.share(*node).contains(&index))
 }

@@ -16,7 +16,7 @@ use crate::engine::Verdict;
 use crate::engine::planted::Planted;
 
 /// See the module's page.
-pub(crate) struct Mend {
+pub(crate) struct Reconstruct {
     key: RecordKey,
     upload: Actor,
     number: u32,
@@ -27,16 +27,16 @@ pub(crate) struct Mend {
     is_sealing: bool,
 }
 
-impl Mend {
+impl Reconstruct {
     pub(crate) fn new(
         (key, upload): (RecordKey, Actor),
         (number, part): (u32, Part),
         mut moves: Vec<Move>,
-    ) -> Mend {
+    ) -> Reconstruct {
         // A fragment that is to be stored twice is copied afterwards.
         moves.sort_unstable();
         moves.dedup_by_key(|(index, _)| *index);
-        Mend { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
+        Reconstruct { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
     }
 
     /// The number of the present question about a fragment. An answer that comes twice must not be taken for that to the next question.
@@ -45,7 +45,7 @@ impl Mend {
     }
 
     /// Reads the next piece, or seals after the last one.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.wait_long();
         let Part { coding, length, hash, .. } = self.part;
         let piece = self.pieces.len() as u32;
@@ -95,11 +95,11 @@ impl Mend {
     }
 }
 
-impl Task for Mend {
+impl Task for Reconstruct {
     /// Nothing is computed for a value that was replaced meanwhile, or its holders would bring back what the others have just dropped.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         if Planted::MendedUnasked.is_armed(turn.options.planted) {
-            return self.go_on(turn);
+            return self.advance(turn);
         }
         let (key, upload) = (self.key.clone(), self.upload);
         let work = Some((TaskKind::Mendings, self.part.length as usize));
@@ -111,9 +111,9 @@ impl Task for Mend {
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
         match verdict {
             Verdict::Value { manifest, .. } if manifest.parts.contains(&self.part) => {
-                self.go_on(turn)
+                self.advance(turn)
             }
-            Verdict::Open => self.go_on(turn),
+            Verdict::Open => self.advance(turn),
             _ => Progress::Done,
         }
     }
@@ -138,20 +138,20 @@ impl Task for Mend {
             turn.peers.note_write(from);
         } else {
             // One bad target does not end the others.
-            turn.hear(from, answer.refusal());
+            turn.note_refusal(from, answer.refusal());
             self.moves.retain(|(index, _)| *index != number as u8);
         }
         match turn.open.is_empty() {
             false => Progress::Waiting,
             true if self.is_sealing || self.moves.is_empty() => {
                 let (key, upload) = (self.key.key_hash(), self.upload);
-                turn.located.forget(UploadName { key, upload });
+                turn.locations.forget(UploadName { key, upload });
                 match self.moves.is_empty() {
                     true => Progress::Done,
                     false => turn.answer(Response::Done(Nothing {})),
                 }
             }
-            true => self.go_on(turn),
+            true => self.advance(turn),
         }
     }
 

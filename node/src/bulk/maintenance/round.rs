@@ -33,7 +33,7 @@ pub(crate) enum Margin {
 pub(crate) struct Visit {
     pub(crate) upload: UploadName,
     /// Parts up to this margin are mended, and the others put off.
-    pub(crate) mends: Option<Margin>,
+    pub(crate) reconstructs: Option<Margin>,
     /// Whether nodes that could not write are tried again. That is done once in a round.
     pub(crate) retries: bool,
 }
@@ -41,13 +41,13 @@ pub(crate) struct Visit {
 impl Visit {
     /// Whether it is made because the upload is still unsettled.
     pub(crate) fn is_repeated(&self) -> bool {
-        self.mends.is_some() && !self.retries
+        self.reconstructs.is_some() && !self.retries
     }
 }
 
 /// The looks at what is unsettled.
 #[derive(Clone, Copy, Debug)]
-struct Again {
+struct Retry {
     /// The upload that was looked at last, while they are under way.
     last: Option<UploadName>,
     /// When they go on, or began.
@@ -71,9 +71,9 @@ pub(crate) struct Round {
     /// Uploads to look after before the others, whether a round is due or not.
     ordered: VecDeque<UploadName>,
     /// For each margin the next upload to visit, and the last one.
-    put_off: BTreeMap<Margin, (UploadName, UploadName)>,
+    deferred: BTreeMap<Margin, (UploadName, UploadName)>,
     /// None while it is left to the rounds.
-    again: Option<Again>,
+    again: Option<Retry>,
     /// The unchecked upload that was looked at last, while they are gone through.
     checked: Option<UploadName>,
     /// When they are gone through again: some checks fail.
@@ -83,7 +83,7 @@ pub(crate) struct Round {
 impl Round {
     /// When the next visit is due, in monotonic nanoseconds, if none is under way.
     pub(crate) fn next_ns(&self, holder: &Holder) -> Option<u64> {
-        let is_idle = self.ordered.is_empty() && self.put_off.is_empty();
+        let is_idle = self.ordered.is_empty() && self.deferred.is_empty();
         let check_ns = (holder.unsettled().unchecked() > 0).then_some(self.check_ns);
         let others = self.again.map(|again| again.at_ns).into_iter().chain(check_ns);
         let next_ns = others.fold(self.next_ns, u64::min);
@@ -95,13 +95,14 @@ impl Round {
         if self.is_busy || holder.is_idle() {
             return None;
         }
-        let mends = Some(Margin::Fragments(usize::MAX));
-        let ordered = self.ordered.pop_front().map(|upload| Visit { upload, mends, retries: true });
+        let reconstructs = Some(Margin::Fragments(usize::MAX));
+        let ordered =
+            self.ordered.pop_front().map(|upload| Visit { upload, reconstructs, retries: true });
         let visit = ordered
             .or_else(|| self.next_unchecked(now, holder))
             .or_else(|| self.next_of_round(now, every_ms, holder))
-            .or_else(|| self.next_put_off(holder))
-            .or_else(|| self.next_again(now, every_ms, holder));
+            .or_else(|| self.next_deferred(holder))
+            .or_else(|| self.next_retry(now, every_ms, holder));
         self.is_busy = visit.is_some();
         visit
     }
@@ -115,7 +116,7 @@ impl Round {
         if self.checked.is_none() && last.is_some() && holder.unsettled().unchecked() > 0 {
             self.check_ns = now.after_ms(limits::AGAIN_MS);
         }
-        self.checked.map(|upload| Visit { upload, mends: None, retries: false })
+        self.checked.map(|upload| Visit { upload, reconstructs: None, retries: false })
     }
 
     fn next_of_round(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
@@ -134,25 +135,25 @@ impl Round {
                 self.hurry(now);
             }
         }
-        self.last.map(|upload| Visit { upload, mends: None, retries: true })
+        self.last.map(|upload| Visit { upload, reconstructs: None, retries: true })
     }
 
-    fn next_put_off(&mut self, holder: &Holder) -> Option<Visit> {
-        let (margin, (upload, last)) = self.put_off.pop_first()?;
+    fn next_deferred(&mut self, holder: &Holder) -> Option<Visit> {
+        let (margin, (upload, last)) = self.deferred.pop_first()?;
         if let Some(next) = holder.next_upload(Some(upload)).filter(|next| *next <= last) {
-            self.put_off.insert(margin, (next, last));
+            self.deferred.insert(margin, (next, last));
         }
-        Some(Visit { upload, mends: Some(margin), retries: true })
+        Some(Visit { upload, reconstructs: Some(margin), retries: true })
     }
 
-    fn next_again(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
+    fn next_retry(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
         let again = self.again.as_mut().filter(|again| again.at_ns <= now.mono_ns)?;
         if again.last.is_none() {
             again.at_ns = now.mono_ns;
         }
         again.last = holder.unsettled().next(again.last);
         if let Some(upload) = again.last {
-            return Some(Visit { upload, mends: Some(Margin::Whole), retries: false });
+            return Some(Visit { upload, reconstructs: Some(Margin::Whole), retries: false });
         }
         let fragments = holder.unsettled().fragments();
         let has_gained = fragments < std::mem::replace(&mut again.fragments, fragments);
@@ -166,35 +167,35 @@ impl Round {
     }
 
     /// What is unsettled is looked at again soon.
-    pub(crate) fn look_again(&mut self, now: Now) {
+    pub(crate) fn retry_soon(&mut self, now: Now) {
         let (rest_ms, at_ns) = (limits::AGAIN_MS, now.after_ms(limits::AGAIN_MS));
-        let fresh = Again { last: None, at_ns, rest_ms, fragments: u64::MAX };
+        let fresh = Retry { last: None, at_ns, rest_ms, fragments: u64::MAX };
         let again = self.again.get_or_insert(fresh);
-        *again = Again { last: again.last, at_ns: again.at_ns.min(at_ns), ..fresh };
+        *again = Retry { last: again.last, at_ns: again.at_ns.min(at_ns), ..fresh };
     }
 
     /// What is unsettled is looked at again, unless that is planned already.
-    pub(crate) fn keep_looking(&mut self, now: Now) {
+    pub(crate) fn ensure_retry(&mut self, now: Now) {
         if self.again.is_none() {
-            self.look_again(now);
+            self.retry_soon(now);
         }
     }
 
     /// Everything may belong elsewhere: a round begins now, in the place of one that is under way.
-    pub(crate) fn begin_anew(&mut self) {
+    pub(crate) fn restart(&mut self) {
         (self.last, self.next_ns) = (None, 0);
-        self.put_off.clear();
+        self.deferred.clear();
     }
 
     /// A part of this upload is to be mended when its turn has come. Visits never turn back, or parts that fail again and again would keep
     /// them from those behind.
-    pub(crate) fn put_off(&mut self, upload: UploadName, margin: Margin) {
-        let (_, last) = self.put_off.entry(margin).or_insert((upload, upload));
+    pub(crate) fn defer(&mut self, upload: UploadName, margin: Margin) {
+        let (_, last) = self.deferred.entry(margin).or_insert((upload, upload));
         *last = upload.max(*last);
     }
 
     /// An upload was looked after.
-    pub(crate) fn go_on(&mut self) {
+    pub(crate) fn finish_visit(&mut self) {
         self.is_busy = false;
     }
 
@@ -232,11 +233,11 @@ mod tests {
             let Some(visit) = round.next(now, ROUND_MS, &holder) else { break };
             let number = visit.upload.upload.0;
             let margin = Margin::Fragments(margins[number as usize]);
-            match Some(margin) <= visit.mends {
+            match Some(margin) <= visit.reconstructs {
                 true => mended.push(number),
-                false => round.put_off(visit.upload, margin),
+                false => round.defer(visit.upload, margin),
             }
-            round.go_on();
+            round.finish_visit();
         }
         mended
     }

@@ -60,7 +60,7 @@ impl Scrub {
     }
 
     /// A fragment of so many bytes was read.
-    pub(crate) fn go_on(&mut self, now: Now, bytes: u64, options: &BulkOptions) {
+    pub(crate) fn finish_read(&mut self, now: Now, bytes: u64, options: &BulkOptions) {
         self.is_busy = false;
         let rest_ms = bytes.saturating_mul(1_000).checked_div(options.scrub_bytes_per_s);
         self.next_ns = now.after_ms(rest_ms.unwrap_or(0));

@@ -78,7 +78,7 @@ impl Startup {
     }
 
     /// A member reports.
-    pub(crate) fn hear(&mut self, member: NodeId, backlog: Backlog) {
+    pub(crate) fn handle_report(&mut self, member: NodeId, backlog: Backlog) {
         self.reports.insert(member, backlog);
         if backlog == Backlog::default() {
             self.done.insert(member);

@@ -23,21 +23,21 @@ pub(crate) type Move = (u8, NodeId);
 
 /// See the module's page.
 #[derive(Debug)]
-pub(crate) struct Spread {
+pub(crate) struct Targets {
     /// What each node has in the end.
     shares: Holdings,
     /// What of that is not there yet.
     pub(crate) moves: Vec<Move>,
 }
 
-impl Spread {
+impl Targets {
     /// Spreads a part over `nodes`. Other nodes may hold fragments of it, too.
     pub(crate) fn plan(
         policy: &Policy,
         coding: Coding,
         nodes: &[NodeId],
         held: &Holdings,
-    ) -> Spread {
+    ) -> Targets {
         let (fragments, tolerance) = (coding.fragments(), policy.within(nodes));
         let quotas = policy.quotas(fragments, nodes);
         let matching = |held: &Holdings| Matching::of(fragments, nodes, &quotas, held);
@@ -67,7 +67,7 @@ impl Spread {
         }
         let is_there = |(index, node): &Move| held.get(node).is_some_and(|it| it.contains(index));
         let moves = pairs(&shares).filter(|one| !is_there(one)).collect();
-        Spread { shares, moves }
+        Targets { shares, moves }
     }
 
     /// What a node has in the end.
@@ -178,14 +178,14 @@ mod tests {
     use kvorum_protocol::Coding;
     use kvorum_ring::NodeId;
 
-    use super::{Holdings, Spread, pairs};
+    use super::{Holdings, Targets, pairs};
     use crate::bulk::tolerance::tests::policy;
     use crate::bulk::tolerance::{Policy, holdings, left};
 
     /// Plans for the first nodes.
-    fn plan(policy: &Policy, (data, parity): (u8, u8), width: usize, held: &Holdings) -> Spread {
+    fn plan(policy: &Policy, (data, parity): (u8, u8), width: usize, held: &Holdings) -> Targets {
         let nodes: Vec<NodeId> = (0..width as u128).map(NodeId).collect();
-        Spread::plan(policy, Coding { data, parity, piece_bytes: 1 }, &nodes, held)
+        Targets::plan(policy, Coding { data, parity, piece_bytes: 1 }, &nodes, held)
     }
 
     #[test]

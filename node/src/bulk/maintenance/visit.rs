@@ -23,9 +23,9 @@ use kvorum_protocol::{Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
 
 use crate::bulk::maintenance::backlog::Risk;
-use crate::bulk::maintenance::migrate::HandOver;
-use crate::bulk::maintenance::plan::{Chores, Need};
-use crate::bulk::maintenance::reconstruct::Mend;
+use crate::bulk::maintenance::migrate::Migrate;
+use crate::bulk::maintenance::plan::{Need, Plan};
+use crate::bulk::maintenance::reconstruct::Reconstruct;
 use crate::bulk::maintenance::round::{Margin, Visit};
 use crate::bulk::maintenance::targets::{Holdings, pairs};
 use crate::bulk::message::{BulkMessage, HeldPart};
@@ -79,7 +79,7 @@ struct Held {
 }
 
 /// See the module's page.
-pub(crate) struct Tend {
+pub(crate) struct VisitUpload {
     visit: Visit,
     /// The number of the epoch in which it began.
     epoch: u64,
@@ -102,9 +102,9 @@ pub(crate) struct Tend {
     waiting: BTreeSet<NodeId>,
 }
 
-impl Tend {
-    pub(crate) fn new(visit: Visit, epoch: u64) -> Tend {
-        Tend {
+impl VisitUpload {
+    pub(crate) fn new(visit: Visit, epoch: u64) -> VisitUpload {
+        VisitUpload {
             visit,
             epoch,
             key: None,
@@ -134,7 +134,7 @@ impl Tend {
         let entry = turn.holder.unsettled().get(upload).cloned().unwrap_or_default();
         (self.key, self.held) =
             (key.or(entry.key.map(|key| *key)), parts.iter().map(held).collect());
-        if entry.is_news {
+        if entry.has_unreported_loss {
             let others = turn.reachable().into_iter().filter(|node| *node != turn.me);
             for node in others.collect::<Vec<_>>() {
                 turn.notify(node, BulkMessage::Doubt { upload, key: None });
@@ -142,7 +142,7 @@ impl Tend {
         }
         let holds = turn.holder.holds(upload);
         let unsettled = turn.holder.unsettled_mut();
-        unsettled.update(upload, |entry| entry.is_news = false);
+        unsettled.update(upload, |entry| entry.has_unreported_loss = false);
         unsettled.begin_check(upload);
         match self.key {
             // Its files cannot be read now.
@@ -235,11 +235,11 @@ impl Tend {
             (entry.risk, entry.is_counted) = (risk, is_counted);
         });
         if risk == Risk::Repairing {
-            turn.round.keep_looking(turn.now);
+            turn.round.ensure_retry(turn.now);
         }
         let is_unasked = Planted::MendedUnasked.is_armed(turn.options.planted);
-        let is_later = |due: &mut Due| Some(due.margin) > self.visit.mends && !is_unasked;
-        due.extract_if(.., is_later).for_each(|later| turn.round.put_off(upload, later.margin));
+        let is_later = |due: &mut Due| Some(due.margin) > self.visit.reconstructs && !is_unasked;
+        due.extract_if(.., is_later).for_each(|later| turn.round.defer(upload, later.margin));
         // Those of which fewest are left come first, and so last in the list.
         due.sort_by_key(|due| std::cmp::Reverse(due.margin));
         self.phase = Phase::Working(due);
@@ -264,34 +264,35 @@ impl Tend {
                     has_answered,
                 );
             }
-            let chores = Chores::of(turn, &policy, (part, *need), holdings);
-            findings.is_unreadable |= chores.is_unreadable && self.is_value && *need == Need::Yes;
+            let plan = Plan::of(turn, &policy, (part, *need), holdings);
+            findings.is_unreadable |= plan.is_unreadable && self.is_value && *need == Need::Yes;
             // An open upload cannot end with a part that cannot be read.
-            if !chores.is_unreadable || self.is_value || *need == Need::Perhaps {
-                findings.risk = findings.risk.max(chores.risk);
+            if !plan.is_unreadable || self.is_value || *need == Need::Perhaps {
+                findings.risk = findings.risk.max(plan.risk);
             }
             if !holdings.contains_key(&turn.me) {
                 continue;
             }
-            findings.left += chores.left;
-            findings.awaits.extend(&chores.awaits);
-            let Chores { mut mends, margin, copies, spares, .. } = chores;
-            if chores.is_retry && !self.visit.retries {
+            findings.left += plan.left;
+            findings.awaits.extend(&plan.awaits);
+            let Plan { mut reconstructs, margin, copies, spares, .. } = plan;
+            if plan.is_retry && !self.visit.retries {
                 continue;
             }
-            mends.retain(|_| *need == Need::Yes);
-            if chores.is_awaited && !(mends.is_empty() && copies.is_empty()) {
-                let targets = mends.iter().chain(&copies).map(|(_, node)| node);
+            reconstructs.retain(|_| *need == Need::Yes);
+            if plan.is_awaited && !(reconstructs.is_empty() && copies.is_empty()) {
+                let targets = reconstructs.iter().chain(&copies).map(|(_, node)| node);
                 self.waiting.extend(holdings.keys().chain(targets).filter(|it| **it != turn.me));
             }
-            if let Some(margin) = margin.filter(|_| !mends.is_empty()) {
-                let mend = Mend::new((key.clone(), upload.upload), (*number, *part), mends);
+            if let Some(margin) = margin.filter(|_| !reconstructs.is_empty()) {
+                let reconstruct =
+                    Reconstruct::new((key.clone(), upload.upload), (*number, *part), reconstructs);
                 let (margin, settles) = (Margin::Fragments(margin), 0);
-                findings.due.push(Due { margin, task: Box::new(mend), settles });
+                findings.due.push(Due { margin, task: Box::new(reconstruct), settles });
             }
             if !copies.is_empty() || !spares.keepers.is_empty() {
                 let settles = spares.keepers.len() as u64;
-                let task = Box::new(HandOver::new((key.clone(), upload), *part, copies, spares));
+                let task = Box::new(Migrate::new((key.clone(), upload), *part, copies, spares));
                 findings.due.push(Due { margin: Margin::Whole, task, settles });
             }
         }
@@ -325,7 +326,7 @@ impl Tend {
     }
 }
 
-impl Task for Tend {
+impl Task for VisitUpload {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.ask(turn.me, 0, BulkMessage::Describe(self.visit.upload));
         turn.wait_long();
@@ -389,7 +390,7 @@ impl Task for Tend {
     /// A part was mended or moved, or such work has to wait.
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         if let Response::Error { .. } = response {
-            turn.round.put_off(self.visit.upload, Margin::Whole);
+            turn.round.defer(self.visit.upload, Margin::Whole);
             return Progress::Done;
         }
         self.has_changed = true;

@@ -30,7 +30,7 @@ impl StoreFragment {
     }
 
     fn fail(&self, turn: &mut Turn<'_>, refusal: Refusal) -> Progress {
-        turn.hear(self.holder, refusal);
+        turn.note_refusal(self.holder, refusal);
         turn.fail(too_few(self.write.head.coding, 0, &[(self.holder, refusal)]))
     }
 }
@@ -90,7 +90,7 @@ impl Locate {
 
 impl Task for Locate {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if let Some(places) = turn.located.get(turn.now, self.upload) {
+        if let Some(places) = turn.locations.get(turn.now, self.upload) {
             return self.answer(turn, &places);
         }
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(*turn.alarm_ns);
@@ -116,7 +116,7 @@ impl Task for Locate {
         }
         let places = Arc::new(std::mem::take(&mut self.places));
         if self.heard == turn.view.members.len() {
-            turn.located.insert(turn.now, self.upload, Arc::clone(&places));
+            turn.locations.insert(turn.now, self.upload, Arc::clone(&places));
         }
         self.answer(turn, &places)
     }

@@ -18,14 +18,14 @@ pub(crate) type Places = BTreeMap<PartId, Vec<(u8, NodeId)>>;
 
 /// See the module's page.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Located {
+pub(crate) struct LocationCache {
     /// Each with the time until which it is believed, in monotonic nanoseconds.
     uploads: BTreeMap<UploadName, (Arc<Places>, u64)>,
     /// The oldest first.
     order: VecDeque<UploadName>,
 }
 
-impl Located {
+impl LocationCache {
     pub(crate) fn get(&self, now: Now, upload: UploadName) -> Option<Arc<Places>> {
         let (places, until_ns) = self.uploads.get(&upload)?;
         (now.mono_ns < *until_ns).then(|| Arc::clone(places))

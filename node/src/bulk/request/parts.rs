@@ -79,7 +79,7 @@ impl FindParts {
         }
     }
 
-    fn hear(&mut self, from: NodeId, held: HeldPart) {
+    fn add_report(&mut self, from: NodeId, held: HeldPart) {
         let (part, found, confirmed) = (held.part(), BTreeSet::new(), BTreeSet::new());
         let known = self.parts.entry((held.number, held.id));
         let known = known.or_insert(Reported { part, found, confirmed });
@@ -187,7 +187,7 @@ impl Task for FindParts {
     ) -> Progress {
         if let BulkMessage::Described { parts, .. } = answer {
             self.heard.insert(from);
-            parts.into_iter().for_each(|part| self.hear(from, part));
+            parts.into_iter().for_each(|part| self.add_report(from, part));
         }
         if turn.open.is_empty() { self.conclude(turn, true) } else { Progress::Waiting }
     }

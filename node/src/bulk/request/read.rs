@@ -86,7 +86,7 @@ pub(crate) struct ReadRange {
     /// The holders were asked for this read itself.
     is_fresh: bool,
     /// Somebody who may hold something could not be asked, or did not answer in time.
-    lacks_words: bool,
+    lacks_replies: bool,
     /// Too little was found without them, so everybody is waited for.
     is_patient: bool,
     /// Who held what of the part when they were asked last, and before that.
@@ -109,7 +109,7 @@ impl ReadRange {
             deadline_ns: 0,
             is_slow: false,
             is_fresh: false,
-            lacks_words: false,
+            lacks_replies: false,
             is_patient: false,
             findings: [None, None],
             refused: Vec::new(),
@@ -130,7 +130,7 @@ impl ReadRange {
     fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.is_fresh = true;
         self.unreadable.clear();
-        self.lacks_words = !turn.reaches_all();
+        self.lacks_replies = !turn.reaches_all();
         self.gathered.values_mut().for_each(|gathering| gathering.tried.clear());
         self.phase = Phase::Finding(Places::new());
         let question = BulkMessage::Find(self.upload());
@@ -156,7 +156,7 @@ impl ReadRange {
         self.findings = [Some(held), self.findings[0].take()];
         // Who was silent would never be asked for what it holds.
         if !self.refused.iter().any(is_away) {
-            turn.located.insert(turn.now, self.upload(), Arc::clone(&places));
+            turn.locations.insert(turn.now, self.upload(), Arc::clone(&places));
         }
         self.phase = Phase::Reading(places);
         self.read(turn)
@@ -227,7 +227,7 @@ impl ReadRange {
 
     /// Too few fragments are left of some cells, as far as is known.
     fn lack(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.located.forget(self.upload());
+        turn.locations.forget(self.upload());
         turn.open.clear();
         self.asked.clear();
         if !self.is_fresh {
@@ -340,7 +340,7 @@ impl Task for ReadRange {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.deadline_ns = *turn.alarm_ns;
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
-        match turn.located.get(turn.now, self.upload()) {
+        match turn.locations.get(turn.now, self.upload()) {
             Some(places) => {
                 self.phase = Phase::Reading(places);
                 self.read(turn)
@@ -373,10 +373,10 @@ impl Task for ReadRange {
             (_, answer, asked) => {
                 self.unreadable.extend(asked.map(|(_, index)| (index, from)));
                 let refusal = answer.refusal();
-                self.lacks_words |= matches!(refusal, Refusal::Unreachable | Refusal::Overloaded);
+                self.lacks_replies |= matches!(refusal, Refusal::Unreachable | Refusal::Overloaded);
                 self.refused.push((from, refusal));
                 if refusal == Refusal::Missing {
-                    turn.located.forget(self.upload());
+                    turn.locations.forget(self.upload());
                 }
             }
         }
@@ -400,7 +400,7 @@ impl Task for ReadRange {
                     // It was replaced, or this majority has not heard of it yet.
                     false => return turn.judge_now(self.key.clone(), self.range.upload),
                     true if self.findings[0] != self.findings[1] => return self.find(turn),
-                    true if is_everybody_here && !self.lacks_words => RequestError::Damaged,
+                    true if is_everybody_here && !self.lacks_replies => RequestError::Damaged,
                     true if is_everybody_here && !self.is_patient => {
                         self.is_patient = true;
                         return self.find(turn);
@@ -435,7 +435,7 @@ impl Task for ReadRange {
             // Whoever is silent may hold what is needed. Where the others have enough, nobody waits for it.
             Phase::Finding(_) if self.is_patient || !self.knows_enough() => Progress::Waiting,
             Phase::Finding(_) => {
-                self.lacks_words = true;
+                self.lacks_replies = true;
                 let silent = turn.give_up().into_values();
                 self.refused.extend(silent.map(|node| (node, Refusal::Unreachable)));
                 self.found(turn)

@@ -75,7 +75,7 @@ impl Share {
         match refusal {
             None => drop(self.took.insert((number as u8, node))),
             Some(refusal) => {
-                turn.hear(node, refusal);
+                turn.note_refusal(node, refusal);
                 self.refused.push((node, refusal));
             }
         }
@@ -93,7 +93,8 @@ impl Share {
 
     /// Fails the request, of which so many fragments were taken.
     fn fail(&self, turn: &mut Turn<'_>, taken: usize) -> Progress {
-        let reason = self.refused.iter().map(|(_, refusal)| *refusal).find(|it| it.is_of_disk());
+        let reason =
+            self.refused.iter().map(|(_, refusal)| *refusal).find(|it| it.is_disk_failure());
         let (upload, part) = (self.upload, self.place.id);
         self.tell_holders(turn, &BulkMessage::Abandon { upload, part, reason });
         turn.fail(too_few(self.place.coding, taken, &self.refused))

@@ -61,7 +61,7 @@ impl Lanes {
         Ok(Lanes { writers, readers, next_reader: 0, threads })
     }
 
-    pub(crate) fn hand_out(&mut self, number: u64, job: FragmentJob) {
+    pub(crate) fn dispatch(&mut self, number: u64, job: FragmentJob) {
         let part = match job {
             FragmentJob::Remove { names } => return self.remove(number, names),
             FragmentJob::Write { ref head, .. } => Some(head.part),

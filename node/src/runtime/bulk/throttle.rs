@@ -56,11 +56,11 @@ impl Span {
 }
 
 fn rest(took: Duration, small: u32) -> Duration {
-    (limits::WAY_FOR_A_REQUEST * small).min(took).min(limits::REST_LONGEST)
+    (limits::THROTTLE_PER_REQUEST * small).min(took).min(limits::REST_LONGEST)
 }
 
 fn window(took: Duration, small: u32) -> u64 {
-    let is_crowded = limits::WAY_FOR_A_REQUEST * small >= took;
+    let is_crowded = limits::THROTTLE_PER_REQUEST * small >= took;
     if is_crowded { limits::NARROW_WINDOW_BYTES } else { limits::PEER_WINDOW_BYTES }
 }
 
@@ -70,14 +70,14 @@ mod tests {
 
     use super::{rest, window};
     use crate::runtime::limits::{
-        NARROW_WINDOW_BYTES, PEER_WINDOW_BYTES, REST_LONGEST, WAY_FOR_A_REQUEST,
+        NARROW_WINDOW_BYTES, PEER_WINDOW_BYTES, REST_LONGEST, THROTTLE_PER_REQUEST,
     };
 
     #[test]
     fn a_writer_rests_only_for_small_requests_and_is_never_kept_from_its_work() {
         let took = Duration::from_millis(10);
         assert_eq!(rest(took, 0), Duration::ZERO);
-        assert_eq!(rest(took, 2), 2 * WAY_FOR_A_REQUEST);
+        assert_eq!(rest(took, 2), 2 * THROTTLE_PER_REQUEST);
         assert_eq!(rest(took, u32::MAX), took);
         assert_eq!(rest(1_000 * took, u32::MAX), REST_LONGEST);
     }

@@ -21,7 +21,7 @@ use kvorum_store::ShardStats;
 use crate::engine::{Reading, TaskFigures};
 use crate::runtime::access::Caller;
 use crate::runtime::cluster::Cluster;
-use crate::runtime::cluster::stats::{Figures, PartitionFigures};
+use crate::runtime::cluster::stats::{PartitionCounts, Snapshot};
 use crate::runtime::listener::ClientNumber;
 use crate::runtime::{metrics, recent};
 
@@ -33,14 +33,14 @@ impl Cluster {
         (client, caller): (ClientNumber, Caller),
         request_id: u64,
         request: Request,
-        figures: &Figures,
+        snapshot: &Snapshot,
     ) {
         let answer = match request {
-            Request::Topology(_) => self.topology(figures),
-            Request::Status(_) => Ok(self.status(figures)),
-            Request::Diag(diag) => Ok(self.diagnose(&diag.sections, figures)),
-            Request::Hints(_) => Ok(self.hints(figures)),
-            Request::Tasks(ask) => Ok(self.tasks(&ask, figures)),
+            Request::Topology(_) => self.topology(snapshot),
+            Request::Status(_) => Ok(self.status(snapshot)),
+            Request::Diag(diag) => Ok(self.diagnose(&diag.sections, snapshot)),
+            Request::Hints(_) => Ok(self.hints(snapshot)),
+            Request::Tasks(ask) => Ok(self.tasks(&ask, snapshot)),
             Request::BucketList(_) => Ok(self.buckets(caller)),
             Request::BucketShow(asked) => self.show(asked.name),
             Request::BucketCreate(set) => {
@@ -71,7 +71,7 @@ impl Cluster {
         Ok(Response::Buckets(Buckets { buckets: vec![Bucket { name, settings }] }))
     }
 
-    fn topology(&self, figures: &Figures) -> Result<Response, RequestError> {
+    fn topology(&self, snapshot: &Snapshot) -> Result<Response, RequestError> {
         let view = &self.view;
         let nodes = self.listed().map(|member| TopologyNode {
             id: member.id,
@@ -81,7 +81,7 @@ impl Cluster {
             peer_address: member.peer_addr.clone(),
             client_address: member.client_addr.clone(),
             admin_address: member.admin_addr.clone(),
-            up: figures.is_up(member.id),
+            up: snapshot.is_up(member.id),
         });
         let name = view.layout().name();
         let layout =
@@ -101,9 +101,9 @@ impl Cluster {
         Ok(Response::Topology(done))
     }
 
-    fn status(&self, figures: &Figures) -> Response {
-        let peers = figures.peers.iter().map(|peer| {
-            let (hinted_keys, hinted_ms) = figures.hinted_for(peer.node);
+    fn status(&self, snapshot: &Snapshot) -> Response {
+        let peers = snapshot.peers.iter().map(|peer| {
+            let (hinted_keys, hinted_ms) = snapshot.hinted_for(peer.node);
             PeerStatus {
                 node: peer.node,
                 name: self.name_of(peer.node),
@@ -115,9 +115,9 @@ impl Cluster {
                 uncompared: peer.answers.uncompared,
             }
         });
-        let tasks = self.task_remarks(figures);
-        let node = NodeStatus { name: self.name_of(self.me), ..figures.node.clone() };
-        let PartitionFigures { degraded, below_quorum, .. } = figures.partitions;
+        let tasks = self.task_remarks(snapshot);
+        let node = NodeStatus { name: self.name_of(self.me), ..snapshot.node.clone() };
+        let PartitionCounts { degraded, below_quorum, .. } = snapshot.partitions;
         let peers = peers.collect();
         let done = StatusDone {
             node,
@@ -125,17 +125,17 @@ impl Cluster {
             tasks,
             below_quorum,
             degraded,
-            large: Some(figures.large().status),
+            large: Some(snapshot.large().status),
         };
         Response::Status(done)
     }
 
-    fn hints(&self, figures: &Figures) -> Response {
-        let (engine, held) = (&figures.engine, &figures.store.hints);
+    fn hints(&self, snapshot: &Snapshot) -> Response {
+        let (engine, held) = (&snapshot.engine, &snapshot.store.hints);
         let target = |target: &kvorum_store::TargetHints| TargetHints {
             node: target.target,
             name: self.name_of(target.target),
-            up: figures.is_up(target.target),
+            up: snapshot.is_up(target.target),
             keys: target.keys as u64,
             bytes: target.bytes as u64,
             bearing: target.bearing as u64,
@@ -152,7 +152,7 @@ impl Cluster {
             dropped: held.dropped,
             refused: held.refused,
             damaged: held.damaged,
-            targets: figures.hinted.iter().map(target).collect(),
+            targets: snapshot.hinted.iter().map(target).collect(),
             unreadable: held.unreadable as u64,
             unread_bytes: held.unread_bytes as u64,
             spare_refused: held.spare_refused,
@@ -166,9 +166,9 @@ impl Cluster {
     }
 
     /// How many partitions have all their owners, and how many a quorum of them.
-    pub(crate) fn partitions(&self, is_up: impl Fn(NodeId) -> bool) -> PartitionFigures {
+    pub(crate) fn partitions(&self, is_up: impl Fn(NodeId) -> bool) -> PartitionCounts {
         let layout = self.view.layout();
-        let mut told = PartitionFigures::default();
+        let mut told = PartitionCounts::default();
         for partition in layout.partitions().partitions() {
             let (mut is_degraded, mut is_below_quorum) = (false, false);
             for class in layout.classes() {
@@ -186,16 +186,16 @@ impl Cluster {
         told
     }
 
-    fn diagnose(&self, wanted: &[String], figures: &Figures) -> Response {
+    fn diagnose(&self, wanted: &[String], snapshot: &Snapshot) -> Response {
         let sections = [
-            ("node", self.describe_node(figures)),
-            ("peers", describe_peers(figures)),
-            ("store", describe_store(figures)),
-            ("engine", format!("{:#?}\n", figures.engine)),
+            ("node", self.describe_node(snapshot)),
+            ("peers", describe_peers(snapshot)),
+            ("store", describe_store(snapshot)),
+            ("engine", format!("{:#?}\n", snapshot.engine)),
             ("facts", self.describe_facts()),
             ("settings", without_comments(&self.config.render())),
             ("recent errors", recent::lines()),
-            ("metrics", metrics::expose(figures)),
+            ("metrics", metrics::expose(snapshot)),
         ];
         let is_wanted =
             |name: &str| wanted.is_empty() || wanted.iter().any(|wanted| wanted == name);
@@ -205,11 +205,11 @@ impl Cluster {
         Response::Diag(Diagnosis { sections })
     }
 
-    fn describe_node(&self, figures: &Figures) -> String {
-        let NodeStatus { version, run, uptime_ms, requests, .. } = &figures.node;
+    fn describe_node(&self, snapshot: &Snapshot) -> String {
+        let NodeStatus { version, run, uptime_ms, requests, .. } = &snapshot.node;
         format!(
             "id {}\ncluster {}\nversion {version}\nrun {run}\nuptime {uptime_ms} ms\nrequests {requests}\nclients {}\n",
-            self.me, self.config.cluster.name, figures.clients
+            self.me, self.config.cluster.name, snapshot.clients
         )
     }
 
@@ -238,9 +238,9 @@ fn without_comments(settings: &str) -> String {
     lines.fold(String::new(), |text, line| text + line + "\n")
 }
 
-fn describe_peers(figures: &Figures) -> String {
-    let mut out = format!("irregularities {}\n", figures.detection.irregularities);
-    for peer in &figures.peers {
+fn describe_peers(snapshot: &Snapshot) -> String {
+    let mut out = format!("irregularities {}\n", snapshot.detection.irregularities);
+    for peer in &snapshot.peers {
         let rtt = peer.rtt_us.map_or_else(|| "no connection".to_owned(), |rtt| format!("{rtt} us"));
         let line = (peer.node, peer.up, peer.alive, peer.dropped);
         writeln!(out, "{} up={} alive={} dropped={} rtt={rtt}", line.0, line.1, line.2, line.3)
@@ -249,10 +249,11 @@ fn describe_peers(figures: &Figures) -> String {
     out
 }
 
-fn describe_store(figures: &Figures) -> String {
-    let NodeStatus { keys, log_bytes, live_bytes, index_backlog, refilling, .. } = figures.node;
-    let ShardStats { records_damaged, records_healed, records_in_doubt, scrub, .. } = figures.store;
-    let aside = figures.set_aside.join(" ");
+fn describe_store(snapshot: &Snapshot) -> String {
+    let NodeStatus { keys, log_bytes, live_bytes, index_backlog, refilling, .. } = snapshot.node;
+    let ShardStats { records_damaged, records_healed, records_in_doubt, scrub, .. } =
+        snapshot.store;
+    let aside = snapshot.set_aside.join(" ");
     format!(
         "keys {keys}\nlog {log_bytes} bytes\nlive {live_bytes} bytes\nindex backlog {index_backlog}\nrefilling {refilling}\n\
          records damaged {records_damaged}, healed {records_healed}, in doubt {records_in_doubt}\n\
@@ -262,16 +263,16 @@ fn describe_store(figures: &Figures) -> String {
         scrub.total_bytes,
         scrub.passes,
         scrub.found,
-        figures.set_aside.len(),
+        snapshot.set_aside.len(),
     )
 }
 
 impl Cluster {
     /// The background tasks of this node, of those kinds that are meant.
-    pub(super) fn tasks(&self, ask: &TasksAsk, figures: &Figures) -> Response {
+    pub(super) fn tasks(&self, ask: &TasksAsk, snapshot: &Snapshot) -> Response {
         let is_meant = |task: &&TaskFigures| ask.kinds.is_empty() || ask.kinds.contains(&task.kind);
         let task = |task: &TaskFigures| {
-            let reading = whole(task, figures);
+            let reading = whole(task, snapshot);
             Task {
                 kind: task.kind,
                 peer: task.peer,
@@ -285,16 +286,16 @@ impl Cluster {
             }
         };
         Response::Tasks(TasksDone {
-            tasks: figures.tasks.iter().filter(is_meant).map(task).collect(),
-            pace_per_s: figures.engine.pace_per_s,
-            yields: figures.engine.yields,
+            tasks: snapshot.tasks.iter().filter(is_meant).map(task).collect(),
+            pace_per_s: snapshot.engine.pace_per_s,
+            yields: snapshot.engine.yields,
         })
     }
 
     /// What is worth a remark beside a node's figures: what is paused, what waits for whom, and how far long work is.
-    pub(super) fn task_remarks(&self, figures: &Figures) -> Vec<TaskStatus> {
+    pub(super) fn task_remarks(&self, snapshot: &Snapshot) -> Vec<TaskStatus> {
         let remark = |task: &TaskFigures| {
-            let Reading { done, total, .. } = whole(task, figures);
+            let Reading { done, total, .. } = whole(task, snapshot);
             let paused = task.state == TaskState::Paused;
             let name = match (task.kind, task.peer) {
                 (TaskKind::Exchanges, Some(peer)) if !paused => {
@@ -312,14 +313,14 @@ impl Cluster {
             let waits_for = away.map(|peer| self.name_of(peer));
             (paused || total > 0).then_some(TaskStatus { name, done, total, paused, waits_for })
         };
-        figures.tasks.iter().filter_map(remark).collect()
+        snapshot.tasks.iter().filter_map(remark).collect()
     }
 }
 
 /// How far a task is. Of hints the whole is what was given and what is still held, of reclaims likewise the tombstones that owners
 /// were made to agree on, and those to come.
-fn whole(task: &TaskFigures, figures: &Figures) -> Reading {
-    let held = figures.hinted.iter().find(|held| Some(held.target) == task.peer);
+fn whole(task: &TaskFigures, snapshot: &Snapshot) -> Reading {
+    let held = snapshot.hinted.iter().find(|held| Some(held.target) == task.peer);
     match (task.kind, held) {
         (TaskKind::Hints, Some(held)) => {
             let done = task.reading.steps;
@@ -327,7 +328,7 @@ fn whole(task: &TaskFigures, figures: &Figures) -> Reading {
         }
         (TaskKind::Reclaims, _) if task.state != TaskState::Idle => {
             let done = task.reading.steps;
-            Reading { done, total: done + figures.engine.unconfirmed as u64, ..task.reading }
+            Reading { done, total: done + snapshot.engine.unconfirmed as u64, ..task.reading }
         }
         _ => task.reading,
     }

@@ -17,7 +17,7 @@ use crate::runtime::cluster::{Cluster, ClusterOutput};
 use crate::runtime::limits;
 
 /// What the peers have shown.
-pub(super) struct Accord {
+pub(super) struct ConfigCheck {
     /// Whether each has the same layout 1, when it last said so.
     peers: BTreeMap<NodeId, bool>,
     /// This start has derived layout 1, and no majority has confirmed it. It is not saved before the node serves, so that wrong settings can be corrected.
@@ -30,9 +30,9 @@ pub(super) struct Accord {
     serves: bool,
 }
 
-impl Accord {
-    pub(super) fn new(is_new: bool) -> Accord {
-        Accord {
+impl ConfigCheck {
+    pub(super) fn new(is_new: bool) -> ConfigCheck {
+        ConfigCheck {
             peers: BTreeMap::new(),
             is_new,
             until_ns: None,
@@ -53,7 +53,7 @@ impl Accord {
     }
 
     /// Whether any peer has the same layout 1.
-    pub(super) fn has_ally(&self) -> bool {
+    pub(super) fn has_matching_peer(&self) -> bool {
         self.peers.values().any(|agrees| *agrees)
     }
 
@@ -63,7 +63,7 @@ impl Accord {
     }
 
     pub(super) fn tick(&mut self, now_ns: u64) {
-        let within_ns = u64::try_from(limits::HEARD_WITHIN.as_nanos()).unwrap_or(u64::MAX);
+        let within_ns = u64::try_from(limits::CONFIG_CHECK_WITHIN.as_nanos()).unwrap_or(u64::MAX);
         self.has_waited = now_ns >= *self.until_ns.get_or_insert(now_ns.saturating_add(within_ns));
     }
 
@@ -75,7 +75,7 @@ impl Accord {
     }
 
     /// What of a message may pass.
-    pub(super) fn sift(&self, peer: NodeId, mut message: FactsMessage) -> Option<FactsMessage> {
+    pub(super) fn filter(&self, peer: NodeId, mut message: FactsMessage) -> Option<FactsMessage> {
         if let FactsMessage::Bodies { facts } = &mut message {
             facts.retain(|fact| self.lets_pass(peer, fact));
             if facts.is_empty() {
@@ -88,13 +88,13 @@ impl Accord {
 
 impl Cluster {
     /// Whether a peer's settings have made another layout 1.
-    pub(crate) fn is_at_odds_with(&self, peer: NodeId) -> bool {
-        self.accord.peers.get(&peer) == Some(&false)
+    pub(crate) fn has_config_mismatch(&self, peer: NodeId) -> bool {
+        self.config_check.peers.get(&peer) == Some(&false)
     }
 
     /// A peer acts by the epoch of this number.
     pub(crate) fn note_stamp(&mut self, epoch: u64) {
-        self.accord.latest = self.accord.latest.max(epoch);
+        self.config_check.latest = self.config_check.latest.max(epoch);
     }
 
     /// Notes what a message shows of its sender's layout 1.
@@ -108,7 +108,7 @@ impl Cluster {
             }
             _ => return,
         };
-        if self.accord.peers.insert(peer, agrees).unwrap_or(true) == agrees {
+        if self.config_check.peers.insert(peer, agrees).unwrap_or(true) == agrees {
             return;
         }
         if !agrees {
@@ -121,8 +121,8 @@ impl Cluster {
     }
 
     /// Begins to serve, or gives up, when enough is known.
-    pub(super) fn weigh_accord(&mut self) {
-        let Accord { peers, is_new, has_waited, serves, latest, .. } = &self.accord;
+    pub(super) fn decide_serving(&mut self) {
+        let ConfigCheck { peers, is_new, has_waited, serves, latest, .. } = &self.config_check;
         let members = &self.view.members;
         let count =
             |verdict| members.iter().filter(|it| peers.get(&it.id) == Some(&verdict)).count();
@@ -145,12 +145,12 @@ impl Cluster {
         if !serves && !is_behind && may_serve {
             self.serve();
         }
-        self.accord.is_new &= !(has_majority && self.accord.serves);
+        self.config_check.is_new &= !(has_majority && self.config_check.serves);
     }
 
     /// Clients are let in from now on.
     pub(super) fn serve(&mut self) {
-        self.accord.serves = true;
+        self.config_check.serves = true;
         self.outputs.push_back(ClusterOutput::Serves);
     }
 }

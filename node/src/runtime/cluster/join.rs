@@ -11,7 +11,7 @@ use crate::runtime::peers::{Answer, Welcome};
 impl Cluster {
     /// Makes a node a member, unless it is one, and gives it what it lacks to start.
     pub(crate) fn welcome(&mut self, guest: &MemberFact) -> Answer {
-        if !self.accord.serves() {
+        if !self.config_check.serves() {
             return Answer::NotNow;
         }
         if !self.view.members.iter().any(|member| member.id == guest.id) {

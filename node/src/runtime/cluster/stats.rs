@@ -7,7 +7,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::{ShardStats, TargetHints};
 
 use crate::engine::{EngineStats, PeerStats, TaskFigures};
-use crate::runtime::admission::GateStats;
+use crate::runtime::admission::AdmissionStats;
 use crate::runtime::metrics::{LargeValues, Meters, ProcessUse};
 use crate::runtime::storage::disk_space::Measured;
 
@@ -24,7 +24,7 @@ pub(crate) struct Traffic {
 
 /// A peer as the driver sees it.
 #[derive(Clone, Debug)]
-pub(crate) struct PeerFigures {
+pub(crate) struct PeerState {
     pub(crate) node: NodeId,
     /// Believed up by the engine.
     pub(crate) up: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Detection {
 
 /// The partitions as this node sees their owners, each in the class in which it is worst off.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct PartitionFigures {
+pub(crate) struct PartitionCounts {
     pub(crate) all: u32,
     /// With an owner down.
     pub(crate) degraded: u32,
@@ -66,11 +66,11 @@ pub(crate) struct PartitionFigures {
 
 /// All figures of one node.
 #[derive(Clone)]
-pub(crate) struct Figures {
+pub(crate) struct Snapshot {
     /// The node's own, ready to be sent. Its name is filled in from the view.
     pub(crate) node: NodeStatus,
     /// Ascending by id, without this node.
-    pub(crate) peers: Vec<PeerFigures>,
+    pub(crate) peers: Vec<PeerState>,
     pub(crate) engine: EngineStats,
     pub(crate) store: ShardStats,
     /// The disks under log and index.
@@ -86,16 +86,16 @@ pub(crate) struct Figures {
     pub(crate) process: ProcessUse,
     /// What the runtime counts, shared with it.
     pub(crate) meters: Rc<Meters>,
-    pub(crate) gate: GateStats,
+    pub(crate) admission: AdmissionStats,
     /// Client connections.
     pub(crate) clients: usize,
     pub(crate) detection: Detection,
-    pub(crate) partitions: PartitionFigures,
+    pub(crate) partitions: PartitionCounts,
     /// It was told to stop, and answers what is under way.
     pub(crate) is_stopping: bool,
 }
 
-impl Figures {
+impl Snapshot {
     /// Whether a node is up, this one included.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         node == self.node.node || self.peers.iter().any(|peer| peer.node == node && peer.up)
@@ -114,8 +114,8 @@ impl Figures {
 
     /// Node 1 of four, alone with three peers that are up.
     #[cfg(test)]
-    pub(crate) fn sample() -> Figures {
-        let peer = |node| PeerFigures {
+    pub(crate) fn sample() -> Snapshot {
+        let peer = |node| PeerState {
             node: NodeId(node),
             up: true,
             alive: true,
@@ -148,7 +148,7 @@ impl Figures {
             disk_fault: None,
             certificate_errors: None,
         };
-        Figures {
+        Snapshot {
             node,
             peers: (2..=4).map(peer).collect(),
             engine: EngineStats::default(),
@@ -163,10 +163,10 @@ impl Figures {
                 fragments: crate::runtime::metrics::FragmentCounts::ready().into(),
                 ..Meters::default()
             }),
-            gate: GateStats::default(),
+            admission: AdmissionStats::default(),
             clients: 1,
             detection: Detection::default(),
-            partitions: PartitionFigures { all: 64, ..PartitionFigures::default() },
+            partitions: PartitionCounts { all: 64, ..PartitionCounts::default() },
             is_stopping: false,
         }
     }

@@ -30,7 +30,7 @@ fn number(me: NodeId, fact: &Fact) -> Option<u128> {
 }
 
 /// Whether the store of this fact has got back what another one held.
-fn made_good(fact: &Fact, other: u128) -> bool {
+fn has_recovered(fact: &Fact, other: u128) -> bool {
     let (numbers, _) = fact.body.as_chunks::<NUMBER_BYTES>();
     numbers.iter().any(|number| u128::from_be_bytes(*number) == other)
 }
@@ -54,8 +54,8 @@ impl Stores<'_> {
         let others = self.facts.iter().filter_map(|fact| Some((number(self.me, fact)?, fact)));
         let is_missed = |(other, fact): &(u128, &&Fact)| {
             // It took the place of mine after mine had taken its.
-            let came_after = |own: &&Fact| made_good(fact, mine) && fact.version > own.version;
-            !own.is_some_and(|own| made_good(own, *other) && !came_after(own))
+            let came_after = |own: &&Fact| has_recovered(fact, mine) && fact.version > own.version;
+            !own.is_some_and(|own| has_recovered(own, *other) && !came_after(own))
         };
         let others = others.filter(|(other, _)| *other != mine);
         others.filter(is_missed).map(|(other, _)| other).collect()
@@ -98,8 +98,8 @@ mod tests {
 
     const ME: NodeId = NodeId(7);
 
-    fn fact(store: u128, lamport: u64, made_good: &[u128]) -> Fact {
-        let body: Vec<u8> = made_good.iter().flat_map(|number| number.to_be_bytes()).collect();
+    fn fact(store: u128, lamport: u64, has_recovered: &[u128]) -> Fact {
+        let body: Vec<u8> = has_recovered.iter().flat_map(|number| number.to_be_bytes()).collect();
         Fact::new(FactKey::store(ME, store), FactVersion { lamport, node: ME }, body)
     }
 

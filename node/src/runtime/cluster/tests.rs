@@ -14,7 +14,7 @@ use crate::config::{
     StoreConfig,
 };
 use crate::runtime::access::Caller;
-use crate::runtime::cluster::{Cluster, ClusterOutput, DeriveError, Figures, Marks, own_member};
+use crate::runtime::cluster::{Cluster, ClusterOutput, DeriveError, Marks, Snapshot, own_member};
 use crate::runtime::listener::ClientNumber;
 use crate::runtime::peers::Answer;
 
@@ -69,10 +69,10 @@ fn save(cluster: &mut Cluster) -> Option<Vec<u8>> {
     last
 }
 
-fn figures(up: &[u128]) -> Figures {
-    let mut figures = Figures::sample();
-    figures.peers.iter_mut().for_each(|peer| peer.up = up.contains(&peer.node.0));
-    figures
+fn snapshot(up: &[u128]) -> Snapshot {
+    let mut snapshot = Snapshot::sample();
+    snapshot.peers.iter_mut().for_each(|peer| peer.up = up.contains(&peer.node.0));
+    snapshot
 }
 
 fn named(name: &str) -> BucketName {
@@ -81,7 +81,7 @@ fn named(name: &str) -> BucketName {
 
 /// Asks, answers all saves, and gives the answer.
 fn ask(cluster: &mut Cluster, request: Request) -> Response {
-    cluster.request((CLIENT, Caller::Operator), 9, request, &figures(&[2, 3, 4]));
+    cluster.request((CLIENT, Caller::Operator), 9, request, &snapshot(&[2, 3, 4]));
     loop {
         match cluster.poll_output().expect("an answer") {
             ClusterOutput::Reply { client: CLIENT, request_id: 9, response } => return response,
@@ -133,7 +133,7 @@ fn a_new_bucket_is_answered_only_when_it_is_on_disk() {
         (CLIENT, Caller::Operator),
         9,
         create("photos", quorums(Some(1), Some(3))),
-        &figures(&[2, 3, 4]),
+        &snapshot(&[2, 3, 4]),
     );
     let mut file = None;
     while let Some(output) = cluster.poll_output() {
@@ -277,14 +277,14 @@ fn a_founder_with_other_settings_spreads_nothing_saves_nothing_and_gives_up() {
         let before = right.facts.set().clone();
         connect(&mut right, &mut wrong);
         assert_eq!(*right.facts.set(), before);
-        assert!(right.is_at_odds_with(NodeId(4)) && wrong.is_at_odds_with(NodeId(me)));
+        assert!(right.has_config_mismatch(NodeId(4)) && wrong.has_config_mismatch(NodeId(me)));
         wrong.tick(u64::MAX / 2);
         let outputs: Vec<_> = std::iter::from_fn(|| wrong.poll_output()).collect();
         assert_eq!(outputs.iter().any(|it| matches!(it, ClusterOutput::Outvoted)), me == 3);
-        assert!(!wrong.accord.serves() && wrong.saved == 0 && wrong.saving.is_none());
+        assert!(!wrong.config_check.serves() && wrong.saved == 0 && wrong.saving.is_none());
         // With the right settings it is taken up.
         connect(&mut right, &mut starting(&config(4)));
-        assert!(!right.is_at_odds_with(NodeId(4)));
+        assert!(!right.has_config_mismatch(NodeId(4)));
     }
 }
 
@@ -293,7 +293,7 @@ fn a_node_serves_when_a_majority_is_in_accord_or_has_had_time_to_object() {
     let mut one = starting(&config(1));
     for (peer, serves) in [(2, false), (3, false), (4, true)] {
         connect(&mut one, &mut starting(&config(peer)));
-        assert_eq!(one.accord.serves(), serves, "without facts it hears all");
+        assert_eq!(one.config_check.serves(), serves, "without facts it hears all");
     }
     for latest in [0, 1] {
         let saved = (one.facts.set().clone(), Marks::default());
@@ -301,16 +301,16 @@ fn a_node_serves_when_a_majority_is_in_accord_or_has_had_time_to_object() {
         one.note_stamp(latest);
         for (peer, serves) in [(2, false), (3, latest == 0)] {
             connect(&mut one, &mut starting(&config(peer)));
-            assert_eq!(one.accord.serves(), serves);
+            assert_eq!(one.config_check.serves(), serves);
         }
         one.adopt(&one.view().epoch.next().into());
-        assert!(one.accord.serves());
+        assert!(one.config_check.serves());
     }
     let mut alone = starting(&config(1));
     alone.tick(0);
-    assert!(!alone.accord.serves());
+    assert!(!alone.config_check.serves());
     alone.tick(alone.next_deadline());
-    assert!(alone.accord.serves());
+    assert!(alone.config_check.serves());
 }
 
 #[test]
@@ -334,9 +334,9 @@ fn an_epoch_counts_as_kept_when_the_facts_file_tells_of_it_and_no_peer_is_told()
     let mut forgetful = Cluster::resume(&config(1), (saved, marks), keys(), None).unwrap();
     forgetful.tick(0);
     forgetful.tick(u64::MAX / 2);
-    assert!(!forgetful.accord.serves());
+    assert!(!forgetful.config_check.serves());
     forgetful.adopt(&first.next().into());
-    assert!(forgetful.accord.serves());
+    assert!(forgetful.config_check.serves());
 }
 
 #[test]
@@ -412,7 +412,7 @@ fn a_bucket_made_on_one_node_is_known_on_its_peers_in_one_message() {
         (CLIENT, Caller::Operator),
         9,
         create("photos", quorums(None, None)),
-        &figures(&[2, 3, 4]),
+        &snapshot(&[2, 3, 4]),
     );
     while let Some(output) = one.poll_output() {
         if let ClusterOutput::Send { to: NodeId(2), message } = output {
@@ -445,8 +445,8 @@ fn the_topology_carries_a_layout_that_decodes_to_its_name() {
 fn partitions_are_counted_by_the_owners_that_are_up() {
     let cluster = cluster(1, FactSet::default());
     let counted = |up: &[u128]| {
-        let figures = figures(up);
-        cluster.partitions(|node| figures.is_up(node))
+        let snapshot = snapshot(up);
+        cluster.partitions(|node| snapshot.is_up(node))
     };
     let healthy = counted(&[2, 3, 4]);
     assert!(healthy.all > 0 && (healthy.degraded, healthy.below_quorum) == (0, 0));
@@ -459,13 +459,13 @@ fn partitions_are_counted_by_the_owners_that_are_up() {
 #[test]
 fn a_status_says_what_is_known_of_each_peer() {
     let mut cluster = cluster(1, FactSet::default());
-    let mut figures = figures(&[2, 3]);
-    let known = figures.peers.iter_mut().find(|peer| peer.node == NodeId(2)).expect("a peer");
+    let mut snapshot = snapshot(&[2, 3]);
+    let known = snapshot.peers.iter_mut().find(|peer| peer.node == NodeId(2)).expect("a peer");
     (known.may_lack, known.answers.uncompared) = (true, true);
-    figures.hinted =
+    snapshot.hinted =
         vec![TargetHints { target: NodeId(4), keys: 7, bytes: 1, bearing: 0, oldest_ms: 900 }];
-    figures.partitions.below_quorum = 5;
-    cluster.request((CLIENT, Caller::Operator), 9, Request::Status(Nothing {}), &figures);
+    snapshot.partitions.below_quorum = 5;
+    cluster.request((CLIENT, Caller::Operator), 9, Request::Status(Nothing {}), &snapshot);
     let Some(ClusterOutput::Reply { response: Response::Status(done), .. }) = cluster.poll_output()
     else {
         panic!("a status")

@@ -54,7 +54,7 @@ impl WrongClocks {
 }
 
 impl Driver {
-    pub(super) fn tell_wrong_clocks(&mut self, now: Now) {
+    pub(super) fn log_wrong_clocks(&mut self, now: Now) {
         if now.mono_ns < self.wrong_clocks.next_ns {
             return;
         }
@@ -68,13 +68,13 @@ impl Driver {
                 false => engine.peer_stats(member.id).clock_off_ms,
             };
             if self.wrong_clocks.is_news(now.mono_ns, member.id, off_ms) {
-                tell(&member.name, off_ms);
+                log_change(&member.name, off_ms);
             }
         }
     }
 }
 
-fn tell(node: &str, off_ms: i64) {
+fn log_change(node: &str, off_ms: i64) {
     let seconds = off_ms.unsigned_abs() as f64 / 1e3;
     match off_ms {
         0 => tracing::info!(node, "the wall clock of {node} is right again"),
@@ -90,13 +90,13 @@ fn tell(node: &str, off_ms: i64) {
 
 impl Driver {
     /// Tells the store, and the operator if it is news to him.
-    pub(super) fn look_at_disks(&mut self, now: Now) {
+    pub(super) fn check_disks(&mut self, now: Now) {
         let Some(measured) = self.parts.disks.news() else { return };
         let free_bytes = measured.log.map(|log| log.free_bytes);
         self.parts.shard.note_free(self.parts.engine.time(now), free_bytes);
         let store = self.parts.shard.stats();
-        self.parts.disks.tell(now, &measured, &store);
-        self.parts.memory.tell(&store);
+        self.parts.disks.log_change(now, &measured, &store);
+        self.parts.memory.log_change(&store);
     }
 }
 
@@ -126,7 +126,7 @@ impl Losses {
 impl Driver {
     /// Begins to refill when the facts tell of a store that this one took the place of, and tells the others when it is whole.
     /// Returns whether there was anything to do.
-    pub(super) fn look_for_losses(&mut self, now: Now) -> bool {
+    pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
         let (cluster, shard, losses) =
             (&mut self.parts.cluster, &mut self.parts.shard, &mut self.losses);
         let tells = losses.is_owed && !shard.is_refilling();

@@ -268,7 +268,7 @@ mod tests {
     use super::{Arrival, Clients, without_large_values};
     use crate::engine::Now;
     use crate::runtime::access::Caller;
-    use crate::runtime::admission::Gate;
+    use crate::runtime::admission::Admission;
     use crate::runtime::listener::{Account, ClientNumber};
     use crate::runtime::net::outgoing::Outgoing;
     use crate::runtime::net::quota::Quota;
@@ -292,10 +292,10 @@ mod tests {
     #[test]
     fn requests_under_one_id_count_singly_until_each_is_answered() {
         for stays in [true, false] {
-            let (gate, mut clients) = (Gate::of(3), Clients::new(Rc::default()));
+            let (admission, mut clients) = (Admission::of(3), Clients::new(Rc::default()));
             opened(&mut clients);
             for _ in 0..3 {
-                let arrival = Arrival { at_ns: 0, ticket: gate.enter_alone() };
+                let arrival = Arrival { at_ns: 0, ticket: admission.enter_alone() };
                 let partitions = PartitionCount::new(16).unwrap();
                 clients.began(CLIENT, 7, &get(), arrival, partitions);
             }
@@ -306,7 +306,7 @@ mod tests {
             for inside in [2, 1, 0] {
                 let error = RequestError::DeadlineExceeded;
                 clients.answer(now, CLIENT, 7, &Response::Error { error });
-                assert_eq!(gate.stats().inside, inside);
+                assert_eq!(admission.stats().inside, inside);
             }
         }
     }
@@ -344,22 +344,22 @@ mod tests {
 
     #[test]
     fn what_a_client_leaves_behind_counts_at_the_gate_until_it_is_answered() {
-        let (gate, mut clients) = (Gate::of(2), Clients::new(Rc::default()));
+        let (admission, mut clients) = (Admission::of(2), Clients::new(Rc::default()));
         let partitions = PartitionCount::new(16).unwrap();
         opened(&mut clients);
         for id in [1, 2] {
-            let arrival = Arrival { at_ns: 0, ticket: gate.enter_alone() };
+            let arrival = Arrival { at_ns: 0, ticket: admission.enter_alone() };
             clients.began(CLIENT, id, &get(), arrival, partitions);
         }
         let arrival = Arrival { at_ns: 0, ticket: None };
         clients.began(CLIENT, 3, &Request::Status(Nothing {}), arrival, partitions);
         clients.gone(CLIENT);
-        assert!(gate.enter_alone().is_none(), "the engine works on both");
+        assert!(admission.enter_alone().is_none(), "the engine works on both");
         let now = Now { mono_ns: 1, wall_ms: 0 };
         for (id, inside) in [(1, 1), (1, 1), (2, 0)] {
             let error = RequestError::DeadlineExceeded;
             clients.answer(now, CLIENT, id, &Response::Error { error });
-            assert_eq!(gate.stats().inside, inside);
+            assert_eq!(admission.stats().inside, inside);
         }
         assert!(clients.left_behind.is_empty());
     }

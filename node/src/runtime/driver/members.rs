@@ -30,7 +30,7 @@ impl Driver {
         let listed: Members = view.members.iter().map(address).collect();
         let mut is_news = *self.parts.members.borrow() != listed;
         for node in &view.epoch.gone {
-            is_news |= self.shut_out(now, *node);
+            is_news |= self.disconnect_removed(now, *node);
         }
         if !is_news {
             return;
@@ -39,16 +39,16 @@ impl Driver {
         self.parts.membership.expect(now.mono_ns, seeds, |node| view.epoch.gone.contains(&node));
         self.parts.members.send_replace(listed);
         for member in &view.members {
-            self.keep_in_touch(member.id);
+            self.start_dialling(member.id);
             if self.peers.link(member.id, Purpose::Membership).is_some() {
                 self.parts.membership.reachable(now.mono_ns, member.id);
             }
-            self.tell_engine(now, member.id);
+            self.report_peer_state(now, member.id);
         }
     }
 
     /// Dials a node from now on, or lets it know where this one is.
-    pub(super) fn keep_in_touch(&mut self, node: NodeId) {
+    pub(super) fn start_dialling(&mut self, node: NodeId) {
         let Parts { me, dialler, seed, .. } = &self.parts;
         if node != *me && self.dialled.insert(node) {
             dialler.keep_connected(node, seed.wrapping_add(node.0 as u64));
@@ -56,20 +56,20 @@ impl Driver {
     }
 
     /// Whether what a peer says counts: it is not gone, and began as the same cluster.
-    pub(super) fn heeds(&self, peer: NodeId) -> bool {
+    pub(super) fn accepts_from(&self, peer: NodeId) -> bool {
         let cluster = &self.parts.cluster;
-        !cluster.view().epoch.gone.contains(&peer) && !cluster.is_at_odds_with(peer)
+        !cluster.view().epoch.gone.contains(&peer) && !cluster.has_config_mismatch(peer)
     }
 
     /// Closes the connections of a node that is gone. Returns whether that is news.
-    fn shut_out(&mut self, now: Now, node: NodeId) -> bool {
-        if !self.parts.dialler.whereabouts.forget(node) {
+    fn disconnect_removed(&mut self, now: Now, node: NodeId) -> bool {
+        if !self.parts.dialler.address_book.forget(node) {
             return false;
         }
         for link in Purpose::ALL.into_iter().filter_map(|purpose| self.peers.link(node, purpose)) {
             CloseCode::Gone.close(&link.connection);
         }
-        self.tell_engine(now, node);
+        self.report_peer_state(now, node);
         true
     }
 
@@ -85,13 +85,13 @@ impl Driver {
     pub(super) fn adopted(&mut self, epoch: &Arc<Epoch>) {
         tracing::info!(epoch = epoch.number, layout = %epoch.layout.name(), "a new epoch");
         if epoch.gone.contains(&self.parts.me) {
-            return self.be_gone();
+            return self.stop_as_removed();
         }
         self.parts.cluster.adopt(epoch);
     }
 
     /// This node is no member any more. It has left if it had nothing to look after by the last epoch in which it was one.
-    pub(super) fn be_gone(&mut self) {
+    pub(super) fn stop_as_removed(&mut self) {
         if self.is_gone() {
             return;
         }

@@ -7,7 +7,7 @@ use kvorum_ring::NodeId;
 use crate::engine::{Now, PeerStats};
 use crate::limits::REFILL_SILENCE_MS;
 use crate::peer_message::{PeerFrame, PeerMessage};
-use crate::runtime::cluster::{PeerFigures, Traffic};
+use crate::runtime::cluster::{PeerState, Traffic};
 use crate::runtime::peers::{CloseCode, Link, LinkId, Purpose};
 
 /// One peer.
@@ -124,10 +124,10 @@ impl Peers {
     }
 
     /// For a status answer; how well the peer answers is the engine's to know.
-    pub(crate) fn figures(&self, node: NodeId, answers: PeerStats) -> PeerFigures {
+    pub(crate) fn state(&self, node: NodeId, answers: PeerStats) -> PeerState {
         let peer = self.peers.get(&node);
         let link = peer.and_then(|peer| peer.links.get(&Purpose::Requests));
-        PeerFigures {
+        PeerState {
             node,
             up: peer.is_some_and(|peer| peer.up),
             alive: peer.is_some_and(|peer| peer.alive),

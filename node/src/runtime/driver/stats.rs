@@ -8,13 +8,13 @@ use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
 
 use crate::engine::{Now, Reading, TaskFigures};
-use crate::runtime::cluster::{Detection, Figures};
+use crate::runtime::cluster::{Detection, Snapshot};
 use crate::runtime::driver::{Driver, Parts};
 use crate::runtime::metrics::ProcessUse;
-use crate::runtime::storage::index_memory::told_limit_bytes;
+use crate::runtime::storage::index_memory::reported_limit_bytes;
 
 impl Driver {
-    pub(super) fn figures(&self, now: Now) -> Figures {
+    pub(super) fn snapshot(&self, now: Now) -> Snapshot {
         let Parts { me, engine, shard, membership, cluster, starts, .. } = &self.parts;
         let (store, stats) = (shard.stats(), engine.stats());
         let disks = self.parts.disks.latest();
@@ -41,15 +41,15 @@ impl Driver {
             clock_ahead_ms: u64::try_from(clock_off_ms).unwrap_or(0),
             clock_behind_ms: u64::try_from(clock_off_ms.saturating_neg()).unwrap_or(0),
             index_bytes: store.index_bytes,
-            index_limit_bytes: told_limit_bytes(&store),
+            index_limit_bytes: reported_limit_bytes(&store),
             disk_fault: disks.fault(),
             certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);
-        Figures {
+        Snapshot {
             node,
-            peers: others.map(|peer| self.peers.figures(peer, engine.peer_stats(peer))).collect(),
+            peers: others.map(|peer| self.peers.state(peer, engine.peer_stats(peer))).collect(),
             engine: stats,
             store,
             disks,
@@ -59,7 +59,7 @@ impl Driver {
             steps: stepped.map(|kind| (kind, engine.steps(kind))).collect(),
             process: ProcessUse::now(),
             meters: Rc::clone(&self.parts.meters),
-            gate: self.parts.gate.stats(),
+            admission: self.parts.admission.stats(),
             clients: self.clients.count(),
             detection: Detection {
                 irregularities: membership.irregularities(),

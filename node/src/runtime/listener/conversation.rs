@@ -37,9 +37,9 @@ use crate::runtime::admission::{Refused, Ticket};
 use crate::runtime::admission::{Tenant, weight};
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
-use crate::runtime::listener::shared::{ClientEvent, ClientNumber, Door};
+use crate::runtime::listener::shared::{ClientEvent, ClientNumber, ClientPort};
 use crate::runtime::metrics::Operation;
-use crate::runtime::net::handshakes::{Late, Stranger};
+use crate::runtime::net::handshakes::{HandshakeSlot, Late};
 use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::net::quota::Source;
 use crate::runtime::net::quota::{Quota, Taken};
@@ -78,9 +78,9 @@ pub(crate) enum ConversationError {
 
 /// Serves one client until it leaves. It is a stranger until it has been greeted.
 pub(crate) async fn serve<R, W>(
-    door: Rc<Door>,
+    port: Rc<ClientPort>,
     (source, shown): (Source, Shown),
-    mut stranger: Stranger,
+    mut slot: HandshakeSlot,
     reader: R,
     mut writer: W,
 ) -> Result<(), ConversationError>
@@ -88,14 +88,14 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin + 'static,
 {
-    let mut intake = Intake::new(reader, door.clock);
-    let greeting = greet(&door, (source, shown), &mut intake, &mut writer);
-    let (_place, caller, features) = stranger.until(greeting).await??;
-    drop(stranger);
-    let client = door.next_number();
+    let mut intake = Intake::new(reader, port.clock);
+    let greeting = greet(&port, (source, shown), &mut intake, &mut writer);
+    let (_place, caller, features) = slot.until(greeting).await??;
+    drop(slot);
+    let client = port.next_number();
     // The conversation reads no further while much waits here, and `push_answer` bounds what its requests at work add to it.
     let outgoing = Rc::new(Outgoing::new(usize::MAX));
-    let (account, tenant) = (door.account(source, features), door.tenant(caller, source));
+    let (account, tenant) = (port.account(source, features), port.tenant(caller, source));
     intake.account_to(account.clone());
     let mut writing = spawn_local(write(writer, outgoing.clone(), account.clone()));
     let opened = ClientEvent::Opened {
@@ -104,9 +104,9 @@ where
         outgoing: outgoing.clone(),
         account: account.clone(),
     };
-    door.events.send(opened).await.map_err(|_| ConversationError::Stopping)?;
+    port.events.send(opened).await.map_err(|_| ConversationError::Stopping)?;
     let conversation =
-        Conversation { door: &door, client, outgoing: &outgoing, account: &account, tenant };
+        Conversation { port: &port, client, outgoing: &outgoing, account: &account, tenant };
     let ended = tokio::select! {
         ended = conversation.read(&mut intake) => ended,
         // Nothing that is still asked could be answered.
@@ -118,13 +118,13 @@ where
         let _ = timeout(limits::WRITE_OUT_WITHIN, writing).await;
     }
     // A closed channel means that the driver is gone, and then nobody wants to know.
-    let _ = door.events.send(ClientEvent::Gone { client }).await;
+    let _ = port.events.send(ClientEvent::Gone { client }).await;
     ended
 }
 
 /// The first frame of both sides; the client's place, who it is and what it knows, if it was welcome.
 async fn greet<R, W>(
-    door: &Door,
+    port: &ClientPort,
     (source, shown): (Source, Shown),
     intake: &mut Intake<R>,
     writer: &mut W,
@@ -136,8 +136,8 @@ where
     let Arrived::Frame { frame, .. } = intake.next().await? else {
         return Err(ConversationError::Greeting);
     };
-    let place = door.place(source);
-    let (answer, outcome) = match (welcome(door, shown, frame), place) {
+    let place = port.place(source);
+    let (answer, outcome) = match (welcome(port, shown, frame), place) {
         (Ok((caller, welcome)), Some(place)) => {
             let features = welcome.features;
             (Greeting::Welcome(welcome), Ok((place, caller, features)))
@@ -168,17 +168,21 @@ where
 }
 
 /// Who a greeting is from and what to answer, or why it is refused.
-fn welcome(door: &Door, shown: Shown, frame: Bytes) -> Result<(Caller, Welcome), RequestError> {
+fn welcome(
+    port: &ClientPort,
+    shown: Shown,
+    frame: Bytes,
+) -> Result<(Caller, Welcome), RequestError> {
     let Ok((_, Greeting::Hello(hello))) = read_message::<Greeting>(frame) else {
         return Err(RequestError::InvalidArgument { argument: ArgumentKind::Malformed });
     };
     let (protocol, features) = negotiate(&hello, VERSIONS, Features::KNOWN).map_err(|_| {
         RequestError::UnsupportedVersion { min: *VERSIONS.start(), max: *VERSIONS.end() }
     })?;
-    let caller = door.caller(shown, &hello.auth);
+    let caller = port.caller(shown, &hello.auth);
     let caller = caller.map_err(|reason| RequestError::Unauthenticated { reason })?;
-    let cluster_name = door.cluster.clone();
-    Ok((caller, Welcome { protocol, features, node: door.me, cluster_name }))
+    let cluster_name = port.cluster.clone();
+    Ok((caller, Welcome { protocol, features, node: port.me, cluster_name }))
 }
 
 /// Logs why a conversation ended before its time. Who was not let in is worth knowing without looking closely.
@@ -193,7 +197,7 @@ pub(super) fn log_end(address: SocketAddr, error: &ConversationError) {
 
 /// A conversation after its greeting.
 struct Conversation<'a> {
-    door: &'a Door,
+    port: &'a ClientPort,
     client: ClientNumber,
     outgoing: &'a Outgoing,
     account: &'a Account,
@@ -241,12 +245,12 @@ impl Conversation<'_> {
                 let client = self.client;
                 let asked =
                     ClientEvent::Request { client, request_id, request, arrived_ns, ticket };
-                self.door.events.send(asked).await.map_err(|_| ConversationError::Stopping)
+                self.port.events.send(asked).await.map_err(|_| ConversationError::Stopping)
             }
             Err(Refused { retry_after_ms }) => {
                 let error = request.refused(RequestError::Overloaded { retry_after_ms });
                 let answer = Response::Error { error };
-                self.door.meters.requests.turned_away(Operation::of(&request), &answer);
+                self.port.meters.requests.count_result(Operation::of(&request), &answer);
                 self.refuse(request_id, answer).await;
                 Ok(())
             }
@@ -255,12 +259,12 @@ impl Conversation<'_> {
 
     /// Lets a request in, if there is a place for it. Requests about the cluster need one of their connection only.
     fn admit(&self, request: &Request, arrived_ns: u64) -> Result<Option<Ticket>, Refused> {
-        let gate = &self.door.gate;
+        let admission = &self.port.admission;
         if !self.account.has_place() {
-            return Err(gate.over_connection());
+            return Err(admission.over_connection());
         }
         match request.options() {
-            Some(_) => gate.enter(&self.tenant, weight(request), arrived_ns).map(Some),
+            Some(_) => admission.enter(&self.tenant, weight(request), arrived_ns).map(Some),
             None => Ok(None),
         }
     }
@@ -268,7 +272,7 @@ impl Conversation<'_> {
     /// Answers what is not begun. Whoever sends nothing else must not keep everybody else from their turn.
     async fn refuse(&self, request_id: u64, answer: Response) {
         push_answer(self.outgoing, self.account, request_id, &answer);
-        if self.door.gate.refused_enough() {
+        if self.port.admission.refused_enough() {
             yield_now().await;
         }
     }

@@ -13,38 +13,45 @@ use tokio::task::spawn_local;
 use crate::runtime::access::Shown;
 use crate::runtime::listener::conversation;
 use crate::runtime::listener::shared::Revocable;
-use crate::runtime::listener::shared::{ClientEvent, Door};
-use crate::runtime::net::handshakes::Stranger;
+use crate::runtime::listener::shared::{ClientEvent, ClientPort};
+use crate::runtime::net::handshakes::HandshakeSlot;
 use crate::runtime::net::quota::Source;
 use crate::runtime::net::transport;
 use crate::runtime::peers::verified_chain;
 use crate::runtime::tls::Current;
-use crate::runtime::tls::rejections::{Gate, Who};
+use crate::runtime::tls::rejections::{PortKind, Who};
 
 /// The code of a close by which a client is refused. Pinned.
 const REFUSED: VarInt = VarInt::from_u32(1);
 
 /// Accepts clients for as long as the task runs. An endpoint ends by itself with the first error of its socket.
-pub(crate) async fn accept_quic(endpoint: Endpoint, current: Current, door: Rc<Door>) {
-    while let Some((incoming, stranger)) = door.strangers.accept_quic(&endpoint).await {
-        spawn_local(serve(incoming, stranger, current.clone(), door.clone()));
+pub(crate) async fn accept_quic(endpoint: Endpoint, current: Current, port: Rc<ClientPort>) {
+    while let Some((incoming, slot)) = port.handshakes.accept_quic(&endpoint).await {
+        spawn_local(serve(incoming, slot, current.clone(), port.clone()));
     }
     // The driver may have ended, too.
-    let _ = door.events.send(ClientEvent::Deaf).await;
+    let _ = port.events.send(ClientEvent::Deaf).await;
 }
 
-async fn serve(incoming: Incoming, mut stranger: Stranger, current: Current, door: Rc<Door>) {
+async fn serve(
+    incoming: Incoming,
+    mut slot: HandshakeSlot,
+    current: Current,
+    port: Rc<ClientPort>,
+) {
     let address = transport::unmapped(incoming.remote_address());
-    let connection = match stranger.until(async { incoming.await }).await {
+    let connection = match slot.until(async { incoming.await }).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) if door.faults.in_quic(Gate::Clients, Who::Somebody(address), &error) => {
+        Ok(Err(error))
+            if port.rejections.in_quic(PortKind::Clients, Who::Somebody(address), &error) =>
+        {
             return;
         }
         Ok(Err(error)) => return tracing::info!(%address, %error, "a client's handshake failed"),
         Err(error) => return tracing::debug!(%address, %error, "a client's handshake"),
     };
-    match door.shown(&verified_chain(&connection)) {
-        Ok(shown) => converse(&connection, (address, shown), stranger, &current, door).await,
+    match port.shown(&verified_chain(&connection)) {
+        Ok(shown) => converse(&connection, (address, shown), slot, &current, port).await,
         Err(error) => tracing::warn!(%address, %error, "refused a client's certificate"),
     }
     connection.close(REFUSED, b"");
@@ -53,14 +60,16 @@ async fn serve(incoming: Incoming, mut stranger: Stranger, current: Current, doo
 async fn converse(
     connection: &Connection,
     (address, shown): (SocketAddr, Shown),
-    mut stranger: Stranger,
+    mut slot: HandshakeSlot,
     current: &Current,
-    door: Rc<Door>,
+    port: Rc<ClientPort>,
 ) {
-    let Ok(Ok((writer, reader))) = stranger.until(connection.accept_bi()).await else { return };
+    let Ok(Ok((writer, reader))) = slot.until(connection.accept_bi()).await else {
+        return;
+    };
     let (source, writer) = (Source::of(address.ip()), Answers { stream: writer, taken: None });
     let reader = Revocable::new(reader, current, &verified_chain(connection));
-    let ended = conversation::serve(door, (source, shown), stranger, reader, writer).await;
+    let ended = conversation::serve(port, (source, shown), slot, reader, writer).await;
     if let Err(error) = ended {
         conversation::log_end(address, &error);
     }

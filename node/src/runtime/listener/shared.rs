@@ -19,18 +19,18 @@ use tokio::sync::{mpsc, watch};
 
 use crate::identity::{NameError, PeerName};
 use crate::runtime::access::{AccessTokens, Caller, Shown};
-use crate::runtime::admission::{Gate, Ticket};
+use crate::runtime::admission::{Admission, Ticket};
 use crate::runtime::admission::{Tenant, TenantId};
 use crate::runtime::clock::{Clock, ClockOff};
 use crate::runtime::limits;
 use crate::runtime::listener::conversation::Account;
 use crate::runtime::metrics::Meters;
-use crate::runtime::net::handshakes::Strangers;
+use crate::runtime::net::handshakes::Handshakes;
 use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::net::quota::Source;
 use crate::runtime::net::quota::{Quota, Taken};
 use crate::runtime::peers::Members;
-use crate::runtime::tls::rejections::Faults;
+use crate::runtime::tls::rejections::Rejections;
 use crate::runtime::tls::{Current, until_revoked};
 
 /// A client's connection. Numbers are not reused within a process.
@@ -67,8 +67,8 @@ pub(crate) struct Guard {
     pub(crate) clock_off: ClockOff,
     pub(crate) events: mpsc::Sender<ClientEvent>,
     /// Certificates that are not accepted.
-    pub(crate) faults: Rc<Faults>,
-    pub(crate) gate: Rc<Gate>,
+    pub(crate) rejections: Rc<Rejections>,
+    pub(crate) admission: Rc<Admission>,
     pub(crate) meters: Rc<Meters>,
 }
 
@@ -80,9 +80,9 @@ impl Guard {
         events: mpsc::Sender<ClientEvent>,
         meters: &Rc<Meters>,
     ) -> Guard {
-        let (faults, meters) = (meters.faults.clone(), Rc::clone(meters));
-        let (clock_off, gate) = (ClockOff::default(), Gate::new());
-        Guard { access, clock, clock_off, events, faults, gate, meters }
+        let (rejections, meters) = (meters.rejections.clone(), Rc::clone(meters));
+        let (clock_off, admission) = (ClockOff::default(), Admission::new());
+        Guard { access, clock, clock_off, events, rejections, admission, meters }
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum CertificateRefusal {
 }
 
 /// Who is let in, and where what they say goes.
-pub(crate) struct Door {
+pub(crate) struct ClientPort {
     pub(crate) me: NodeId,
     pub(crate) cluster: String,
     pub(crate) members: watch::Receiver<Members>,
@@ -106,17 +106,17 @@ pub(crate) struct Door {
     pub(super) clock: Clock,
     clock_off: ClockOff,
     pub(crate) events: mpsc::Sender<ClientEvent>,
-    pub(crate) faults: Rc<Faults>,
-    pub(super) gate: Rc<Gate>,
+    pub(crate) rejections: Rc<Rejections>,
+    pub(super) admission: Rc<Admission>,
     pub(super) meters: Rc<Meters>,
-    pub(super) strangers: Rc<Strangers>,
+    pub(super) handshakes: Rc<Handshakes>,
     places: Rc<Quota>,
     requests: Rc<Quota>,
     unread: Rc<Quota>,
     numbers: Cell<u64>,
 }
 
-impl Door {
+impl ClientPort {
     /// A door with room for so many clients.
     pub(crate) fn new(
         places: usize,
@@ -124,9 +124,9 @@ impl Door {
         cluster: String,
         members: watch::Receiver<Members>,
         guard: Guard,
-    ) -> Door {
-        let Guard { access, clock, clock_off, events, faults, gate, meters } = guard;
-        Door {
+    ) -> ClientPort {
+        let Guard { access, clock, clock_off, events, rejections, admission, meters } = guard;
+        ClientPort {
             me,
             cluster,
             members,
@@ -134,10 +134,10 @@ impl Door {
             clock,
             clock_off,
             events,
-            faults,
-            gate,
+            rejections,
+            admission,
             meters,
-            strangers: Strangers::new(),
+            handshakes: Handshakes::new(),
             places: Quota::new(places),
             requests: Quota::new(limits::REQUEST_BYTES),
             unread: Quota::new(limits::UNREAD_BYTES),
@@ -168,7 +168,7 @@ impl Door {
     /// The tenant that a client belongs to, who counts for all of its connections.
     pub(super) fn tenant(&self, caller: Caller, source: Source) -> Rc<Tenant> {
         let limits = self.access.borrow().limits(caller);
-        self.gate.tenant(TenantId::of(caller, source), limits, self.clock.now().mono_ns)
+        self.admission.tenant(TenantId::of(caller, source), limits, self.clock.now().mono_ns)
     }
 
     /// What a certificate chain that TLS has verified, or the lack of one, stands for here. Certificates are for clients

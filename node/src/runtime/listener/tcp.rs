@@ -16,13 +16,13 @@ use tokio_rustls::server::TlsStream;
 use crate::runtime::access::Shown;
 use crate::runtime::limits;
 use crate::runtime::listener::conversation;
-use crate::runtime::listener::shared::Door;
+use crate::runtime::listener::shared::ClientPort;
 use crate::runtime::listener::shared::Revocable;
-use crate::runtime::net::handshakes::Stranger;
+use crate::runtime::net::handshakes::HandshakeSlot;
 use crate::runtime::net::quota::Source;
 use crate::runtime::net::transport;
 use crate::runtime::tls::Current;
-use crate::runtime::tls::rejections::{Gate, Who};
+use crate::runtime::tls::rejections::{PortKind, Who};
 
 /// After a failed accept (no file descriptor left, usually), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -37,14 +37,14 @@ pub(crate) enum TcpSecurity {
 }
 
 /// Accepts clients for as long as the task runs.
-pub(crate) async fn accept_tcp(listener: TcpListener, security: TcpSecurity, door: Rc<Door>) {
+pub(crate) async fn accept_tcp(listener: TcpListener, security: TcpSecurity, port: Rc<ClientPort>) {
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
                 let address = transport::unmapped(address);
-                let stranger = door.strangers.enter(address.ip());
-                spawn_local(serve(stream, address, stranger, security.clone(), door.clone()));
-                door.strangers.pace().await;
+                let slot = port.handshakes.enter(address.ip());
+                spawn_local(serve(stream, address, slot, security.clone(), port.clone()));
+                port.handshakes.pace().await;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a client");
@@ -57,9 +57,9 @@ pub(crate) async fn accept_tcp(listener: TcpListener, security: TcpSecurity, doo
 async fn serve(
     stream: TcpStream,
     address: SocketAddr,
-    mut stranger: Stranger,
+    mut slot: HandshakeSlot,
     security: TcpSecurity,
-    door: Rc<Door>,
+    port: Rc<ClientPort>,
 ) {
     if prepare(&stream).is_err() {
         return;
@@ -68,17 +68,19 @@ async fn serve(
     let ended = match security {
         TcpSecurity::Tls(current) => {
             let config = current.borrow().clients_tcp.clone();
-            let handshake = handshake(stream, address, config, &door);
-            let Ok(Some((stream, shown))) = stranger.until(handshake).await else { return };
+            let handshake = handshake(stream, address, config, &port);
+            let Ok(Some((stream, shown))) = slot.until(handshake).await else {
+                return;
+            };
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let (reader, writer) = tokio::io::split(stream);
             let reader = Revocable::new(reader, &current, &chain);
-            conversation::serve(door.clone(), (source, shown), stranger, reader, writer).await
+            conversation::serve(port.clone(), (source, shown), slot, reader, writer).await
         }
         TcpSecurity::Plaintext if address.ip().is_loopback() => {
             let (reader, writer) = stream.into_split();
             let client = (source, Shown::Development);
-            conversation::serve(door.clone(), client, stranger, reader, writer).await
+            conversation::serve(port.clone(), client, slot, reader, writer).await
         }
         TcpSecurity::Plaintext => {
             return tracing::warn!(%address, "plaintext from another machine: closing");
@@ -103,19 +105,19 @@ async fn handshake(
     stream: TcpStream,
     address: SocketAddr,
     config: Arc<rustls::ServerConfig>,
-    door: &Door,
+    port: &ClientPort,
 ) -> Option<(TlsStream<TcpStream>, Shown)> {
     let stream = match TlsAcceptor::from(config).accept(stream).await {
         Ok(stream) => stream,
         Err(error) => {
-            if !door.faults.in_io(Gate::Clients, Who::Somebody(address), &error) {
+            if !port.rejections.in_io(PortKind::Clients, Who::Somebody(address), &error) {
                 tracing::info!(%address, %error, "a client's handshake failed");
             }
             return None;
         }
     };
     let refused = |error| tracing::warn!(%address, %error, "refused a client's certificate");
-    let shown = door.shown(stream.get_ref().1.peer_certificates().unwrap_or_default());
+    let shown = port.shown(stream.get_ref().1.peer_certificates().unwrap_or_default());
     shown.map(|shown| (stream, shown)).map_err(refused).ok()
 }
 

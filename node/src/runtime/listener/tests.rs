@@ -25,12 +25,12 @@ use tokio::time::{Instant, interval};
 
 use crate::limits::RETRY_AFTER_MS;
 use crate::runtime::access::Shown;
-use crate::runtime::admission::Gate;
+use crate::runtime::admission::Admission;
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::listener::conversation::Account;
 use crate::runtime::listener::conversation::{ConversationError, push_answer, serve};
-use crate::runtime::listener::shared::{ClientEvent, Door, Guard};
+use crate::runtime::listener::shared::{ClientEvent, ClientPort, Guard};
 use crate::runtime::metrics::{Exposition, Meters};
 use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::net::quota::Quota;
@@ -71,21 +71,26 @@ fn client() -> Client {
 }
 
 fn client_of(shown: Shown) -> Client {
-    client_at(Gate::new(), shown)
+    client_at(Admission::new(), shown)
 }
 
-fn client_at(gate: Rc<Gate>, shown: Shown) -> Client {
-    client_with(gate, shown, PIPE_BYTES)
+fn client_at(admission: Rc<Admission>, shown: Shown) -> Client {
+    client_with(admission, shown, PIPE_BYTES)
 }
 
-fn client_with(gate: Rc<Gate>, shown: Shown, pipe_bytes: usize) -> Client {
+fn client_with(admission: Rc<Admission>, shown: Shown, pipe_bytes: usize) -> Client {
     let (pipe, theirs) = duplex(pipe_bytes);
     let (sender, events) = mpsc::channel(4_096);
     let (_members, members) = watch::channel(BTreeMap::from([(ME, String::new())]));
-    let door =
-        Rc::new(Door::new(PLACES, ME, "test".to_owned(), members, Guard { gate, ..guard(sender) }));
-    let meters = door.meters.clone();
-    let conversation = conversation(door, shown, theirs);
+    let port = Rc::new(ClientPort::new(
+        PLACES,
+        ME,
+        "test".to_owned(),
+        members,
+        Guard { admission, ..guard(sender) },
+    ));
+    let meters = port.meters.clone();
+    let conversation = conversation(port, shown, theirs);
     Client { pipe, decoder: FrameDecoder::new(CLIENT_FRAME_BYTES), events, conversation, meters }
 }
 
@@ -95,14 +100,14 @@ fn guard(events: mpsc::Sender<ClientEvent>) -> Guard {
 }
 
 fn conversation(
-    door: Rc<Door>,
+    port: Rc<ClientPort>,
     shown: Shown,
     pipe: DuplexStream,
 ) -> JoinHandle<Result<(), ConversationError>> {
     let (reader, writer) = split(pipe);
     let address = Ipv4Addr::LOCALHOST.into();
-    let stranger = door.strangers.enter(address);
-    spawn_local(serve(door, (Source::of(address), shown), stranger, reader, writer))
+    let slot = port.handshakes.enter(address);
+    spawn_local(serve(port, (Source::of(address), shown), slot, reader, writer))
 }
 
 /// Where the driver puts its answers.
@@ -120,11 +125,11 @@ impl Answers {
 
 impl Client {
     async fn greeted() -> (Client, Answers) {
-        Client::greeted_at(Gate::new()).await
+        Client::greeted_at(Admission::new()).await
     }
 
-    async fn greeted_at(gate: Rc<Gate>) -> (Client, Answers) {
-        Client::greeted_by(client_at(gate, Shown::Certificate)).await
+    async fn greeted_at(admission: Rc<Admission>) -> (Client, Answers) {
+        Client::greeted_by(client_at(admission, Shown::Certificate)).await
     }
 
     async fn greeted_by(mut client: Client) -> (Client, Answers) {
@@ -172,23 +177,23 @@ fn put(retry: bool) -> Request {
     ))
 }
 
-fn figures(meters: &Meters) -> String {
-    let mut figures = Exposition::default();
-    meters.requests.expose(&mut figures);
-    figures.finish()
+fn snapshot(meters: &Meters) -> String {
+    let mut snapshot = Exposition::default();
+    meters.requests.expose(&mut snapshot);
+    snapshot.finish()
 }
 
 /// Whether so many requests have ended like this.
 fn result_counted(meters: &Meters, operation: &str, result: &str, count: u64) -> bool {
     let name = "kvorum_requests_total";
     let line = format!("{name}{{operation=\"{operation}\",result=\"{result}\"}} {count}");
-    figures(meters).lines().any(|found| found == line)
+    snapshot(meters).lines().any(|found| found == line)
 }
 
 #[test]
 fn what_is_too_much_is_refused_at_once_and_questions_about_the_cluster_are_not() {
     run(async {
-        let (mut client, _answers) = Client::greeted_at(Gate::of(1)).await;
+        let (mut client, _answers) = Client::greeted_at(Admission::of(1)).await;
         client.say(1, &put(false)).await;
         let Some(ClientEvent::Request { ticket: Some(_inside), .. }) = client.events.recv().await
         else {
@@ -206,8 +211,8 @@ fn what_is_too_much_is_refused_at_once_and_questions_about_the_cluster_are_not()
         let asked = client.events.recv().await;
         assert!(matches!(asked, Some(ClientEvent::Request { request_id: 4, ticket: None, .. })));
         assert!(result_counted(&client.meters, "put", "overloaded", 1));
-        let figures = figures(&client.meters);
-        assert!(!figures.contains("kvorum_request_seconds_count"), "{figures}");
+        let snapshot = snapshot(&client.meters);
+        assert!(!snapshot.contains("kvorum_request_seconds_count"), "{snapshot}");
     });
 }
 
@@ -410,7 +415,7 @@ fn whatever_one_connection_asks_at_once_is_answered_and_what_is_too_much_before_
 #[test]
 fn who_does_not_read_its_refusals_is_read_no_further_and_cut_off() {
     run_without_waiting(async {
-        let (mut client, answers) = Client::greeted_at(Gate::of(0)).await;
+        let (mut client, answers) = Client::greeted_at(Admission::of(0)).await;
         let begun = Instant::now();
         let mut put_frame = Vec::new();
         write_message(&mut put_frame, CLIENT_FRAME_BYTES, 1, &put(false)).unwrap();
@@ -442,7 +447,7 @@ fn a_flood_of_refusals_lets_everybody_else_have_their_turns() {
     const ASKED: usize = 4 * limits::REFUSALS_PER_TURN;
     run(async {
         let (mut client, _answers) =
-            Client::greeted_by(client_with(Gate::of(0), Shown::Certificate, 1 << 20)).await;
+            Client::greeted_by(client_with(Admission::of(0), Shown::Certificate, 1 << 20)).await;
         let mut asked = Vec::new();
         for request_id in 0..ASKED {
             write_message(&mut asked, CLIENT_FRAME_BYTES, request_id as u64, &put(false)).unwrap();
@@ -469,11 +474,11 @@ fn a_client_without_a_place_is_told_when_to_come_again_and_the_others_stay() {
     run(async {
         let (sender, mut events) = mpsc::channel(16);
         let (_members, members) = watch::channel(BTreeMap::new());
-        let door = Rc::new(Door::new(PLACES, ME, "test".to_owned(), members, guard(sender)));
+        let port = Rc::new(ClientPort::new(PLACES, ME, "test".to_owned(), members, guard(sender)));
         let connect = || {
             let (pipe, theirs) = duplex(16 << 10);
             let decoder = FrameDecoder::new(CLIENT_FRAME_BYTES);
-            (pipe, decoder, conversation(door.clone(), Shown::Certificate, theirs))
+            (pipe, decoder, conversation(port.clone(), Shown::Certificate, theirs))
         };
         let mut outcomes = Vec::new();
         for _ in 0..PLACES {
@@ -501,7 +506,7 @@ fn a_client_without_a_place_is_told_when_to_come_again_and_the_others_stay() {
         assert!(matches!(events.recv().await, Some(ClientEvent::Opened { .. })));
         drop(pipe);
         assert!(conversation.await.unwrap().is_ok());
-        assert!(door.place(Source::of(Ipv4Addr::LOCALHOST.into())).is_some(), "it came back");
+        assert!(port.place(Source::of(Ipv4Addr::LOCALHOST.into())).is_some(), "it came back");
     });
 }
 

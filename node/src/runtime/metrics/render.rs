@@ -6,9 +6,9 @@
 use kvorum_store::ShardStats;
 
 use crate::engine::EngineStats;
-use crate::runtime::cluster::{Figures, PartitionFigures, PeerFigures};
+use crate::runtime::cluster::{PartitionCounts, PeerState, Snapshot};
 use crate::runtime::metrics::exposition::{Exposition, Kind};
-use crate::runtime::storage::index_memory::told_limit_bytes;
+use crate::runtime::storage::index_memory::reported_limit_bytes;
 
 use Kind::{Counter, Gauge, Histogram};
 
@@ -19,70 +19,75 @@ fn number(value: impl TryInto<u64>) -> f64 {
 }
 
 /// Writes everything that a node knows of itself.
-pub(crate) fn expose(figures: &Figures) -> String {
+pub(crate) fn expose(snapshot: &Snapshot) -> String {
     let mut out = Exposition::default();
-    process(&mut out, figures);
-    figures.meters.credentials.expose(&mut out, figures.node.certificate_expires_at_ms);
-    figures.meters.faults.expose(&mut out);
-    figures.meters.requests.expose(&mut out);
-    engine(&mut out, figures);
-    store(&mut out, &figures.store);
-    room(&mut out, figures);
-    hints(&mut out, figures);
-    tasks(&mut out, figures);
-    tombstones(&mut out, figures);
-    disk(&mut out, figures);
-    partitions(&mut out, figures.partitions);
-    peers(&mut out, figures);
-    breakers(&mut out, &figures.peers);
-    clocks(&mut out, figures);
+    process(&mut out, snapshot);
+    snapshot.meters.credentials.expose(&mut out, snapshot.node.certificate_expires_at_ms);
+    snapshot.meters.rejections.expose(&mut out);
+    snapshot.meters.requests.expose(&mut out);
+    engine(&mut out, snapshot);
+    store(&mut out, &snapshot.store);
+    room(&mut out, snapshot);
+    hints(&mut out, snapshot);
+    tasks(&mut out, snapshot);
+    tombstones(&mut out, snapshot);
+    disk(&mut out, snapshot);
+    partitions(&mut out, snapshot.partitions);
+    peers(&mut out, snapshot);
+    breakers(&mut out, &snapshot.peers);
+    clocks(&mut out, snapshot);
     out.finish()
 }
 
-fn process(out: &mut Exposition, figures: &Figures) {
-    let node = &figures.node;
+fn process(out: &mut Exposition, snapshot: &Snapshot) {
+    let node = &snapshot.node;
     out.family("kvorum_build_info", Gauge, "Always 1; the labels say what runs.");
     let id = node.node.to_string();
     out.sample(&[("version", &node.version), ("node", &id)], 1);
     let help = "Times that this node has been started.";
     out.single("kvorum_starts_total", Counter, help, number(node.run));
     let help = "Logs that could not be read and were set aside beside the one in use.";
-    out.single("kvorum_logs_set_aside", Gauge, help, number(figures.set_aside.len()));
+    out.single("kvorum_logs_set_aside", Gauge, help, number(snapshot.set_aside.len()));
     let help = "Seconds since this process began.";
     out.single("kvorum_uptime_seconds", Gauge, help, node.uptime_ms as f64 / 1e3);
     let help = "Processor seconds of this process, in user mode and in the kernel.";
-    out.single("process_cpu_seconds_total", Counter, help, figures.process.cpu_seconds);
-    if let Some(bytes) = figures.process.resident_bytes {
+    out.single("process_cpu_seconds_total", Counter, help, snapshot.process.cpu_seconds);
+    if let Some(bytes) = snapshot.process.resident_bytes {
         let help = "Bytes of this process in memory.";
         out.single("process_resident_memory_bytes", Gauge, help, number(bytes));
     }
 }
 
-fn engine(out: &mut Exposition, figures: &Figures) {
-    let engine = &figures.engine;
+fn engine(out: &mut Exposition, snapshot: &Snapshot) {
+    let engine = &snapshot.engine;
     let mut one = |name, kind, help, value| out.single(name, kind, help, value);
-    one("kvorum_clients", Gauge, "Client connections.", number(figures.clients));
+    one("kvorum_clients", Gauge, "Client connections.", number(snapshot.clients));
     let help = "Client requests at work.";
     one("kvorum_requests_at_work", Gauge, help, number(engine.requests));
     let help = "Requests of peers at work.";
     one("kvorum_replica_requests_at_work", Gauge, help, number(engine.replica_tasks));
     let help = "Client requests for data that may be at work at a time.";
-    one("kvorum_admission_limit", Gauge, help, number(figures.gate.limit));
+    one("kvorum_admission_limit", Gauge, help, number(snapshot.admission.limit));
     let help = "Client requests for data that were let in and are not answered.";
-    one("kvorum_admission_inside", Gauge, help, number(figures.gate.inside));
+    one("kvorum_admission_inside", Gauge, help, number(snapshot.admission.inside));
     let help = "Client requests that were not let in and were answered as overloaded.";
-    one("kvorum_admission_refused_total", Counter, help, number(figures.gate.refused));
+    one("kvorum_admission_refused_total", Counter, help, number(snapshot.admission.refused));
     let help = "Those among them for which there was room, but not for more of one tenant.";
-    one("kvorum_admission_over_share_total", Counter, help, number(figures.gate.over_share));
+    one("kvorum_admission_over_share_total", Counter, help, number(snapshot.admission.over_share));
     let help = "Client requests over the limit of their token on requests at work.";
-    one("kvorum_token_over_in_flight_total", Counter, help, number(figures.gate.over_in_flight));
+    one(
+        "kvorum_token_over_in_flight_total",
+        Counter,
+        help,
+        number(snapshot.admission.over_in_flight),
+    );
     let help = "Client requests over the rate of their token.";
-    one("kvorum_token_over_rate_total", Counter, help, number(figures.gate.over_rate));
+    one("kvorum_token_over_rate_total", Counter, help, number(snapshot.admission.over_rate));
     let help = "Client requests over the limit of their connection on requests at work.";
-    let over = number(figures.gate.over_connection);
+    let over = number(snapshot.admission.over_connection);
     one("kvorum_connection_over_in_flight_total", Counter, help, over);
     let help = "Requests of clients and peers whose deadline had passed before anybody looked.";
-    one("kvorum_expired_unstarted_total", Counter, help, number(figures.gate.expired));
+    one("kvorum_expired_unstarted_total", Counter, help, number(snapshot.admission.expired));
     let help = "Client requests refused before anything happened.";
     one("kvorum_requests_refused_total", Counter, help, number(engine.refused));
     let help = "Client requests passed on to another node.";
@@ -134,11 +139,11 @@ fn exchanges(out: &mut Exposition, engine: &EngineStats) {
 }
 
 /// How much room the disks have. What the system does not tell is left out.
-fn room(out: &mut Exposition, figures: &Figures) {
+fn room(out: &mut Exposition, snapshot: &Snapshot) {
     let help = "1 while this node refuses the writes of clients for want of space.";
-    let refuses = figures.store.refuses_clients;
+    let refuses = snapshot.store.refuses_clients;
     out.single("kvorum_store_refuses_writes", Gauge, help, number(refuses));
-    let disks = [("log", figures.disks.log), ("index", figures.disks.index)];
+    let disks = [("log", snapshot.disks.log), ("index", snapshot.disks.index)];
     let disks = disks.into_iter().filter_map(|(of, disk)| Some((of, disk?)));
     out.family(
         "kvorum_disk_free_bytes",
@@ -176,7 +181,7 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     gauge("kvorum_store_table_bytes", "Bytes held in memory, about.", number(store.table_bytes));
     gauge("kvorum_store_index_bytes", "Memory that the index takes.", number(store.index_bytes));
     let help = "Memory of the index from which on new keys are refused; 0 for no limit.";
-    gauge("kvorum_store_index_limit_bytes", help, number(told_limit_bytes(store)));
+    gauge("kvorum_store_index_limit_bytes", help, number(reported_limit_bytes(store)));
     let help = "1 while the disk has no room for another segment.";
     gauge("kvorum_store_disk_full", help, number(store.disk_full));
     let help = "1 while the log has lost something and absences here count for no quorum.";
@@ -215,8 +220,8 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     counter("kvorum_store_compacted_records_total", help, number(store.moved));
 }
 
-fn hints(out: &mut Exposition, figures: &Figures) {
-    let (engine, held) = (&figures.engine, &figures.store.hints);
+fn hints(out: &mut Exposition, snapshot: &Snapshot) {
+    let (engine, held) = (&snapshot.engine, &snapshot.store.hints);
     let mut gauge = |name, help, value| out.single(name, Gauge, help, value);
     let help = "Keys that this node holds for owners that were away.";
     gauge("kvorum_hints", help, number(held.keys));
@@ -263,8 +268,8 @@ fn hints(out: &mut Exposition, figures: &Figures) {
     counter("kvorum_reads_of_fallbacks_total", help, number(engine.fallbacks_asked));
 }
 
-fn tasks(out: &mut Exposition, figures: &Figures) {
-    let engine = &figures.engine;
+fn tasks(out: &mut Exposition, snapshot: &Snapshot) {
+    let engine = &snapshot.engine;
     let help = "Steps that background work may begin in a second now.";
     out.single("kvorum_background_pace", Gauge, help, number(engine.pace_per_s));
     let help = "Times that this was lowered, because requests took longer than calm ones.";
@@ -273,13 +278,13 @@ fn tasks(out: &mut Exposition, figures: &Figures) {
     out.single("kvorum_background_waits_total", Counter, help, number(engine.waits));
     let help = "Steps of background work that were begun.";
     out.family("kvorum_background_steps_total", Counter, help);
-    for (kind, steps) in &figures.steps {
+    for (kind, steps) in &snapshot.steps {
         out.sample(&[("task", kind.name())], number(*steps));
     }
 }
 
-fn tombstones(out: &mut Exposition, figures: &Figures) {
-    let engine = &figures.engine;
+fn tombstones(out: &mut Exposition, snapshot: &Snapshot) {
+    let engine = &snapshot.engine;
     let help = "Tombstones that were found when they were listed last, and wait for their removal.";
     out.single("kvorum_tombstones", Gauge, help, number(engine.tombstones));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
@@ -291,16 +296,16 @@ fn tombstones(out: &mut Exposition, figures: &Figures) {
     counter("kvorum_reclaim_rounds_broken_total", help, number(engine.reclaim_rounds_broken));
 }
 
-fn disk(out: &mut Exposition, figures: &Figures) {
+fn disk(out: &mut Exposition, snapshot: &Snapshot) {
     let help = "Time of each sync of the log. `commit`: a batch of writes waits for it; `other`: new segments, the \
                 manifest, directories.";
     out.family("kvorum_sync_seconds", Histogram, help);
-    out.histogram(&[("purpose", "commit")], &figures.meters.syncs.commits);
-    out.histogram(&[("purpose", "other")], &figures.meters.syncs.others);
-    figures.large().expose(out);
+    out.histogram(&[("purpose", "commit")], &snapshot.meters.syncs.commits);
+    out.histogram(&[("purpose", "other")], &snapshot.meters.syncs.others);
+    snapshot.large().expose(out);
 }
 
-fn partitions(out: &mut Exposition, told: PartitionFigures) {
+fn partitions(out: &mut Exposition, told: PartitionCounts) {
     let mut gauge = |name, help, value| out.single(name, Gauge, help, number(value));
     gauge("kvorum_partitions", "Partitions of the default class.", told.all);
     let help = "Partitions of which this node cannot reach every owner.";
@@ -309,20 +314,20 @@ fn partitions(out: &mut Exposition, told: PartitionFigures) {
     gauge("kvorum_partitions_below_quorum", help, told.below_quorum);
 }
 
-fn peers(out: &mut Exposition, figures: &Figures) {
+fn peers(out: &mut Exposition, snapshot: &Snapshot) {
     let help =
         "Times that membership found its own timing broken: the process was not run for long.";
     out.single(
         "kvorum_membership_irregularities_total",
         Counter,
         help,
-        number(figures.detection.irregularities),
+        number(snapshot.detection.irregularities),
     );
     let help = "How late this node was of late, 0 to 3: it gives suspects one time more than usual for each.";
-    out.single("kvorum_membership_lateness", Gauge, help, number(figures.detection.lateness));
+    out.single("kvorum_membership_lateness", Gauge, help, number(snapshot.detection.lateness));
     let help = "Peers that did not answer and have some time left to say that they are alive.";
-    out.single("kvorum_membership_suspects", Gauge, help, number(figures.detection.suspects));
-    type Sample = fn(&PeerFigures) -> Option<f64>;
+    out.single("kvorum_membership_suspects", Gauge, help, number(snapshot.detection.suspects));
+    type Sample = fn(&PeerState) -> Option<f64>;
     let families: [(&str, Kind, &str, Sample); 9] = [
         ("kvorum_peer_up", Gauge, "1 while a peer can be asked.", |peer| Some(number(peer.up))),
         ("kvorum_peer_rtt_seconds", Gauge, "Round trip to a peer.", |peer| {
@@ -370,7 +375,7 @@ fn peers(out: &mut Exposition, figures: &Figures) {
     ];
     for (name, kind, help, sample) in families {
         out.family(name, kind, help);
-        for peer in &figures.peers {
+        for peer in &snapshot.peers {
             if let Some(value) = sample(peer) {
                 out.sample(&[("peer", &peer.node.to_string())], value);
             }
@@ -378,7 +383,7 @@ fn peers(out: &mut Exposition, figures: &Figures) {
     }
 }
 
-fn breakers(out: &mut Exposition, peers: &[PeerFigures]) {
+fn breakers(out: &mut Exposition, peers: &[PeerState]) {
     let help = "1 while a peer fails, so that requests are passed on to others before it.";
     out.family("kvorum_peer_breaker_open", Gauge, help);
     for peer in peers {
@@ -393,12 +398,12 @@ fn breakers(out: &mut Exposition, peers: &[PeerFigures]) {
     }
 }
 
-fn clocks(out: &mut Exposition, figures: &Figures) {
+fn clocks(out: &mut Exposition, snapshot: &Snapshot) {
     let help = "By how much this node's wall clock is ahead of the time that most nodes share; behind it, if negative.";
-    let off_ms = figures.engine.clock_off_ms;
+    let off_ms = snapshot.engine.clock_off_ms;
     out.single("kvorum_clock_offset_seconds", Gauge, help, off_ms as f64 / 1e3);
     out.family("kvorum_peer_clock_offset_seconds", Gauge, "The same of a peer's wall clock.");
-    for peer in &figures.peers {
+    for peer in &snapshot.peers {
         let off_s = peer.answers.clock_off_ms as f64 / 1e3;
         out.sample(&[("peer", &peer.node.to_string())], off_s);
     }
@@ -409,7 +414,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::expose;
-    use crate::runtime::cluster::Figures;
+    use crate::runtime::cluster::Snapshot;
 
     /// The families of a text, by name and kind.
     fn families(text: &str) -> BTreeSet<&str> {
@@ -419,8 +424,8 @@ mod tests {
 
     #[test]
     fn every_family_is_explained_and_every_explanation_has_its_family() {
-        let figures = Figures::sample();
-        let text = expose(&figures);
+        let snapshot = Snapshot::sample();
+        let text = expose(&snapshot);
         // The first table is about families; what comes after its section is about other figures.
         let page = include_str!("../../../METRICS.md");
         let rows = page.split("\n## ").next().unwrap_or_default().lines();
@@ -434,7 +439,7 @@ mod tests {
 
     #[test]
     fn alerts_and_dashboard_name_families_that_a_node_tells() {
-        let text = expose(&Figures::sample());
+        let text = expose(&Snapshot::sample());
         let mut told = families(&text);
         told.insert("process_resident_memory_bytes");
         let files = [
@@ -454,9 +459,9 @@ mod tests {
 
     #[test]
     fn the_text_is_one_that_a_scraper_reads() {
-        let mut figures = Figures::sample();
-        figures.node.version = "1.0 \"x\"".to_owned();
-        let text = expose(&figures);
+        let mut snapshot = Snapshot::sample();
+        snapshot.node.version = "1.0 \"x\"".to_owned();
+        let text = expose(&snapshot);
         let (mut families, mut all) = (BTreeSet::new(), BTreeSet::new());
         let mut family = "";
         for line in text.lines() {

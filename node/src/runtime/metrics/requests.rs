@@ -106,7 +106,7 @@ const READS: usize = 1;
 impl RequestCounts {
     /// Counts an answer that took `ns` nanoseconds.
     pub(crate) fn answered(&self, operation: Operation, ns: u64, response: &Response) {
-        self.turned_away(operation, response);
+        self.count_result(operation, response);
         self.times[operation as usize].record_ns(ns);
         match response.bare() {
             Response::Put(done) => self.written(done.acked_owners, done.acked_fallbacks),
@@ -119,7 +119,7 @@ impl RequestCounts {
     }
 
     /// Counts how a request ended, and no time: all there is to say of one that was not let in, which was refused at once.
-    pub(crate) fn turned_away(&self, operation: Operation, response: &Response) {
+    pub(crate) fn count_result(&self, operation: Operation, response: &Response) {
         add(&self.results[operation as usize][result_of(response)], 1);
     }
 
@@ -210,7 +210,7 @@ mod tests {
         let error = RequestError::Overloaded { retry_after_ms: 5 };
         counts.answered(Operation::Put, 10, &Response::Error { error });
         let error = RequestError::Overloaded { retry_after_ms: 5 };
-        counts.turned_away(Operation::Put, &Response::Error { error });
+        counts.count_result(Operation::Put, &Response::Error { error });
         let error = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
         counts.answered(Operation::Delete, 10, &Response::Error { error });
         let mut out = Exposition::default();

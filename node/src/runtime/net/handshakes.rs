@@ -23,14 +23,14 @@ use crate::runtime::limits;
 use crate::runtime::net::quota::Source;
 
 /// The crowd in front of one port.
-pub(crate) struct Strangers {
+pub(crate) struct Handshakes {
     limit: usize,
     limit_per_source: usize,
-    crowd: RefCell<Crowd>,
+    table: RefCell<Table>,
 }
 
 #[derive(Default)]
-struct Crowd {
+struct Table {
     entered: u64,
     present: usize,
     /// In the order in which they came. Dropping a sender tells its owner to go.
@@ -38,12 +38,12 @@ struct Crowd {
 }
 
 /// One of the crowd; it leaves when this is dropped.
-pub(crate) struct Stranger {
-    strangers: Rc<Strangers>,
+pub(crate) struct HandshakeSlot {
+    handshakes: Rc<Handshakes>,
     source: Source,
     number: u64,
     deadline: Instant,
-    pushed_out: oneshot::Receiver<()>,
+    evicted: oneshot::Receiver<()>,
 }
 
 /// A connection did not get ready in time, or had to make room for another.
@@ -51,48 +51,48 @@ pub(crate) struct Stranger {
 #[error("not greeted within {0:?}, or pushed out by others", limits::GREETING_WITHIN)]
 pub(crate) struct Late;
 
-impl Strangers {
+impl Handshakes {
     /// An empty crowd of the usual size.
-    pub(crate) fn new() -> Rc<Strangers> {
-        Strangers::with_limits(limits::HANDSHAKES, limits::HANDSHAKES_PER_SOURCE)
+    pub(crate) fn new() -> Rc<Handshakes> {
+        Handshakes::with_limits(limits::HANDSHAKES, limits::HANDSHAKES_PER_SOURCE)
     }
 
-    fn with_limits(limit: usize, limit_per_source: usize) -> Rc<Strangers> {
-        Rc::new(Strangers { limit, limit_per_source, crowd: RefCell::default() })
+    fn with_limits(limit: usize, limit_per_source: usize) -> Rc<Handshakes> {
+        Rc::new(Handshakes { limit, limit_per_source, table: RefCell::default() })
     }
 
     /// Lets a connection in, and another one out when there is no room.
-    pub(crate) fn enter(self: &Rc<Strangers>, address: IpAddr) -> Stranger {
+    pub(crate) fn enter(self: &Rc<Handshakes>, address: IpAddr) -> HandshakeSlot {
         let source = Source::of(address);
-        let (stays, pushed_out) = oneshot::channel();
-        let mut crowd = self.crowd.borrow_mut();
-        if crowd.of(source) >= self.limit_per_source {
-            crowd.push_out(source);
-        } else if crowd.present >= self.limit
-            && let Some(largest) = crowd.largest()
+        let (stays, evicted) = oneshot::channel();
+        let mut table = self.table.borrow_mut();
+        if table.of(source) >= self.limit_per_source {
+            table.evict(source);
+        } else if table.present >= self.limit
+            && let Some(largest) = table.largest()
         {
-            crowd.push_out(largest);
+            table.evict(largest);
         }
-        crowd.entered += 1;
-        crowd.present += 1;
-        let number = crowd.entered;
-        crowd.by_source.entry(source).or_default().insert(number, stays);
+        table.entered += 1;
+        table.present += 1;
+        let number = table.entered;
+        table.by_source.entry(source).or_default().insert(number, stays);
         let deadline = Instant::now() + limits::GREETING_WITHIN;
-        Stranger { strangers: self.clone(), source, number, deadline, pushed_out }
+        HandshakeSlot { handshakes: self.clone(), source, number, deadline, evicted }
     }
 
     /// After each that entered: now and then it is the turn of everybody else first.
     pub(crate) async fn pace(&self) {
-        if self.crowd.borrow().entered.is_multiple_of(limits::ACCEPTED_PER_TURN) {
+        if self.table.borrow().entered.is_multiple_of(limits::ACCEPTED_PER_TURN) {
             yield_now().await;
         }
     }
 
     /// The next connection to a QUIC endpoint; `None` when the endpoint is closed.
     pub(crate) async fn accept_quic(
-        self: &Rc<Strangers>,
+        self: &Rc<Handshakes>,
         endpoint: &Endpoint,
-    ) -> Option<(Incoming, Stranger)> {
+    ) -> Option<(Incoming, HandshakeSlot)> {
         loop {
             self.pace().await;
             let incoming = endpoint.accept().await?;
@@ -102,18 +102,18 @@ impl Strangers {
                 yield_now().await;
                 continue;
             }
-            let stranger = self.enter(incoming.remote_address().ip());
-            return Some((incoming, stranger));
+            let slot = self.enter(incoming.remote_address().ip());
+            return Some((incoming, slot));
         }
     }
 
     /// Whether so many are here that a newcomer by UDP should first show that its address is its own.
     fn is_busy(&self) -> bool {
-        self.crowd.borrow().present >= self.limit / 4
+        self.table.borrow().present >= self.limit / 4
     }
 }
 
-impl Crowd {
+impl Table {
     fn of(&self, source: Source) -> usize {
         self.by_source.get(&source).map_or(0, BTreeMap::len)
     }
@@ -122,7 +122,7 @@ impl Crowd {
         self.by_source.iter().max_by_key(|(_, present)| present.len()).map(|(source, _)| *source)
     }
 
-    fn push_out(&mut self, source: Source) {
+    fn evict(&mut self, source: Source) {
         if let Some(present) = self.by_source.get_mut(&source)
             && present.pop_first().is_some()
         {
@@ -142,7 +142,7 @@ impl Crowd {
     }
 }
 
-impl Stranger {
+impl HandshakeSlot {
     /// Waits for a step of the handshake.
     ///
     /// # Errors
@@ -150,16 +150,16 @@ impl Stranger {
     pub(crate) async fn until<T>(&mut self, step: impl Future<Output = T>) -> Result<T, Late> {
         tokio::select! {
             biased;
-            _ = &mut self.pushed_out => Err(Late),
+            _ = &mut self.evicted => Err(Late),
             done = step => Ok(done),
             () = sleep_until(self.deadline) => Err(Late),
         }
     }
 }
 
-impl Drop for Stranger {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        self.strangers.crowd.borrow_mut().leave(self.source, self.number);
+        self.handshakes.table.borrow_mut().leave(self.source, self.number);
     }
 }
 
@@ -168,7 +168,7 @@ mod tests {
     use std::future::{pending, ready};
     use std::net::IpAddr;
 
-    use super::{Late, Strangers};
+    use super::{Handshakes, Late};
 
     fn address(last: u8) -> IpAddr {
         IpAddr::from([127, 0, 0, last])
@@ -176,21 +176,21 @@ mod tests {
 
     #[tokio::test]
     async fn who_has_stood_longest_makes_room_for_others_of_its_address() {
-        let strangers = Strangers::with_limits(8, 2);
-        let mut other = strangers.enter(address(2));
-        let mut crowd = [(); 3].map(|()| strangers.enter(address(1)));
-        assert_eq!(crowd[0].until(pending::<()>()).await, Err(Late));
-        for stays in crowd[1..].iter_mut().chain([&mut other]) {
+        let handshakes = Handshakes::with_limits(8, 2);
+        let mut other = handshakes.enter(address(2));
+        let mut table = [(); 3].map(|()| handshakes.enter(address(1)));
+        assert_eq!(table[0].until(pending::<()>()).await, Err(Late));
+        for stays in table[1..].iter_mut().chain([&mut other]) {
             assert_eq!(stays.until(ready(7)).await, Ok(7));
         }
     }
 
     #[tokio::test]
     async fn a_full_crowd_pushes_out_from_the_address_that_has_most() {
-        let strangers = Strangers::with_limits(4, 4);
-        let mut alone = strangers.enter(address(2));
-        let mut many = [(); 3].map(|()| strangers.enter(address(1)));
-        let mut newcomer = strangers.enter(address(3));
+        let handshakes = Handshakes::with_limits(4, 4);
+        let mut alone = handshakes.enter(address(2));
+        let mut many = [(); 3].map(|()| handshakes.enter(address(1)));
+        let mut newcomer = handshakes.enter(address(3));
         assert_eq!(many[0].until(pending::<()>()).await, Err(Late));
         for stays in [&mut alone, &mut newcomer] {
             assert_eq!(stays.until(ready(())).await, Ok(()));
@@ -199,22 +199,22 @@ mod tests {
 
     #[tokio::test]
     async fn who_leaves_makes_room() {
-        let strangers = Strangers::with_limits(2, 2);
+        let handshakes = Handshakes::with_limits(2, 2);
         for _ in 0..10 {
-            drop(strangers.enter(address(1)));
+            drop(handshakes.enter(address(1)));
         }
-        let mut first = strangers.enter(address(1));
-        let _second = strangers.enter(address(1));
+        let mut first = handshakes.enter(address(1));
+        let _second = handshakes.enter(address(1));
         assert_eq!(first.until(ready(())).await, Ok(()));
-        assert!(strangers.crowd.borrow().present == 2 && strangers.is_busy());
+        assert!(handshakes.table.borrow().present == 2 && handshakes.is_busy());
     }
 
     #[tokio::test(start_paused = true)]
     async fn nobody_stands_for_longer_than_a_greeting_may_take() {
-        let strangers = Strangers::new();
-        let mut silent = strangers.enter(address(1));
+        let handshakes = Handshakes::new();
+        let mut silent = handshakes.enter(address(1));
         assert_eq!(silent.until(pending::<()>()).await, Err(Late));
         drop(silent);
-        assert!(strangers.crowd.borrow().by_source.is_empty());
+        assert!(handshakes.table.borrow().by_source.is_empty());
     }
 }

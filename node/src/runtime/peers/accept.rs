@@ -16,16 +16,16 @@ use tokio::time::timeout;
 use crate::identity::PeerName;
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
-use crate::runtime::net::handshakes::{Stranger, Strangers};
+use crate::runtime::net::handshakes::{HandshakeSlot, Handshakes};
 use crate::runtime::net::transport;
-use crate::runtime::peers::addresses::Whereabouts;
-use crate::runtime::peers::join::{self, is_knock};
+use crate::runtime::peers::addresses::AddressBook;
+use crate::runtime::peers::join::{self, is_join_request};
 use crate::runtime::peers::link::PeerHello;
-use crate::runtime::peers::link::{BulkDoor, CloseCode, is_bulk};
+use crate::runtime::peers::link::{BulkHandle, CloseCode, is_bulk};
 use crate::runtime::peers::link::{Duplex, Greeted, LinkNumbers, carry, verified_chain};
 use crate::runtime::peers::link::{Members, PeerEvent, Purpose};
 use crate::runtime::tls::Current;
-use crate::runtime::tls::rejections::{Faults, Gate, Who};
+use crate::runtime::tls::rejections::{PortKind, Rejections, Who};
 
 /// What the accepting tasks of a node share.
 pub(crate) struct Acceptor {
@@ -38,12 +38,12 @@ pub(crate) struct Acceptor {
     pub(crate) numbers: Rc<LinkNumbers>,
     pub(crate) events: mpsc::Sender<PeerEvent>,
     /// Connections that have not been greeted.
-    pub(crate) strangers: Rc<Strangers>,
+    pub(crate) handshakes: Rc<Handshakes>,
     /// Certificates that are not accepted.
-    pub(crate) faults: Rc<Faults>,
+    pub(crate) rejections: Rc<Rejections>,
     pub(crate) accepted: Rc<Accepted>,
-    pub(crate) whereabouts: Rc<Whereabouts>,
-    pub(crate) bulk: BulkDoor,
+    pub(crate) address_book: Rc<AddressBook>,
+    pub(crate) bulk: BulkHandle,
 }
 
 /// The connections that peers have made, and which process each belongs to.
@@ -59,16 +59,16 @@ impl Accepted {
 
 /// Accepts peers for as long as the task runs. An endpoint ends by itself with the first error of its socket.
 pub(crate) async fn accept(endpoint: Endpoint, acceptor: Rc<Acceptor>) {
-    while let Some((incoming, stranger)) = acceptor.strangers.accept_quic(&endpoint).await {
-        spawn_local(serve(acceptor.clone(), incoming, stranger));
+    while let Some((incoming, slot)) = acceptor.handshakes.accept_quic(&endpoint).await {
+        spawn_local(serve(acceptor.clone(), incoming, slot));
     }
     // The driver may have ended, too.
     let _ = acceptor.events.send(PeerEvent::Deaf).await;
 }
 
-async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Stranger) {
+async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut slot: HandshakeSlot) {
     let address = transport::unmapped(incoming.remote_address());
-    let is_knock = is_knock(&incoming);
+    let is_join_request = is_join_request(&incoming);
     let accepting = if is_bulk(&incoming) {
         let mut config = acceptor.security.borrow().peers.clone();
         config.transport_config(transport::bulk_transport());
@@ -78,9 +78,11 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Strange
     } else {
         incoming.accept()
     };
-    let connection = match stranger.until(async { accepting?.await }).await {
+    let connection = match slot.until(async { accepting?.await }).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) if acceptor.faults.in_quic(Gate::Peers, acceptor.who(address), &error) => {
+        Ok(Err(error))
+            if acceptor.rejections.in_quic(PortKind::Peers, acceptor.who(address), &error) =>
+        {
             return;
         }
         // It never finished, or speaks something else: a scanner, usually.
@@ -89,12 +91,12 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut stranger: Strange
         }
         Err(error) => return tracing::debug!(%address, %error, "a connection to the peers' port"),
     };
-    if is_knock {
-        return acceptor.answer_knock(&connection, stranger).await;
+    if is_join_request {
+        return acceptor.answer_join(&connection, slot).await;
     }
-    let greeted = stranger.until(acceptor.greet(&connection)).await;
+    let greeted = slot.until(acceptor.greet(&connection)).await;
     let greeted = greeted.unwrap_or(Err(CloseCode::Protocol));
-    drop(stranger);
+    drop(slot);
     match greeted {
         Ok(greeted) => {
             let key = (greeted.peer, greeted.purpose);
@@ -134,10 +136,10 @@ impl Acceptor {
         member.map_or(Who::Somebody(address), |(node, _)| Who::Node(*node, address))
     }
 
-    async fn answer_knock(&self, connection: &Connection, stranger: Stranger) {
+    async fn answer_join(&self, connection: &Connection, slot: HandshakeSlot) {
         let answering = async {
             let peer = self.identify(connection)?;
-            drop(stranger);
+            drop(slot);
             join::answer((peer, connection), &self.cluster, &self.events).await
         };
         let answered = timeout(limits::JOIN_WITHIN, answering).await;
@@ -183,7 +185,7 @@ impl Acceptor {
             Ok(PeerName::Client | PeerName::Scraper) => return Err(CloseCode::Client),
             Err(_) => return Err(CloseCode::Unnamed),
         };
-        if self.whereabouts.is_gone(peer) { Err(CloseCode::Gone) } else { Ok(peer) }
+        if self.address_book.is_gone(peer) { Err(CloseCode::Gone) } else { Ok(peer) }
     }
 
     /// The same, if it is the one of the two that has to dial.
@@ -194,15 +196,15 @@ impl Acceptor {
             Ordering::Less => Ok(peer),
             Ordering::Equal => Err(CloseCode::Duplicate),
             // This node is connected to it, and it would know.
-            Ordering::Greater if self.whereabouts.is_found_elsewhere(peer, address) => {
+            Ordering::Greater if self.address_book.is_found_elsewhere(peer, address) => {
                 Err(CloseCode::Duplicate)
             }
             Ordering::Greater => {
                 // Nodes dial from the port at which they listen.
-                self.whereabouts.saw(peer, address);
+                self.address_book.saw(peer, address);
                 if !self.members.borrow().contains_key(&peer) {
                     // It comes by again.
-                    let _ = self.events.try_send(PeerEvent::CameBy { peer });
+                    let _ = self.events.try_send(PeerEvent::Announced { peer });
                 }
                 Err(CloseCode::WrongDirection)
             }

@@ -38,7 +38,7 @@ pub(crate) fn system_lookup() -> Lookup {
 }
 
 /// See the module's page.
-pub(crate) struct Whereabouts {
+pub(crate) struct AddressBook {
     members: watch::Receiver<Members>,
     /// As this node's settings have them.
     settings: Members,
@@ -51,14 +51,14 @@ pub(crate) struct Whereabouts {
     lookup: Lookup,
 }
 
-impl Whereabouts {
+impl AddressBook {
     pub(crate) fn new(
         members: watch::Receiver<Members>,
         settings: Members,
         lookup: Lookup,
-    ) -> Whereabouts {
+    ) -> AddressBook {
         let (seen, found) = (RefCell::default(), RefCell::default());
-        Whereabouts { members, settings, seen, found, gone: RefCell::default(), lookup }
+        AddressBook { members, settings, seen, found, gone: RefCell::default(), lookup }
     }
 
     /// A peer has left the cluster, or is lost, for good. Returns whether that is news.

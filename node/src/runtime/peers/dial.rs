@@ -24,13 +24,13 @@ use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::net::transport;
 use crate::runtime::peers::accept::Accepted;
-use crate::runtime::peers::addresses::{Whereabouts, first_of};
+use crate::runtime::peers::addresses::{AddressBook, first_of};
 use crate::runtime::peers::link::PeerHello;
-use crate::runtime::peers::link::{BulkDoor, CloseCode, bulk_connection_id};
+use crate::runtime::peers::link::{BulkHandle, CloseCode, bulk_connection_id};
 use crate::runtime::peers::link::{Duplex, Greeted, LinkNumbers, carry};
 use crate::runtime::peers::link::{PeerEvent, Purpose};
 use crate::runtime::tls::Current;
-use crate::runtime::tls::rejections::{Faults, Gate, Who};
+use crate::runtime::tls::rejections::{PortKind, Rejections, Who};
 
 /// What all dialling tasks of a node share.
 pub(crate) struct Dialler {
@@ -38,15 +38,15 @@ pub(crate) struct Dialler {
     pub(crate) endpoint: Endpoint,
     pub(crate) security: Current,
     /// Certificates that are not accepted.
-    pub(crate) faults: Rc<Faults>,
+    pub(crate) rejections: Rc<Rejections>,
     pub(crate) cluster: String,
     pub(crate) process: u64,
     pub(crate) clock: Clock,
-    pub(crate) whereabouts: Rc<Whereabouts>,
+    pub(crate) address_book: Rc<AddressBook>,
     pub(crate) accepted: Rc<Accepted>,
     pub(crate) numbers: Rc<LinkNumbers>,
     pub(crate) events: mpsc::Sender<PeerEvent>,
-    pub(crate) bulk: BulkDoor,
+    pub(crate) bulk: BulkHandle,
 }
 
 /// How one attempt ended.
@@ -76,7 +76,7 @@ impl Dialler {
     /// the member that dials, lets it know where this node is. `seed` begins the jitter of the reconnections.
     pub(crate) fn keep_connected(self: &Rc<Dialler>, peer: NodeId, seed: u64) {
         if peer < self.me {
-            spawn_local(self.clone().keep_known(peer, StdRng::seed_from_u64(seed)));
+            spawn_local(self.clone().keep_announcing(peer, StdRng::seed_from_u64(seed)));
             return;
         }
         for (number, purpose) in (0..).zip(Purpose::ALL) {
@@ -86,7 +86,7 @@ impl Dialler {
     }
 
     /// Comes by at a peer that does not.
-    async fn keep_known(self: Rc<Dialler>, peer: NodeId, mut jitter: StdRng) {
+    async fn keep_announcing(self: Rc<Dialler>, peer: NodeId, mut jitter: StdRng) {
         let mut told = ToldDuplicate::default();
         while self.wants(peer) {
             let mut is_duplicate = false;
@@ -97,7 +97,7 @@ impl Dialler {
                 let closed = timeout(limits::GREETING_WITHIN, connection.closed()).await;
                 is_duplicate =
                     closed.is_ok_and(|reason| CloseCode::Duplicate.is_reason_of(&reason));
-                self.heed(peer, &connection).await;
+                self.report_if_removed(peer, &connection).await;
             }
             if told.for_long(is_duplicate) {
                 let _ = self.events.send(PeerEvent::Duplicate).await;
@@ -108,11 +108,11 @@ impl Dialler {
     }
 
     fn wants(&self, peer: NodeId) -> bool {
-        !self.events.is_closed() && !self.whereabouts.is_gone(peer)
+        !self.events.is_closed() && !self.address_book.is_gone(peer)
     }
 
     /// Tells the driver when a peer has refused this node as one that is gone.
-    async fn heed(&self, peer: NodeId, connection: &Connection) {
+    async fn report_if_removed(&self, peer: NodeId, connection: &Connection) {
         if connection.close_reason().is_some_and(|reason| CloseCode::Gone.is_reason_of(&reason)) {
             let _ = self.events.send(PeerEvent::Gone { by: peer }).await;
         }
@@ -142,7 +142,7 @@ impl Dialler {
         let at_place = |place: String| {
             let dialler = self.clone();
             async move {
-                let mut addresses = dialler.whereabouts.look_up(place).await;
+                let mut addresses = dialler.address_book.look_up(place).await;
                 let all = addresses.len();
                 addresses.retain(|address| transport::reaches(&dialler.endpoint, *address));
                 if addresses.is_empty() && all > 0 {
@@ -158,7 +158,7 @@ impl Dialler {
                 .await
             }
         };
-        first_of(self.whereabouts.of(peer).into_iter().map(at_place)).await
+        first_of(self.address_book.of(peer).into_iter().map(at_place)).await
     }
 
     async fn connect_to(
@@ -187,7 +187,7 @@ impl Dialler {
         match timeout(limits::CONNECT_WITHIN, connecting).await {
             Ok(Ok(connection)) => return Some((connection, address)),
             Ok(Err(error)) => {
-                if !self.faults.in_quic(Gate::Dialled, Who::Node(peer, address), &error) {
+                if !self.rejections.in_quic(PortKind::Dialled, Who::Node(peer, address), &error) {
                     tracing::debug!(%peer, %address, %error, "no connection");
                 }
             }
@@ -203,19 +203,19 @@ impl Dialler {
         let who = Who::Node(peer, address);
         let greeted =
             timeout(limits::GREETING_WITHIN, self.greet(peer, &connection, purpose)).await;
-        self.heed(peer, &connection).await;
+        self.report_if_removed(peer, &connection).await;
         match greeted {
             Ok(Ok(greeted)) => {
-                self.whereabouts.found(peer, connection.clone());
+                self.address_book.found(peer, connection.clone());
                 let (security, events) = (self.security.clone(), self.events.clone());
                 carry(greeted, security, self.clock, events, self.bulk.clone()).await;
                 Attempt::Carried
             }
             // Refused after this side of the handshake had ended.
             Ok(Err(_))
-                if connection
-                    .close_reason()
-                    .is_some_and(|reason| self.faults.in_quic(Gate::Dialled, who, &reason)) =>
+                if connection.close_reason().is_some_and(|reason| {
+                    self.rejections.in_quic(PortKind::Dialled, who, &reason)
+                }) =>
             {
                 Attempt::Failed
             }

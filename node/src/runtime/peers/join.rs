@@ -27,11 +27,11 @@ use crate::runtime::peers::link::{CloseCode, PeerEvent, marked_connection_id};
 use crate::runtime::tls::Current;
 
 /// Marks the first packets of such a connection. A release that does not know it refuses the node as no member.
-const KNOCK_MARK: [u8; 8] = *b"kv join\0";
+const JOIN_MARK: [u8; 8] = *b"kv join\0";
 
 kvorum_protocol::wire_struct! {
     /// What the invited node says.
-    struct Knock {
+    struct JoinRequest {
         /// The cluster that it was invited to.
         cluster: String,
         /// Itself.
@@ -72,12 +72,12 @@ kvorum_protocol::wire_enum! {
 }
 
 /// Whether a connection that begins is an invited node's.
-pub(super) fn is_knock(incoming: &Incoming) -> bool {
-    incoming.orig_dst_cid().starts_with(&KNOCK_MARK)
+pub(super) fn is_join_request(incoming: &Incoming) -> bool {
+    incoming.orig_dst_cid().starts_with(&JOIN_MARK)
 }
 
-fn knock_connection_id() -> ConnectionId {
-    marked_connection_id(KNOCK_MARK)
+fn join_connection_id() -> ConnectionId {
+    marked_connection_id(JOIN_MARK)
 }
 
 /// The member's side: has the driver answer a node that has shown its certificate.
@@ -87,38 +87,38 @@ pub(super) async fn answer(
     events: &mpsc::Sender<PeerEvent>,
 ) -> Result<(), CloseCode> {
     let (mut send, mut receive) = connection.accept_bi().await.or(Err(CloseCode::Protocol))?;
-    let knock: Knock =
-        hear(&mut receive, limits::GREETING_BYTES).await.ok_or(CloseCode::Protocol)?;
-    if knock.cluster != cluster {
+    let join_request: JoinRequest =
+        read_message(&mut receive, limits::GREETING_BYTES).await.ok_or(CloseCode::Protocol)?;
+    if join_request.cluster != cluster {
         return Err(CloseCode::OtherCluster);
     }
-    if knock.member.id != peer {
+    if join_request.member.id != peer {
         return Err(CloseCode::Protocol);
     }
     let (answer, answered) = oneshot::channel();
-    let event = PeerEvent::Knock { member: Box::new(knock.member), answer };
+    let event = PeerEvent::JoinRequest { member: Box::new(join_request.member), answer };
     events.send(event).await.or(Err(CloseCode::Stopping))?;
     let answer = answered.await.or(Err(CloseCode::Stopping))?;
-    say(&mut send, &answer).await.ok_or(CloseCode::Protocol)?;
+    write_message(&mut send, &answer).await.ok_or(CloseCode::Protocol)?;
     // To close it here would discard what is under way.
     connection.closed().await;
     Ok(())
 }
 
-async fn say(stream: &mut SendStream, message: &impl Wire) -> Option<()> {
+async fn write_message(stream: &mut SendStream, message: &impl Wire) -> Option<()> {
     stream.write_chunk(codec::encode(message)).await.ok()?;
     stream.finish().ok()
 }
 
-async fn hear<T: Wire>(stream: &mut RecvStream, most_bytes: usize) -> Option<T> {
+async fn read_message<T: Wire>(stream: &mut RecvStream, most_bytes: usize) -> Option<T> {
     codec::decode(stream.read_to_end(most_bytes).await.ok()?.into()).ok()
 }
 
 /// The invited node's side.
-struct Knocker {
+struct Joiner {
     endpoint: Endpoint,
     security: Current,
-    knock: Knock,
+    join_request: JoinRequest,
     /// What went wrong last with each member, by its name.
     troubles: RefCell<BTreeMap<String, String>>,
 }
@@ -127,15 +127,15 @@ struct Knocker {
 ///
 /// # Errors
 /// [`RunError::Join`], or [`RunError::Gone`] for a node that has been a member.
-pub(crate) async fn knock(
+pub(crate) async fn ask_to_join(
     config: &Config,
     member: MemberFact,
     (endpoint, security): (&Endpoint, &Current),
 ) -> Result<Welcome, RunError> {
-    let knocker = Rc::new(Knocker {
+    let joiner = Rc::new(Joiner {
         endpoint: endpoint.clone(),
         security: security.clone(),
-        knock: Knock { cluster: config.cluster.name.clone(), member },
+        join_request: JoinRequest { cluster: config.cluster.name.clone(), member },
         troubles: RefCell::default(),
     });
     let others = config.cluster.members.iter().filter(|member| member.id != config.node.id);
@@ -143,21 +143,21 @@ pub(crate) async fn knock(
     tracing::info!(members = others.len(), "asking to be let into the cluster");
     let until = Instant::now() + limits::JOIN_WITHIN;
     while Instant::now() < until {
-        let attempts = others.iter().map(|member| knocker.clone().ask(member.clone()));
+        let attempts = others.iter().map(|member| joiner.clone().ask(member.clone()));
         if let Some(decided) = first_of(attempts).await {
             return decided;
         }
         sleep(limits::RECONNECT_MAX).await;
     }
-    let troubles = knocker.troubles.take().into_values().collect();
+    let troubles = joiner.troubles.take().into_values().collect();
     Err(JoinError::Unanswered { troubles }.into())
 }
 
 /// What a member has decided; `None` when it has not.
 type Decided = Option<Result<Welcome, RunError>>;
 
-impl Knocker {
-    async fn ask(self: Rc<Knocker>, member: MemberConfig) -> Decided {
+impl Joiner {
+    async fn ask(self: Rc<Joiner>, member: MemberConfig) -> Decided {
         self.note(&member, "no answer");
         let found =
             timeout(limits::GREETING_WITHIN, system_lookup()(member.addresses.peers.clone()));
@@ -169,18 +169,18 @@ impl Knocker {
         first_of(addresses.into_iter().map(|at| self.clone().ask_at(member.clone(), at))).await
     }
 
-    async fn ask_at(self: Rc<Knocker>, member: MemberConfig, address: SocketAddr) -> Decided {
+    async fn ask_at(self: Rc<Joiner>, member: MemberConfig, address: SocketAddr) -> Decided {
         let mut tls = self.security.borrow().dial.clone();
-        tls.initial_dst_cid_provider(Arc::new(knock_connection_id));
+        tls.initial_dst_cid_provider(Arc::new(join_connection_id));
         let connecting = self.endpoint.connect_with(tls, address, &member.id.dns_name()).ok()?;
         let connected = timeout(limits::GREETING_WITHIN, connecting).await.ok()?;
         let connection = connected.inspect_err(|error| self.note(&member, error)).ok()?;
         let exchange = async {
             let (mut send, mut receive) = connection.open_bi().await.ok()?;
-            say(&mut send, &self.knock).await?;
-            hear(&mut receive, limits::WELCOME_BYTES).await
+            write_message(&mut send, &self.join_request).await?;
+            read_message(&mut receive, limits::WELCOME_BYTES).await
         };
-        let name = self.knock.member.name.clone();
+        let name = self.join_request.member.name.clone();
         let refused = match timeout(limits::JOIN_WITHIN, exchange).await.ok()? {
             Some(Answer::Welcome { welcome }) => return Some(Ok(welcome)),
             Some(Answer::NotNow) => return None,
@@ -215,7 +215,7 @@ mod tests {
     use kvorum_protocol::codec::encode;
     use kvorum_ring::{Layout, LayoutInput, NodeId, PartitionCount};
 
-    use super::{Answer, Knock, Welcome};
+    use super::{Answer, JoinRequest, Welcome};
     use crate::epoch::Epoch;
     use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
     use crate::runtime::peers::link::{PeerHello, Purpose};
@@ -233,13 +233,15 @@ mod tests {
         let welcome = Welcome { context_keys: "keys".to_owned(), facts: "facts".into(), epoch };
         let samples = [
             encode(&PeerHello::new("test", 7, Purpose::Bulk)),
-            encode(&Knock { cluster: "test".to_owned(), member }),
+            encode(&JoinRequest { cluster: "test".to_owned(), member }),
             encode(&Answer::Welcome { welcome }),
             encode(&Answer::OldMember { name: "n2".to_owned() }),
         ];
         Target::new(samples).memory(LAYOUT_MEMORY_BYTES).run(|input| {
             let hello = reads_back::<PeerHello>(input).map(drop);
-            hello.or(reads_back::<Knock>(input).map(drop)).or(reads_back::<Answer>(input).map(drop))
+            hello
+                .or(reads_back::<JoinRequest>(input).map(drop))
+                .or(reads_back::<Answer>(input).map(drop))
         });
     }
 }

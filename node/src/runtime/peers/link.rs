@@ -65,7 +65,7 @@ pub(crate) struct Greeted {
 
 /// The thread of large values: where their connections are driven and their frames go.
 #[derive(Clone)]
-pub(crate) struct BulkDoor {
+pub(crate) struct BulkHandle {
     pub(crate) runtime: Handle,
     pub(crate) links: mpsc::Sender<BulkLink>,
 }
@@ -145,7 +145,7 @@ pub(crate) async fn carry(
     security: Current,
     clock: Clock,
     events: mpsc::Sender<PeerEvent>,
-    bulk: BulkDoor,
+    bulk: BulkHandle,
 ) {
     let Greeted { peer, purpose, id, features, process, connection, main, facts } = greeted;
     if security.borrow().revokes(&verified_chain(&connection)) {
@@ -199,10 +199,10 @@ pub(crate) async fn carry(
 
 /// Closes all connections of an endpoint and waits briefly for the other sides. Each connection sends its close from the thread that drives
 /// it, so the bulk thread must still be running.
-pub(crate) async fn say_goodbye(endpoint: &Endpoint) {
+pub(crate) async fn close_endpoint(endpoint: &Endpoint) {
     endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");
     // A side that misses the close finds out by its idle timeout.
-    let _ = timeout(limits::GOODBYE_WITHIN, endpoint.wait_idle()).await;
+    let _ = timeout(limits::CLOSE_WITHIN, endpoint.wait_idle()).await;
 }
 
 /// The certificate chain that TLS has verified; empty when none was shown.
@@ -349,9 +349,9 @@ pub(crate) enum PeerEvent {
     /// A peer says that this node is no member any more.
     Gone { by: NodeId },
     /// A node came by that this one has to dial, and does not know as a member.
-    CameBy { peer: NodeId },
+    Announced { peer: NodeId },
     /// An invited node asks to be let in.
-    Knock { member: Box<MemberFact>, answer: oneshot::Sender<Answer> },
+    JoinRequest { member: Box<MemberFact>, answer: oneshot::Sender<Answer> },
     /// The port for peers has failed, and hears nothing any more.
     Deaf,
 }

@@ -19,15 +19,15 @@ use crate::identity::{
 };
 use crate::runtime::clock::Clock;
 use crate::runtime::error::Listener;
-use crate::runtime::net::handshakes::Strangers;
+use crate::runtime::net::handshakes::Handshakes;
 use crate::runtime::net::transport;
 use crate::runtime::peers::accept::{Accepted, Acceptor, accept};
-use crate::runtime::peers::addresses::{Lookup, Whereabouts, system_lookup};
+use crate::runtime::peers::addresses::{AddressBook, Lookup, system_lookup};
 use crate::runtime::peers::dial::Dialler;
-use crate::runtime::peers::link::{BulkDoor, BulkLink, CloseCode};
+use crate::runtime::peers::link::{BulkHandle, BulkLink, CloseCode};
 use crate::runtime::peers::link::{Channel, Link, Members, PeerEvent, Purpose};
 use crate::runtime::tls::Security;
-use crate::runtime::tls::rejections::{Faults, Gate, Whose};
+use crate::runtime::tls::rejections::{PortKind, Rejections, Whose};
 
 const LOW: NodeId = NodeId(1);
 pub(crate) const HIGH: NodeId = NodeId(2);
@@ -86,7 +86,7 @@ struct Peer {
     dialler: Rc<Dialler>,
     members: watch::Sender<Members>,
     security: watch::Sender<Rc<Security>>,
-    faults: Rc<Faults>,
+    rejections: Rc<Rejections>,
     /// What the thread of large values would get.
     bulk_links: mpsc::Receiver<BulkLink>,
 }
@@ -103,13 +103,13 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
     let both = BTreeMap::from([(LOW, String::new()), (HIGH, String::new())]);
     let (members_sender, members) = watch::channel(both);
     let numbers = Rc::default();
-    let faults: Rc<Faults> = Rc::default();
+    let rejections: Rc<Rejections> = Rc::default();
     let cluster = "test".to_owned();
-    let whereabouts = Rc::new(Whereabouts::new(members.clone(), Members::new(), lookup));
+    let address_book = Rc::new(AddressBook::new(members.clone(), Members::new(), lookup));
     let accepted: Rc<Accepted> = Rc::default();
     let (security, current) = watch::channel(Rc::new(security));
     let (links, bulk_links) = mpsc::channel(64);
-    let bulk = BulkDoor { runtime: Handle::current(), links };
+    let bulk = BulkHandle { runtime: Handle::current(), links };
     let acceptor = Acceptor {
         me,
         cluster: cluster.clone(),
@@ -119,10 +119,10 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
         members,
         numbers: Rc::clone(&numbers),
         events: sender.clone(),
-        strangers: Strangers::new(),
-        faults: Rc::clone(&faults),
+        handshakes: Handshakes::new(),
+        rejections: Rc::clone(&rejections),
         accepted: accepted.clone(),
-        whereabouts: whereabouts.clone(),
+        address_book: address_book.clone(),
         bulk: bulk.clone(),
     };
     spawn_local(accept(endpoint.clone(), Rc::new(acceptor)));
@@ -131,11 +131,11 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
         me,
         endpoint: endpoint_of_dialler,
         security: current,
-        faults: Rc::clone(&faults),
+        rejections: Rc::clone(&rejections),
         cluster,
         process,
         clock: Clock::start(),
-        whereabouts,
+        address_book,
         accepted,
         numbers,
         events: sender,
@@ -148,7 +148,7 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
         dialler,
         members: members_sender,
         security,
-        faults,
+        rejections,
         bulk_links,
     }
 }
@@ -422,7 +422,7 @@ fn a_certified_node_is_accepted_before_it_is_known_and_told_when_it_is_gone() {
         new.dial(HIGH, &high);
         let (from, link) = high.all_up().await;
         assert_eq!(from, STRANGER);
-        high.dialler.whereabouts.forget(STRANGER);
+        high.dialler.address_book.forget(STRANGER);
         CloseCode::Protocol.close(&link.connection);
         while !matches!(new.next().await, PeerEvent::Gone { by: HIGH }) {}
     });
@@ -435,7 +435,7 @@ fn an_unknown_node_that_has_to_be_dialled_is_reported_and_found_where_it_came_fr
         let mut low = peer(LOW, 1, node(&authority, LOW));
         let mut new = peer(highest, 2, node(&authority, highest));
         new.dial(LOW, &low);
-        assert!(matches!(low.next().await, PeerEvent::CameBy { peer } if peer == highest));
+        assert!(matches!(low.next().await, PeerEvent::Announced { peer } if peer == highest));
         low.dialler.keep_connected(highest, 7);
         assert_eq!(new.all_up().await.0, LOW);
     });
@@ -552,15 +552,15 @@ fn a_taken_port_is_an_error_that_names_it() {
 
 impl Peer {
     /// Waits until a fault has been counted.
-    async fn met(&self, gate: Gate, whose: Whose, fault: CertificateFault) {
+    async fn met(&self, port: PortKind, whose: Whose, fault: CertificateFault) {
         let counted = async {
-            while self.faults.count(gate, whose, fault) == 0 {
+            while self.rejections.count(port, whose, fault) == 0 {
                 tokio::task::yield_now().await;
             }
         };
         let patience = Duration::from_secs(30);
         let waited = tokio::time::timeout(patience, counted).await;
-        assert!(waited.is_ok(), "not met: {gate:?} {whose:?} {fault:?}");
+        assert!(waited.is_ok(), "not met: {port:?} {whose:?} {fault:?}");
     }
 }
 
@@ -585,8 +585,8 @@ fn both_sides_know_which_certificate_ended_a_handshake_and_why() {
             let low = peer(LOW, 1, credentials(&authority, &issued));
             let high = peer(HIGH, 2, node(&authority, HIGH));
             low.dial(HIGH, &high);
-            high.met(Gate::Peers, Whose::Theirs, known).await;
-            low.met(Gate::Dialled, Whose::Ours, heard).await;
+            high.met(PortKind::Peers, Whose::Theirs, known).await;
+            low.met(PortKind::Dialled, Whose::Ours, heard).await;
         }
         let other = issue(&authority, NodeId(3), SystemTime::now());
         for (issued, known, heard) in cases(HIGH).into_iter().chain([(other, WrongName, WrongName)])
@@ -594,8 +594,8 @@ fn both_sides_know_which_certificate_ended_a_handshake_and_why() {
             let low = peer(LOW, 1, node(&authority, LOW));
             let high = peer(HIGH, 2, credentials(&authority, &issued));
             low.dial(HIGH, &high);
-            low.met(Gate::Dialled, Whose::Theirs, known).await;
-            high.met(Gate::Peers, Whose::Ours, heard).await;
+            low.met(PortKind::Dialled, Whose::Theirs, known).await;
+            high.met(PortKind::Peers, Whose::Ours, heard).await;
         }
     });
 }

@@ -150,7 +150,7 @@ impl Disks {
     }
 
     /// Tells the operator when the state has changed, and what to do.
-    pub(crate) fn tell(&mut self, now: Now, measured: &Measured, store: &ShardStats) {
+    pub(crate) fn log_change(&mut self, now: Now, measured: &Measured, store: &ShardStats) {
         self.log_fault(measured);
         let room = measured.room(store);
         if !self.notices.is_due(now, room) {

@@ -24,7 +24,7 @@ pub(crate) fn index_limit_bytes(store: &StoreConfig) -> u64 {
 }
 
 /// The limit as statuses and metrics tell it: 0 for none.
-pub(crate) fn told_limit_bytes(store: &ShardStats) -> u64 {
+pub(crate) fn reported_limit_bytes(store: &ShardStats) -> u64 {
     if store.index_limit_bytes == UNLIMITED { 0 } else { store.index_limit_bytes }
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct MemoryNotice {
 
 impl MemoryNotice {
     /// Warns when refusing has begun.
-    pub(crate) fn tell(&mut self, store: &ShardStats) {
+    pub(crate) fn log_change(&mut self, store: &ShardStats) {
         if self.is_due(store.index_bytes, store.index_limit_bytes) {
             tracing::warn!(
                 used_mib = store.index_bytes / MIB,

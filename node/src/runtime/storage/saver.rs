@@ -34,7 +34,9 @@ impl Saver {
         let write = move || {
             while let Ok(content) = queue.recv() {
                 let replace = || directory::replace(&path, &content);
-                let Some(result) = patiently(replace, &queue, limits::FACTS_RETRY) else { return };
+                let Some(result) = retry_while_full(replace, &queue, limits::FACTS_RETRY) else {
+                    return;
+                };
                 if saved.blocking_send(result).is_err() {
                     return;
                 }
@@ -58,7 +60,7 @@ impl Saver {
 }
 
 /// Saves until there is space; `None` when the queue was closed before.
-fn patiently(
+fn retry_while_full(
     mut save: impl FnMut() -> io::Result<()>,
     queue: &Receiver<Vec<u8>>,
     pause: Duration,
@@ -92,7 +94,7 @@ mod tests {
     use std::sync::mpsc::sync_channel;
     use std::time::Duration;
 
-    use super::patiently;
+    use super::retry_while_full;
 
     #[test]
     fn what_finds_no_space_is_saved_again_until_there_is_some_or_the_node_stops() {
@@ -104,11 +106,11 @@ mod tests {
             tries += 1;
             if tries < 4 { full() } else { Ok(()) }
         };
-        assert!(matches!(patiently(save, &queue, pause), Some(Ok(()))));
+        assert!(matches!(retry_while_full(save, &queue, pause), Some(Ok(()))));
         assert_eq!(tries, 4);
         let broken = || Err(io::Error::from(io::ErrorKind::PermissionDenied));
-        assert!(matches!(patiently(broken, &queue, pause), Some(Err(_))));
+        assert!(matches!(retry_while_full(broken, &queue, pause), Some(Err(_))));
         drop(files);
-        assert!(patiently(full, &queue, pause).is_none());
+        assert!(retry_while_full(full, &queue, pause).is_none());
     }
 }

@@ -24,14 +24,14 @@ const INDEX_THREADS: &str = "sled-io-";
 
 /// What a worker's thread is doing.
 #[derive(Default, Debug)]
-pub(crate) struct Pulse {
+pub(crate) struct Heartbeat {
     /// The system's number for the thread.
     thread: AtomicI32,
     /// The number of the job in work, odd while there is one.
     job: AtomicU64,
 }
 
-impl Pulse {
+impl Heartbeat {
     /// The calling thread is the worker's. Only Linux tells what a thread is doing.
     pub(crate) fn take_thread(&self) {
         #[cfg(target_os = "linux")]
@@ -59,20 +59,20 @@ impl Watchdog {
     /// # Errors
     /// When the system gives no thread.
     pub(crate) fn start(
-        pulses: Vec<Arc<Pulse>>,
+        heartbeats: Vec<Arc<Heartbeat>>,
         remove_index: impl FnOnce() + Send + 'static,
     ) -> io::Result<Watchdog> {
         let has_panicked = Arc::new(AtomicBool::new(false));
         note_panics(Arc::clone(&has_panicked));
         let (stop, stopped) = sync_channel(0);
         let watch = move || {
-            let mut waits: Vec<Wait> = pulses.iter().map(|_| Wait::default()).collect();
+            let mut waits: Vec<Wait> = heartbeats.iter().map(|_| Wait::default()).collect();
             while stopped.recv_timeout(limits::INDEX_LOOKED_AT_EVERY)
                 == Err(RecvTimeoutError::Timeout)
             {
-                for (wait, pulse) in waits.iter_mut().zip(&pulses) {
-                    let thread = pulse.thread.load(Ordering::Relaxed);
-                    wait.look(pulse.job(), || is_at_work(thread));
+                for (wait, heartbeat) in waits.iter_mut().zip(&heartbeats) {
+                    let thread = heartbeat.thread.load(Ordering::Relaxed);
+                    wait.look(heartbeat.job(), || is_at_work(thread));
                 }
                 let hangs = is_hanging(&waits);
                 if hangs || has_panicked.load(Ordering::Relaxed) {
@@ -164,7 +164,9 @@ mod tests {
     use std::sync::mpsc::sync_channel;
     use std::thread;
 
-    use super::{INDEX_THREADS, Pulse, Wait, Watchdog, is_at_work, is_hanging, name_of, state_of};
+    use super::{
+        Heartbeat, INDEX_THREADS, Wait, Watchdog, is_at_work, is_hanging, name_of, state_of,
+    };
     use crate::runtime::limits::{INDEX_HANGS_EXIT_CODE, INDEX_IDLE_LOOKS, INDEX_LOOKS};
 
     #[test]
@@ -194,14 +196,14 @@ mod tests {
 
     #[test]
     fn a_pulse_tells_of_a_job_while_there_is_one() {
-        let pulse = Pulse::default();
-        assert_eq!(pulse.job(), None);
-        pulse.beat();
-        let first = pulse.job();
-        pulse.beat();
-        assert_eq!(pulse.job(), None);
-        pulse.beat();
-        assert!(first.is_some() && pulse.job().is_some() && pulse.job() != first);
+        let heartbeat = Heartbeat::default();
+        assert_eq!(heartbeat.job(), None);
+        heartbeat.beat();
+        let first = heartbeat.job();
+        heartbeat.beat();
+        assert_eq!(heartbeat.job(), None);
+        heartbeat.beat();
+        assert!(first.is_some() && heartbeat.job().is_some() && heartbeat.job() != first);
     }
 
     #[test]
@@ -245,9 +247,9 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn a_thread_that_waits_for_another_one_is_not_at_work_and_one_that_runs_is() {
-        let pulse = Pulse::default();
-        pulse.take_thread();
-        let me = pulse.thread.load(std::sync::atomic::Ordering::Relaxed);
+        let heartbeat = Heartbeat::default();
+        heartbeat.take_thread();
+        let me = heartbeat.thread.load(std::sync::atomic::Ordering::Relaxed);
         assert!(is_at_work(me), "it asks");
         let (tell, told) = sync_channel(0);
         let looks = thread::spawn(move || {

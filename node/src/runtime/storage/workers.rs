@@ -17,7 +17,7 @@ use kvorum_store::{
 use tokio::sync::mpsc;
 
 use crate::runtime::limits;
-use crate::runtime::storage::watchdog::{Pulse, Watchdog};
+use crate::runtime::storage::watchdog::{Heartbeat, Watchdog};
 
 /// What a worker's thread reports.
 pub(crate) enum WorkerReport<D = Done> {
@@ -77,8 +77,8 @@ impl Workers {
             let reader = reader.clone();
             readers.push(Lane::start("reader", move |job| reader.run(job), reports, &mut threads)?);
         }
-        let using = [&index.pulse, &compact.pulse].into_iter();
-        let using = using.chain(readers.iter().map(|reader| &reader.pulse)).cloned().collect();
+        let using = [&index.heartbeat, &compact.heartbeat].into_iter();
+        let using = using.chain(readers.iter().map(|reader| &reader.heartbeat)).cloned().collect();
         let watchdog = Watchdog::start(using, remove_index)?;
         let at_once = Box::new(move |shard: &mut Shard, now, request| {
             reader.submit_at_once(shard, now, request)
@@ -92,7 +92,7 @@ impl Workers {
     }
 
     /// Hands a job to its worker.
-    pub(crate) fn hand_out(&mut self, job: Job) {
+    pub(crate) fn dispatch(&mut self, job: Job) {
         match job {
             Job::Commit(job) => self.commit.push(job),
             Job::Index(job) => self.index.push(job),
@@ -129,7 +129,7 @@ impl Workers {
 pub(crate) struct Lane<J> {
     sender: SyncSender<J>,
     waiting: VecDeque<J>,
-    pulse: Arc<Pulse>,
+    heartbeat: Arc<Heartbeat>,
 }
 
 impl<J: Send + 'static> Lane<J> {
@@ -144,14 +144,14 @@ impl<J: Send + 'static> Lane<J> {
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Lane<J>> {
         let (sender, jobs) = sync_channel(limits::WORKER_JOBS);
-        let obituary = Obituary { name, reports: reports.clone() };
-        let pulse = Arc::<Pulse>::default();
-        let beating = Arc::clone(&pulse);
+        let guard = PanicGuard { name, reports: reports.clone() };
+        let heartbeat = Arc::<Heartbeat>::default();
+        let beating = Arc::clone(&heartbeat);
         let thread = thread::Builder::new()
             .name(format!("kv-{name}"))
-            .spawn(move || work(&jobs, run, &obituary, &beating))?;
+            .spawn(move || work(&jobs, run, &guard, &beating))?;
         threads.push(thread);
-        Ok(Lane { sender, waiting: VecDeque::new(), pulse })
+        Ok(Lane { sender, waiting: VecDeque::new(), heartbeat })
     }
 
     pub(crate) fn push(&mut self, job: J) {
@@ -177,27 +177,27 @@ impl<J: Send + 'static> Lane<J> {
 fn work<J, D>(
     jobs: &Receiver<J>,
     mut run: impl FnMut(J) -> D,
-    obituary: &Obituary<D>,
-    pulse: &Pulse,
+    guard: &PanicGuard<D>,
+    heartbeat: &Heartbeat,
 ) {
-    pulse.take_thread();
+    heartbeat.take_thread();
     while let Ok(job) = jobs.recv() {
-        pulse.beat();
+        heartbeat.beat();
         let done = run(job);
-        pulse.beat();
-        if obituary.reports.blocking_send(WorkerReport::Done(done)).is_err() {
+        heartbeat.beat();
+        if guard.reports.blocking_send(WorkerReport::Done(done)).is_err() {
             return;
         }
     }
 }
 
 /// Reports the end of its thread when that was a panic.
-pub(crate) struct Obituary<D> {
+pub(crate) struct PanicGuard<D> {
     pub(crate) name: &'static str,
     pub(crate) reports: mpsc::Sender<WorkerReport<D>>,
 }
 
-impl<D> Drop for Obituary<D> {
+impl<D> Drop for PanicGuard<D> {
     fn drop(&mut self) {
         if thread::panicking() {
             // Without a driver nobody needs to know.

@@ -25,7 +25,7 @@ use crate::runtime::net::quota::Source;
 
 /// Where the handshake was.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Gate {
+pub(crate) enum PortKind {
     /// The port where nodes connect.
     Peers,
     /// On the way to another node.
@@ -45,7 +45,7 @@ pub(crate) enum Whose {
     Ours,
 }
 
-const GATES: [&str; 4] = ["peers", "dialled", "clients", "admin"];
+const PORTS: [&str; 4] = ["peers", "dialled", "clients", "admin"];
 const SIDES: [&str; 2] = ["theirs", "ours"];
 
 /// The other side.
@@ -70,36 +70,36 @@ impl fmt::Display for Who {
 type Fault = (Whose, CertificateFault);
 
 /// What must not be told again too soon.
-type Told = (Gate, Result<NodeId, Source>, Fault);
+type LogKey = (PortKind, Result<NodeId, Source>, Fault);
 
 /// All faults of a node's handshakes.
 #[derive(Default)]
-pub(crate) struct Faults {
-    counts: [[[Cell<u64>; CertificateFault::ALL.len()]; SIDES.len()]; GATES.len()],
-    told: RefCell<BTreeMap<Told, Instant>>,
+pub(crate) struct Rejections {
+    counts: [[[Cell<u64>; CertificateFault::ALL.len()]; SIDES.len()]; PORTS.len()],
+    logged: RefCell<BTreeMap<LogKey, Instant>>,
 }
 
-impl Faults {
+impl Rejections {
     /// Takes note of a failed TLS handshake over TCP; gives whether it was about a certificate.
-    pub(crate) fn in_io(&self, gate: Gate, who: Who, error: &io::Error) -> bool {
+    pub(crate) fn in_io(&self, port: PortKind, who: Who, error: &io::Error) -> bool {
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
-        self.note(gate, who, tls.and_then(of_tls))
+        self.note(port, who, tls.and_then(of_tls))
     }
 
     /// The same for a QUIC connection that was lost or never came about.
-    pub(crate) fn in_quic(&self, gate: Gate, who: Who, error: &ConnectionError) -> bool {
-        self.note(gate, who, of_quic(error))
+    pub(crate) fn in_quic(&self, port: PortKind, who: Who, error: &ConnectionError) -> bool {
+        self.note(port, who, of_quic(error))
     }
 
-    fn note(&self, gate: Gate, who: Who, found: Option<Fault>) -> bool {
+    fn note(&self, port: PortKind, who: Who, found: Option<Fault>) -> bool {
         let Some((whose, fault)) = found else { return false };
-        let count = self.cell(gate, whose, fault);
+        let count = self.cell(port, whose, fault);
         count.set(count.get() + 1);
         let key = match who {
             Who::Node(node, _) => Ok(node),
             Who::Somebody(address) => Err(Source::of(address.ip())),
         };
-        if self.may_tell((gate, key, (whose, fault)), Instant::now()) {
+        if self.may_log((port, key, (whose, fault)), Instant::now()) {
             let remedy = fault.remedy();
             match whose {
                 Whose::Theirs => tracing::warn!(
@@ -116,28 +116,28 @@ impl Faults {
     }
 
     /// Whether something is told now: not again within a while, and not if too many others were told within it.
-    fn may_tell(&self, what: Told, now: Instant) -> bool {
-        let mut told = self.told.borrow_mut();
-        told.retain(|_, at| now.duration_since(*at) < limits::FAULT_TOLD_EVERY);
-        if told.len() >= limits::FAULTS_TOLD || told.contains_key(&what) {
+    fn may_log(&self, what: LogKey, now: Instant) -> bool {
+        let mut logged = self.logged.borrow_mut();
+        logged.retain(|_, at| now.duration_since(*at) < limits::FAULT_TOLD_EVERY);
+        if logged.len() >= limits::FAULTS_TOLD || logged.contains_key(&what) {
             return false;
         }
-        told.insert(what, now);
+        logged.insert(what, now);
         true
     }
 
-    fn cell(&self, gate: Gate, whose: Whose, fault: CertificateFault) -> &Cell<u64> {
-        &self.counts[gate as usize][whose as usize][fault as usize]
+    fn cell(&self, port: PortKind, whose: Whose, fault: CertificateFault) -> &Cell<u64> {
+        &self.counts[port as usize][whose as usize][fault as usize]
     }
 
     /// Writes what was counted.
     pub(crate) fn expose(&self, out: &mut Exposition) {
         let help = "Handshakes that ended with a certificate that one side does not accept.";
         out.family("kvorum_certificates_refused_total", Kind::Counter, help);
-        for (door, sides) in GATES.iter().zip(&self.counts) {
-            for (whose, faults) in SIDES.iter().zip(sides) {
-                for (fault, count) in CertificateFault::ALL.iter().zip(faults) {
-                    let labels = [("door", *door), ("whose", *whose), ("fault", fault.name())];
+        for (port_name, sides) in PORTS.iter().zip(&self.counts) {
+            for (whose, counts) in SIDES.iter().zip(sides) {
+                for (fault, count) in CertificateFault::ALL.iter().zip(counts) {
+                    let labels = [("door", *port_name), ("whose", *whose), ("fault", fault.name())];
                     if count.get() > 0 {
                         out.sample(&labels, count.get() as f64);
                     }
@@ -148,8 +148,8 @@ impl Faults {
 
     /// How often a fault was met.
     #[cfg(test)]
-    pub(crate) fn count(&self, gate: Gate, whose: Whose, fault: CertificateFault) -> u64 {
-        self.cell(gate, whose, fault).get()
+    pub(crate) fn count(&self, port: PortKind, whose: Whose, fault: CertificateFault) -> u64 {
+        self.cell(port, whose, fault).get()
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use rustls::{AlertDescription, CertificateError};
     use tokio::time::Instant;
 
-    use super::{Fault, Faults, Gate, Who, Whose, of_quic, of_tls};
+    use super::{Fault, PortKind, Rejections, Who, Whose, of_quic, of_tls};
     use crate::runtime::limits;
     use crate::runtime::net::quota::Source;
 
@@ -230,15 +230,19 @@ mod tests {
 
     #[test]
     fn every_fault_is_counted_by_whose_it_is_and_other_failures_are_not() {
-        let faults = Faults::default();
+        let rejections = Rejections::default();
         let who = Who::Somebody(SocketAddr::from(([10, 0, 0, 1], 5)));
         for whose in [Whose::Theirs, Whose::Theirs, Whose::Ours] {
-            assert!(faults.in_io(Gate::Clients, who, &expired(whose)));
+            assert!(rejections.in_io(PortKind::Clients, who, &expired(whose)));
         }
-        assert!(!faults.in_io(Gate::Clients, who, &std::io::ErrorKind::ConnectionReset.into()));
+        assert!(!rejections.in_io(
+            PortKind::Clients,
+            who,
+            &std::io::ErrorKind::ConnectionReset.into()
+        ));
         let alert = rustls::Error::AlertReceived(rustls::AlertDescription::HandshakeFailure);
-        assert!(!faults.in_io(Gate::Clients, who, &std::io::Error::other(alert)));
-        let count = |whose| faults.count(Gate::Clients, whose, CertificateFault::Expired);
+        assert!(!rejections.in_io(PortKind::Clients, who, &std::io::Error::other(alert)));
+        let count = |whose| rejections.count(PortKind::Clients, whose, CertificateFault::Expired);
         assert_eq!([count(Whose::Theirs), count(Whose::Ours)], [2, 1]);
     }
 
@@ -246,8 +250,8 @@ mod tests {
     fn over_quic(error: &rustls::Error) -> Option<Fault> {
         let code = TransportErrorCode::crypto(AlertDescription::BadCertificate.into());
         let mut lost = ConnectionError::TransportError(code.into());
-        if let ConnectionError::TransportError(told) = &mut lost {
-            told.reason = error.to_string();
+        if let ConnectionError::TransportError(logged) = &mut lost {
+            logged.reason = error.to_string();
         }
         of_quic(&lost)
     }
@@ -265,18 +269,19 @@ mod tests {
 
     #[test]
     fn a_fault_is_told_once_in_a_while_and_a_crowd_does_not_flood_the_log() {
-        let (faults, now) = (Faults::default(), Instant::now());
+        let (rejections, now) = (Rejections::default(), Instant::now());
         let fault = (Whose::Theirs, CertificateFault::Expired);
-        let node = |node| (Gate::Dialled, Ok(NodeId(node)), fault);
-        assert!(faults.may_tell(node(1), now) && !faults.may_tell(node(1), now));
-        assert!(faults.may_tell(node(2), now), "another node is another matter");
+        let node = |node| (PortKind::Dialled, Ok(NodeId(node)), fault);
+        assert!(rejections.may_log(node(1), now) && !rejections.may_log(node(1), now));
+        assert!(rejections.may_log(node(2), now), "another node is another matter");
         let later = now + limits::FAULT_TOLD_EVERY;
-        assert!(faults.may_tell(node(1), later));
+        assert!(rejections.may_log(node(1), later));
         let somebody = |last: usize| {
             let address = std::net::IpAddr::from((last as u32 + (10 << 24)).to_be_bytes());
-            (Gate::Clients, Err(Source::of(address)), fault)
+            (PortKind::Clients, Err(Source::of(address)), fault)
         };
-        let told = (0..10 * limits::FAULTS_TOLD).filter(|at| faults.may_tell(somebody(*at), later));
-        assert_eq!(told.count(), limits::FAULTS_TOLD - 1);
+        let logged =
+            (0..10 * limits::FAULTS_TOLD).filter(|at| rejections.may_log(somebody(*at), later));
+        assert_eq!(logged.count(), limits::FAULTS_TOLD - 1);
     }
 }
