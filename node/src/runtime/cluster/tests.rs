@@ -186,7 +186,8 @@ fn connect(one: &mut Cluster, two: &mut Cluster) {
     let (first, second) = (one.me, two.me);
     one.peer_up(second);
     two.peer_up(first);
-    while carry(one, two) | carry(two, one) {}
+    let has_ended = (0..1_000).any(|_| !(carry(one, two) | carry(two, one)));
+    assert!(has_ended, "the nodes still exchange metadata after 1,000 rounds");
     one.peer_down(second);
     two.peer_down(first);
 }
