@@ -24,7 +24,7 @@ const FORMAT: u32 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
     /// It is something else, or cut off.
-    #[error("not a whole invitation of kv cluster invite")]
+    #[error("not a complete invitation from kv cluster invite")]
     Malformed,
     /// It was written by a later version.
     #[error("an invitation of format {0}; this version reads up to {FORMAT}")]
@@ -134,7 +134,7 @@ impl Invitation {
     pub fn render(&self) -> String {
         let secret = match self.certificates.key {
             Some(_) => "Secret: whoever has this file can read all data of the cluster.",
-            None => "It is of use only in the directory of kv node request.",
+            None => "It works only in the directory in which kv node request created the key.",
         };
         let body = toml::to_string(self).expect("texts and numbers are TOML");
         format!("# An invitation to a Kvorum cluster, for kv node join.\n# {secret}\n{body}")

@@ -48,10 +48,10 @@ pub enum ProvisionError {
     #[error("{} is not empty", .0.display())]
     InUse(PathBuf),
     /// The directory holds this node, which has joined at other addresses. Nothing was written.
-    #[error("the node of {} has joined already, at another address", .0.display())]
+    #[error("the node in {} has already joined at another address", .0.display())]
     Moved(PathBuf),
     /// The key that is or is not in the directory is not the one that the invitation certifies. Nothing was written.
-    #[error("the invitation is for another key than {}", .0.display())]
+    #[error("the invitation is for a different key than {}", .0.display())]
     OtherKey(PathBuf),
     /// The authority's revocation list is damaged. Nothing was written.
     #[error("{}: no revocation list in PEM", .0.display())]

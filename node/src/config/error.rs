@@ -48,11 +48,11 @@ pub enum Invalid {
     NotText(#[from] NotText),
     /// A word in the log level that is neither a level nor a module.
     #[error(
-        "log.level: {0:?} is no level and no module: error, warn, info, debug, trace, off, or a filter like \"info,kvorum_node=debug\""
+        "log.level: {0:?} is not a level or a module: use error, warn, info, debug, trace, off, or a filter like \"info,kvorum_node=debug\""
     )]
     Level(String),
     /// A name is empty, too long, or not letters, digits, `-`, `_` and `.`.
-    #[error("{key} = \"{name}\": a name is 1 to 63 of a-z A-Z 0-9 - _ .")]
+    #[error("{key} = \"{name}\": a name has 1 to 63 characters from a-z A-Z 0-9 - _ .")]
     Name {
         /// The key.
         key: &'static str,
@@ -81,7 +81,7 @@ pub enum Invalid {
     #[error("node.id = {0} is not among the members")]
     NotAMember(NodeId),
     /// This node goes by another name in the list of members.
-    #[error("node.name = \"{name}\", but the members call it \"{listed}\"")]
+    #[error("node.name = \"{name}\", but the list of members calls it \"{listed}\"")]
     OtherName {
         /// The name of the node.
         name: String,

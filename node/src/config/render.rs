@@ -7,18 +7,18 @@ use crate::config::{Config, LogFormat, MemberConfig};
 
 /// Only in the file of a node that has joined: earlier releases refuse the key.
 const JOINED: &str = "\
-# This node was invited into a cluster that ran. It has the layout from the other members, not from this file.
+# This node joined a running cluster. It gets the layout from the other members, not from this file.
 joined = true
 ";
 
 const INITIAL_MEMBERS: &str = "\
-# The members that the cluster began with, this node among them. They derive the first layout from this list, so it is the
-# same in each one's file, and ids, zones and weights stay as they are: `kv cluster` changes members, this file does not.
+# The initial members of the cluster, including this node. The first layout is derived from this list, so it must be the
+# same on all of them. Do not edit ids, zones or weights here: use `kv cluster` to change members.
 # Addresses are host:port as the other machines reach them.
 ";
 
 const JOIN_MEMBERS: &str = "\
-# This node, and the members that it asks to be let in. Once it is in, it knows the members from the cluster, and only its
+# This node, and the members that it contacts to join. After joining it learns the members from the cluster, and only its
 # own addresses matter. Addresses are host:port as the other machines reach them.
 ";
 
@@ -35,13 +35,13 @@ pub(crate) fn render(config: &Config) -> String {
         r#"# Settings of one Kvorum node. Read once, when the node starts. Unknown keys are errors.
 
 [node]
-# Who this node is: 32 hex digits, the same as in its certificate. Never changes, also when the disk is replaced.
+# The node's id: 32 hex digits, the same as in its certificate. It never changes, even when the disk is replaced.
 id = "{id}"
-# What people call it.
+# The node's name in commands and their output.
 name = {name}
 
 [cluster]
-# What people call the cluster. The same in every node's file.
+# The cluster's name. The same in every node's file.
 name = {cluster_name}
 # Partitions of the first layout: a power of two. The same in every node's file, and fixed once there is data.
 partitions = {partitions}
@@ -51,9 +51,9 @@ partitions = {partitions}
 peers = "{peers}"
 # Where clients connect: TLS over TCP, and QUIC over UDP on the same port.
 clients = "{clients}"
-# Figures (/metrics) and health (/healthz) over HTTP: plain on a loopback address, under mutual TLS on any other.
+# Metrics (/metrics) and health (/healthz) over HTTP: plain on a loopback address, under mutual TLS on any other.
 admin = "{admin}"
-# Speak to TCP clients without TLS and without asking who they are. Only with `clients` on 127.0.0.1.
+# For development: accept TCP clients without TLS or authentication. Allowed only with `clients` on 127.0.0.1.
 dev_plaintext = {dev_plaintext}
 
 # Relative paths start from the directory of this file.
@@ -68,33 +68,33 @@ log = {log_path}
 index = {index}
 
 [store]
-# Size of one log segment in MiB, 1 to 1024. Smaller on a disk that has no room for 64 of them.
+# Size of one log segment in MiB, 1 to 1024. Reduced automatically if the disk cannot hold 64 segments.
 segment_mib = {segment_mib}
 # Memory for the newest and the hottest records in MiB.
 table_mib = {table_mib}
-# Memory for the index in MiB, about 55 bytes a key and those in which it differs from its neighbour. When it is used up, new keys
-# are refused. 0 is half of what the machine, or the node's cgroup, has beside twice table_mib.
+# Memory for the index in MiB. A key takes about 55 bytes, plus the bytes in which it differs from its neighbour. At the limit, new
+# keys are refused. 0 means: take the memory of the machine or the node's cgroup, subtract twice table_mib, and use half.
 {index_mib}
 # Memory for sled's own cache in MiB. It is used only to write the index to its disk, and makes no read faster.
 index_cache_mib = {index_cache_mib}
-# Room for writes that this node takes for owners that are away while too few owners have them, in MiB. They are copies that
-# were counted, so they are never dropped: when the room is used up, this node takes no more of them.
+# Hinted handoff: space in MiB for quorum hints, which are writes stored here for an unreachable owner that counted towards the
+# write quorum. They are never dropped. When the space is used up, this node refuses new ones.
 bearing_hints_mib = {bearing_hints_mib}
-# Room for those that enough owners have, in MiB; 0 for none. When it is used up no more are taken, and comparing the owners
-# has to find what is missing.
+# Space in MiB for best-effort hints, whose writes reached their quorum without them; 0 disables them. When the space is used
+# up, this node refuses new ones, and anti-entropy repairs the owner instead.
 spare_hints_mib = {spare_hints_mib}
-# How long those are kept, in minutes.
+# How long best-effort hints are kept, in minutes.
 spare_hints_minutes = {spare_hints_minutes}
-# The scrub: everything that is kept is read now and then, so that what a disk has damaged is found, and fetched from the other
-# owners, while they still have it. How much is read in a second, in MiB; 0 for no scrub.
+# Scrubbing reads all stored data periodically, to find corruption and repair it while the other replicas are intact.
+# Its read rate in MiB per second; 0 disables it.
 scrub_mib_per_s = {scrub_mib_per_s}
-# How long after the end of one scrub the next one begins, in days.
+# Days between the end of one scrub and the start of the next.
 scrub_days = {scrub_days}
 
 [log]
-# What to report on standard error: error, warn, info, debug or trace, or a filter like "info,kvorum_node=debug".
+# What to log to standard error: error, warn, info, debug or trace, or a filter like "info,kvorum_node=debug".
 level = {level}
-# How a line looks: "text" or "json".
+# The format of log lines: "text" or "json".
 format = "{format}"
 
 {members}"#,
@@ -141,9 +141,9 @@ name = {name}
 peers = {peers}
 clients = {clients}
 admin = {admin}
-# Nodes of one zone share a fate (a rack, a room); owners of one key stand in distinct zones as far as there are enough.
+# The failure domain, such as a rack or a room. The replicas of a key are placed in different zones if there are enough.
 zone = "{zone}"
-# How much it carries, relative to the others: 1 to 1000.
+# The node's share of the data, relative to the others: 1 to 1000.
 weight = {weight}
 
 "#,

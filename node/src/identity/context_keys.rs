@@ -17,15 +17,15 @@ pub enum ContextKeysError {
         line: usize,
     },
     /// A file has one key or two.
-    #[error("{0} keys: a file has one or two")]
+    #[error("found {0} keys, expected one or two")]
     Count(usize),
 }
 
 /// The file with these keys. Secret.
 pub fn render_context_keys(keys: &ContextKeys) -> String {
     let mut out = String::from(
-        "# The keys that authenticate contexts: the same on every node, secret. The current one first, then,\n\
-         # while contexts sealed with it may still come back, the one before it.\n",
+        "# The keys that authenticate contexts: the same on every node, secret. The current key comes first.\n\
+         # The previous key may follow, for as long as clients hold contexts that it authenticates.\n",
     );
     for key in [Some(&keys.current), keys.previous.as_ref()].into_iter().flatten() {
         for byte in key {

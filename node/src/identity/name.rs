@@ -26,16 +26,16 @@ pub enum PeerName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The other side showed no certificate.
-    #[error("no certificate was shown")]
+    #[error("no certificate was presented")]
     Missing,
     /// The certificate does not parse. The verifier has parsed it before, so this does not happen.
     #[error("the certificate does not parse")]
     Malformed,
     /// A certificate has exactly one DNS name.
-    #[error("the certificate has not exactly one DNS name")]
+    #[error("the certificate does not have exactly one DNS name")]
     NotOneName,
     /// The name is neither a node's nor the clients'.
-    #[error("the certificate's name is neither a node's nor the clients'")]
+    #[error("the certificate's name is neither a node's nor a client's")]
     Unknown,
 }
 

@@ -131,7 +131,7 @@ fn yield_to_small_requests() {
     // On Linux this is about the calling thread, elsewhere about the whole process.
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(limits::BULK_NICENESS) {
-        tracing::warn!(%error, "transfers of large values may delay small requests");
+        tracing::warn!(%error, "cannot lower the thread priority: large transfers may delay small requests");
     }
 }
 
@@ -142,7 +142,7 @@ fn run<F: Files>(runtime: Runtime, parts: BulkParts<F>, inbox: Inbox) {
         match EventLoop::open(parts, &inbox.small) {
             Ok(event_loop) => event_loop.serve(inbox).await,
             Err(error) => {
-                tracing::error!(%error, "no threads for the files of large values");
+                tracing::error!(%error, "cannot start the I/O threads for large values");
                 let _ = guard.reports.send(BulkReport::Died("fragments")).await;
             }
         }
@@ -336,7 +336,7 @@ impl EventLoop {
                 Ok(frame) => self.handle(BulkInput::Peer { from: peer, frame }),
                 // Of a later version, or damaged: whoever waits for an answer has a deadline.
                 Err(error) => {
-                    tracing::warn!(%peer, %error, "a message about fragments that cannot be read");
+                    tracing::warn!(%peer, %error, "ignoring a bulk message that cannot be decoded");
                 }
             },
             PeerEvent::Down { peer, id, .. }

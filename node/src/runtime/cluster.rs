@@ -269,7 +269,7 @@ impl Cluster {
                 }
                 FactsOutput::Changed { .. } => changed = true,
                 FactsOutput::Full => {
-                    tracing::error!("a fact of a peer was dropped: this node holds too many")
+                    tracing::error!("dropped an entry from a peer: the cluster metadata is full")
                 }
             }
         }

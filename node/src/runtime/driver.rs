@@ -359,7 +359,7 @@ impl Driver {
             PeerEvent::Frame { peer, channel: Channel::Facts, frame, .. } => {
                 match codec::decode::<FactsMessage>(frame) {
                     Ok(message) => self.parts.cluster.message(peer, message),
-                    Err(error) => tracing::warn!(%peer, %error, "facts that cannot be read"),
+                    Err(error) => tracing::warn!(%peer, %error, "cannot decode cluster metadata"),
                 }
             }
             PeerEvent::Frame { channel: Channel::Silent | Channel::Bulk, .. } => {}
@@ -388,14 +388,16 @@ impl Driver {
                 }
                 let partitions = self.parts.cluster.view().layout().partitions();
                 let _span = telemetry::peer_span(peer, &frame.message, partitions).entered();
-                tracing::trace!("heard");
+                tracing::trace!("received");
                 if Foreground::of_message(&frame.message).is_some() {
                     self.parts.bulk.count_small_request();
                 }
                 self.parts.engine.handle(now, Input::Peer { from: peer, frame });
             }
             // Of a later version, or damaged: whoever waits for an answer has a deadline.
-            Err(error) => tracing::warn!(%peer, %error, "a message that cannot be read"),
+            Err(error) => {
+                tracing::warn!(%peer, %error, "ignoring a message that cannot be decoded")
+            }
         }
     }
 
@@ -602,18 +604,18 @@ impl Driver {
     fn carry_store(&mut self, now: Now, event: StoreEvent) {
         match &event {
             StoreEvent::Poisoned { reason } if self.stopping.is_some() && reason.is_no_space() => {
-                tracing::warn!("the disk is full: the next start reads more of the log");
+                tracing::warn!("the disk is full: the next start will replay more of the log");
                 self.store_closed();
             }
             StoreEvent::Poisoned { reason } => self.fail(RunError::Poisoned(*reason)),
             StoreEvent::Damage(notice) => log_damage(notice),
             StoreEvent::Refilling { .. } => {
                 tracing::info!(
-                    "refilling begins: the other owners are asked for all that this one should hold"
+                    "rebuild started: fetching this node's records from the other replicas"
                 );
             }
             StoreEvent::Refilled { is_over: true, .. } => {
-                tracing::info!("refilling is over: every other owner has given what it holds");
+                tracing::info!("rebuild finished: all other replicas have sent their records");
             }
             StoreEvent::Closed => self.store_closed(),
             _ => {}
@@ -643,7 +645,7 @@ impl Driver {
             MembershipOutput::Renewed(renewal) => {
                 tracing::warn!(
                     renewal,
-                    "the cluster had declared this node down; it goes on under a new renewal"
+                    "the cluster had declared this node down; it rejoins as a new incarnation"
                 );
             }
         }
@@ -693,14 +695,14 @@ fn log_damage(notice: &DamageNotice) {
     match notice {
         DamageNotice::Record { key, segment, offset } => tracing::warn!(
             partition = key.partition.0, key_hash = ?key.key_hash(), %segment, offset,
-            "a record is damaged; the other owners are asked for it"
+            "a record is damaged; fetching it from the other replicas"
         ),
         DamageNotice::Doubt { key } => tracing::info!(
             partition = key.partition.0, key_hash = ?key.key_hash(),
-            "a record that took the place of a damaged one is in doubt until all other owners were asked"
+            "a record that replaced a damaged one may be incomplete until all other replicas have been read"
         ),
         DamageNotice::Unreadable { segment, offset } => {
-            tracing::warn!(%segment, offset, "a file of the log cannot be read now; it is tried again");
+            tracing::warn!(%segment, offset, "a file of the log cannot be read now; retrying");
         }
         DamageNotice::Segment { segment, bytes } => {
             tracing::warn!(%segment, bytes, "bytes of the log are damaged");
@@ -712,7 +714,7 @@ fn log_damage(notice: &DamageNotice) {
         DamageNotice::Tree { class, partition } => tracing::warn!(
             class = class.0,
             partition = partition.0,
-            "the hash tree of a partition was not that of its records and was counted anew"
+            "the Merkle tree of a partition did not match its records and was recomputed"
         ),
     }
 }
@@ -754,7 +756,7 @@ impl Driver {
     pub(super) fn continue_stop(&mut self, now: Now) {
         let Some(stopping) = &mut self.stopping else { return };
         if now.mono_ns >= stopping.deadline_ns {
-            tracing::warn!("stopping with requests under way");
+            tracing::warn!("shutdown timed out: stopping with requests in flight");
             stopping.done = true;
         } else if !stopping.closing_store && self.parts.engine.stats().requests == 0 {
             stopping.closing_store = true;
@@ -782,7 +784,7 @@ impl Driver {
             }
         };
         if timeout(limits::WRITE_OUT_WITHIN, all_written).await.is_err() {
-            tracing::debug!("some connections did not take their last answers");
+            tracing::debug!("some connections did not receive their last replies");
         }
         self.parts.workers.stop();
         close_endpoint(&self.parts.dialler.endpoint).await;

@@ -82,7 +82,7 @@ pub enum RunError {
         error: io::Error,
     },
     /// The socket of an open port has failed. Start the node again.
-    #[error("the port for {0} has failed and hears nothing any more")]
+    #[error("the socket for {0} has failed: restart the node")]
     Deaf(Listener),
     /// A file or directory cannot be used.
     #[error("{path}: {error}", path = path.display())]
@@ -114,13 +114,13 @@ pub enum RunError {
         error: ContextKeysError,
     },
     /// The members in the settings make no layout.
-    #[error("no layout can be made of the members: {0}")]
+    #[error("cannot build a layout from the members in kvorum.toml: {0}")]
     Layout(#[source] LayoutError),
     /// The settings make another layout than the one by which this node's data lies. Put the members' ids, zones and
     /// weights and the number of partitions back.
     #[error(
-        "kvorum.toml makes layout {derived}, but the data of this node lies by {held}: put the members' ids, zones and \
-         weights and the number of partitions back. Members are changed by `kv cluster invite`, `join`, `leave`, `replace`, `zone` \
+        "kvorum.toml describes layout {derived}, but this node's data is stored under layout {held}: restore the members' ids, zones and \
+         weights and the number of partitions. To change members, use `kv cluster invite`, `join`, `leave`, `replace`, `zone` \
          and `weight`"
     )]
     LayoutChanged {
@@ -131,7 +131,7 @@ pub enum RunError {
     },
     /// This start has derived another layout 1 than most members have. Nothing of it was spread.
     #[error(
-        "kvorum.toml makes another layout than most of the other nodes began with: the members' ids, zones and weights and the number \
+        "kvorum.toml describes a different initial layout than most other nodes have: the members' ids, zones and weights and the number \
          of partitions must be as `kv cluster init` wrote them. Correct them, and remove the file `facts` if there is one. A new \
          machine is added by `kv cluster invite`"
     )]
@@ -148,7 +148,7 @@ pub enum RunError {
         name: String,
     },
     /// The node is no member any more, and its data is served no more.
-    #[error("{name} is no member of the cluster any more: it has left, or was declared lost")]
+    #[error("{name} is no longer a member of the cluster: it has left, or was declared lost")]
     Gone {
         /// The node's.
         name: String,
@@ -177,7 +177,7 @@ pub enum RunError {
     },
     /// A log that cannot be read would be set aside once more. Nothing was touched.
     #[error(
-        "{path} cannot be read, and {count} such logs have been set aside beside it already: see to the disk, then move them \
+        "{path} cannot be read, and {count} unreadable logs have already been set aside next to it: check the disk, then move them \
          away", path = path.display()
     )]
     TooManySetAside {
@@ -193,7 +193,7 @@ pub enum RunError {
     #[error("the store's {0} thread died")]
     WorkerDied(&'static str),
     /// The cluster facts could not be saved.
-    #[error("the facts file could not be saved: {0}")]
+    #[error("the cluster metadata (file `facts`) could not be saved: {0}")]
     Facts(#[source] io::Error),
     /// The epoch could not be saved.
     #[error("the epoch file could not be saved: {0}")]
@@ -208,7 +208,7 @@ pub enum RunError {
 pub enum JoinError {
     /// None of the members in its settings has decided.
     #[error(
-        "no member has let this node in ({}). Nodes need UDP both ways; kvorum.toml says where members are looked for",
+        "cannot join: no member accepted the request ({}). Check that UDP is open both ways, and the members' addresses in kvorum.toml",
         troubles.join("; ")
     )]
     Unanswered {
@@ -225,7 +225,7 @@ pub enum JoinError {
     },
     /// A member has not said that it knows epochs.
     #[error(
-        "{name} has not yet run a release that can change members: start it with this one, or if it is gone for good run \
+        "{name} has not yet run a release that can change members: upgrade it to this release, or if it is gone for good run \
          `kv cluster lost {name}`; then start this node again"
     )]
     OldMember {
@@ -233,7 +233,7 @@ pub enum JoinError {
         name: String,
     },
     /// The member's answer makes no sense.
-    #[error("a member has answered with facts that this release cannot read")]
+    #[error("cannot join: a member sent cluster metadata that this release cannot read")]
     Unreadable,
 }
 

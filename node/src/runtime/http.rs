@@ -180,7 +180,7 @@ impl Page {
             return Err(("400 Bad Request", "this is not HTTP\n".to_owned()));
         };
         if !version.starts_with("HTTP/1.") {
-            return Err(("400 Bad Request", "only HTTP/1 is known here\n".to_owned()));
+            return Err(("400 Bad Request", "only HTTP/1 is supported\n".to_owned()));
         }
         // A proxy may name the host as well.
         let absolute = target.strip_prefix("http://").or(target.strip_prefix("https://"));
@@ -189,12 +189,12 @@ impl Page {
             "/metrics" => Page::Metrics,
             "/healthz" => Page::Health,
             "/readyz" => Page::Readiness,
-            _ => return Err(("404 Not Found", format!("what is here: {PATHS}\n"))),
+            _ => return Err(("404 Not Found", format!("available paths: {PATHS}\n"))),
         };
         match method {
             "GET" => Ok((page, true)),
             "HEAD" => Ok((page, false)),
-            _ => Err(("405 Method Not Allowed", "only GET and HEAD are known here\n".to_owned())),
+            _ => Err(("405 Method Not Allowed", "only GET and HEAD are supported\n".to_owned())),
         }
     }
 }
@@ -244,11 +244,13 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         return Err(format!("certificate refused: it {error}\n"));
     }
     if snapshot.node.refilling {
-        return Err("refilling: it lost records, and the other owners give them back\n".to_owned());
+        return Err("refilling: it is rebuilding lost records from other replicas\n".to_owned());
     }
     let served = all.saturating_sub(unserved);
     if served < unserved {
-        return Err(format!("below quorum: it reaches one for {served} of {all} partitions\n"));
+        return Err(format!(
+            "below quorum: it reaches a quorum for only {served} of {all} partitions\n"
+        ));
     }
     if !snapshot.large().is_ready {
         return Err(

@@ -75,7 +75,7 @@ impl CredentialCounts {
         let help = "When the node's certificate expires, in seconds since 1970.";
         let name = "kvorum_certificate_expires_timestamp_seconds";
         out.single(name, Kind::Gauge, help, expires_at_ms as f64 / 1e3);
-        let help = "Changed certificate files: taken into use, or refused.";
+        let help = "Reloads of changed certificate files, by result.";
         out.family("kvorum_certificate_renewals_total", Kind::Counter, help);
         for (result, count) in [("taken", &self.taken), ("refused", &self.refused)] {
             out.sample(&[("result", result)], count.get() as f64);

@@ -59,7 +59,7 @@ impl Known {
             if !keys.exists() {
                 save_context_keys(&keys, &context_keys).map_err(RunError::file(&keys))?;
             }
-            tracing::info!(epoch = epoch.number, "a member has let this node in");
+            tracing::info!(epoch = epoch.number, "a member has accepted the join request");
             given = Some(epoch).filter(|epoch| epoch.number > 0);
         }
         Ok(Known { context_keys: load_context_keys(&keys)?, facts, marks, found, given })

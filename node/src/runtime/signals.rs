@@ -59,7 +59,7 @@ impl NonFatalSignals {
             }
             tracing::info!(
                 signal = name,
-                "going on: certificates and tokens are read again by themselves, and other settings at a start"
+                "signal ignored: certificates and tokens are reloaded automatically, and other settings need a restart"
             );
         }
     }

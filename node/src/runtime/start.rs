@@ -228,7 +228,7 @@ fn open_ports(config: &Config, current: &Current) -> Result<Ports, RunError> {
     {
         if at.is_ipv4() && told.parse().is_ok_and(|told: SocketAddr| told.is_ipv6()) {
             tracing::warn!(
-                "the others are told {key} = {told} and cannot connect to listen.{key} = {at}: [::] is both IPv4 and IPv6"
+                "this node advertises {key} = {told}, but listen.{key} = {at} is IPv4 only: listen on [::] for both IPv4 and IPv6"
             );
         }
     }
@@ -274,8 +274,8 @@ fn open_store(
             let aside = set_aside::set_aside(&log, "unreadable")?;
             tracing::error!(
                 log = %log.display(), set_aside = %aside.display(), segments,
-                "THE LOG CANNOT BE READ. It was set aside, not deleted. This node starts empty, and its absences count for \
-                 nothing until the other owners have given it everything again"
+                "THE LOG CANNOT BE READ. It was set aside, not deleted. This node starts empty, and rebuilds its records from \
+                 the other replicas. Until that ends, a key missing here does not count towards a read quorum"
             );
             open_log(directory, config, (leaf_key, syncs), true)?
         }
@@ -330,7 +330,7 @@ fn open_log(
             let (mib, least_mib) = (total_bytes / MIB, DISK_BYTES_USEFUL / MIB);
             tracing::warn!(
                 log = %log.display(), mib, least_mib,
-                "the disk is smaller than a node can make use of: most of it is reserved, and writes are soon refused"
+                "the disk is too small for a node: most of it is reserved, and writes will soon be refused"
             );
         }
     }
@@ -369,7 +369,7 @@ fn start_bulk(
     let path = log.join(set_aside::FRAGMENTS);
     let files = Arc::new(FaultInjected(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
-    tracing::info!(fragments = held.len(), "files of large values open");
+    tracing::info!(fragments = held.len(), "opened the fragments of large values");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
     let options = BulkOptions { scrub_bytes_per_s, scrub_every_ms, ..BulkOptions::default() };
     let (me, mut fragment_options) = (config.node.id, FragmentOptions::default());

@@ -353,7 +353,7 @@ impl Cluster {
             Ok(IsNew(false)) => Ok(()),
             Ok(IsNew(true)) => {
                 let written = self.facts.write(FactKey::token(id.0), codec::encode(&terms));
-                tracing::info!(token = %id, name = %terms.name, "access token made");
+                tracing::info!(token = %id, name = %terms.name, "access token created");
                 written.map(|_| ()).ok_or_else(|| too_many_tokens(self.access.len()))
             }
         };

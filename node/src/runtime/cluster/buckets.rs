@@ -64,7 +64,7 @@ impl Cluster {
         }
         // The engine answers each question once, so a number is free again when it has.
         let number = self.awaiting_class.last_key_value().map_or(0, |(last, _)| last + 1);
-        tracing::info!(bucket = %bucket.name, n, "the first bucket with this number of copies");
+        tracing::info!(bucket = %bucket.name, n, "adding a replication factor to the layout");
         let bucket = Bucket { name: bucket.name.detached(), ..bucket };
         self.awaiting_class.insert(number, (asker, bucket));
         let options = RequestOptions {

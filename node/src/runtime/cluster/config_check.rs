@@ -114,7 +114,7 @@ impl Cluster {
         if !agrees {
             tracing::error!(
                 %peer, name = self.name_of(peer),
-                "this peer began with other members, zones, weights or partitions in its kvorum.toml than this node: it counts as down"
+                "treating this peer as down: its kvorum.toml has other initial members, zones, weights or partitions than this node's"
             );
         }
         self.outputs.push_back(ClusterOutput::Judged(peer));

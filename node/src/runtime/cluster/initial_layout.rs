@@ -33,7 +33,7 @@ pub(crate) enum DeriveError {
     #[error(transparent)]
     Layout(#[from] LayoutError),
     /// The data lies by another layout than follows from the settings.
-    #[error("layout {derived} follows from the settings, and the data lies by {held}")]
+    #[error("the settings describe layout {derived}, but the data is stored under layout {held}")]
     LayoutChanged { held: LayoutName, derived: LayoutName },
 }
 
@@ -113,8 +113,8 @@ pub(super) fn layout(
         }
         if marks.has_changed {
             tracing::warn!(
-                "kvorum.toml names other members, zones or weights than the cluster began with. That changes nothing: `kv cluster \
-                 status` shows them, and the other verbs of `kv cluster` change them"
+                "the members, zones or weights in kvorum.toml differ from the cluster's initial ones, and are ignored. Use `kv cluster \
+                 status` to see the current ones, and the other `kv cluster` commands to change them"
             );
             return Ok(Arc::new(held));
         }

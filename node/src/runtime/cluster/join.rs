@@ -25,10 +25,13 @@ impl Cluster {
             }
             // So the name is taken at once, and those who have to dial the node know where.
             if self.facts.write(FactKey::member(guest.id), guest.encode()).is_none() {
-                tracing::error!(name = guest.name, "no room for the fact of a new member");
+                tracing::error!(
+                    name = guest.name,
+                    "cannot add a member: the cluster metadata is full"
+                );
                 return Answer::NotNow;
             }
-            tracing::info!(node = %guest.id, name = guest.name, "a new member is let in");
+            tracing::info!(node = %guest.id, name = guest.name, "accepted a new member");
             self.settle();
         }
         Answer::Welcome {

@@ -81,7 +81,7 @@ impl Cluster {
         numbers.extend(known.iter().map(|number| u128::from_be_bytes(*number)));
         let body: Bytes = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
         if self.facts.write(key, body).is_none() {
-            tracing::error!("no room for the fact that this node has a new store");
+            tracing::error!("cannot record this node's new store: the cluster metadata is full");
         }
         self.settle();
     }

@@ -33,7 +33,7 @@ pub(super) fn write_own_member(config: &Config, facts: &mut Facts) -> bool {
     }
     let written = facts.write(key, right.encode()).is_some();
     if !written {
-        tracing::error!("no room for this node's own member fact");
+        tracing::error!("cannot update this node's member entry: the cluster metadata is full");
     }
     written
 }
@@ -67,7 +67,7 @@ pub(super) fn build(
 
 /// Logs what cannot be read, and goes on without it.
 fn readable<T, E: std::fmt::Display>(decoded: Result<T, E>) -> Option<T> {
-    decoded.inspect_err(|error| tracing::warn!(%error, "a cluster fact cannot be read")).ok()
+    decoded.inspect_err(|error| tracing::warn!(%error, "ignoring unreadable metadata")).ok()
 }
 
 pub(super) fn member_fact(member: &MemberConfig) -> MemberFact {

@@ -81,8 +81,8 @@ fn log_change(node: &str, off_ms: i64) {
         _ => tracing::warn!(
             node,
             seconds,
-            "the wall clock of {node} is {seconds:.0} s {} the time that most nodes share. Set it, and keep it right with NTP. \
-             Until then {node} goes by the shared time where values expire",
+            "the wall clock of {node} is {seconds:.0} s {} the time that most nodes share. Correct it, and synchronise it with NTP. \
+             Until then {node} uses the shared time to expire values",
             if off_ms > 0 { "ahead of" } else { "behind" },
         ),
     }
@@ -143,7 +143,7 @@ impl Driver {
         if !missed.is_subset(&losses.missed) {
             tracing::warn!(
                 stores = missed.len(),
-                "this store took the place of another one; the other owners are asked for everything that it held"
+                "this node's store has replaced an earlier one; rebuilding its records from the other replicas"
             );
             (losses.missed, losses.is_owed) = (missed, true);
             shard.begin_refilling(self.parts.engine.time(now));

@@ -83,7 +83,7 @@ impl Driver {
 
     /// The engine acts by this epoch from now on.
     pub(super) fn adopted(&mut self, epoch: &Arc<Epoch>) {
-        tracing::info!(epoch = epoch.number, layout = %epoch.layout.name(), "a new epoch");
+        tracing::info!(epoch = epoch.number, layout = %epoch.layout.name(), "adopted a new epoch");
         if epoch.gone.contains(&self.parts.me) {
             return self.stop_as_removed();
         }
@@ -102,7 +102,7 @@ impl Driver {
             true => RunError::Gone { name },
             false => RunError::Left { name },
         });
-        tracing::info!("this node is no member of the cluster any more, and stops");
+        tracing::info!("stopping: this node is no longer a member of the cluster");
     }
 
     /// Whether it has learnt so. Nothing more is taken up then.

@@ -57,22 +57,22 @@ pub(crate) enum ConversationError {
     #[error("{0}")]
     Late(#[from] Late),
     /// All places for clients are taken, or all for this client's source.
-    #[error("no place for another client")]
+    #[error("too many client connections")]
     NoPlace,
     /// What came first was no greeting, or one of another protocol.
     #[error("the greeting was refused")]
     Greeting,
     /// It is not known who it is.
-    #[error("not let in: {0}")]
+    #[error("authentication failed: {0}")]
     NotLetIn(AccessRefusal),
     /// A frame too long, or one without a request id to answer to.
-    #[error("a frame that cannot be read")]
+    #[error("a frame cannot be decoded")]
     Frame,
     /// A frame began and did not arrive.
     #[error("a frame did not arrive within {0:?}", limits::FRAME_WITHIN)]
     SlowFrame,
     /// The node stops, or the client does not read.
-    #[error("nothing can be sent any more")]
+    #[error("the node is stopping, or the client does not read")]
     Stopping,
 }
 
@@ -344,7 +344,7 @@ pub(crate) fn push_answer(
         }
     });
     if !pushed {
-        tracing::debug!(request_id, "an answer for a client that is gone");
+        tracing::debug!(request_id, "dropped a reply: the client has disconnected");
     }
 }
 

@@ -48,7 +48,7 @@ async fn serve(
             return;
         }
         Ok(Err(error)) => return tracing::info!(%address, %error, "a client's handshake failed"),
-        Err(error) => return tracing::debug!(%address, %error, "a client's handshake"),
+        Err(error) => return tracing::debug!(%address, %error, "a client's handshake expired"),
     };
     match port.shown(&verified_chain(&connection)) {
         Ok(shown) => converse(&connection, (address, shown), slot, &current, port).await,

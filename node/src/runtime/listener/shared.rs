@@ -93,7 +93,7 @@ pub(crate) enum CertificateRefusal {
     #[error(transparent)]
     Name(#[from] NameError),
     /// It stands for a node that is no member.
-    #[error("{0} is no member of this cluster")]
+    #[error("{0} is not a member of this cluster")]
     NotAMember(NodeId),
 }
 

@@ -90,11 +90,7 @@ impl LargeValues {
         let LargeValueStatus { fragments, bytes, unchecked, at_risk, lost, .. } = self.status;
         let mut gauge = |name, help, value: u64| out.single(name, Kind::Gauge, help, value as f64);
         gauge("kvorum_fragments", "Fragments of large values on this node's disk.", fragments);
-        gauge(
-            "kvorum_fragment_bytes",
-            "Bytes of these fragments, by the sizes of a sample.",
-            bytes,
-        );
+        gauge("kvorum_fragment_bytes", "Bytes of fragments, estimated from a sample.", bytes);
         let help = "Large values that this node has yet to check after a start or a change.";
         gauge("kvorum_large_values_unchecked", help, unchecked);
         let help = "Large values below full redundancy. Each is counted by one node.";
@@ -102,7 +98,7 @@ impl LargeValues {
         let help =
             "Large values with too few fragments left to read them. Each is counted by one node.";
         gauge("kvorum_large_values_lost", help, lost.counted);
-        let help = "Fragments that were found damaged or gone, to be computed anew.";
+        let help = "Fragments found damaged or missing, which need reconstruction.";
         out.single("kvorum_fragments_damaged_total", Kind::Counter, help, self.damaged as f64);
     }
 }

@@ -41,19 +41,19 @@ pub(crate) fn expose(snapshot: &Snapshot) -> String {
 
 fn process(out: &mut Exposition, snapshot: &Snapshot) {
     let node = &snapshot.node;
-    out.family("kvorum_build_info", Gauge, "Always 1; the labels say what runs.");
+    out.family("kvorum_build_info", Gauge, "Always 1; labelled with version and node id.");
     let id = node.node.to_string();
     out.sample(&[("version", &node.version), ("node", &id)], 1);
     let help = "Times that this node has been started.";
     out.single("kvorum_starts_total", Counter, help, number(node.run));
-    let help = "Logs that could not be read and were set aside beside the one in use.";
+    let help = "Unreadable logs that were set aside and are still on disk.";
     out.single("kvorum_logs_set_aside", Gauge, help, number(snapshot.set_aside.len()));
     let help = "Seconds since this process began.";
     out.single("kvorum_uptime_seconds", Gauge, help, node.uptime_ms as f64 / 1e3);
     let help = "Processor seconds of this process, in user mode and in the kernel.";
     out.single("process_cpu_seconds_total", Counter, help, snapshot.process.cpu_seconds);
     if let Some(bytes) = snapshot.process.resident_bytes {
-        let help = "Bytes of this process in memory.";
+        let help = "Resident memory of this process in bytes.";
         out.single("process_resident_memory_bytes", Gauge, help, number(bytes));
     }
 }
@@ -62,85 +62,82 @@ fn engine(out: &mut Exposition, snapshot: &Snapshot) {
     let engine = &snapshot.engine;
     let mut one = |name, kind, help, value| out.single(name, kind, help, value);
     one("kvorum_clients", Gauge, "Client connections.", number(snapshot.clients));
-    let help = "Client requests at work.";
+    let help = "Client requests in flight.";
     one("kvorum_requests_at_work", Gauge, help, number(engine.requests));
-    let help = "Requests of peers at work.";
+    let help = "Peer requests in flight.";
     one("kvorum_replica_requests_at_work", Gauge, help, number(engine.replica_tasks));
-    let help = "Client requests for data that may be at work at a time.";
+    let help = "Current admission limit on data requests in flight.";
     one("kvorum_admission_limit", Gauge, help, number(snapshot.admission.limit));
-    let help = "Client requests for data that were let in and are not answered.";
+    let help = "Admitted data requests that have not been answered yet.";
     one("kvorum_admission_inside", Gauge, help, number(snapshot.admission.inside));
-    let help = "Client requests that were not let in and were answered as overloaded.";
+    let help = "Client requests that admission control refused as overloaded.";
     one("kvorum_admission_refused_total", Counter, help, number(snapshot.admission.refused));
-    let help = "Those among them for which there was room, but not for more of one tenant.";
+    let help = "Client requests refused because their tenant exceeded its fair share.";
     one("kvorum_admission_over_share_total", Counter, help, number(snapshot.admission.over_share));
-    let help = "Client requests over the limit of their token on requests at work.";
+    let help = "Client requests refused by their token's in-flight limit.";
     one(
         "kvorum_token_over_in_flight_total",
         Counter,
         help,
         number(snapshot.admission.over_in_flight),
     );
-    let help = "Client requests over the rate of their token.";
+    let help = "Client requests refused by their token's rate limit.";
     one("kvorum_token_over_rate_total", Counter, help, number(snapshot.admission.over_rate));
-    let help = "Client requests over the limit of their connection on requests at work.";
+    let help = "Client requests refused by their connection's in-flight limit.";
     let over = number(snapshot.admission.over_connection);
     one("kvorum_connection_over_in_flight_total", Counter, help, over);
-    let help = "Requests of clients and peers whose deadline had passed before anybody looked.";
+    let help = "Client and peer requests whose deadline passed while they were queued.";
     one("kvorum_expired_unstarted_total", Counter, help, number(snapshot.admission.expired));
-    let help = "Client requests refused before anything happened.";
+    let help = "Client requests refused without any effect.";
     one("kvorum_requests_refused_total", Counter, help, number(engine.refused));
-    let help = "Client requests passed on to another node.";
+    let help = "Client requests forwarded to another node.";
     one("kvorum_requests_forwarded_total", Counter, help, number(engine.forwarded));
-    let help =
-        "Client requests passed on to a later owner while the breaker of an earlier one was open.";
+    let help = "Forwarded requests that skipped an owner whose circuit breaker was open.";
     one("kvorum_requests_passed_over_total", Counter, help, number(engine.passed_over));
-    let help = "Puts and deletes applied at their quorum.";
+    let help = "Puts and deletes that reached their write quorum.";
     one("kvorum_writes_applied_total", Counter, help, number(engine.writes_applied));
-    let help = "Puts and deletes that ended with an owner not known to hold them.";
+    let help = "Puts and deletes that at least one owner did not acknowledge.";
     one("kvorum_writes_left_behind_total", Counter, help, number(engine.writes_left_behind));
     let help = "Writes of lossy-lww buckets refused, because the clocks of too few owners agreed with this node's.";
     one("kvorum_clock_refusals_total", Counter, help, number(engine.clocks_refused));
-    let help = "Digests of other owners' records that a read found equal to its own record's.";
+    let help = "Replica digests that matched the coordinator's record in a read.";
     one("kvorum_read_digests_agreed_total", Counter, help, number(engine.digests_agreed));
-    let help = "Digests that differed, so that the record itself was asked for.";
+    let help = "Replica digests that differed in a read, so that the record was fetched.";
     one("kvorum_read_digests_differed_total", Counter, help, number(engine.digests_differed));
-    let help = "Records sent to owners, or merged here, because a read found a copy stale.";
+    let help = "Read repairs: records sent to stale replicas or merged locally.";
     one("kvorum_read_repairs_total", Counter, help, number(engine.repairs));
     exchanges(out, engine);
 }
 
 fn exchanges(out: &mut Exposition, engine: &EngineStats) {
-    let help = "Partitions that are still to be gone through with other owners because records were lost, each counted once for every \
-                one of them.";
+    let help = "Partitions left to rebuild, counted once for each source replica.";
     out.single("kvorum_refill_partitions_left", Gauge, help, number(engine.refill_left));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
-    let help = "Records that came back from other owners after this node had lost its log, or a part of it.";
+    let help = "Records rebuilt from other replicas after data loss on this node.";
     counter("kvorum_refilled_records_total", help, number(engine.refilled));
     let help = "Records that were copied here because a new layout makes this node their owner.";
     counter("kvorum_copied_records_total", help, number(engine.copied));
-    let help = "Times that everything had come back.";
+    let help = "Completed rebuilds from other replicas.";
     counter("kvorum_refills_total", help, number(engine.refills));
-    let help = "Exchanges with other owners that this node asked for and that came to their end.";
+    let help = "Completed anti-entropy exchanges that this node started.";
     counter("kvorum_exchanges_total", help, number(engine.exchanges));
-    let help = "Records that other owners took in exchanges that this node asked for.";
+    let help = "Records sent in anti-entropy exchanges that this node started.";
     counter("kvorum_exchange_given_total", help, number(engine.exchange_given));
-    let help = "Records that this node took in exchanges that it asked for.";
+    let help = "Records received in anti-entropy exchanges that this node started.";
     counter("kvorum_exchange_taken_total", help, number(engine.exchange_taken));
-    let help = "Keys that an exchange could not make equal; the next one tries again.";
+    let help = "Keys that anti-entropy failed to synchronise; the next exchange retries them.";
     counter("kvorum_exchange_failures_total", help, number(engine.exchange_failures));
-    let help = "Questions of exchanges that another owner refused to answer.";
+    let help = "Anti-entropy requests that another replica refused.";
     counter("kvorum_exchange_refusals_total", help, number(engine.exchange_refusals));
-    let help =
-        "Keys that all owners were asked for, because a repair was ordered that this node led.";
+    let help = "Keys compared across all replicas in manual repairs that this node coordinated.";
     counter("kvorum_repair_compared_total", help, number(engine.ordered_compared));
-    let help = "Copies of records that owners lacked then, and have durably.";
+    let help = "Missing copies of records that manual repairs restored durably.";
     counter("kvorum_repair_given_total", help, number(engine.ordered_given));
 }
 
 /// How much room the disks have. What the system does not tell is left out.
 fn room(out: &mut Exposition, snapshot: &Snapshot) {
-    let help = "1 while this node refuses the writes of clients for want of space.";
+    let help = "1 while this node refuses client writes for lack of disk space.";
     let refuses = snapshot.store.refuses_clients;
     out.single("kvorum_store_refuses_writes", Gauge, help, number(refuses));
     let disks = [("log", snapshot.disks.log), ("index", snapshot.disks.index)];
@@ -153,7 +150,7 @@ fn room(out: &mut Exposition, snapshot: &Snapshot) {
     for (of, disk) in disks.clone() {
         out.sample(&[("of", of)], number(disk.free_bytes));
     }
-    out.family("kvorum_disk_size_bytes", Gauge, "Bytes of that disk.");
+    out.family("kvorum_disk_size_bytes", Gauge, "Size of the log's and the index's disk in bytes.");
     for (of, disk) in disks {
         out.sample(&[("of", of)], number(disk.total_bytes));
     }
@@ -161,15 +158,15 @@ fn room(out: &mut Exposition, snapshot: &Snapshot) {
 
 fn store(out: &mut Exposition, store: &ShardStats) {
     let mut gauge = |name, help, value| out.single(name, Gauge, help, value);
-    let help = "Keys that the index names, those of deleted values included.";
+    let help = "Keys in the index, including tombstones.";
     gauge("kvorum_store_keys", help, number(store.keys));
     gauge("kvorum_store_segments", "Segments of the log.", number(store.segments));
-    let help = "Preallocated segments in stock.";
+    let help = "Preallocated segments that are not in use yet.";
     gauge("kvorum_store_spare_segments", help, number(store.spares));
     gauge("kvorum_store_log_bytes", "Bytes written in all segments.", number(store.log_bytes));
     let help = "Bytes of the log that hold the newest version of their key.";
     gauge("kvorum_store_live_bytes", help, number(store.live_bytes));
-    let help = "Keys whose newest version the index does not name yet.";
+    let help = "Keys whose newest version is not indexed yet.";
     gauge("kvorum_store_index_backlog", help, number(store.index_backlog));
     let help = "Keys that may still join the backlog before writes are refused as overloaded.";
     gauge("kvorum_store_record_credits", help, number(store.record_credits));
@@ -178,31 +175,30 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     let help = "Operations that wait for a read from the disk.";
     gauge("kvorum_store_queued_operations", help, number(store.queued));
     gauge("kvorum_store_table_keys", "Keys held in memory.", number(store.table_keys));
-    gauge("kvorum_store_table_bytes", "Bytes held in memory, about.", number(store.table_bytes));
+    gauge("kvorum_store_table_bytes", "Estimated bytes in memory.", number(store.table_bytes));
     gauge("kvorum_store_index_bytes", "Memory that the index takes.", number(store.index_bytes));
-    let help = "Memory of the index from which on new keys are refused; 0 for no limit.";
+    let help = "Index memory at which new keys are refused; 0 for no limit.";
     gauge("kvorum_store_index_limit_bytes", help, number(reported_limit_bytes(store)));
     let help = "1 while the disk has no room for another segment.";
     gauge("kvorum_store_disk_full", help, number(store.disk_full));
-    let help = "1 while the log has lost something and absences here count for no quorum.";
+    let help = "1 while lost records are rebuilt and a key missing here counts for no quorum.";
     gauge("kvorum_store_refilling", help, number(store.refilling));
     let help = "1 while the disk has no room for the index to grow.";
     gauge("kvorum_store_index_full", help, number(store.index_full));
-    let help =
-        "Records that are damaged, or that took the place of a damaged one and may lack something.";
+    let help = "Records that are damaged, or that replaced a damaged one and may be incomplete.";
     gauge("kvorum_records_in_doubt", help, number(store.records_in_doubt));
-    let help = "Bytes that the scrub under way, or the last one, has read.";
+    let help = "Bytes read by the current or the last scrub.";
     gauge("kvorum_scrub_done_bytes", help, number(store.scrub.done_bytes));
-    let help = "Bytes that it has to read, about.";
+    let help = "Estimated total bytes of the current or the last scrub.";
     gauge("kvorum_scrub_total_bytes", help, number(store.scrub.total_bytes));
     let help = "1 while the index is being rebuilt.";
     gauge("kvorum_store_rebuilding", help, number(store.rebuilding));
-    let help = "Partitions that hold something and whose hash trees are not known.";
+    let help = "Non-empty partitions whose Merkle trees have not been computed.";
     gauge("kvorum_store_trees_unknown", help, number(store.trees_unknown));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
-    let help = "Partitions whose hash trees were counted from the index.";
+    let help = "Partitions whose Merkle trees were computed from the index.";
     counter("kvorum_store_trees_counted_total", help, number(store.trees_counted));
-    let help = "Records whose values were hashed because an exchange asked for hash trees.";
+    let help = "Records whose values were hashed because anti-entropy needed Merkle trees.";
     counter("kvorum_store_trees_digested_total", help, number(store.trees_digested));
     let help = "Batches synced; records / batches is how many writes share a sync.";
     counter("kvorum_store_batches_total", help, number(store.batches));
@@ -210,11 +206,11 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     counter("kvorum_store_appended_bytes_total", "Bytes appended.", number(store.bytes));
     let help = "Records found damaged.";
     counter("kvorum_records_damaged_total", help, number(store.records_damaged));
-    let help = "Damaged records in whose place is now what all other owners hold.";
+    let help = "Damaged records that were repaired from the other replicas.";
     counter("kvorum_records_healed_total", help, number(store.records_healed));
-    let help = "Scrubs that looked at everything.";
+    let help = "Completed scrubs.";
     counter("kvorum_scrubs_total", help, number(store.scrub.passes));
-    let help = "Damage that scrubs found: in records, in the index, in hash trees.";
+    let help = "Corruptions that scrubs found in records, the index or Merkle trees.";
     counter("kvorum_scrub_findings_total", help, number(store.scrub.found));
     let help = "Records that compaction moved.";
     counter("kvorum_store_compacted_records_total", help, number(store.moved));
@@ -223,56 +219,53 @@ fn store(out: &mut Exposition, store: &ShardStats) {
 fn hints(out: &mut Exposition, snapshot: &Snapshot) {
     let (engine, held) = (&snapshot.engine, &snapshot.store.hints);
     let mut gauge = |name, help, value| out.single(name, Gauge, help, value);
-    let help = "Keys that this node holds for owners that were away.";
+    let help = "Hints: keys stored here for owners that were unreachable.";
     gauge("kvorum_hints", help, number(held.keys));
-    let help = "Those of them that count as copies, because too few owners have them.";
+    let help = "Quorum hints, which count as copies because too few owners have the write.";
     gauge("kvorum_hints_bearing", help, number(held.bearing));
-    let help = "Those of them of which it is not known yet since the start whom they are for.";
+    let help = "Hints whose target owners have not been loaded since the start.";
     gauge("kvorum_hints_unread", help, number(held.unread));
-    let help = "Those of them that cannot be read now; they are kept and tried again.";
+    let help = "Hints that cannot be read now; they are kept and retried.";
     gauge("kvorum_hints_unreadable", help, number(held.unreadable));
-    let help = "Deliveries to owners that are under way, with what leads them.";
+    let help = "Hint deliveries in flight, including the tasks that coordinate them.";
     gauge("kvorum_hint_deliveries", help, number(engine.deliveries));
-    let help = "Bytes that hints take, in the log and in memory, about.";
+    let help = "Estimated bytes of hints in the log and in memory.";
     out.family("kvorum_hint_bytes", Gauge, help);
     out.sample(&[("kind", "bearing")], number(held.bearing_bytes));
     out.sample(&[("kind", "spare")], number(held.spare_bytes));
     out.sample(&[("kind", "unread")], number(held.unread_bytes));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
-    let help = "Hints that their owner has durably.";
+    let help = "Hints delivered to their owner and durable there.";
     counter("kvorum_hints_delivered_total", help, number(engine.hints_delivered));
-    let help = "Deliveries that failed and are tried again.";
+    let help = "Hint deliveries that failed and will be retried.";
     counter("kvorum_hints_undelivered_total", help, number(engine.hints_undelivered));
-    let help = "Hints that were dropped for their age; enough owners have them.";
+    let help = "Best-effort hints that expired.";
     counter("kvorum_hints_dropped_total", help, number(held.dropped));
-    let help =
-        "Hints that were given up because their bytes are damaged, or that the log has lost.";
+    let help = "Hints dropped because they were damaged or missing from the log.";
     counter("kvorum_hints_damaged_total", help, number(held.damaged));
-    let help = "Hints that a write needed and that were refused, because their room is used up.";
+    let help = "Quorum hints refused because their space was used up.";
     counter("kvorum_hints_refused_total", help, number(held.refused));
-    let help = "Hints that no write needed and that were not taken, because their room is used up.";
+    let help = "Best-effort hints refused because their space was used up.";
     counter("kvorum_spare_hints_refused_total", help, number(held.spare_refused));
-    let help = "Times that this node, as a coordinator, called a fallback in for an owner.";
+    let help = "Times that this node, as a coordinator, used a fallback instead of an owner.";
     counter("kvorum_fallbacks_called_total", help, number(engine.called_in));
-    let help =
-        "Gets that asked owners once more, because fallbacks may have handed over meanwhile.";
+    let help = "Gets that read the owners again because hints may have been delivered meanwhile.";
     counter("kvorum_second_looks_total", help, number(engine.second_looks));
-    let help = "Gets that could not show what their session has seen.";
+    let help = "Gets that could not meet their session's guarantees.";
     counter("kvorum_sessions_unmet_total", help, number(engine.sessions_unmet));
-    let help =
-        "Times that no fallback was called in for a slow owner, because too many would have been.";
+    let help = "Times that a slow owner got no fallback because the fallback budget was used up.";
     counter("kvorum_slow_owners_spared_total", help, number(engine.slow_owners_spared));
-    let help = "Writes that had their quorum only with fallbacks.";
+    let help = "Writes that needed fallbacks to reach their quorum (sloppy quorum).";
     counter("kvorum_writes_with_fallbacks_total", help, number(engine.writes_with_fallbacks));
-    let help = "Reads that asked fallbacks, because owners were away or nothing was found.";
+    let help = "Reads that asked fallbacks, because owners were unreachable or nothing was found.";
     counter("kvorum_reads_of_fallbacks_total", help, number(engine.fallbacks_asked));
 }
 
 fn tasks(out: &mut Exposition, snapshot: &Snapshot) {
     let engine = &snapshot.engine;
-    let help = "Steps that background work may begin in a second now.";
+    let help = "Current rate limit of background work, in steps per second.";
     out.single("kvorum_background_pace", Gauge, help, number(engine.pace_per_s));
-    let help = "Times that this was lowered, because requests took longer than calm ones.";
+    let help = "Times that background work was throttled because request latency rose.";
     out.single("kvorum_background_yields_total", Counter, help, number(engine.yields));
     let help = "Steps of background work that had to wait.";
     out.single("kvorum_background_waits_total", Counter, help, number(engine.waits));
@@ -285,14 +278,14 @@ fn tasks(out: &mut Exposition, snapshot: &Snapshot) {
 
 fn tombstones(out: &mut Exposition, snapshot: &Snapshot) {
     let engine = &snapshot.engine;
-    let help = "Tombstones that were found when they were listed last, and wait for their removal.";
+    let help = "Tombstones awaiting garbage collection, as of the last scan.";
     out.single("kvorum_tombstones", Gauge, help, number(engine.tombstones));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
     let help = "Tombstones that this node removed, because no owner needs them any more.";
     counter("kvorum_tombstones_reclaimed_total", help, number(engine.reclaimed));
-    let help = "Reclaim rounds that this node led to their end.";
+    let help = "Completed tombstone GC rounds that this node coordinated.";
     counter("kvorum_reclaim_rounds_total", help, number(engine.reclaim_rounds));
-    let help = "Reclaim rounds that were broken off, because somebody was away or held something.";
+    let help = "Tombstone GC rounds aborted because a node was unreachable or held hints.";
     counter("kvorum_reclaim_rounds_broken_total", help, number(engine.reclaim_rounds_broken));
 }
 
@@ -315,28 +308,27 @@ fn partitions(out: &mut Exposition, told: PartitionCounts) {
 }
 
 fn peers(out: &mut Exposition, snapshot: &Snapshot) {
-    let help =
-        "Times that membership found its own timing broken: the process was not run for long.";
+    let help = "Times that the failure detector noticed a long pause of this process.";
     out.single(
         "kvorum_membership_irregularities_total",
         Counter,
         help,
         number(snapshot.detection.irregularities),
     );
-    let help = "How late this node was of late, 0 to 3: it gives suspects one time more than usual for each.";
+    let help = "This node's recent lateness, 0 to 3. Each step adds one timeout for suspects.";
     out.single("kvorum_membership_lateness", Gauge, help, number(snapshot.detection.lateness));
-    let help = "Peers that did not answer and have some time left to say that they are alive.";
+    let help = "Peers that are suspected to be down and can still refute that.";
     out.single("kvorum_membership_suspects", Gauge, help, number(snapshot.detection.suspects));
     type Sample = fn(&PeerState) -> Option<f64>;
     let families: [(&str, Kind, &str, Sample); 9] = [
-        ("kvorum_peer_up", Gauge, "1 while a peer can be asked.", |peer| Some(number(peer.up))),
+        ("kvorum_peer_up", Gauge, "1 while a peer is reachable.", |peer| Some(number(peer.up))),
         ("kvorum_peer_rtt_seconds", Gauge, "Round trip to a peer.", |peer| {
             peer.rtt_us.map(|us| us as f64 / 1e6)
         }),
         (
             "kvorum_peer_dropped_frames_total",
             Counter,
-            "Messages to a peer that its full buffer did not take.",
+            "Messages to a peer dropped because the send buffer was full.",
             |peer| Some(number(peer.dropped)),
         ),
         ("kvorum_peer_pending_bytes", Gauge, "Bytes that wait to be written to a peer.", |peer| {
@@ -384,13 +376,13 @@ fn peers(out: &mut Exposition, snapshot: &Snapshot) {
 }
 
 fn breakers(out: &mut Exposition, peers: &[PeerState]) {
-    let help = "1 while a peer fails, so that requests are passed on to others before it.";
+    let help = "1 while a peer's circuit breaker is open, so that forwarding prefers others.";
     out.family("kvorum_peer_breaker_open", Gauge, help);
     for peer in peers {
         let open = number(peer.answers.breaker_open);
         out.sample(&[("peer", &peer.node.to_string())], open);
     }
-    let help = "Times that the breaker of a peer opened.";
+    let help = "Times that a peer's circuit breaker opened.";
     out.family("kvorum_peer_breaker_opened_total", Counter, help);
     for peer in peers {
         let opened = number(peer.answers.breaker_opened);
@@ -399,10 +391,10 @@ fn breakers(out: &mut Exposition, peers: &[PeerState]) {
 }
 
 fn clocks(out: &mut Exposition, snapshot: &Snapshot) {
-    let help = "By how much this node's wall clock is ahead of the time that most nodes share; behind it, if negative.";
+    let help = "Offset of this node's wall clock from that of most nodes; positive if ahead.";
     let off_ms = snapshot.engine.clock_off_ms;
     out.single("kvorum_clock_offset_seconds", Gauge, help, off_ms as f64 / 1e3);
-    out.family("kvorum_peer_clock_offset_seconds", Gauge, "The same of a peer's wall clock.");
+    out.family("kvorum_peer_clock_offset_seconds", Gauge, "Offset of a peer's wall clock.");
     for peer in &snapshot.peers {
         let off_s = peer.answers.clock_off_ms as f64 / 1e3;
         out.sample(&[("peer", &peer.node.to_string())], off_s);

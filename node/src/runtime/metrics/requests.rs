@@ -152,7 +152,7 @@ impl RequestCounts {
 
     /// Writes the families. A series that nothing was counted in is left out.
     pub(crate) fn expose(&self, out: &mut Exposition) {
-        let help = "Client requests answered, by what was asked and how it ended.";
+        let help = "Client requests answered, by operation and result.";
         out.family("kvorum_requests_total", Kind::Counter, help);
         for (operation, name) in Operation::ALL {
             for (result, count) in RESULTS.iter().zip(&self.results[operation as usize]) {
@@ -161,7 +161,7 @@ impl RequestCounts {
                 }
             }
         }
-        let help = "Time from taking a client's request to answering it, whatever the result.";
+        let help = "Time from receiving a client's request to answering it, whatever the result.";
         out.family("kvorum_request_seconds", Kind::Histogram, help);
         for (operation, name) in Operation::ALL {
             let times = &self.times[operation as usize];
@@ -169,15 +169,15 @@ impl RequestCounts {
                 out.histogram(&[("operation", name)], times);
             }
         }
-        let help = "Quorums of single puts, deletes, updates and gets: met; met but somebody who could know more was not heard \
-                    (incomplete); fewer answers than asked for (short); not known (unknown).";
+        let help = "Quorums of single puts, deletes, updates and gets: met; met, but a node that may have newer data did not reply \
+                    (incomplete); too few replies (short); not known (unknown).";
         out.family("kvorum_quorums_total", Kind::Counter, help);
         for (row, name) in ["write", "read"].into_iter().enumerate() {
             for (outcome, count) in OUTCOMES.iter().zip(&self.outcomes[row]) {
                 out.sample(&[("kind", name), ("outcome", outcome)], count.get() as f64);
             }
         }
-        let help = "Nodes that stood in quorums that were met, by whether they own the key or stood in for an owner.";
+        let help = "Nodes counted in successful quorums, by role: owner or fallback.";
         out.family("kvorum_quorum_holders_total", Kind::Counter, help);
         for (row, name) in ["write", "read"].into_iter().enumerate() {
             let (owners, fallbacks) = (self.owners[row].get(), self.fallbacks[row].get());

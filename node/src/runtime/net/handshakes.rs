@@ -48,7 +48,7 @@ pub(crate) struct HandshakeSlot {
 
 /// A connection did not get ready in time, or had to make room for another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not greeted within {0:?}, or pushed out by others", limits::GREETING_WITHIN)]
+#[error("no greeting within {0:?}, or evicted by newer connections", limits::GREETING_WITHIN)]
 pub(crate) struct Late;
 
 impl Handshakes {

@@ -25,7 +25,7 @@ impl OpenFiles {
         if current != maximum
             && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         {
-            tracing::info!(%error, ?current, ?maximum, "the limit of open files stays as it is");
+            tracing::info!(%error, ?current, ?maximum, "cannot raise the limit of open files");
         }
         // What the system says now, not what was asked for. No limit at all reads as none.
         let files = OpenFiles { limit: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) };
@@ -47,7 +47,7 @@ impl OpenFiles {
         let (limit, places, all) = (self.limit, self.places(), limits::CLIENTS);
         (limit < wanted).then(|| {
             format!(
-                "only {limit} files may be open, so {places} clients are let in at once instead of {all}: raise the hard \
+                "only {limit} files may be open, so {places} clients can connect at once instead of {all}: raise the hard \
                  limit to {wanted} (ulimit -Hn, or LimitNOFILE of a systemd unit)"
             )
         })

@@ -89,7 +89,7 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut slot: HandshakeSl
         Ok(Err(error)) => {
             return tracing::info!(%address, %error, "a connection to the peers' port failed");
         }
-        Err(error) => return tracing::debug!(%address, %error, "a connection to the peers' port"),
+        Err(error) => return tracing::debug!(%address, %error, "a peer's handshake expired"),
     };
     if is_join_request {
         return acceptor.answer_join(&connection, slot).await;
@@ -112,11 +112,11 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut slot: HandshakeSl
         Err(code) => {
             match code {
                 CloseCode::WrongDirection => {
-                    tracing::debug!(%address, "a peer came by that this node has to dial");
+                    tracing::debug!(%address, "a peer announced its address; this node will dial it");
                 }
                 // It had tried several addresses, or has waited long enough.
                 CloseCode::Protocol if connection.close_reason().is_some() => {
-                    tracing::debug!(%address, "a peer went away before its greeting");
+                    tracing::debug!(%address, "a peer disconnected before its greeting");
                 }
                 code => {
                     tracing::warn!(%address, ?code, "refused a connection to the peers' port");

@@ -147,7 +147,7 @@ impl Dialler {
                 addresses.retain(|address| transport::reaches(&dialler.endpoint, *address));
                 if addresses.is_empty() && all > 0 {
                     tracing::warn!(
-                        %peer, "the peer has an IPv6 address only, and listen.peers is an IPv4 address: [::] is both"
+                        %peer, "the peer has an IPv6 address only, and listen.peers is an IPv4 address: listen on [::] to use both"
                     );
                 }
                 first_of(

@@ -140,7 +140,7 @@ pub(crate) async fn ask_to_join(
     });
     let others = config.cluster.members.iter().filter(|member| member.id != config.node.id);
     let others: Vec<MemberConfig> = others.cloned().collect();
-    tracing::info!(members = others.len(), "asking to be let into the cluster");
+    tracing::info!(members = others.len(), "asking to join the cluster");
     let until = Instant::now() + limits::JOIN_WITHIN;
     while Instant::now() < until {
         let attempts = others.iter().map(|member| joiner.clone().ask(member.clone()));

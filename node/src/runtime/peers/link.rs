@@ -266,7 +266,7 @@ pub(crate) async fn read(
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::warn!(%peer, %error, "closing a connection that cannot be read any further");
+                    tracing::warn!(%peer, %error, "closing a connection after an invalid frame");
                     return CloseCode::Protocol.close(&connection);
                 }
             }

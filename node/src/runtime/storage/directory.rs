@@ -72,7 +72,7 @@ impl Directory {
             Ok(facts) => Ok(facts),
             Err(error) => {
                 let aside = path.with_extension("damaged");
-                tracing::warn!(path = %path.display(), %error, "setting the facts file aside; peers have the facts");
+                tracing::warn!(path = %path.display(), %error, "setting the damaged facts file aside; the cluster metadata will be fetched from peers");
                 fs::rename(&path, aside).map_err(RunError::file(path))?;
                 Ok(FactSet::default())
             }
@@ -96,9 +96,9 @@ impl Directory {
 
     /// Notes that, so that the next start needs nobody to tell it.
     pub(crate) fn note_gone(&self) {
-        let text = b"This node is no member of its cluster any more, and does not start. Its directory may be removed.\n";
+        let text = b"This node is no longer a member of its cluster and will not start. Its directory may be removed.\n";
         if let Err(error) = replace(&self.root.join(GONE_FILE), text) {
-            tracing::warn!(%error, "cannot note that this node is gone: never start it again");
+            tracing::warn!(%error, "cannot record that this node was removed: never start it again");
         }
     }
 }

@@ -162,12 +162,12 @@ impl Disks {
         match room {
             DiskRoom::Full => tracing::error!(
                 %log, log_free_mib, %index, index_free_mib,
-                "THE DISK IS FULL. This node refuses writes, and the other owners take them; deletes still work. Give the disk more room, \
-                 or delete something"
+                "THE DISK IS FULL. This node refuses writes, and the other owners take them; deletes still work. Add disk space, \
+                 or delete data"
             ),
             DiskRoom::Low => tracing::warn!(
                 %log, log_free_mib, %index, index_free_mib,
-                "the disk is nearly full: give it more room, or delete something, before this node has to refuse writes"
+                "the disk is nearly full: add disk space or delete data before this node has to refuse writes"
             ),
             DiskRoom::Enough | DiskRoom::Unknown(_) => {
                 tracing::info!(%log, log_free_mib, %index, index_free_mib, "the disk has room again");

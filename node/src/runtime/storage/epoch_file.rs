@@ -61,8 +61,8 @@ pub(crate) fn load(path: &Path, has_been: bool) -> Result<Found, RunError> {
     };
     tracing::error!(
         path = %path.display(),
-        "the epoch file is {trouble}: this node has forgotten what it promised. It goes on as after a wipe: it learns the epoch from \
-         another member, votes under a new number, and refills"
+        "the epoch file is {trouble}: this node has lost its votes on layout changes. It recovers as after a lost disk: it fetches \
+         the epoch from another member, votes under a new store id, and rebuilds its records"
     );
     Ok(Found::Lost)
 }

@@ -88,8 +88,8 @@ impl Watchdog {
 fn end(hangs: bool, remove_index: impl FnOnce()) {
     let what = if hangs { "hangs" } else { "lost a thread to a panic" };
     tracing::error!(
-        "the index {what}: this process ends. Start it again, if nobody does: it rebuilds the index from the log, and nothing that was \
-         acknowledged is lost"
+        "the index {what}: exiting. Restart the node unless a service manager does. It will rebuild the index from the log, and no \
+         acknowledged write is lost"
     );
     remove_index();
     std::process::exit(limits::INDEX_HANGS_EXIT_CODE);

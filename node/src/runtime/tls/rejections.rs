@@ -132,7 +132,7 @@ impl Rejections {
 
     /// Writes what was counted.
     pub(crate) fn expose(&self, out: &mut Exposition) {
-        let help = "Handshakes that ended with a certificate that one side does not accept.";
+        let help = "TLS handshakes that failed because one side rejected a certificate.";
         out.family("kvorum_certificates_refused_total", Kind::Counter, help);
         for (port_name, sides) in PORTS.iter().zip(&self.counts) {
             for (whose, counts) in SIDES.iter().zip(sides) {

@@ -158,7 +158,7 @@ impl Renewal {
         let credentials = home.credentials(&used)?;
         match credentials.check(now) {
             Err(error @ CredentialsError::Fault(Expired | NotYetValid)) => {
-                tracing::error!(%error, "nobody will accept this node's certificate");
+                tracing::error!(%error, "peers and clients will refuse this node's certificate");
             }
             checked => checked?,
         }
@@ -232,7 +232,7 @@ impl Renewal {
                 let directory = self.directory().display();
                 tracing::error!(
                     %directory, error,
-                    "the changed certificates cannot be used; those from before stay in use"
+                    "the changed certificates cannot be used; the previous ones stay in use"
                 );
                 None
             }
