@@ -1,13 +1,14 @@
-//! Large values: storing and reading their parts, as a pure state machine beside the engine.
+//! Large values: a pure state machine that stores and reads their erasure-coded parts.
 //!
-//! The engine decides what a key shows; here are the bytes. A part's pieces are cut into fragments, sent to their holders and read from them, over
-//! connections and on a thread of their own, so that they do not stand in the way of small values. As the engine, it reads no clock and opens
-//! nothing: what happens comes in through [`Bulk::handle`], what it wants done goes out through [`Bulk::poll_effect`].
+//! The engine holds a large value's manifest, and this machine holds its bytes. A value consists of *parts*, and a part of *pieces*. Each
+//! piece is coded into *fragments*, which are stored on several *holders*. Transfers use their own thread and connections, so they do not
+//! delay small requests. Like the engine, the machine does no I/O: inputs arrive through [`Bulk::handle`], and effects leave through
+//! [`Bulk::poll_effect`].
 //!
-//! It decides nothing about records. Where it has to know whether a value still stands, it asks the engine, like a client.
+//! It makes no decisions about records. To learn whether a value is still live, it queries the engine as a client would.
 //!
-//! Readers ask all members where fragments lie, so it does not matter to them which layout put them there. When the layout changes, fragments
-//! follow in the background (`tend.rs`), and the engine is told how many are left.
+//! Readers ask all members for fragment locations, so reads do not depend on the layout. After a layout change, fragments migrate in the
+//! background (`maintenance`), and the machine reports to the engine how many remain.
 
 mod holder;
 mod maintenance;
@@ -55,25 +56,25 @@ use crate::limits;
 /// Settings.
 #[derive(Clone, Copy, Debug)]
 pub struct BulkOptions {
-    /// Bytes of the pieces of new parts.
+    /// Piece size of new parts, in bytes.
     pub piece_bytes: u32,
-    /// Bytes of clients' pieces and ranges that are under way at most.
+    /// Limit on the bytes of client pieces and ranges in flight.
     pub most_bytes: usize,
-    /// How long a holder may take before others are read beside it, in milliseconds.
+    /// How long a read waits for a holder before it also reads from others, in milliseconds.
     pub patience_ms: u64,
-    /// How long a holder that was full or silent is asked last, in milliseconds.
+    /// How long a full or unresponsive holder is avoided, in milliseconds.
     pub avoid_ms: u64,
-    /// Milliseconds between two rounds in which this node looks after all that it holds.
+    /// Milliseconds between maintenance rounds.
     pub round_ms: u64,
-    /// How long a node may be away before its share is computed anew for others, in milliseconds.
+    /// How long a node may be down before its fragments are reconstructed elsewhere, in milliseconds.
     pub away_ms: u64,
-    /// How long a fragment stays that nobody goes on writing, in milliseconds.
+    /// How long an unsealed fragment is kept after its last write, in milliseconds.
     pub unsealed_ms: u64,
-    /// How long a node may take for one step of a fragment that is handed over to it, in milliseconds.
+    /// Timeout for one step of migrating a fragment, in milliseconds.
     pub hand_over_ms: u64,
-    /// How much of what is held is read in a second to find damage; 0 for none.
+    /// Read rate of the scrub; 0 disables it.
     pub scrub_bytes_per_s: u64,
-    /// How long after all of it began to be read that begins anew, in milliseconds.
+    /// Milliseconds from the start of one scrub pass to the start of the next.
     pub scrub_every_ms: u64,
     /// The bug that is planted, in a build that has any.
     pub planted: Option<Planted>,
@@ -97,23 +98,23 @@ impl Default for BulkOptions {
     }
 }
 
-/// Everything that can happen.
+/// An input to [`Bulk::handle`].
 #[derive(Clone, Debug)]
 pub enum BulkInput {
-    /// A client asks something of what [`Bulk::takes`].
+    /// A client request that [`Bulk::takes`].
     Client {
         /// Its connection.
         client: ClientId,
         /// The connection's own number for this request.
         request_id: u64,
-        /// What it asks.
+        /// The request.
         request: Request,
     },
-    /// A peer says something.
+    /// A message from a peer.
     Peer {
         /// The sender.
         from: NodeId,
-        /// What it says.
+        /// The message.
         frame: BulkFrame,
     },
     /// A peer can be reached from now on.
@@ -124,7 +125,7 @@ pub enum BulkInput {
     Disk {
         /// The job's number.
         job: u64,
-        /// What came of it.
+        /// The outcome.
         done: FragmentDone,
     },
     /// The engine answered.
@@ -134,11 +135,11 @@ pub enum BulkInput {
         /// The answer.
         response: Response,
     },
-    /// The engine has found out what became of an upload.
+    /// The engine has determined the state of an upload.
     Judged {
         /// The task that asked.
         task: u64,
-        /// What became of it.
+        /// The upload's state.
         verdict: Verdict,
     },
     /// Members or layout changed.
@@ -147,7 +148,7 @@ pub enum BulkInput {
     Tick,
 }
 
-/// Everything that can be wanted.
+/// An action that the caller has to carry out.
 #[derive(Clone, Debug)]
 pub enum BulkEffect {
     /// Answer a client.
@@ -159,7 +160,7 @@ pub enum BulkEffect {
         /// The answer.
         response: Response,
     },
-    /// The engine is to go on with a client's request, and to answer it.
+    /// Pass a client's request to the engine, which completes and answers it.
     Pass {
         /// Its connection.
         client: ClientId,
@@ -172,21 +173,21 @@ pub enum BulkEffect {
     Ask {
         /// Comes back with the answer.
         task: u64,
-        /// The question.
+        /// The request.
         request: Request,
     },
-    /// Have the engine find out what became of an upload.
+    /// Ask the engine for the state of an upload.
     Judge(Judged),
-    /// Tell the engine what this node holds: once it is ready, and whenever any of it changes.
+    /// Report this node's fragment counts to the engine: once it is ready, and whenever they change.
     Fragments(FragmentCount),
     /// Send to a peer on the bulk connection.
     Send {
         /// The peer.
         to: NodeId,
-        /// What to say.
+        /// The message.
         frame: BulkFrame,
     },
-    /// Hand to the disk's workers.
+    /// Submit a job to the disk workers.
     Disk {
         /// Comes back with the result.
         job: u64,
@@ -195,14 +196,14 @@ pub enum BulkEffect {
     },
 }
 
-/// What a node holds, as in [`Input::Fragments`].
+/// A node's fragment counts, as in [`Input::Fragments`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FragmentCount {
-    /// That of the epoch by which they are counted.
+    /// The `since` of the epoch under which they were counted.
     pub since: u64,
-    /// Fragments that it has still to hand over, to see mended, or to look at.
+    /// Fragments that still await migration, reconstruction or a check.
     pub to_move: u64,
-    /// Those that it holds or is writing. Of a node that leaves, 0 is final.
+    /// Fragments that are stored or being written. On a leaving node, 0 is final.
     pub held: u64,
 }
 
@@ -212,7 +213,7 @@ impl From<FragmentCount> for Input {
     }
 }
 
-/// Random numbers, each a hash of the seed and its place.
+/// Deterministic random numbers: the hash of the seed and a counter.
 #[derive(Clone, Debug)]
 struct Draws {
     seed: u64,
@@ -231,7 +232,6 @@ impl Draws {
     }
 }
 
-/// What a task is told.
 enum Event {
     Start,
     Answer { from: NodeId, number: u32, answer: BulkMessage },
@@ -241,7 +241,7 @@ enum Event {
     Deadline,
 }
 
-/// Who waits for a task.
+/// The receiver of a task's outcome.
 #[derive(Clone, Copy)]
 enum Origin {
     Client {
@@ -250,21 +250,21 @@ enum Origin {
     },
     /// Another task.
     Task(u64),
-    /// The round in which this node looks after what it holds.
+    /// The maintenance round.
     Round,
 }
 
 struct Running {
     task: Box<dyn Task>,
     origin: Origin,
-    /// What it holds in memory at most.
+    /// Upper bound on the task's memory.
     bytes: usize,
     alarm_ns: u64,
-    /// Whom it has asked what, and who has not answered.
+    /// The recipient of each unanswered request, by request number.
     open: BTreeMap<u32, NodeId>,
 }
 
-/// See the module's page.
+/// The state machine for one node's large values.
 pub struct Bulk {
     me: NodeId,
     options: BulkOptions,
@@ -277,19 +277,19 @@ pub struct Bulk {
     next_task: u64,
     /// By time, then task.
     alarms: BTreeSet<(u64, u64)>,
-    /// Bytes of what runs.
+    /// Sum of the running tasks' `bytes`.
     bytes: usize,
     round: Round,
     startup: Startup,
-    /// Until then the peers need not be told again that this node cannot write, in monotonic nanoseconds.
+    /// Earliest time for the next `CannotWrite` broadcast, in monotonic nanoseconds.
     warned_ns: u64,
-    /// What the engine was told last.
+    /// The counts last reported to the engine.
     reported_count: Option<FragmentCount>,
     effects: VecDeque<BulkEffect>,
 }
 
 impl Bulk {
-    /// A machine that knows no peer to be up, on a node that holds these fragments. `seed` must differ from run to run.
+    /// Creates the machine for a node that stores the fragments `held`. All peers start as down. `seed` must differ from run to run.
     pub fn new(
         me: NodeId,
         options: BulkOptions,
@@ -298,7 +298,7 @@ impl Bulk {
         held: Vec<FragmentName>,
     ) -> Bulk {
         let mut draws = Draws { seed, drawn: 0 };
-        // So an answer to an earlier run finds nobody.
+        // Start at a random number, so that replies meant for an earlier run match no task.
         let next_task = draws.next() >> 1;
         let startup = Startup::new(me, next_task, !held.is_empty());
         let mut holder =
@@ -456,15 +456,14 @@ impl Bulk {
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
         let count = FragmentCount { since: self.view.epoch.since, to_move, held };
-        // Until then the other holders may not have counted what this node lacks. They count again when a node has left, and some of
-        // their checks cannot end before that.
+        // Before this node is ready, other holders may not have counted the fragments that it lacks. A leaving node reports anyway: the
+        // others recount once it has left, and some of their checks cannot finish before that.
         let is_known = self.is_ready() || is_leaving(&self.view, self.me);
         if is_known && self.reported_count.replace(count) != Some(count) {
             self.effects.push_back(BulkEffect::Fragments(count));
         }
     }
 
-    /// Goes by another view from now on.
     fn set_view(&mut self, now: Now, view: Arc<ClusterView>) {
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         let policy = |view, class| Policy::of(view, class, self.options.planted);
@@ -490,7 +489,7 @@ impl Bulk {
         }
     }
 
-    /// Where the layout has changed, somebody may be waiting for the fragments to follow.
+    /// Schedules a retry soon if the layout has ever changed, because a change may be waiting for fragments to migrate.
     fn retry_migrations(&mut self, now: Now) {
         if self.view.epoch.number > 0 {
             self.round.retry_soon(now);
@@ -526,7 +525,7 @@ impl Bulk {
         }
     }
 
-    /// This node's disk has refused a fragment. The client may place its part again through any node.
+    /// Tells all peers that this node's disk refused a fragment, because the client may retry the placement through any node.
     fn warn_peers(&mut self, now: Now) {
         self.peers.note_refusal(self.me, now);
         if now.mono_ns < self.warned_ns {
@@ -539,7 +538,7 @@ impl Bulk {
         }
     }
 
-    /// Whether this node has more than its share of a part with one more fragment.
+    /// Whether one more fragment would put this node over its quota for the part.
     fn is_misplaced(&self, head: &FragmentHead) -> bool {
         let row = row(&self.view, head.partition);
         let quotas = self.policy(&head.key).quotas(head.coding.fragments(), &row);
@@ -551,14 +550,14 @@ impl Bulk {
         Policy::of(&self.view, key.class, self.options.planted)
     }
 
-    /// Begins a request, or says why not.
+    /// Starts a request, or answers it with an error.
     fn ask(&mut self, now: Now, origin: Origin, request: Request) {
         if let Err(error) = self.begin(now, origin, request) {
             self.answer_to(now, origin, Outcome::Answer(Response::Error { error }));
         }
     }
 
-    /// Gives an outcome to whoever waits for it.
+    /// Delivers a task's outcome to its origin.
     fn answer_to(&mut self, now: Now, origin: Origin, outcome: Outcome) {
         match (origin, outcome) {
             (Origin::Client { client, request_id }, Outcome::Answer(response)) => {
@@ -584,7 +583,7 @@ impl Bulk {
             _ if message.is_answer() => {
                 return self.handle_answer(now, from, task, number, message);
             }
-            // The checks would take a node for down that is not known to be up.
+            // Wait until the sender is known to be up, or the checks would treat it as down.
             BulkMessage::Check if !self.peers.up.contains(&from) => return,
             BulkMessage::Check => {
                 if self.startup.is_new_run(from, task, self.options.planted) {
@@ -612,7 +611,7 @@ impl Bulk {
         }
     }
 
-    /// Gives an answer of this node's holder to whoever asked.
+    /// Sends the local holder's reply to the requester.
     fn answer(&mut self, now: Now, requester: Requester, message: BulkMessage) {
         let Requester { node, task, number } = requester;
         match node == self.me {
@@ -624,7 +623,7 @@ impl Bulk {
         }
     }
 
-    /// A question of a task is answered. Only the first answer of whoever was asked counts.
+    /// Passes a reply to its task. Only the first reply from the node that was asked counts.
     fn handle_answer(
         &mut self,
         now: Now,
@@ -640,7 +639,7 @@ impl Bulk {
         }
     }
 
-    /// A peer will not answer what it was asked.
+    /// Marks a peer as down and fails the requests that it has not answered.
     fn handle_peer_down(&mut self, now: Now, node: NodeId) {
         self.peers.on_peer_down(node, now);
         let asked = |(task, running): (&u64, &Running)| {
@@ -655,7 +654,7 @@ impl Bulk {
     }
 }
 
-/// Tasks, from their start to their end.
+/// The life cycle of tasks.
 impl Bulk {
     /// Checks a request and starts its task.
     fn begin(&mut self, now: Now, from: Origin, request: Request) -> Result<(), RequestError> {
@@ -717,7 +716,7 @@ impl Bulk {
             }
             _ => return Err(INVALID),
         };
-        // One is always let in.
+        // One request is always admitted, whatever its size.
         if self.bytes > 0 && self.bytes + bytes > self.options.most_bytes {
             return Err(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS });
         }
@@ -777,7 +776,7 @@ impl Bulk {
         self.turn(now, number, Event::Start);
     }
 
-    /// Tells a task something, and does what it asks for.
+    /// Delivers an event to a task and carries out the resulting actions.
     fn turn(&mut self, now: Now, number: u64, event: Event) {
         let Some(mut running) = self.running.remove(&number) else { return };
         self.alarms.remove(&(running.alarm_ns, number));
@@ -839,7 +838,6 @@ fn dispatch(task: &mut dyn Task, turn: &mut Turn<'_>, event: Event) -> Progress 
     }
 }
 
-/// What a task sees of the machine.
 fn turn_of<'a>(
     bulk: &'a mut Bulk,
     now: Now,

@@ -1,8 +1,7 @@
-//! A node's settings: `kvorum.toml`, parsed once into a type whose values have all been checked.
+//! A node's settings: `kvorum.toml`, parsed and validated once.
 //!
-//! Nothing else in the node parses text or reads the environment. An unknown key is an error that names it, because a
-//! misspelt key that is silently ignored is a setting that silently does not hold. [`Config::render`] writes the file
-//! with every key and what it means; parsing it gives the same settings.
+//! Nothing else in the node parses settings or reads the environment. An unknown key is an error, so that a misspelt setting is not
+//! silently ignored. [`Config::render`] writes the file with a comment on every key, and parsing that file gives the same settings.
 
 mod error;
 mod parse;
@@ -23,38 +22,38 @@ pub const CONFIG_FILE: &str = "kvorum.toml";
 /// All settings of one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// Who this node is.
+    /// The node's identity.
     pub node: NodeConfig,
     /// Which cluster it belongs to.
     pub cluster: ClusterConfig,
     /// Where it listens.
     pub listen: ListenConfig,
-    /// Where it keeps what.
+    /// The locations of its files.
     pub paths: PathsConfig,
-    /// How much it keeps where.
+    /// Memory and disk limits of the store.
     pub store: StoreConfig,
-    /// What it reports.
+    /// Logging.
     pub log: LogConfig,
 }
 
-/// Who a node is.
+/// The node's identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeConfig {
     /// Its id; its certificate carries the same.
     pub id: NodeId,
-    /// What people call it.
+    /// Its human-readable name.
     pub name: String,
 }
 
-/// The cluster as a node first knew it. The founders derive the first layout from these, so they are the same in the files
-/// that `kv cluster init` made. Who is a member later is not a matter of settings.
+/// The cluster at the time this node was created. The initial members derive the first layout from these settings, so they are the same in
+/// all files from `kv cluster init`. Later membership changes do not appear here.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterConfig {
-    /// What people call it.
+    /// Its human-readable name.
     pub name: String,
     /// Partitions of the first layout.
     pub partitions: PartitionCount,
-    /// The node was invited into a cluster that ran: no layout follows from its `members`, who are only where it asks first.
+    /// The node joined a running cluster. `members` are then only its first contacts, and define no layout.
     pub joined: bool,
     /// The members that it began with, this node among them, in ascending order of their ids.
     pub members: Vec<MemberConfig>,
@@ -65,13 +64,13 @@ pub struct ClusterConfig {
 pub struct MemberConfig {
     /// The node.
     pub id: NodeId,
-    /// What people call it.
+    /// Its human-readable name.
     pub name: String,
     /// Where other nodes and clients reach it.
     pub addresses: NodeAddresses,
     /// Its failure domain.
     pub zone: Zone,
-    /// How much it carries.
+    /// Its relative share of the data.
     pub weight: Weight,
 }
 
@@ -82,13 +81,13 @@ pub struct ListenConfig {
     pub peers: SocketAddr,
     /// For clients: TLS over TCP, and QUIC over UDP on the same port.
     pub clients: SocketAddr,
-    /// For figures and health over HTTP: plain on loopback, under mutual TLS elsewhere.
+    /// For metrics and health over HTTP: plain on loopback, mutual TLS elsewhere.
     pub admin: SocketAddr,
-    /// Speak to TCP clients without TLS and without asking who they are. Only together with `clients` on 127.0.0.1.
+    /// Accept TCP clients without TLS or authentication. Requires `clients` on 127.0.0.1.
     pub dev_plaintext: bool,
 }
 
-/// Where a node keeps what. Relative paths start from the node's directory.
+/// The locations of a node's files. Relative paths start from the node's directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PathsConfig {
     /// The directory with `authority.pem`, `node.pem` and `node.key`.
@@ -101,26 +100,26 @@ pub struct PathsConfig {
     pub index: PathBuf,
 }
 
-/// How much a node keeps where.
+/// Memory and disk limits of the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreConfig {
     /// Size of one log segment in MiB; smaller on a disk that has no room for 64 of them.
     pub segment_mib: u64,
     /// Memory for the newest and the hottest records in MiB.
     pub table_mib: u64,
-    /// Memory for the index in MiB, from which on new keys are refused; 0 for a share of the machine's.
+    /// Index memory in MiB at which new keys are refused; 0 for a share of the machine's memory.
     pub index_mib: u64,
     /// Memory for sled's own cache in MiB, which is used only to write the index to its disk.
     pub index_cache_mib: u64,
-    /// Room for records that are held for owners that are away while they count as copies, in MiB.
+    /// Space in MiB for quorum hints, which counted towards a write quorum.
     pub bearing_hints_mib: u64,
-    /// Room for those that the owners do not depend on, in MiB.
+    /// Space in MiB for best-effort hints.
     pub spare_hints_mib: u64,
-    /// How long those are kept, in minutes.
+    /// How long best-effort hints are kept, in minutes.
     pub spare_hints_minutes: u64,
-    /// How much of what is kept is read in a second to find damage, in MiB; 0 for none.
+    /// Read rate of the scrub in MiB per second; 0 disables it.
     pub scrub_mib_per_s: u64,
-    /// How long after all of it was read that begins anew, in days.
+    /// Days between scrubs.
     pub scrub_days: u64,
 }
 
@@ -129,12 +128,12 @@ pub struct StoreConfig {
 pub struct LogConfig {
     /// A level (`error`, `warn`, `info`, `debug`, `trace`) or a filter such as `info,kvorum_node=debug`.
     pub level: String,
-    /// How a line looks.
+    /// The format of log lines.
     pub format: LogFormat,
 }
 
 impl LogConfig {
-    /// Reads a level or a filter. A word that is no level would be taken for the name of a module, and everything else would be silent.
+    /// Validates a level or a filter. A misspelt level would otherwise be read as a module name and silence the log.
     ///
     /// # Errors
     /// [`Invalid::Level`] names the word.
@@ -143,7 +142,7 @@ impl LogConfig {
     }
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {

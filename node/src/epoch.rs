@@ -1,19 +1,19 @@
-//! Epochs: which layout serves, and how far a change of it has come. All members agree on one epoch for each number.
+//! Epochs: the layout in force and the phase of a layout change (rebalancing). All members agree on one epoch for each number.
 //!
 //! ```text
 //!   Resting(L) ──move──> Copying(L, N) ──all have copied──> HandingOver(N) ──all have handed over──> Resting(N)
 //!                             └──────────────cancel───────> HandingOver(L) ──all have handed over──> Resting(L)
 //! ```
 //!
-//! While copying, requests need a quorum of the owners by L and one of those by N, and the new owners read everything that the old ones
-//! hold. While handing over, whoever holds what it does not own gives it to all owners, and then removes it. So neighbouring epochs share
-//! a row of owners in which read and write quorums meet. Epochs further apart never serve together: each step waits for everybody, and
-//! nobody serves a request of an earlier epoch than its own.
+//! While copying, a request needs a quorum in both L and N, and the new owners stream all records from the old ones. While handing over,
+//! each node sends the records that it no longer owns to all their owners, and then removes them. Consecutive epochs therefore share a
+//! replica set in which read and write quorums intersect. Epochs further apart never serve at the same time: each step waits for all
+//! members, and no node serves a request from an earlier epoch than its own.
 //!
-//! Some steps wait for nobody, and leave the duties as they are: a member is named lost, or has left; a member's new store is named; the
-//! layout gets a table for another number of copies.
+//! Some steps wait for no member and do not reset migration progress: recording that a member is lost or has left, recording a member's new
+//! store, and adding a replication factor to the layout.
 //!
-//! This module has the values. How they are chosen and acted on is the engine's business (`engine/epochs/`).
+//! This module defines the values. The engine chooses epochs and acts on them (`engine/epochs/`).
 
 mod kept;
 
@@ -27,43 +27,43 @@ use kvorum_ring::{Layout, NodeId};
 
 pub use kept::{Accepted, Ballot, Kept, Vote, Walked};
 
-/// Bits of an epoch's number that count within its lineage.
+/// The low bits of an epoch's number count within its generation (lineage).
 const LINEAGE_SHIFT: u32 = 32;
 
-/// See the module's page.
+/// One agreed state of the layout and of its change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Epoch {
-    /// The lineage above a count. Epoch 0 is not chosen: it has the layout that the cluster was made with.
+    /// The generation in the high bits, and a counter in the low bits. Epoch 0 is not voted on: it has the initial layout.
     pub number: u64,
-    /// The number with which the members' last duty began: to copy, or to hand over.
+    /// The number of the epoch in which the latest copy or hand-over phase began.
     pub since: u64,
-    /// The layout that serves. While copying the old one.
+    /// The layout in force. While copying, this is the old one.
     pub layout: Arc<Layout>,
-    /// How far a change has come.
+    /// The phase of a layout change.
     pub phase: Phase,
     /// The highest version that a layout has had, cancelled ones included.
     pub last_version: u64,
-    /// Nodes that have left or were named lost. They are not waited for, not listened to, and never come back.
+    /// Nodes that have left or were declared lost. They are ignored and can never return.
     pub gone: BTreeSet<NodeId>,
     /// Members that own nothing any more. Each is gone once it holds no fragments of large values.
     pub leaving: BTreeSet<NodeId>,
-    /// The store with which each member votes. One that has another by now may have forgotten a promise.
+    /// The store with which each member votes. A member whose store has changed may have forgotten a promise.
     pub stores: BTreeMap<NodeId, u128>,
 }
 
-/// How far a change of the layout has come.
+/// The phase of a layout change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// There is none, and everything lies where the layout wants it.
+    /// No change is in progress, and all records are on their owners.
     Resting,
     /// Two layouts serve together.
     Copying {
         /// The new one.
         target: Arc<Layout>,
     },
-    /// Records may still lie where another layout put them.
+    /// Records may still be stored under another layout.
     HandingOver {
-        /// That one: the old layout, or the new one that was cancelled.
+        /// The old layout, or the new one if the change was cancelled.
         former: Arc<Layout>,
     },
 }
@@ -83,7 +83,7 @@ impl Epoch {
         }
     }
 
-    /// How often a majority was given up for lost.
+    /// The generation: the number of forced recoveries after the loss of a majority.
     pub fn lineage(&self) -> u64 {
         self.number >> LINEAGE_SHIFT
     }
@@ -114,7 +114,7 @@ impl Epoch {
         self.target().or(self.former())
     }
 
-    /// The phase as clients are told it.
+    /// The phase as reported to clients.
     pub fn told_phase(&self) -> ChangePhase {
         match self.phase {
             Phase::Resting => ChangePhase::Resting,
@@ -123,13 +123,13 @@ impl Epoch {
         }
     }
 
-    /// Whoever may hold records: the members of both layouts that are not gone.
+    /// The nodes that may hold records: the members of both layouts that are not gone.
     pub fn people(&self) -> BTreeSet<NodeId> {
         let other = self.other().into_iter().flat_map(|layout| self.present(layout));
         self.present(&self.layout).chain(other).collect()
     }
 
-    /// Those who choose the next epoch: the members of the layout that serves, as long as one of them is left.
+    /// The nodes that choose the next epoch: the members of the layout in force, as long as one of them is left.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let members: BTreeSet<NodeId> = self.present(&self.layout).collect();
         if members.is_empty() { self.people() } else { members }
@@ -166,14 +166,13 @@ impl Epoch {
     }
 }
 
-/// What may follow an epoch. Whether it should is for the proposer to say.
+/// The possible successors of an epoch. The proposer checks their preconditions.
 impl Epoch {
-    /// The same under the next number.
     pub(crate) fn next(&self) -> Epoch {
         Epoch { number: self.number + 1, ..self.clone() }
     }
 
-    /// A phase with a new duty.
+    /// Enters a phase in which the members have new migration work.
     pub(crate) fn entering(&self, layout: Arc<Layout>, phase: Phase) -> Epoch {
         Epoch { since: self.number + 1, layout, phase, ..self.next() }
     }
@@ -184,12 +183,12 @@ impl Epoch {
         Epoch { last_version, ..self.entering(self.layout.clone(), Phase::Copying { target }) }
     }
 
-    /// The layout that serves goes on alone.
+    /// Cancels a change and keeps the layout in force.
     pub(crate) fn cancelled(&self, former: Arc<Layout>) -> Epoch {
         self.entering(self.layout.clone(), Phase::HandingOver { former })
     }
 
-    /// Everybody has done the duty of this phase.
+    /// The next phase, once all members have finished this one.
     pub(crate) fn advanced(&self) -> Epoch {
         let Some(target) = self.target() else {
             return Epoch { phase: Phase::Resting, ..self.next() };
@@ -201,8 +200,8 @@ impl Epoch {
         next
     }
 
-    /// These nodes are gone. `anew` begins a lineage, whose epochs outrank all that those nodes may have chosen. The members then do their
-    /// duty again, because they may have copied or removed records in an epoch that is outranked.
+    /// Removes nodes. `anew` forces recovery: it starts a generation whose epochs outrank all that those nodes may have chosen. Members
+    /// then repeat their migration, because they may have copied or removed records in an outranked epoch.
     pub(crate) fn without(&self, nodes: &[NodeId], anew: bool) -> Epoch {
         let mut next = self.next();
         if anew {
@@ -215,13 +214,13 @@ impl Epoch {
         next
     }
 
-    /// The layout has another table, in which nothing is stored yet.
+    /// Adds a replication class, which holds no data yet.
     pub(crate) fn widened(&self, layout: Arc<Layout>) -> Epoch {
         Epoch { last_version: layout.name().version, layout, ..self.next() }
     }
 }
 
-/// A layout as it travels.
+/// Encodes a layout for the wire.
 pub fn encode_layout(layout: &Layout) -> Bytes {
     rmp_serde::to_vec(layout).expect("a layout always encodes").into()
 }
@@ -277,7 +276,7 @@ impl Wire for Epoch {
             }
             _ => return Err(DecodeError::OutOfRange),
         };
-        // Later numbers must have room.
+        // Later increments must not overflow.
         if encoded.number.max(encoded.last_version) > u64::MAX / 2 {
             return Err(DecodeError::OutOfRange);
         }

@@ -1,17 +1,14 @@
-//! Who may speak: the cluster's own certificate authority, the certificates it issues, and how a connection is bound to
-//! a node.
+//! Authentication: the cluster's certificate authority, its certificates, and the TLS configurations that verify them.
 //!
-//! A cluster has one authority, made with it and kept apart from all nodes (two while one is replaced by another). It issues one certificate for each node,
-//! whose only DNS name is the node's id (`<hex>.node.kvorum.internal`), and certificates for clients, whose only name is
-//! [`CLIENT_NAME`]. A scraper's certificate is for [`METRICS_NAME`] and opens admin ports alone. Both sides of every TLS connection show theirs and check the other's with rustls's stock WebPKI
-//! verifiers, whose one root is this authority: there is no verifier of our own anywhere. Only on the clients' port may the
-//! client show none: then an access token has to follow in its greeting. What is left to do after the handshake is to read
-//! the name ([`PeerName`]) and to ask whether it may say what it is about to say.
+//! A cluster has one authority, which is stored apart from the nodes (two during a rotation). Each certificate has exactly one DNS name:
+//! `<hex id>.node.kvorum.internal` for a node, [`CLIENT_NAME`] for a client, and [`METRICS_NAME`] for a scraper, which may use only admin
+//! ports.
 //!
-//! **Invariants.** TLS 1.3 only. No session is resumed and nothing is sent before the handshake ends, so a certificate is
-//! shown and checked every time.
+//! Connections use mutual TLS with rustls's stock WebPKI verifiers, whose only root is this authority. There is no custom verifier. Only on
+//! the client port may a client omit its certificate, and it must then send an access token in its greeting. After the handshake, the
+//! caller reads the name ([`PeerName`]) and authorises it. The verifiers also enforce the authority's revocation lists ([`Revoked`]).
 //!
-//! A certificate is revoked by a list that the authority has signed ([`Revoked`]). The stock verifiers read it.
+//! **Invariants.** TLS 1.3 only. There is no session resumption and no early data, so every connection verifies certificates.
 //!
 //! **Not here:** access tokens.
 

@@ -1,9 +1,9 @@
-//! An invitation: what a machine needs to become a member of a cluster that runs.
+//! Invitations: the file with which a new machine joins a running cluster.
 //!
-//! It is made where the authority's key lies, and names the new node, certifies it, and says where members were at that time. The node
-//! gets all else from one of these (`runtime::peers::knock`), so an invitation stays good while any of them is a member.
+//! An invitation is created with the authority's key. It names and certifies the new node, and lists the members' addresses. The node
+//! fetches everything else from one of them (`runtime::peers::join`), so an invitation works as long as any of them is a member.
 //!
-//! The file is TOML. The node's certificate is its first PEM block, so whatever takes a certificate's file takes an invitation, too.
+//! The file is TOML. Its first PEM block is the node's certificate, so it can be used wherever a certificate file is expected.
 
 use std::time::SystemTime;
 
@@ -20,7 +20,7 @@ use crate::identity::{CERTIFICATE_VALID, ClusterAuthority, IssueError, PublicKey
 /// The version of the file.
 const FORMAT: u32 = 1;
 
-/// A text that is no invitation. The message repeats nothing of it, because it may hold a key.
+/// An invitation could not be parsed. The message quotes none of the text, because that may hold a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
     /// It is something else, or cut off.
@@ -31,17 +31,17 @@ pub enum InvitationError {
     Format(u32),
 }
 
-/// Who is invited.
+/// The invited node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Guest {
     /// Its id, which no node has had.
     #[serde(with = "as_text")]
     pub id: NodeId,
-    /// What people call it.
+    /// Its human-readable name.
     pub name: String,
     /// Its failure domain.
     pub zone: Zone,
-    /// How much it is to carry.
+    /// Its relative share of the data.
     pub weight: Weight,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct PemFiles {
     pub(crate) key: Option<String>,
 }
 
-/// See the module's page. Secret when it holds the node's key: nothing prints it but [`Invitation::render`].
+/// An invitation. It is secret if it holds the node's key, so only [`Invitation::render`] prints it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     format: u32,
@@ -140,7 +140,7 @@ impl Invitation {
         format!("# An invitation to a Kvorum cluster, for kv node join.\n# {secret}\n{body}")
     }
 
-    /// Who is invited.
+    /// The invited node.
     pub fn guest(&self) -> &Guest {
         &self.node
     }
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn fuzz_invitations() {
-        // Real papers have fresh keys, and no seed would repeat a run.
+        // Real PEM files have random keys, which would make runs irreproducible.
         let [node, metrics, authority, key] = ["a\nb\n", "c", "d", "e"].map(str::to_owned);
         let certificates = PemFiles { node, metrics, authority, revoked: None, key: Some(key) };
         let [peers, clients, admin] = [1, 2, 3].map(|port| ([10, 0, 0, 4], port).into());

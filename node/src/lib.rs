@@ -1,9 +1,10 @@
 //! A Kvorum node: a pure engine, and the async runtime around it.
 //!
-//! [`engine`] decides: it is a state machine without clock, socket, thread or random source, and the simulator runs the very
-//! same one. [`runtime`] reads the clock, owns sockets, disk threads and tasks, and carries the engine's effects out.
-//! [`peer_message`] is what nodes say to each other about data. [`bulk`] stores and reads large values, beside the engine and as pure.
-//! [`epoch`] says which layout serves.
+//! - [`engine`] makes all decisions about records. It is a state machine without clock, I/O or randomness, which the simulator also runs.
+//! - [`bulk`] is a second pure state machine, which stores and reads erasure-coded large values.
+//! - [`runtime`] owns the clock, sockets and threads, and carries out the effects of both.
+//! - [`peer_message`] defines the messages between engines, and [`epoch`] the agreed layout.
+//! - [`config`], [`identity`], [`invitation`] and [`provision`] cover settings, certificates and the creation of node directories.
 
 pub mod bulk;
 pub mod config;

@@ -1,14 +1,13 @@
-//! What nodes say to each other on the requests connection.
+//! Messages between the engines of two nodes.
 //!
-//! A request travels with the token of the machine that asked, and its answer with the same one ([`PeerFrame`]); there is no
-//! other request id. Messages may be lost with their connection and may arrive twice; neither does harm. Tags are pinned and
-//! fields are only ever appended (see [`kvorum_protocol::codec`]), because nodes of two releases talk to each other during
-//! every upgrade.
+//! A request carries the token of the machine that sent it, and the reply echoes the token ([`PeerFrame`]). There is no other request id.
+//! The protocol tolerates lost and duplicated messages. Tags are fixed and fields are only appended (see [`kvorum_protocol::codec`]),
+//! because two releases talk to each other during every upgrade.
 //!
-//! Once an epoch was chosen, frames are stamped with the sender's (`engine/epochs/`). A release that knows no epochs cannot read them, and so
-//! takes no part in a cluster whose layout has changed.
+//! After epoch 0, frames carry the sender's epoch (`engine/epochs/`). A release without epochs cannot decode them, and so cannot take part
+//! in a cluster whose layout has changed.
 //!
-//! `deadline_ms` is what is left of the request's time when the message is sent. A replica does not begin what is past it.
+//! `deadline_ms` is the request's remaining time when the message is sent. A replica does not start an expired request.
 
 use std::sync::Arc;
 
@@ -30,14 +29,14 @@ use crate::limits::DELIVERY_CREDIT;
 /// The tag of a stamped frame. No message has it.
 const STAMPED: u32 = 100;
 
-/// A message on its way: `[tag, token, field, ...]` in epoch 0, and later `[100, token, epoch, [tag, field, ...]]`.
+/// A message on the wire: `[tag, token, field, ...]` in epoch 0, and later `[100, token, epoch, [tag, field, ...]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFrame {
     /// Names the machine that asked.
     pub token: u64,
     /// The number of its sender's epoch.
     pub epoch: u64,
-    /// The question, or its answer.
+    /// The request or reply.
     pub message: PeerMessage,
 }
 
@@ -65,7 +64,7 @@ impl Wire for PeerFrame {
 }
 
 wire_enum! {
-    /// What one node says to another.
+    /// A request, reply or notification between engines.
     pub enum PeerMessage {
         /// Merge this set into your record. A put's set is encoded once, and every replica is sent the same bytes.
         1 = Replicate {
@@ -80,16 +79,16 @@ wire_enum! {
         },
         /// The answer to [`PeerMessage::Replicate`].
         2 = Replicated {
-            /// What became of it.
+            /// The outcome.
             outcome: ReplicateOutcome,
-            /// Of [`PeerMessage::Hold`]: how many of its targets it is held for, the first so many of what the coordinator asked for.
+            /// In reply to [`PeerMessage::Hold`]: the hint is stored for this many of the requested targets, counted from the first.
             held_for: u8 = 0,
         },
         /// What do you hold of this key?
         3 = Fetch {
             /// The record.
             key: RecordKey,
-            /// A digest does in place of the set. A release that does not know this answers with the set.
+            /// A digest is enough. Older releases ignore this and send the set.
             digest_only: bool,
             /// Milliseconds left.
             deadline_ms: u32,
@@ -98,12 +97,11 @@ wire_enum! {
         4 = Fetched {
             /// What the replica holds.
             outcome: FetchOutcome,
-            /// The replica lost records and is being refilled: that it holds nothing does not mean that there is nothing.
+            /// The replica is rebuilding lost records, so a missing record proves nothing.
             refilling: bool,
-            /// Of what is held for others: a number that changes whenever something of it was handed over there; 0 if that is not
-            /// told.
+            /// For hints: a number that changes whenever the node delivers one; 0 if not reported.
             handovers: u64 = 0,
-            /// What it holds is on its disk. A release that does not tell is not believed to.
+            /// The record is durable. Assumed false for releases that do not report it.
             synced: bool = false,
             /// With [`FetchOutcome::Damaged`]: the record cannot be read now, and a later read may succeed.
             transient: bool = false,
@@ -112,18 +110,18 @@ wire_enum! {
         5 = Forward {
             /// How often the request has been passed on, this time included.
             hops: u8,
-            /// The request. Boxed like whatever is rare and large here: every message is moved as if it were the largest.
+            /// The request. Rare, large fields are boxed to keep the enum small.
             request: Box<Request>,
             /// Milliseconds left.
             deadline_ms: u32,
-            /// The last stamp that the receiver gave: by it it knows how long a write may have been on its way. 0 for none.
+            /// The last stamp that the receiver issued, or 0. It bounds how long a write may have been in transit.
             stamp: u64 = 0,
         },
         /// The answer to [`PeerMessage::Forward`].
         6 = Forwarded {
             /// What the client is to be told.
             response: Box<Response>,
-            /// For the next request that is passed on.
+            /// The stamp for the next forwarded request.
             stamp: u64 = 0,
         },
         /// Which keys do you hold in these partitions?
@@ -142,14 +140,14 @@ wire_enum! {
             /// The keys.
             outcome: ScanOutcome,
         },
-        /// Merge this set into what you keep for these owners: they are away. Answered by [`PeerMessage::Replicated`].
+        /// Hinted handoff: store this set for unreachable owners. Answered by [`PeerMessage::Replicated`].
         12 = Hold {
-            /// What is to be held.
+            /// The hint.
             held: Box<PeerHold>,
             /// Milliseconds left.
             deadline_ms: u32,
         },
-        /// Merge this set into your record: nobody waits for it, but you lack it.
+        /// Merge this set into your record as background work. No client waits for it.
         13 = Deliver {
             /// The record, in the owner's space.
             key: RecordKey,
@@ -162,12 +160,12 @@ wire_enum! {
         },
         /// The answer to [`PeerMessage::Deliver`].
         14 = Delivered {
-            /// What became of it.
+            /// The outcome.
             outcome: ReplicateOutcome,
             /// How many deliveries the sender may have under way here.
             credit: u32,
         },
-        /// A question of an exchange: what do you hold of what we both own?
+        /// An anti-entropy request about partitions that both nodes own.
         20 = Ask {
             /// Which of the machine's questions this is.
             number: u32,
@@ -183,7 +181,7 @@ wire_enum! {
             /// As in [`PeerMessage::Delivered`].
             credit: u32 = DELIVERY_CREDIT,
         },
-        /// What time is it there?
+        /// Requests the receiver's wall clock.
         30 = AskClock,
         /// The answer to [`PeerMessage::AskClock`].
         31 = Clock {
@@ -197,67 +195,67 @@ wire_enum! {
             /// Milliseconds left.
             deadline_ms: u32,
         },
-        /// What a node knows of a key.
+        /// The answer to [`PeerMessage::Explain`].
         41 = Explained {
-            /// What it knows.
+            /// The replica report.
             testimony: Box<Testimony>,
         },
-        /// It did not look.
+        /// The request was refused.
         42 = NotExplained {
-            /// Why.
+            /// The cause.
             reason: ReplicaRefusal,
         },
-        /// A forwarded write was not begun, because its stamp is old. Pass it on again with this one if somebody still waits for it.
+        /// A forwarded write was not started because its stamp had expired. Resend it with this stamp if the client still waits.
         49 = Stamped {
-            /// The stamp of now.
+            /// The current stamp.
             stamp: u64,
         },
-        /// Take your part in a round that reclaims tombstones. Answered by [`PeerMessage::Reclaimed`].
+        /// A step of a tombstone GC round. Answered by [`PeerMessage::Reclaimed`].
         50 = Reclaim {
             /// What to do.
             step: Box<ReclaimStep>,
         },
         /// The answer to [`PeerMessage::Reclaim`].
         51 = Reclaimed {
-            /// What came of it.
+            /// The outcome.
             answer: Box<ReclaimAnswer>,
         },
-        /// Somebody waits until you have forgotten what this record's clock still says of ended uploads: take it into your next round. Not
+        /// Prune the clock entries of finished uploads from this record in your next GC round, because the sender waits for that. Not
         /// answered.
         52 = Prune {
             /// The record, as owners hold it.
             key: RecordKey,
         },
-        /// Nothing but the stamp. Not answered, unless that is of another epoch.
+        /// Carries only the frame's epoch. Answered only if the receiver's epoch differs.
         60 = Hello,
         /// This epoch was chosen. Not answered.
         61 = Epoch {
             /// The epoch.
             epoch: Arc<Epoch>,
         },
-        /// Vote on the epoch behind that of the stamp. Answered by [`PeerMessage::Voted`].
+        /// Paxos: vote on the successor of the frame's epoch. Answered by [`PeerMessage::Voted`].
         62 = Propose {
             /// The attempt.
             ballot: Box<Ballot>,
-            /// Take this; without it, promise to take nothing under a lower ballot.
+            /// The value to accept. `None` is the prepare phase: promise to accept no lower ballot.
             epoch: Option<Arc<Epoch>>,
         },
         /// A vote, as it is on the voter's disk.
         63 = Voted {
-            /// That disk.
+            /// The id of the voter's store.
             store: u128,
-            /// What it has promised, and what it has taken under another ballot.
+            /// Its promise, and any proposal that it accepted under another ballot.
             vote: Box<Vote>,
-            /// It has taken the proposal of the ballot that was asked with.
+            /// It accepted the proposal in the request.
             has_taken: bool,
         },
-        /// How far are you with your duty?
+        /// Requests the receiver's migration progress.
         64 = AskDuty,
         /// The answer to [`PeerMessage::AskDuty`].
         65 = Duty {
             /// As in [`PeerMessage::Voted`].
             store: u128,
-            /// How far.
+            /// The progress.
             duty: Box<Duty>,
         },
         /// I hold these records, and you own them. Which do you lack?
@@ -271,7 +269,7 @@ wire_enum! {
         67 = Lacking {
             /// Which of the machine's offers this is.
             number: u32,
-            /// Their places in the page; nothing if it cannot be told now.
+            /// The indexes of the missing records in the page; `None` if they cannot be determined now.
             places: Option<Vec<u32>>,
         },
     }
@@ -284,9 +282,9 @@ wire_struct! {
         pub class: ClassId,
         /// The partition.
         pub partition: PartitionId,
-        /// The range begins behind this key.
+        /// The exclusive start of the range.
         pub after: Option<Named>,
-        /// And ends with this one.
+        /// The inclusive end of the range.
         pub through: Option<Named>,
         /// The hash of each key, and its record's state.
         pub records: Vec<(u128, SetDigest)>,
@@ -294,29 +292,29 @@ wire_struct! {
 }
 
 wire_enum! {
-    /// A step of a round that reclaims tombstones, in their order.
+    /// The steps of a tombstone GC round, in order.
     pub enum ReclaimStep {
-        /// Say whether you hold anything for the owners of this partition, and remember from now on if you are given anything.
+        /// Report whether you hold hints for this partition, and watch for new ones from now on.
         1 = Watch {
             /// The replication class.
             class: ClassId,
             /// The partition.
             partition: PartitionId,
-            /// Earlier rounds of the same leader for the partition that go on: it takes more of a flood while the first ones rest.
+            /// The coordinator's earlier rounds for the partition that are still running. Under heavy deletes, rounds overlap.
             others: Vec<u64>,
         },
-        /// Answer when everything that is under way now has ended.
+        /// Reply when all work now in flight has finished.
         2 = Settle,
-        /// Take no writes of these nodes from before they had settled, and say whether you were given anything since you watch.
+        /// Refuse writes that these nodes started before they settled, and report whether a hint has arrived since the watch began.
         3 = Fence {
             /// The replication class.
             class: ClassId,
             /// The partition.
             partition: PartitionId,
-            /// Everybody who takes part.
+            /// All participants.
             settled: Vec<Settled>,
         },
-        /// Remove these tombstones, where the record is still exactly that.
+        /// Remove these tombstones, unless the record has changed.
         4 = Drop {
             /// The replication class.
             class: ClassId,
@@ -331,45 +329,45 @@ wire_enum! {
 wire_enum! {
     /// The answer to a step.
     pub enum ReclaimAnswer {
-        /// Watching, and nothing is held.
+        /// The node is watching and holds no hints.
         1 = Watching {
-            /// The node's wall clock, in milliseconds since 1970: values expire only by the clocks of all.
+            /// The node's wall clock, in milliseconds since 1970. A value expires only when all clocks agree that it has.
             wall_ms: u64,
         },
-        /// Something is held, or may be soon, for these owners as far as that is known.
+        /// The node holds hints, or may soon.
         2 = Holds {
-            /// The owners.
+            /// The hints' target owners, as far as known.
             targets: Vec<NodeId>,
         },
-        /// What was under way has ended.
+        /// The work in flight has finished.
         3 = Settled(settled: Settled),
-        /// The fence stands.
+        /// The fence is in place.
         4 = Fenced {
-            /// Nothing was given to this node to hold since it watches.
+            /// No hint has arrived since the watch began.
             is_quiet: bool,
         },
-        /// What could be removed is.
+        /// The removal has finished.
         5 = Dropped {
-            /// Tombstones that were.
+            /// The number of tombstones removed.
             count: u32,
         },
-        /// It did not take part.
+        /// The request was refused.
         6 = Refused {
-            /// Why.
+            /// The cause.
             reason: ReplicaRefusal,
         },
     }
 }
 
 wire_struct! {
-    /// Everything that a node had under way up to some moment has ended. Machines are counted in the order of their beginning, and
-    /// their numbers stand in front of their slots in the tokens of what they send.
+    /// States that all work that a node started before some point has finished. Machines are numbered in starting order, and a token holds
+    /// that number before the machine's slot.
     pub struct Settled {
         /// The node.
         pub node: NodeId,
-        /// The number with which this life of its process began.
+        /// The first machine number of the current process.
         pub first: u64,
-        /// The number before which all have ended.
+        /// All machines with lower numbers have finished.
         pub before: u64,
     }
 }
@@ -381,13 +379,13 @@ wire_struct! {
         pub key: RecordKey,
         /// The record's state.
         pub digest: SetDigest,
-        /// Of a record that is live: the entries of its clock that are spent.
+        /// For a live record: its spent clock entries.
         pub spent: Vec<Dot>,
     }
 }
 
 impl PeerMessage {
-    /// Whether it is to be answered, so that whoever has it and says nothing is silent.
+    /// Whether a prompt reply is expected, so that a peer that sends none counts as silent.
     pub(crate) fn is_question(&self) -> bool {
         match self {
             PeerMessage::Replicate { .. }
@@ -411,7 +409,7 @@ impl PeerMessage {
             | PeerMessage::Explained { .. }
             | PeerMessage::NotExplained { .. }
             | PeerMessage::Reclaimed { .. } => false,
-            // Its answer may wait for whatever is under way.
+            // These replies may wait for other work in flight.
             PeerMessage::Reclaim { .. } | PeerMessage::Offer { .. } => false,
             PeerMessage::Hello
             | PeerMessage::Epoch { .. }
@@ -423,7 +421,8 @@ impl PeerMessage {
         }
     }
 
-    /// Whether it counts only between nodes of the same epoch. A request that is passed on is admitted anew, and its outcome holds in any.
+    /// Whether the message is valid only between nodes in the same epoch. A forwarded request is validated again by its receiver, and its
+    /// outcome is valid in any epoch.
     pub fn is_of_epoch(&self) -> bool {
         !matches!(
             self,
@@ -439,7 +438,7 @@ impl PeerMessage {
         )
     }
 
-    /// Whether a node of an earlier epoch adopts the sender's before it hears this.
+    /// Whether a node in an earlier epoch must adopt the sender's before it handles this.
     pub(crate) fn awaits_epoch(&self) -> bool {
         self.is_of_epoch() || matches!(self, PeerMessage::Forward { .. })
     }
@@ -456,27 +455,27 @@ impl PeerMessage {
 }
 
 wire_struct! {
-    /// Something for a fallback to keep.
+    /// A hint for a fallback to store.
     pub struct PeerHold {
-        /// The record, in the space of what is held for others.
+        /// The record's key in the hint space.
         pub key: RecordKey,
         /// What to merge.
         pub set: EncodedSet,
         /// The owners that it is for.
         pub targets: Vec<NodeId>,
-        /// As many owners as the write needs have it already.
+        /// A best-effort hint: the write already has its quorum of owners.
         pub spare: bool,
     }
 }
 
 wire_enum! {
-    /// What became of a replicated set.
+    /// The outcome of replicating a set.
     pub enum ReplicateOutcome {
         /// It is merged, and what was merged is durable here.
         1 = Durable,
         /// Nothing was merged.
         2 = Refused {
-            /// Why.
+            /// The cause.
             reason: ReplicaRefusal,
         },
     }
@@ -485,21 +484,21 @@ wire_enum! {
 wire_enum! {
     /// What a replica holds of a key.
     pub enum FetchOutcome {
-        /// This.
+        /// The record exists.
         1 = Held {
             /// Its set: live versions, or a tombstone.
             set: EncodedSet,
         },
         /// No record.
         2 = Absent,
-        /// A record that cannot be read. It counts as missing and is healed by the next merge.
+        /// The record is unreadable. It counts as missing, and the next merge repairs it.
         3 = Damaged,
-        /// It did not look.
+        /// The request was refused.
         4 = Refused {
-            /// Why.
+            /// The cause.
             reason: ReplicaRefusal,
         },
-        /// A set with this digest. Only said to who asked for a digest.
+        /// The record's digest, sent only on request.
         5 = Digest {
             /// Of the set's encoding.
             digest: SetDigest,
@@ -518,19 +517,19 @@ wire_struct! {
         pub bucket: BucketName,
         /// What the keys begin with; may be empty.
         pub prefix: Bytes,
-        /// Only keys behind this one.
+        /// Only keys after this one.
         pub after: Option<Key>,
         /// Keys on the page at most, tombstones included.
         pub limit: u32,
-        /// Only keys with siblings. A release that does not know this tells of all keys.
+        /// Only keys with siblings. Older releases ignore this and return all keys.
         pub siblings_only: bool = false,
-        /// Of siblings only those are counted that have not expired. A release that does not know this counts all.
+        /// Count only unexpired siblings. Older releases count all.
         pub unexpired_only: bool = false,
-        /// Only keys with open uploads. A release that does not know this tells of all keys, and of no uploads.
+        /// Only keys with open uploads. Older releases return all keys, without uploads.
         pub uploads_only: bool = false,
-        /// Of keys that this rolls up only witnesses: see [`kvorum_protocol::rollup`]. A release that does not know this tells of all keys.
+        /// Return only representative keys for each rolled-up prefix: see [`kvorum_protocol::rollup`]. Older releases return all keys.
         pub delimiter: Bytes = Bytes::new(),
-        /// Keys come with their digests. A release that does not know this tells of none.
+        /// Include each key's digest. Older releases omit it.
         pub digests: bool = false,
     }
 }
@@ -542,9 +541,9 @@ wire_enum! {
         1 = Page(page: PeerPage),
         /// A part of the index or log cannot be read.
         2 = Damaged,
-        /// It did not look.
+        /// The request was refused.
         3 = Refused {
-            /// Why.
+            /// The cause.
             reason: ReplicaRefusal,
         },
     }
@@ -557,7 +556,7 @@ wire_struct! {
         pub entries: Vec<PeerEntry>,
         /// Whether more may follow behind the last key.
         pub more: bool,
-        /// How far the page looked, where that is farther than its last key.
+        /// The last key examined, if that comes after the last key returned.
         pub through: Option<Key> = None,
     }
 }
@@ -579,31 +578,31 @@ wire_struct! {
 }
 
 wire_enum! {
-    /// Why a replica did nothing of what it was asked. Nothing was applied there.
+    /// Why a replica refused a request. It applied nothing.
     #[derive(Copy)]
     pub enum ReplicaRefusal {
-        /// It has too much to do.
+        /// It is overloaded.
         1 = Overloaded {
             /// When to try again.
             retry_after_ms: u32,
         },
         /// Its disk is full.
         2 = DiskFull,
-        /// By its layout it neither owns the partition nor stands in for an owner.
+        /// In its layout, it is neither an owner nor a fallback of the partition.
         3 = NotAnOwner,
         /// The deadline had passed.
         4 = Late,
         /// It is stopping.
         5 = Stopping,
-        /// It lost records and is being refilled: what it lists would have gaps.
+        /// It is rebuilding lost records, so its listings would have gaps.
         6 = Refilling,
         /// The key does not belong to the partition that it came under: the sender counts partitions differently.
         7 = Misplaced,
-        /// With what is held here it would be more than one record can be.
+        /// The merged record would exceed the size limit.
         8 = Oversized,
         /// A scan whose partitions are not strictly ascending: named twice, one would be read twice.
         9 = Unordered,
-        /// As much is held for owners that are away as may be.
+        /// Its space for hints is used up.
         10 = HintsFull,
     } else {
         /// A reason that a later version added.

@@ -1,8 +1,7 @@
-//! Making the directories of a cluster: one for each node, be it a founder or invited, one for its clients, and the authority apart.
+//! Creates the directories of a cluster: one for each node, one for clients, and a separate one for the certificate authority.
 //!
-//! Nothing here talks to a node. What is written can be copied to other machines; directories, keys and settings
-//! are for their owner only. Certificates and revocation lists are public: when root copies or replaces one, a node that runs as its own
-//! user can still read it.
+//! Nothing here contacts a node, and the results can be copied to other machines. Directories, keys and settings are readable only by their
+//! owner. Certificates and revocation lists are world-readable, so a node that runs as its own user can read one that root has replaced.
 
 use std::fs;
 use std::io;
@@ -40,7 +39,7 @@ pub enum ProvisionError {
     Write {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         error: io::Error,
     },
@@ -80,7 +79,7 @@ pub fn write_node(
     write(&directory.join(CONFIG_FILE), &config.render())
 }
 
-/// Makes the key of a node that is yet to be invited, unless it is there. Gives its public half, PEM.
+/// Creates the key of a node that is yet to be invited, unless it exists. Returns the public key as PEM.
 ///
 /// # Errors
 /// [`ProvisionError`] names the directory that is in use, or the file.
@@ -96,7 +95,7 @@ pub fn request(directory: &Path) -> Result<String, ProvisionError> {
     Ok(public_half(&key)?)
 }
 
-/// Writes what an invited node needs for its first start. It may be repeated, and until the node was let in with other settings.
+/// Writes the files for an invited node's first start. It can be repeated, with different settings too until the node has joined.
 ///
 /// # Errors
 /// [`ProvisionError`] names the directory that is in use, or the file.
@@ -110,7 +109,7 @@ pub fn write_invited(
             if held.me() == config.me() {
                 return Ok(());
             }
-            // They come from the member that lets it in.
+            // The context keys exist only after a successful join.
             if directory.join(&held.paths.context_keys).exists() {
                 return Err(ProvisionError::Moved(directory.to_owned()));
             }
@@ -138,7 +137,7 @@ pub fn write_invited(
     replace(&directory.join(CONFIG_FILE), &config.render())
 }
 
-/// A directory that a node may begin in has at most a key, an invitation, and what a file system keeps at its root.
+/// Checks that a directory holds at most a key, an invitation and `lost+found`.
 fn check_unused(directory: &Path) -> Result<(), ProvisionError> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -159,7 +158,7 @@ fn check_unused(directory: &Path) -> Result<(), ProvisionError> {
 /// Writes what a client needs to connect: a certificate and key, and the authority's certificate.
 ///
 /// # Errors
-/// As of [`write_node`].
+/// As for [`write_node`].
 pub fn write_client(
     directory: &Path,
     authority: &ClusterAuthority,
@@ -169,10 +168,10 @@ pub fn write_client(
     write_identity(directory, authority, issued, CLIENT_CERTIFICATE_FILE, CLIENT_KEY_FILE)
 }
 
-/// Writes what a scraper of metrics needs, and what opens nothing else: files of the same names as a client's.
+/// Writes a metrics scraper's credentials, under the same file names as a client's. They are valid only for admin ports.
 ///
 /// # Errors
-/// As of [`write_node`].
+/// As for [`write_node`].
 pub fn write_scraper(
     directory: &Path,
     authority: &ClusterAuthority,
@@ -185,7 +184,7 @@ pub fn write_scraper(
 /// Writes the authority with its key. Whoever has this key can add nodes and clients to the cluster; no node needs it.
 ///
 /// # Errors
-/// As of [`write_node`].
+/// As for [`write_node`].
 pub fn write_authority(
     directory: &Path,
     authority: &ClusterAuthority,
@@ -195,9 +194,8 @@ pub fn write_authority(
     write(&directory.join(AUTHORITY_KEY_FILE), &authority.key_pem())
 }
 
-/// Replaces the certificate of a node or client in a directory by a new one for the same key, `valid` from now on, in one
-/// step: whoever reads meanwhile reads the old one or the new one. Of a node, the one of its admin port as well; its key
-/// need not be there.
+/// Atomically replaces a node's or client's certificate with a new one for the same key, `valid` from now. For a node, this also renews the
+/// admin port's certificate, and the private key need not be present.
 ///
 /// # Errors
 /// [`ProvisionError`] names the file; the old certificate is then still there.
@@ -234,8 +232,8 @@ pub fn renew_certificate(
     replace(&certificate, &renewed)
 }
 
-/// Adds a certificate to the authority's revocation list, which is made where there is none. So are the entries of those `known` lists,
-/// in DER, that this authority has signed. Returns the new list.
+/// Adds a certificate to the authority's revocation list, creating the list if necessary. Also merges those `known` DER lists that this
+/// authority has signed. Returns the new list.
 ///
 /// # Errors
 /// [`ProvisionError`] names the file; the list is then as before.
@@ -273,7 +271,7 @@ pub fn is_revoked(
 /// Writes the directory of an authority that replaces the one in `former`. It revokes the same keys.
 ///
 /// # Errors
-/// As of [`write_node`], or the former list cannot be read.
+/// As for [`write_node`], or the former list cannot be read.
 pub fn write_successor(
     directory: &Path,
     authority: &ClusterAuthority,
@@ -306,11 +304,11 @@ fn parse_list(
     list.map_err(|_| ProvisionError::NoList(path.to_owned()))
 }
 
-/// Writes a file in one step, over the old one or where there is none.
+/// Creates or replaces a file atomically.
 fn replace(path: &Path, content: &str) -> Result<(), ProvisionError> {
     let failed = |error| ProvisionError::Write { path: path.to_owned(), error };
     let fresh = path.with_extension("pem.new");
-    // What an attempt that was cut off left behind.
+    // Remove the leftover of an interrupted attempt.
     let _ = fs::remove_file(&fresh);
     write_as(&fresh, content, is_public(path))?;
     fs::rename(&fresh, path).map_err(failed)?;

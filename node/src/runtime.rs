@@ -1,17 +1,16 @@
-//! The async shell around the engine: sockets, threads, files, clocks.
+//! The async runtime around the engine: sockets, threads, files and clocks. [`run`] runs a node from start to shutdown.
 //!
-//! One thread runs everything that is neither a disk nor a large value: a tokio runtime on which connections' tasks turn bytes into events and a
-//! single driver turns events into inputs of the pure machines. Each worker of the store has a thread of its own.
-//! [`run`] is the whole life of a node's process.
+//! One tokio thread does everything except disk I/O and large values. Connection tasks turn bytes into events, and a single driver feeds
+//! the events to the pure state machines. Each store worker has its own thread.
 //!
-//! - `driver`: the loop. `bulk`: the thread of large values. `fragment_lanes`: those of their files. `making_way`: how both yield.
-//! - `peers`: connections to other nodes. `listener`: clients. `workers`: the store's threads.
-//! - `access`: who may do what. `cluster`: members, buckets, layout and access tokens as facts. `directory`: the node's directory and its lock.
-//! - `resume`: what a start finds there, or is given by a member. `epoch_file`: what the engine keeps.
-//! - `security`: certificates as the doors use them. `renewal`: takes renewed ones.
-//! - `handicap`: the slow disks, full disks and wrong clocks of `kv chaos`.
+//! - `start`, `resume`: startup. `driver`: the event loop. `bulk`: the threads for large values.
+//! - `listener`: client connections. `peers`: node connections. `http`: the admin port. `net`, `tls`: their shared parts.
+//! - `access`: authorisation. `admission`: load shedding.
+//! - `cluster`: gossiped metadata, such as members, buckets and access tokens.
+//! - `storage`: the node's directory and the store's threads.
+//! - `metrics`, `telemetry`, `recent`: observability. `handicap`: fault injection for `kv chaos`.
 //!
-//! **Not here:** any decision about data. What a request means is the engine's business, what is durable the store's.
+//! **Not here:** decisions about data. The engine interprets requests, and the store decides what is durable.
 
 // The only place in this crate with clocks, tasks and timers: it turns them into arguments and inputs of pure machines.
 #![allow(clippy::disallowed_methods)]
@@ -51,8 +50,8 @@ pub use storage::directory::GONE_FILE;
 use crate::config::Config;
 use crate::runtime::signals::NonFatalSignals;
 
-/// Runs a node until a signal tells it to stop, then stops it in good order: no new requests, those under way are answered, the
-/// index is brought up to the log. `directory` is the node's directory, from which the settings' paths start.
+/// Runs a node until a signal stops it. Shutdown is graceful: the node refuses new requests, answers those in flight, and brings the index
+/// up to date. Relative paths in the settings start from `directory`.
 ///
 /// # Errors
 /// [`RunError`] says why the node did not start or had to stop. What it had acknowledged is on its disk either way.
@@ -60,11 +59,10 @@ pub fn run(directory: &Path, config: Config) -> Result<(), RunError> {
     run_until(directory, config, told_to_stop())
 }
 
-/// Runs a node until `stop` completes, as [`run`] does until a signal, or until the terminal is closed from which it was started.
-/// `stop` is polled on the node's own runtime.
+/// Like [`run`], but stops when `stop` completes or the node's terminal is closed. `stop` is polled on the node's runtime.
 ///
 /// # Errors
-/// As of [`run`].
+/// As for [`run`].
 pub fn run_until(
     directory: &Path,
     config: Config,
@@ -91,7 +89,7 @@ pub fn run_until(
         };
         start::serve(directory, config, stop).await
     });
-    // A thread that waits for a resolver or a dead disk holds nothing that matters any more, and can hang for as long as they do.
+    // Do not wait for threads blocked on a resolver or a dead disk. They hold nothing important and may hang indefinitely.
     runtime.shutdown_background();
     ended
 }

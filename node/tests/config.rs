@@ -1,4 +1,4 @@
-//! `kvorum.toml`: what is rendered parses, and what is wrong is named.
+//! `kvorum.toml`: generated files parse, and errors name the wrong key.
 
 #[path = "../../tests/fuzz/mod.rs"]
 mod fuzz;

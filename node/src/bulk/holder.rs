@@ -1,7 +1,7 @@
-//! What this node holds, and its answers to who asks.
+//! The holder: tracks the fragments on this node's disk and serves requests for them.
 //!
-//! A node that leaves begins no fragment any more, and vouches for none. It ends those that are being written, so a part that is under way does
-//! not have to be sent again. So once it holds nothing, it never holds anything again.
+//! A leaving node accepts no new fragments and vouches for none. It completes those that are being written, so a part in flight need not be
+//! resent. Once a leaving node is empty, it therefore stays empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
@@ -21,7 +21,6 @@ use crate::bulk::message::{
 use crate::engine::planted::Planted;
 use crate::limits;
 
-/// Whom an answer goes to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requester {
     pub(crate) node: NodeId,
@@ -29,7 +28,7 @@ pub(crate) struct Requester {
     pub(crate) number: u32,
 }
 
-/// What follows from a question.
+/// How the holder responds to a message.
 pub(crate) enum Reaction {
     Answer(BulkMessage),
     /// The disk's result answers it.
@@ -44,7 +43,7 @@ struct Unsealed {
     written_ns: u64,
     /// A request for its part has failed since, or the part was sealed without it.
     is_abandoned: bool,
-    /// Since it was begun a node has started, which may have lost another fragment of its part.
+    /// A node has started since the first write, and may have lost another fragment of this part.
     needs_check: bool,
 }
 
@@ -65,14 +64,13 @@ fn names_of((UploadName { key, upload }, part): PartName) -> RangeInclusive<Frag
     }
 }
 
-/// Why the disk has a job.
 #[derive(Clone, Copy, Debug, Default)]
 struct PendingJob {
-    /// Nobody, if this node looks after what it holds.
+    /// `None` for maintenance jobs.
     requester: Option<Requester>,
     /// The one fragment that is written, read or checked.
     name: Option<FragmentName>,
-    /// It gives fragments more names.
+    /// The job links fragments into another upload.
     is_sharing: bool,
     /// It writes or seals a fragment.
     is_writing: bool,
@@ -81,21 +79,20 @@ struct PendingJob {
 /// The fragments on this node's disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Holder {
-    /// Those that are sealed.
+    /// Sealed, and therefore durable, fragments.
     held: BTreeSet<FragmentName>,
-    /// The others.
     unsealed: BTreeMap<FragmentName, Unsealed>,
     /// Parts that cannot be completed here, each with the reason and the time until which further pieces are refused.
     given_up: BTreeMap<PartName, (Refusal, u64)>,
-    /// For the parts of open uploads that this node holds something of: where their fragments are durable, and when that was learned.
+    /// For each locally held part of an open upload: where its fragments are durable, and when this node learned that.
     confirmed: BTreeMap<PartName, (Vec<Move>, u64)>,
-    /// Those that this node asks others to vouch for, so as to drop them.
+    /// Fragments that this node intends to drop once other holders have vouched for theirs.
     offered: BTreeSet<FragmentName>,
     unsettled: Unsettled,
     is_leaving: bool,
-    /// Those whose files are to go.
+    /// Fragments whose files await removal.
     dropped: Vec<FragmentName>,
-    /// By the numbers of the jobs.
+    /// By job number.
     jobs: BTreeMap<u64, PendingJob>,
     last_job: u64,
     scrub: Scrub,
@@ -105,7 +102,6 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// A holder of these.
     pub(crate) fn new(
         held: Vec<FragmentName>,
         first_scrubbed: KeyHash,
@@ -115,12 +111,11 @@ impl Holder {
         Holder { held, scrub, planted, ..Holder::default() }
     }
 
-    /// How many fragments there are.
     pub(crate) fn len(&self) -> usize {
         self.held.len()
     }
 
-    /// Whether there is no upload to look after.
+    /// Whether there is no upload to maintain.
     pub(crate) fn is_idle(&self) -> bool {
         self.held.is_empty() && self.unsettled.is_empty()
     }
@@ -130,18 +125,16 @@ impl Holder {
         self.of(upload).next().is_some()
     }
 
-    /// Everything that somebody may rely on, or will when the disk has done its jobs.
+    /// Counts the fragments that other nodes may rely on, now or once the pending disk jobs finish.
     pub(crate) fn relied_on(&self) -> u64 {
         let sharing = self.jobs.values().filter(|reason| reason.is_sharing).count();
         (self.held.len() + self.unsealed.len() + sharing) as u64
     }
 
-    /// Whether this node leaves the cluster from now on.
     pub(crate) fn set_leaving(&mut self, is_leaving: bool) {
         self.is_leaving = is_leaving;
     }
 
-    /// What is not known to be as it should.
     pub(crate) fn unsettled(&self) -> &Unsettled {
         &self.unsettled
     }
@@ -150,7 +143,7 @@ impl Holder {
         &mut self.unsettled
     }
 
-    /// Any value may have lost redundancy.
+    /// Call when any value may have lost redundancy.
     pub(crate) fn mark_all_unchecked(&mut self) {
         self.unsealed.values_mut().for_each(|unsealed| unsealed.needs_check = true);
         let mut next = self.next_upload(None);
@@ -166,7 +159,7 @@ impl Holder {
         self.mark_all_unchecked();
     }
 
-    /// One value may have lost redundancy. With its key it is checked although this node holds nothing of it.
+    /// Marks one upload as unchecked. If its key is given, it is checked even if this node holds none of its fragments.
     fn doubt(&mut self, upload: UploadName, key: Option<RecordKey>) {
         let has_room = self.unsettled.count(&[Risk::Lost]).known < limits::LOST_KEYS;
         let key = key.filter(|key| has_room && key.key_hash() == upload.key);
@@ -178,7 +171,7 @@ impl Holder {
         }
     }
 
-    /// Any fragment may belong elsewhere.
+    /// Counts every fragment as possibly misplaced.
     pub(crate) fn expect_moves(&mut self) {
         for name in &self.held {
             self.unsettled.update(UploadName::of(name), |entry| entry.fragments = 0);
@@ -188,14 +181,14 @@ impl Holder {
         }
     }
 
-    /// A fragment that has come may belong elsewhere.
+    /// Counts a new fragment as possibly misplaced.
     pub(crate) fn expect_move(&mut self, name: &FragmentName) {
         if self.held.contains(name) {
             self.unsettled.update(UploadName::of(name), |entry| entry.fragments += 1);
         }
     }
 
-    /// So many fragments of an upload were handed over. Only a look can tell that nothing is left.
+    /// Subtracts migrated fragments. The count stays above 0, because only a check can confirm that none remain.
     pub(crate) fn note_done(&mut self, upload: UploadName, fragments: u64) {
         if self.holds(upload) && self.unsettled.get(upload).is_some() {
             let less = |left: u64| left.saturating_sub(fragments).max(1);
@@ -203,7 +196,7 @@ impl Holder {
         }
     }
 
-    /// Notes where the fragments of a part of an open upload are durable. What was known of the nodes that `has_answered` is out of date.
+    /// Records where a part of an open upload is durable. Replaces earlier entries of the nodes for which `has_answered` is true.
     pub(crate) fn confirm(
         &mut self,
         now: Now,
@@ -218,7 +211,7 @@ impl Holder {
         }
     }
 
-    /// An upload has ended. Its confirmations are kept for so long that a retry of the end still finds them.
+    /// Drops a finished upload's confirmations after `keep_ms`, so that a retried finish still finds them.
     pub(crate) fn end_upload(&mut self, now: Now, upload: UploadName, keep_ms: u64) {
         let parts = (upload, PartId(0))..=(upload, PartId(u64::MAX));
         let is_old = |at_ns: u64| now.mono_ns.saturating_sub(at_ns) / NS_PER_MS >= keep_ms;
@@ -249,17 +242,15 @@ impl Holder {
         (*until_ns > now.mono_ns && !self.held.contains(name)).then_some(*reason)
     }
 
-    /// Stops vouching for a fragment until [`Holder::take_back`]. False if it is not held, or was offered already.
+    /// Stops vouching for a fragment until [`Holder::withdraw_offer`]. False if it is not held, or was offered already.
     pub(crate) fn offer(&mut self, name: FragmentName) -> bool {
         self.held.contains(&name) && self.offered.insert(name)
     }
 
-    /// An offer has ended, with the fragment or without.
     pub(crate) fn withdraw_offer(&mut self, name: FragmentName) {
         self.offered.remove(&name);
     }
 
-    /// Whether any offer is open.
     pub(crate) fn has_offers(&self) -> bool {
         !self.offered.is_empty()
     }
@@ -274,7 +265,7 @@ impl Holder {
         }
     }
 
-    /// How many are held of the part of a fragment.
+    /// The number of local fragments of the same part as `name`.
     pub(crate) fn load(&self, name: &FragmentName) -> usize {
         self.held.range(names_of(part_of(name))).count()
     }
@@ -296,7 +287,7 @@ impl Holder {
         self.held.range(name(0, 0)..=name(u64::MAX, u8::MAX))
     }
 
-    /// Takes a message that is no answer.
+    /// Handles a request or a notification.
     pub(crate) fn handle_message(
         &mut self,
         now: Now,
@@ -341,7 +332,7 @@ impl Holder {
             }
             BulkMessage::Write(write) => {
                 let FragmentWrite { head, piece, piece_length, piece_hash, bytes } = write;
-                // A piece may come once more after its part was sealed.
+                // A duplicate piece may arrive after its part was sealed.
                 if !self.held.contains(&head.name()) {
                     let unsealed = self.unsealed.entry(head.name()).or_default();
                     (unsealed.written_ns, unsealed.is_abandoned) = (now.mono_ns, false);
@@ -393,7 +384,7 @@ impl Holder {
         }
     }
 
-    /// Drops those fragments of an upload for which `goes` holds. Their files go a moment later.
+    /// Drops the fragments of an upload that match `goes`. Their files are removed shortly afterwards.
     pub(crate) fn drop_fragments(
         &mut self,
         upload: UploadName,
@@ -403,7 +394,7 @@ impl Holder {
         names.into_iter().for_each(|name| self.lose(name));
     }
 
-    /// Gives a fragment up, sealed or not.
+    /// Drops a fragment, sealed or not.
     fn lose(&mut self, name: FragmentName) {
         let (was_held, upload) = (self.held.remove(&name), UploadName::of(&name));
         self.unsealed.remove(&name);
@@ -426,20 +417,20 @@ impl Holder {
         self.unsettled.update(upload, |entry| entry.has_unreported_loss = true);
     }
 
-    /// When a fragment is removed that nobody continues to write, in monotonic nanoseconds.
+    /// When an unsealed fragment expires unless it is written again, in monotonic nanoseconds.
     fn expiry_ns(&self, unsealed: &Unsealed, options: &BulkOptions) -> u64 {
         let is_short = self.is_leaving || unsealed.is_abandoned;
         let most_ms = if is_short { limits::UNSEALED_SHORT_MS } else { u64::MAX };
         unsealed.written_ns.saturating_add(options.unsealed_ms.min(most_ms) * NS_PER_MS)
     }
 
-    /// When something is due that nobody has asked for, in monotonic nanoseconds.
+    /// When the next expiry or scrub is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
         let expiries = self.unsealed.values().map(|unsealed| self.expiry_ns(unsealed, options));
         expiries.chain(self.scrub.next_ns().filter(|_| !self.held.is_empty())).min()
     }
 
-    /// Gives up what nobody goes on writing, and checks the next fragment if it is time to.
+    /// Drops expired unsealed fragments, and returns the next scrub job if one is due.
     pub(crate) fn maintain(
         &mut self,
         now: Now,
@@ -454,7 +445,7 @@ impl Holder {
         Some((job, FragmentJob::Scrub { name }))
     }
 
-    /// The first upload behind another one, of all that this node holds something of or knows to be unsettled.
+    /// The next upload after `after` that has local fragments or is in the backlog.
     pub(crate) fn next_upload(&self, after: Option<UploadName>) -> Option<UploadName> {
         let last = after.map(|UploadName { key, upload }| FragmentName {
             key,
@@ -467,7 +458,7 @@ impl Holder {
         next.map(UploadName::of).into_iter().chain(self.unsettled.next(after)).min()
     }
 
-    /// The number of a job for the disk.
+    /// Registers a disk job and returns its number.
     pub(crate) fn wait_for(&mut self, requester: Requester, job: &FragmentJob) -> u64 {
         let name = match job {
             FragmentJob::Write { head, .. } => Some(head.name()),
@@ -493,14 +484,14 @@ impl Holder {
         self.last_job
     }
 
-    /// A job that removes what is to go, if there is anything.
+    /// Returns a job that removes the files of dropped fragments, if there are any.
     pub(crate) fn remove_dropped(&mut self) -> Option<(u64, FragmentJob)> {
         let names = std::mem::take(&mut self.dropped);
         let job = (!names.is_empty()).then(|| self.next_job(PendingJob::default()))?;
         Some((job, FragmentJob::Remove { names }))
     }
 
-    /// The disk has done a job: the answer, and whom it is for.
+    /// Handles a finished disk job. Returns the reply and its recipient.
     pub(crate) fn done(
         &mut self,
         now: Now,
@@ -511,7 +502,7 @@ impl Holder {
         let PendingJob { requester, name, is_writing, .. } = self.jobs.remove(&job)?;
         let answer = match done {
             FragmentDone::Written => BulkMessage::Written,
-            // It was given up meanwhile, and its file is about to go.
+            // The fragment was dropped meanwhile, and its file is about to be removed.
             FragmentDone::Sealed(fragment) if !self.knows(&fragment.head.name()) => {
                 BulkMessage::Refused { reason: Refusal::Missing }
             }
@@ -564,7 +555,7 @@ impl Holder {
         requester.map(|requester| (requester, answer))
     }
 
-    /// What is damaged or gone is no longer held, so others find it missing and compute it anew.
+    /// Drops a damaged or missing fragment, so that the other holders notice the gap and reconstruct it.
     fn note_failure(&mut self, name: Option<FragmentName>, error: FragmentError) {
         let is_lost = matches!(error, FragmentError::Damaged | FragmentError::Missing);
         if let Some(name) = name.filter(|name| is_lost && self.held.contains(name)) {
@@ -584,7 +575,7 @@ impl Holder {
         let found = || described.iter().filter_map(|(_, found)| found.as_ref().ok());
         let key = found().next().map(|found| found.head.key.clone());
         let mut parts: Vec<HeldPart> = found().map(|found| self.part(found)).collect();
-        // The fragments of one part say the same of it.
+        // All fragments of a part describe it identically.
         parts.dedup_by_key(|part| part.id);
         BulkMessage::Described { key, parts }
     }
@@ -606,7 +597,7 @@ impl Holder {
     }
 }
 
-/// Whether a write has failed because the disk takes none.
+/// Whether a write failed because the disk is full or faulty.
 pub(crate) fn is_disk_failure(error: FragmentError) -> bool {
     matches!(error, FragmentError::Full | FragmentError::Disk(_))
 }

@@ -1,6 +1,7 @@
 //! Background maintenance of fragments: garbage collection, reconstruction, migration and scrubbing.
 //!
-//! A `round` makes one `visit` to each upload. The visit derives a `plan` from the fragments' `targets`, and runs `reconstruct` or `migrate`.
+//! A `round` makes one `visit` to each upload. The visit derives a `plan` from the fragments' `targets`, and runs `reconstruct` or
+//! `migrate`.
 
 pub(super) mod backlog;
 pub(super) mod migrate;

@@ -1,8 +1,8 @@
-//! What nodes say to each other on the bulk connection.
+//! Messages between nodes on the bulk connection.
 //!
-//! Every question names the task that asks and which of its questions it is; the answer comes back with both. Each question is answered once,
-//! also by this node itself, which asks its own disk in the same way. Tags are pinned and fields are only appended. Tags 10 to 14 are sent only
-//! to nodes with the feature `REDUNDANCY`.
+//! Every request carries the number of its task and its number within that task, and the reply echoes both. Each request gets one reply. A
+//! node accesses its own disk through the same messages. Tags are fixed, and fields are only appended. Tags 10 to 14 are sent only to nodes
+//! with the feature `REDUNDANCY`.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
@@ -15,14 +15,14 @@ use kvorum_protocol::{
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{FragmentError, FragmentHead, FragmentName, SealedFragment};
 
-/// A message on its way: `[task, number, message]`.
+/// A message on the wire: `[task, number, message]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BulkFrame {
     /// The task that asks.
     pub task: u64,
-    /// Which of its questions this is.
+    /// The request's number within the task.
     pub number: u32,
-    /// The question, or its answer.
+    /// The request or reply.
     pub message: BulkMessage,
 }
 
@@ -44,9 +44,9 @@ impl Wire for BulkFrame {
 }
 
 impl BulkFrame {
-    /// The frame as it is sent, with its length in front. The bytes of a fragment are not copied.
+    /// Encodes the frame with its length prefix, without copying fragment bytes.
     ///
-    /// They stand last in what carries any, so the rest is encoded without them, and their length is written anew.
+    /// Fragment bytes are always the last field. The frame is therefore encoded without them, and the lengths are patched.
     pub(crate) fn into_chunks(mut self) -> Result<Vec<Bytes>, FrameError> {
         let content = match &mut self.message {
             BulkMessage::Write(FragmentWrite { bytes, .. }) | BulkMessage::Range { bytes } => {
@@ -77,22 +77,22 @@ const NO_BYTES: [u8; 2] = [0xc4, 0];
 const BYTES_32: u8 = 0xc6;
 
 wire_enum! {
-    /// What one node says to another about fragments.
+    /// A request, reply or notification about fragments.
     pub enum BulkMessage {
         /// Write the fragment of a piece.
         1 = Write(write: FragmentWrite),
         /// Make a fragment durable.
         2 = Seal {
-            /// Which.
+            /// The fragment.
             name: FragmentName,
             /// The length of its part.
             length: u32,
         },
         /// Read a range of the fragment of a piece, in whole cells.
         3 = Read {
-            /// Which fragment.
+            /// The fragment.
             name: FragmentName,
-            /// Of which piece.
+            /// The piece's index in the part.
             piece: u32,
             /// Where the range begins.
             offset: u32,
@@ -101,29 +101,29 @@ wire_enum! {
         },
         /// Which fragments of an upload do you hold?
         4 = Find(upload: UploadName),
-        /// Which parts of an upload do you hold something of? Slower than [`BulkMessage::Find`], because the files are looked for.
+        /// Describe your parts of an upload. Slower than [`BulkMessage::Find`], because it checks the files.
         5 = Describe(upload: UploadName),
-        /// Let another upload of the same key have what an upload has.
+        /// Link the fragments of an upload into another upload of the same key.
         6 = Share {
-            /// The upload that has something.
+            /// The source.
             from: UploadName,
-            /// The other one.
+            /// The destination.
             upload: Actor,
         },
-        /// The same as [`BulkMessage::Find`], and look after what you hold of the upload next.
+        /// Like [`BulkMessage::Find`], and also schedules a maintenance visit to the upload.
         7 = Tend(upload: UploadName),
         /// Read the fragment of a piece, so that it can be written elsewhere. A node asks this of itself.
         8 = Export {
-            /// Which fragment.
+            /// The fragment.
             name: FragmentName,
-            /// Of which piece.
+            /// The piece's index in the part.
             piece: u32,
         },
-        /// Do you have a sound fragment, and keep it? Whoever asks is about to drop its own.
+        /// Promise that you have an intact fragment and will keep it. The sender is about to drop one of its own.
         9 = Vouch {
-            /// Which.
+            /// The fragment.
             name: FragmentName,
-            /// Say no if you hold more than so many of its part.
+            /// Refuse if you hold more than this many fragments of the part.
             most: u8,
             /// The file need not be read: the sender's plan counts on the fragment, but it is not the copy of the one that is dropped.
             unread: bool = false,
@@ -148,9 +148,9 @@ wire_enum! {
         },
         /// The upload may have lost redundancy: check it. Not answered.
         12 = Doubt {
-            /// Which.
+            /// The upload.
             upload: UploadName,
-            /// Its key, if a value seems lost. No fragment may be left that tells it.
+            /// Its key, if the value seems lost: no fragment that records the key may be left.
             key: Option<RecordKey>,
         },
         /// I have started: check all values of which you hold fragments. The task's number names the run.
@@ -180,17 +180,17 @@ wire_enum! {
             /// Each with the fragments that are held.
             parts: Vec<HeldPart>,
         },
-        /// The other upload has them.
+        /// The fragments were linked.
         25 = Shared,
         /// The fragment of the piece.
         26 = Exported(write: FragmentWrite),
-        /// The fragment is sound and durable, and is given up only when another node has vouched for it later.
+        /// The fragment is intact and durable. It will be dropped only after another node has vouched for it.
         27 = Vouched,
-        /// How far the check is.
+        /// The progress of the startup check.
         28 = Checked(backlog: Backlog),
         /// It was not done, and nothing was changed.
         30 = Refused {
-            /// Why.
+            /// The cause.
             reason: Refusal,
         },
     }
@@ -210,7 +210,7 @@ wire_struct! {
 wire_struct! {
     /// The fragment of one piece.
     pub struct FragmentWrite {
-        /// What the fragment is.
+        /// The fragment's header.
         pub head: FragmentHead,
         /// The piece's place in the part.
         pub piece: u32,
@@ -224,7 +224,7 @@ wire_struct! {
 }
 
 impl FragmentWrite {
-    /// What the holder of a client's fragment is asked.
+    /// Converts a fragment that a client has coded into a write for its holder.
     pub(crate) fn of(key: RecordKey, fragment: PutFragment) -> FragmentWrite {
         let PutFragment { upload, piece, piece_length, piece_hash, index, bytes, .. } = fragment;
         let PartPlace { id: part, number, partition, coding, .. } = fragment.place;
@@ -245,7 +245,6 @@ wire_struct! {
 }
 
 impl UploadName {
-    /// The one that a fragment belongs to.
     pub(crate) fn of(name: &FragmentName) -> UploadName {
         UploadName { key: name.key, upload: name.upload }
     }
@@ -257,7 +256,7 @@ wire_struct! {
     pub struct HeldFragment {
         /// Its part.
         pub part: PartId,
-        /// Which one of the part's it is.
+        /// Its index within the part.
         pub index: u8,
     }
 }
@@ -271,7 +270,7 @@ wire_struct! {
         pub number: u32,
         /// As in [`Part`](kvorum_protocol::Part).
         pub partition: PartitionId,
-        /// How it is cut.
+        /// Its erasure coding.
         pub coding: Coding,
         /// Its length.
         pub length: u32,
@@ -285,7 +284,7 @@ wire_struct! {
 }
 
 impl HeldPart {
-    /// As a value's manifest names it.
+    /// The part as it appears in a manifest.
     pub(crate) fn part(&self) -> Part {
         let HeldPart { id, partition, coding, length, hash, .. } = *self;
         Part { id, partition, coding, length, hash }
@@ -293,7 +292,7 @@ impl HeldPart {
 }
 
 wire_enum! {
-    /// Why a holder did not do what it was asked.
+    /// Why a holder refused a request.
     #[derive(Copy)]
     pub enum Refusal {
         /// It cannot be reached, or did not answer. Never sent.
@@ -306,9 +305,9 @@ wire_enum! {
         4 = Damaged,
         /// The question does not fit the fragment.
         5 = Mismatch,
-        /// It has too much to do.
+        /// It is overloaded.
         6 = Overloaded,
-        /// It leaves the cluster and takes nothing new, or is giving this fragment up.
+        /// It is leaving the cluster, or is about to drop this fragment.
         7 = Leaving,
         /// It can be reached, and did not answer a write in time. Never sent.
         8 = TimedOut,
@@ -321,12 +320,12 @@ wire_enum! {
 }
 
 impl Refusal {
-    /// Whether a holder that refuses a write for this reason has a disk that takes none.
+    /// Whether this refusal of a write means that the holder's disk is full or faulty.
     pub(crate) fn is_disk_failure(self) -> bool {
         matches!(self, Refusal::Full | Refusal::Damaged)
     }
 
-    /// The same as clients are told it of an owner.
+    /// The cause to report to clients.
     pub(crate) fn cause(self) -> OwnerCause {
         match self {
             Refusal::Unreachable | Refusal::Leaving => OwnerCause::Unreachable,
@@ -350,7 +349,7 @@ impl From<FragmentError> for Refusal {
 }
 
 impl BulkMessage {
-    /// Why it was not done; an answer to another question says nothing.
+    /// The reason for a refusal. Any other unexpected reply counts as a mismatch.
     pub(crate) fn refusal(&self) -> Refusal {
         match self {
             BulkMessage::Refused { reason } => *reason,
@@ -358,7 +357,6 @@ impl BulkMessage {
         }
     }
 
-    /// Whether it is an answer.
     pub(crate) fn is_answer(&self) -> bool {
         self.tag() >= 20
     }

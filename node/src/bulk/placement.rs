@@ -1,11 +1,11 @@
-//! Which nodes hold the fragments of a new part.
+//! Placement: chooses the holders and the erasure coding of a new part.
 //!
-//! A part names a partition, and its fragments are stored on that partition's owners and fallbacks: six nodes in as many zones as there are, or
-//! all nodes where there are fewer. A node that is down or cannot write is left out. The others get the cheapest coding with which they give
-//! the part its tolerance (`tolerance.rs`).
+//! A part names a partition, and is stored on that partition's preference list: six nodes across as many zones as possible, or all nodes of
+//! a smaller cluster. Nodes that are down or cannot write are skipped. The part gets the cheapest coding that gives it the required
+//! tolerance on the remaining nodes (`tolerance.rs`).
 //!
-//! The layout is the one that is in force: while records are copied for another one, that may still be cancelled. So nothing is placed on a node
-//! that joins, leaves or holds no data.
+//! Placement uses the layout in force, because a change can be cancelled during its copy phase. Nothing is therefore placed on a node that
+//! is joining, is leaving or holds no data.
 
 use kvorum_protocol::message::{OwnerCause, OwnerFailure, RequestError};
 use kvorum_protocol::{Coding, PartId, PartPlace, RecordKey, limits as bounds};
@@ -19,7 +19,7 @@ use crate::engine::ClusterView;
 /// The class in whose table parts are placed. It always exists.
 const CLASS: ClassId = ClassId(0);
 
-/// Partitions that are drawn for a part at most, to find one all of whose nodes can be reached.
+/// How many random partitions are tried, to find one whose nodes are all reachable.
 const DRAWS: u32 = 16;
 
 /// The nodes that hold the fragments of a partition's parts. Other members of the layout take the places of those that are gone.
@@ -74,8 +74,8 @@ type Rank = (bool, usize);
 
 /// The nodes of a preference list that get a part, and its coding.
 ///
-/// A node that was slow is left out only if that costs no space. One that could not write is taken only if nothing else is possible: it may have
-/// room again, and if not, the client is told the true reason.
+/// A node that was slow is left out only if that costs no space. One that could not write is taken only if nothing else is possible: it may
+/// have room again, and if not, the client is told the true reason.
 fn choose(turn: &Turn<'_>, policy: &Policy, row: &[NodeId]) -> Option<(Rank, Coding, Vec<NodeId>)> {
     let (now, avoid_ms) = (turn.now, turn.options.avoid_ms);
     let without = |nodes: &[NodeId], is_out: &dyn Fn(NodeId) -> bool| -> Vec<NodeId> {
@@ -92,9 +92,9 @@ fn choose(turn: &Turn<'_>, policy: &Policy, row: &[NodeId]) -> Option<(Rank, Cod
     with(quick, false).filter(|quick| quick.1 == usual.1).or(Some(usual))
 }
 
-/// Whether a client's place can be one that a node gave it, of this release or a later one.
+/// Whether a node of this or a later release could have issued the placement that a client sent.
 pub(crate) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
-    // Since the place was given some may have gone, and of those that have joined this node may know only the ids.
+    // Holders may have left since the placement was issued, and this node may know new members only by their ids.
     let is_member = |node: &NodeId| {
         view.member(*node).is_some()
             || view.epoch.gone.contains(node)
@@ -106,7 +106,7 @@ pub(crate) fn is_valid(place: &PartPlace, view: &ClusterView) -> bool {
         && place.holders.iter().all(is_member)
 }
 
-/// What a client is told when too few holders took something.
+/// The error for a write that too few holders accepted.
 pub(crate) fn too_few(coding: Coding, held: usize, refusals: &[(NodeId, Refusal)]) -> RequestError {
     if refusals.iter().any(|(_, refusal)| refusal.cause() == OwnerCause::DiskFull) {
         return RequestError::DiskFull;

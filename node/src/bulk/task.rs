@@ -1,7 +1,7 @@
-//! What every task of the bulk side is, and what it can do.
+//! The interface between the bulk machine and its tasks.
 //!
-//! A task carries one request from its start to its end. It asks holders, this node's own disk among them, and is called once for each
-//! question: with the answer, or with a refusal when the holder cannot be reached any more.
+//! A task handles one request or one piece of maintenance. It sends requests to holders, including the local one, and is called once for
+//! each: with the reply, or with a refusal if the holder becomes unreachable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,19 +21,17 @@ use crate::bulk::{BulkOptions, Draws};
 use crate::engine::{ClusterView, Verdict};
 use crate::limits;
 
-/// Whether a task has more to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Progress {
     Waiting,
     Done,
 }
 
-/// See the module's page.
 pub(crate) trait Task: Send {
     /// Begins. Called once, first.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress;
 
-    /// A holder answered the question of this number, or will not.
+    /// Handles the reply to request `number`, which is a refusal if the holder went down.
     fn on_answer(
         &mut self,
         turn: &mut Turn<'_>,
@@ -48,7 +46,7 @@ pub(crate) trait Task: Send {
         Progress::Waiting
     }
 
-    /// The engine has found out what became of an upload.
+    /// The engine has determined the state of an upload.
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
         let _ = (turn, verdict);
         Progress::Waiting
@@ -60,19 +58,18 @@ pub(crate) trait Task: Send {
         Progress::Waiting
     }
 
-    /// The alarm has rung. At first it is set to the request's deadline.
+    /// The task's timer has fired. It is initially set to the request's deadline.
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress;
 }
 
-/// What became of a request.
 pub(crate) enum Outcome {
     /// The client is answered.
     Answer(Response),
-    /// The engine goes on with it, and answers.
+    /// Pass a client's request to the engine, which completes and answers it.
     Pass(Request),
 }
 
-/// What the engine is asked about an upload.
+/// A query to the engine for the state of an upload.
 pub(crate) struct Question {
     pub(crate) key: RecordKey,
     pub(crate) upload: Actor,
@@ -90,7 +87,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) locations: &'a mut LocationCache,
     pub(crate) draws: &'a mut Draws,
     pub(crate) alarm_ns: &'a mut u64,
-    /// Questions that were not answered yet, by their numbers.
+    /// The recipient of each unanswered request, by request number.
     pub(crate) open: &'a mut BTreeMap<u32, NodeId>,
     pub(crate) questions: VecDeque<(NodeId, u32, BulkMessage)>,
     pub(crate) holder: &'a mut Holder,
@@ -106,7 +103,7 @@ pub(crate) struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    /// Asks a holder. The numbers of open questions differ.
+    /// Sends a request to a holder. `number` must be unique among the task's open requests.
     pub(crate) fn ask(&mut self, node: NodeId, number: u32, question: BulkMessage) {
         let earlier = self.open.insert(number, node);
         assert!(earlier.is_none(), "a question has a number of its own");
@@ -119,7 +116,7 @@ impl Turn<'_> {
         Progress::Waiting
     }
 
-    /// Asks every member that can be asked.
+    /// Sends a request to every reachable member.
     pub(crate) fn ask_all(&mut self, question: &BulkMessage) {
         for (number, node) in (0..).zip(self.reachable()) {
             self.ask(node, number, question.clone());
@@ -145,18 +142,17 @@ impl Turn<'_> {
         Policy::of(self.view, key.class, self.options.planted)
     }
 
-    /// Whether a node can be asked.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.peers.up.contains(&node) && !self.view.epoch.gone.contains(&node)
     }
 
-    /// The members that can be asked, this node among them.
+    /// The reachable members, including this node.
     pub(crate) fn reachable(&self) -> Vec<NodeId> {
         let members = self.view.members.iter().map(|member| member.id);
         members.filter(|node| self.reaches(*node)).collect()
     }
 
-    /// Whether everybody who may hold fragments can be asked, also those of the layout of whom nothing else is known yet.
+    /// Whether every possible holder is reachable, including members that are known only from the layout so far.
     pub(crate) fn reaches_all(&self) -> bool {
         let is_here = |node: NodeId| {
             let is_member = self.view.member(node).is_some();
@@ -166,7 +162,7 @@ impl Turn<'_> {
             && self.view.layout().members().iter().all(|member| is_here(member.id))
     }
 
-    /// Takes note of what the refusal of a write says about later ones.
+    /// Records a refused write, so that later writes avoid the node.
     pub(crate) fn note_refusal(&mut self, node: NodeId, refusal: Refusal) {
         if refusal.is_disk_failure() {
             self.peers.note_refusal(node, self.now);
@@ -175,7 +171,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Gives up the questions that are open, and says whom they went to. These nodes are asked last for a while.
+    /// Abandons the open requests and returns their recipients, which are then avoided for a while.
     pub(crate) fn give_up(&mut self) -> BTreeMap<u32, NodeId> {
         let open = std::mem::take(self.open);
         let until_ns = self.now.after_ms(self.options.avoid_ms);
@@ -188,7 +184,6 @@ impl Turn<'_> {
         *self.alarm_ns = self.now.after_ms(limits::TEND_DEADLINE_MS);
     }
 
-    /// Drops this node's fragments of an upload for which `goes` holds.
     pub(crate) fn drop_fragments(
         &mut self,
         upload: UploadName,
@@ -203,7 +198,6 @@ impl Turn<'_> {
         Progress::Done
     }
 
-    /// The same with an error.
     pub(crate) fn fail(&mut self, error: RequestError) -> Progress {
         self.answer(Response::Error { error })
     }
@@ -217,16 +211,15 @@ pub(crate) fn is_current(view: &ClusterView, node: NodeId) -> bool {
     view.member(node).is_some_and(|member| member.features.contains(Features::REDUNDANCY))
 }
 
-/// What is known of the peers.
+/// The health of the peers as holders.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Holders {
-    /// Those that can be reached.
     pub(crate) up: BTreeSet<NodeId>,
-    /// Those that are asked last, because they were silent or leaving, and until when, in monotonic nanoseconds.
+    /// Until when each slow or leaving peer is avoided, in monotonic nanoseconds.
     avoided: BTreeMap<NodeId, u64>,
     /// When the disk of each node last refused a fragment, this node included.
     refused: BTreeMap<NodeId, u64>,
-    /// Since when the others are away.
+    /// When each unreachable peer went down.
     away: BTreeMap<NodeId, u64>,
 }
 
@@ -242,12 +235,10 @@ impl Holders {
         self.away.entry(node).or_insert(now.mono_ns);
     }
 
-    /// Asks this node last until then, in monotonic nanoseconds.
     pub(crate) fn avoid(&mut self, node: NodeId, until_ns: u64) {
         self.avoided.insert(node, until_ns);
     }
 
-    /// Whether a node is to be asked last now.
     pub(crate) fn is_avoided(&self, node: NodeId, now: Now) -> bool {
         self.avoided.get(&node).is_some_and(|until_ns| *until_ns > now.mono_ns)
     }
@@ -268,7 +259,7 @@ impl Holders {
         self.refused.get(&node).is_some_and(|at_ns| passed_ms(at_ns) < within_ms)
     }
 
-    /// Whether a node that cannot be reached is expected back. One that was not seen since the start is away since then.
+    /// Whether an unreachable node is still within its grace period. A node never seen counts as down since this process started.
     pub(crate) fn is_expected(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
         let since_ns = self.away.get(&node).copied().unwrap_or(0);
         !self.up.contains(&node) && now.mono_ns.saturating_sub(since_ns) < within_ms * NS_PER_MS

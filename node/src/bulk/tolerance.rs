@@ -15,16 +15,16 @@ use crate::bulk::maintenance::targets::Holdings;
 use crate::engine::ClusterView;
 use crate::engine::planted::Planted;
 
-/// From so many nodes on, any two may be lost.
+/// With at least this many nodes, any two may be lost.
 const NODES_FOR_TWO: usize = 6;
 
-/// From so many zones on, any one may be lost.
+/// With at least this many zones, any one may be lost.
 const ZONES_FOR_ONE: usize = 3;
 
 /// Data and parity fragments of new parts, the cheapest first. Fewer than three nodes get mirrors.
 const CODINGS: [(u8, u8); 3] = [(4, 2), (3, 2), (2, 2)];
 
-/// The failures that a value survives: any so many nodes, or else any one zone.
+/// The failures that a value survives: the loss of any `nodes` nodes, or of any one zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tolerance {
     /// Nodes that may be lost at the same time, whichever they are.
@@ -57,7 +57,7 @@ impl Policy {
         Policy { minimum: Tolerance { nodes, zone }, full: Tolerance { nodes: full, zone }, zones }
     }
 
-    /// The rules for a bucket of this class. An older release would undo what they move, so its rules apply while a member runs one.
+    /// The policy for a bucket of this class. While a member runs an older release, that release's rules apply, or it would undo moves.
     pub(crate) fn of(view: &ClusterView, class: ClassId, planted: Option<Planted>) -> Policy {
         let is_current = view.knows(Features::REDUNDANCY).is_ok();
         let class = view.layout().classes().find(|other| other.id() == class && is_current);
@@ -115,7 +115,7 @@ impl Policy {
         self.failures(tolerance, &nodes).iter().all(is_enough)
     }
 
-    /// The holder of each of so many fragments: evenly over the zones where these count, and within them evenly over the nodes.
+    /// Assigns a holder to each fragment: evenly over the zones if zones count, and evenly over the nodes within each.
     pub fn holders(&self, fragments: usize, nodes: &[NodeId]) -> Vec<NodeId> {
         let mut holders: Vec<NodeId> = Vec::new();
         for _ in 0..fragments {
@@ -130,7 +130,7 @@ impl Policy {
         holders
     }
 
-    /// The most that each node holds of so many fragments. Without zones it does not matter which nodes hold one more than the others.
+    /// The most fragments that each node may hold. Without zones, it does not matter which nodes hold one more than the others.
     pub(crate) fn quotas(&self, fragments: usize, nodes: &[NodeId]) -> Vec<usize> {
         if !self.full.zone {
             return vec![fragments.div_ceil(nodes.len().max(1)); nodes.len()];
@@ -165,7 +165,7 @@ pub(crate) fn holdings(fragments: impl IntoIterator<Item = (u8, NodeId)>) -> Hol
     held
 }
 
-/// The different fragments that are left without some nodes.
+/// The distinct fragments that remain after losing some nodes.
 pub(crate) fn left(held: &Holdings, lost: &[NodeId]) -> BTreeSet<u8> {
     let others = held.iter().filter(|(node, _)| !lost.contains(node));
     others.flat_map(|(_, held)| held).copied().collect()

@@ -1,4 +1,4 @@
-//! What can be wrong with `kvorum.toml`.
+//! Errors in `kvorum.toml`.
 
 use std::fmt;
 use std::io;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use kvorum_protocol::text::NotText;
 use kvorum_ring::NodeId;
 
-/// A node that has no usable settings does not start.
+/// The settings could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
@@ -16,11 +16,11 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         error: io::Error,
     },
-    /// The file was read and is not right.
+    /// The file's content is invalid.
     #[error("{path}: {error}", path = path.display())]
     Invalid {
         /// The file.
@@ -94,7 +94,7 @@ pub enum Invalid {
     /// Two listeners on one port.
     #[error("listen: {0} is given twice")]
     PortTwice(SocketAddr),
-    /// A size that makes no sense.
+    /// A number is out of range.
     #[error("{key} = {value}: must be from {min} to {max}")]
     Range {
         /// The key.

@@ -1,4 +1,4 @@
-//! From text to checked settings: first serde for shape and types, then what serde cannot see.
+//! Parses `kvorum.toml`: serde checks structure and types, and this module validates the values.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -151,9 +151,8 @@ pub(crate) fn parse(text: &str) -> Result<Config, Invalid> {
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// A level or a filter; of nothing the default. Of a filter's parts, `MODULE=LEVEL` must end in a level. A part without `=` is a level, or
-/// the name of a module that reports everything: one of ours, or any beside a level for all others. A filter with fields in brackets is
-/// left to the filter itself.
+/// Validates a level or filter; empty text gives the default. `MODULE=LEVEL` must end in a level. A directive without `=` must be a level,
+/// one of our modules, or a foreign module if the filter also sets a default level. Filters with fields in brackets are not checked.
 pub(crate) fn log_level(text: &str) -> Result<String, Invalid> {
     let text = text::bare(text);
     if text.is_empty() {
@@ -180,7 +179,7 @@ pub(crate) fn log_level(text: &str) -> Result<String, Invalid> {
     }
 }
 
-/// Whether there is a module for what a filter calls `kvorum...`; `None` for other names. A filter takes the beginning of a name, too.
+/// Whether a name that starts with `kvorum` matches one of our crates; `None` for other names. Filters match by prefix.
 fn is_ours(name: &str) -> Option<bool> {
     const CRATES: [&str; 7] =
         ["antientropy", "client", "gossip", "node", "protocol", "ring", "store"];

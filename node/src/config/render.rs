@@ -1,4 +1,4 @@
-//! `kvorum.toml` with every key and what it means.
+//! Generates `kvorum.toml`, with a comment on every key.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -127,7 +127,7 @@ format = "{format}"
     out
 }
 
-/// The default stands as a comment: a release that does not know the key would refuse the file.
+/// The default is commented out, because a release that does not know the key would refuse the file.
 fn index_setting(mib: u64) -> String {
     format!("{}index_mib = {mib}", if mib == 0 { "# " } else { "" })
 }

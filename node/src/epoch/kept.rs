@@ -1,4 +1,4 @@
-//! What a node keeps on its disk about epochs: the newest that it knows, its vote for the next, and where it stands with its duty.
+//! A node's durable epoch state: its newest epoch, its vote for the next one, and its migration progress.
 
 use std::sync::Arc;
 
@@ -8,30 +8,30 @@ use kvorum_ring::NodeId;
 use crate::epoch::Epoch;
 
 wire_struct! {
-    /// See the module's page. It is durable before the node acts by it, or tells anybody of it.
+    /// The epoch state on disk. It is durable before the node acts on it or reports it.
     pub struct Kept {
-        /// Names the disk that has kept every promise in `vote`. A node that has lost it goes on under another number.
+        /// Identifies the disk that holds every promise in `vote`. A node that loses the disk continues under a new number.
         pub store: u128,
         /// The newest epoch that the node knows.
         pub epoch: Arc<Epoch>,
-        /// Its part in choosing the next one.
+        /// Its vote on the next epoch.
         pub vote: Vote,
-        /// The [`since`](Epoch::since) of the last duty that it has done, unless it has lost records afterwards.
+        /// The [`since`](Epoch::since) of the last phase whose migration it finished, unless it has lost records afterwards.
         pub done: Option<u64>,
-        /// It has lost or missed records, and no refill has brought them yet, because it was no owner.
+        /// The node has lost or missed records, and has not rebuilt them because it was not an owner.
         pub lacks: bool,
-        /// While it copies: how far it has come, so that a restart does not begin anew.
+        /// Progress of the copy phase, so that a restart can resume it.
         pub walked: Vec<Walked> = Vec::new(),
     }
 }
 
 wire_struct! {
-    /// What is durable here of all that one old owner held. Partitions are counted in ascending order, and around the end.
+    /// The partitions that were durably copied from one old owner: a range in ascending order, which may wrap around.
     #[derive(Copy)]
     pub struct Walked {
         /// The old owner.
         pub node: NodeId,
-        /// The place of the first, among those that are copied from it.
+        /// The index of the first one, among the partitions to copy from that owner.
         pub first: u32,
         /// How many are done.
         pub count: u32,
@@ -42,15 +42,15 @@ wire_struct! {
     /// A voter's state in single-decree Paxos (Lamport, "Paxos Made Simple", 2001).
     #[derive(Default)]
     pub struct Vote {
-        /// It takes no proposal under a lower ballot.
+        /// The voter accepts no proposal with a lower ballot.
         pub promised: Option<Ballot>,
-        /// The last proposal that it has taken.
+        /// The last proposal that it accepted.
         pub accepted: Option<Accepted>,
     }
 }
 
 wire_struct! {
-    /// A proposal that a voter has taken. It is chosen once enough voters have.
+    /// An accepted proposal. It is chosen once enough voters have accepted it.
     pub struct Accepted {
         /// The attempt.
         pub ballot: Ballot,
@@ -67,7 +67,7 @@ wire_struct! {
         pub round: u64,
         /// The proposer.
         pub node: NodeId,
-        /// Its machine, so that a proposer need not remember its rounds.
+        /// The token of the proposing machine. It makes ballots unique without the proposer having to persist its rounds.
         pub token: u64,
     }
 }
@@ -78,13 +78,13 @@ impl Kept {
         Kept { store, epoch, vote: Vote::default(), done: None, lacks: false, walked: Vec::new() }
     }
 
-    /// Whether the node has done its duty. Before the first change there is none.
+    /// Whether the node has finished its migration for this phase. True before the first change.
     pub fn is_done(&self) -> bool {
         self.epoch.since == 0 || self.done == Some(self.epoch.since)
     }
 
-    /// Whether the node has all that `next` takes an owner to have: that layout served it already, or it has copied for it. Otherwise it
-    /// has lost its disk, or was put back to an earlier state.
+    /// Whether the node has all records that it owns in `next`: it already served that layout, or has finished copying for it. If not, it
+    /// has lost its disk or was restored to an earlier state.
     pub(crate) fn is_ready_for(&self, next: &Epoch) -> bool {
         let copied = self.epoch.target().filter(|_| self.is_done());
         let mut served = std::iter::once(&self.epoch.layout).chain(copied);

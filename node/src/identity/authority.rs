@@ -25,8 +25,7 @@ const BACKDATED: Duration = DAY;
 /// The authority outlives every machine of a cluster. Renewing it means touching all nodes.
 const AUTHORITY_VALID: Duration = Duration::from_secs(20 * 365 * 24 * 3_600);
 
-/// A node's or client's certificate: long enough that a cluster nobody looks after does not stop, short enough that a
-/// stolen disk is not good for ever.
+/// Lifetime of node and client certificates: long enough that an unattended cluster keeps running, but a stolen key still expires.
 pub const CERTIFICATE_VALID: Duration = Duration::from_secs(5 * 365 * 24 * 3_600);
 
 /// A certificate that could not be made. Nothing was written.
@@ -100,7 +99,7 @@ impl ClusterAuthority {
         let key = KeyPair::from_pem(key_pem)?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|_| IssueError::Certificate)?;
-        // What an issuer gives to a certificate (its name and the id of its key) follows from these alone.
+        // The issuer's name and key id, which go into every certificate, depend only on these inputs.
         let unit = Some(key_name(&key)).filter(|name| find(&certificate, name).is_some());
         let issuer = Issuer::new(params(cluster, unit, now)?, key);
         Ok(ClusterAuthority { issuer, certificate, certificate_pem: certificate_pem.to_owned() })
@@ -109,7 +108,7 @@ impl ClusterAuthority {
     /// The same, for the cluster that the certificate names.
     ///
     /// # Errors
-    /// As of [`ClusterAuthority::open`].
+    /// As for [`ClusterAuthority::open`].
     pub fn reopen(
         certificate_pem: &str,
         key_pem: &str,
@@ -124,7 +123,7 @@ impl ClusterAuthority {
     /// A new authority with a fresh key for the same cluster, to replace this one.
     ///
     /// # Errors
-    /// As of [`ClusterAuthority::create`].
+    /// As for [`ClusterAuthority::create`].
     pub fn successor(&self, now: SystemTime) -> Result<ClusterAuthority, IssueError> {
         ClusterAuthority::create(
             &cluster_of(&self.certificate).ok_or(IssueError::Certificate)?,
@@ -156,8 +155,8 @@ impl ClusterAuthority {
         self.issue(&node.dns_name(), usages, now)
     }
 
-    /// A new certificate, PEM, for a key that has one: of the same node or of a client, `valid` from now on. The key stays,
-    /// so that renewing replaces one file, in one step, and only the certificate travels.
+    /// Issues a new PEM certificate for an existing key, `valid` from now. Renewal therefore replaces one file atomically, and the key
+    /// never has to be copied.
     ///
     /// # Errors
     /// [`IssueError`] when the key does not parse or no certificate could be made.
@@ -222,8 +221,8 @@ impl ClusterAuthority {
         end.is_some_and(|end| self.check(certificate, end).is_ok())
     }
 
-    /// A revocation list, PEM, with this certificate and all that the lists `so_far` name. What counts is the certificate's serial number, which follows from its
-    /// key: a renewed certificate for the same key is revoked as well.
+    /// Returns a PEM revocation list with this certificate and all entries of `so_far`. Serial numbers are derived from keys, so renewed
+    /// certificates for the same key are revoked too.
     ///
     /// # Errors
     /// [`IssueError::Certificate`] when the certificate or a list does not parse.
@@ -320,7 +319,7 @@ impl ClusterAuthority {
         Ok(certificate)
     }
 
-    /// Every certificate is verified as the nodes will do it, before anybody is given it.
+    /// Verifies a new certificate as the nodes will, before it is handed out.
     fn check(&self, issued: &CertificateDer<'_>, now: SystemTime) -> Result<(), IssueError> {
         let anchor =
             anchor_from_trusted_cert(&self.certificate).map_err(|_| IssueError::Certificate)?;
@@ -328,7 +327,7 @@ impl ClusterAuthority {
     }
 }
 
-/// What stands before the cluster's name in the authority's certificate.
+/// The prefix of the cluster's name in the authority's certificate.
 const SUBJECT: &str = "Kvorum cluster ";
 
 /// The name of the cluster whose authority this is.

@@ -1,9 +1,8 @@
-//! A node's PEM files: the authority's certificate, its own certificate, its key; and, where they are there, the certificate with which its
-//! admin port answers to the name that all nodes share, and the authority's list of revoked certificates.
+//! A node's PEM files: the authority's certificate, its own certificate and key, and optionally the admin port's certificate and a
+//! revocation list.
 //!
-//! The authority's file may hold several certificates, one after the other: all of them are trusted. So an authority is
-//! replaced without an end of the cluster: first every file gets the new one beside the old one, then the certificates are
-//! made anew, then the old one goes.
+//! The authority's file may hold several certificates, all of which are trusted. That allows rotation without downtime: add the new
+//! authority everywhere, reissue the certificates, and then remove the old authority.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -43,7 +42,7 @@ pub enum CredentialsError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         error: io::Error,
     },
@@ -70,7 +69,7 @@ fn read_remedy(error: &io::Error) -> &'static str {
     }
 }
 
-/// The files as they are, so that they can be compared with what they were. The key is secret: nothing prints them.
+/// The raw file contents, kept to detect changes. Never print them: they include the private key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CredentialFiles {
     authority: Vec<u8>,
@@ -115,7 +114,7 @@ impl CredentialFiles {
     }
 }
 
-/// What a process shows and what it trusts.
+/// A process's certificates and key, and the authorities that it trusts.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     roots: Arc<RootCertStore>,
@@ -134,7 +133,7 @@ impl Credentials {
         Credentials::parse(directory, &CredentialFiles::read(directory)?)
     }
 
-    /// Understands files that were read in a directory.
+    /// Parses files that were read from `directory`.
     ///
     /// # Errors
     /// [`CredentialsError::Pem`] names the file that is not what it should be.
@@ -179,7 +178,7 @@ impl Credentials {
         }
     }
 
-    /// Whether the others will accept both certificates now, as far as that can be known here: they check the same way.
+    /// Verifies both certificates as peers would at `now`.
     ///
     /// # Errors
     /// [`CredentialsError::Fault`].

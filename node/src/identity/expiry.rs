@@ -1,6 +1,6 @@
-//! Until when a certificate is valid.
+//! Reads a certificate's expiry date.
 //!
-//! TLS checks that by itself at every handshake and tells nobody beforehand; people want to know before it is over.
+//! TLS checks it in every handshake but gives no advance warning, which operators need.
 
 use rustls::pki_types::CertificateDer;
 use yasna::{ASN1Error, ASN1ErrorKind, BERReaderSeq, Tag};
@@ -33,7 +33,7 @@ pub enum ExpiryStage {
     Week,
     /// One day at most.
     Day,
-    /// It is over.
+    /// Expired.
     Over,
 }
 

@@ -7,14 +7,14 @@ use webpki::EndEntityCert;
 /// The one DNS name in every client's certificate.
 pub const CLIENT_NAME: &str = "client.kvorum.internal";
 
-/// The one DNS name in every certificate for metrics: a scraper's own, and the one that each node shows at its admin port to whoever
-/// asks for this name. So one scrape configuration fits all nodes.
+/// The DNS name in every metrics certificate: the scraper's, and the one that each admin port presents when asked for this name. One scrape
+/// configuration therefore fits all nodes.
 pub const METRICS_NAME: &str = "metrics.kvorum.internal";
 
-/// Whom a verified certificate stands for.
+/// The identity in a verified certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerName {
-    /// A node of the cluster, whether a member or not: that is the caller's question.
+    /// A node. The caller has to check whether it is a member.
     Node(NodeId),
     /// An operator's client.
     Client,
@@ -22,7 +22,7 @@ pub enum PeerName {
     Scraper,
 }
 
-/// A certificate of our authority that stands for nobody we know. Close the connection.
+/// A certificate has no recognised identity. Close the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The other side showed no certificate.
@@ -43,7 +43,7 @@ impl PeerName {
     /// Reads the name out of a certificate chain **that the TLS handshake has verified**; this checks no signature.
     ///
     /// # Errors
-    /// [`NameError`] when the certificate stands for nobody.
+    /// [`NameError`] when the certificate has no recognised identity.
     pub fn of(verified: &[CertificateDer<'_>]) -> Result<PeerName, NameError> {
         let certificate = verified.first().ok_or(NameError::Missing)?;
         let certificate = EndEntityCert::try_from(certificate).map_err(|_| NameError::Malformed)?;

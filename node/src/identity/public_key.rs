@@ -1,4 +1,4 @@
-//! The public half of a node's key: all that the authority needs to certify it, so that the private half can stay where it was made.
+//! A node's public key. The authority needs nothing else to certify the node, so the private key never leaves its machine.
 
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, pem::PemObject};

@@ -91,7 +91,6 @@ impl Revoked {
         self.lists.iter().any(|list| list.names(certificate))
     }
 
-    /// All lists.
     pub(crate) fn lists(&self) -> &[RevocationList] {
         &self.lists
     }

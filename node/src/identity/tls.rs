@@ -42,8 +42,8 @@ pub fn accept_peers(credentials: &Credentials) -> Result<ServerConfig, TlsError>
     accept(credentials, ALPN_PEER, verifier(credentials).build()?)
 }
 
-/// For the port where clients connect, over TCP and QUIC. A certificate is asked for, and one that is shown is verified;
-/// whoever shows none has to show an access token in its greeting.
+/// The configuration of the client port, over TCP and QUIC. A certificate is optional, and verified if present. A client without one must
+/// send an access token in its greeting.
 ///
 /// # Errors
 /// [`TlsError`] when the credentials cannot be used.
@@ -51,8 +51,8 @@ pub fn accept_clients(credentials: &Credentials) -> Result<ServerConfig, TlsErro
     accept(credentials, ALPN_CLIENT, verifier(credentials).allow_unauthenticated().build()?)
 }
 
-/// For the admin port beyond loopback, in this protocol: nobody without a certificate gets an answer. There are no tokens. Whoever asks
-/// for [`METRICS_NAME`] is shown the certificate for it, where the node has one, and everybody else the node's own.
+/// The configuration of a non-loopback admin port. It requires a certificate and accepts no tokens. It presents the certificate for
+/// [`METRICS_NAME`] if that name is requested and the node has one, and otherwise the node's own.
 ///
 /// # Errors
 /// [`TlsError`] when the credentials cannot be used.
@@ -126,7 +126,7 @@ fn accept(
     Ok(config)
 }
 
-/// Named here rather than installed for the process: a library does not choose for the program that it is part of.
+/// Passed explicitly, because a library should not install a process-wide default.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

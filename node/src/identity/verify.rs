@@ -1,7 +1,7 @@
-//! Checking a certificate of a node or client as the other side of a connection will.
+//! Verifies a node's or client's certificate as its peers will.
 //!
-//! The same library and the same rules as in a handshake, so that a fault is found by whoever makes or loads a certificate
-//! and not by everybody who meets it. No handshake is verified here: that is rustls's business alone.
+//! It uses the same library and rules as a handshake, so problems show when a certificate is issued or loaded. Handshakes themselves are
+//! verified only by rustls.
 
 use std::time::SystemTime;
 

@@ -1,14 +1,12 @@
-//! Who may do what: callers, the access tokens that this node knows, and what each request needs.
+//! Authorisation: callers, access tokens, and the rights that each request needs.
 //!
-//! A caller is settled once, by the greeting; what it may do is looked up at every request in the tokens of that moment. So
-//! a revocation counts for open connections from the moment in which its fact arrives, and an expiry from the moment in
-//! which it passes.
+//! The greeting authenticates a caller once, but rights are checked on every request. Revocation and expiry therefore apply to open
+//! connections immediately.
 //!
-//! **Invariants.** A token that is not known, expired or revoked allows nothing. What a request needs is decided by an
-//! exhaustive match: a new kind of request does not compile until somebody has said who may make it. A revocation holds
-//! also where its body, or its token, cannot be read.
+//! **Invariants.** An unknown, expired or revoked token allows nothing. The required rights come from an exhaustive match, so a new request
+//! type does not compile without them. A revocation applies even if its body or its token cannot be decoded.
 //!
-//! Pure: the time is an argument. **Not here:** how tokens are made and spread, which is the cluster's.
+//! This module is pure. **Not here:** creating and distributing tokens, which `cluster` does.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +20,7 @@ use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, Tok
 
 use crate::runtime::admission::TenantLimits;
 
-/// What the transport knows of a client before its first frame.
+/// The credential that a client presented to the transport.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Shown {
     /// A certificate of our authority, a client's or a member's.
@@ -33,7 +31,7 @@ pub(crate) enum Shown {
     Development,
 }
 
-/// Who asks.
+/// An authenticated client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Caller {
     /// The operator, who may do everything.
@@ -42,7 +40,6 @@ pub(crate) enum Caller {
     Token(TokenId),
 }
 
-/// A token as a node knows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct KnownToken {
     terms: TokenTerms,
@@ -59,16 +56,16 @@ pub(crate) struct AccessTokens {
 enum Need<'a> {
     /// Any valid token will do.
     Validity,
-    /// Some right or other in a bucket.
+    /// Any right in a bucket.
     Any(&'a BucketName),
     /// These rights in a bucket.
     Rights(&'a BucketName, Rights),
-    /// No token will do.
+    /// Only an operator's certificate is enough.
     Operator,
 }
 
 impl AccessTokens {
-    /// What the facts say. A token whose terms cannot be read is unknown; a revocation counts in any case.
+    /// Reads the tokens from the cluster metadata. A token with unreadable terms is unknown, but an unreadable revocation still applies.
     pub(crate) fn of(facts: &FactSet) -> AccessTokens {
         let token = |name: &[u8]| name.try_into().ok().map(u64::from_be_bytes);
         let known = facts.of_kind(FactKind::TOKEN).filter_map(|fact| {
@@ -85,11 +82,10 @@ impl AccessTokens {
         AccessTokens { tokens: known.collect() }
     }
 
-    /// Who a client is, by what it shows in its greeting and what the transport knows of it. A token decides alone: whoever
-    /// shows one wants no more than its rights.
+    /// Authenticates a client. A token takes precedence over a certificate, so the client gets only the token's rights.
     ///
     /// # Errors
-    /// Why it is not let in.
+    /// Why authentication failed.
     pub(crate) fn admit(
         &self,
         shown: Shown,
@@ -103,7 +99,7 @@ impl AccessTokens {
             };
         }
         let token = token.token().map_err(|_| AccessRefusal::Wrong)?;
-        // The secret is proven before anything is said about the token.
+        // Verify the secret before revealing anything about the token.
         let digest = token.digest();
         match self.tokens.get(&token.id()) {
             Some(known) if known.terms.digest == digest => {
@@ -154,7 +150,7 @@ impl AccessTokens {
         }
     }
 
-    /// What a caller may take of one node.
+    /// A caller's limits on one node.
     pub(crate) fn limits(&self, caller: Caller) -> TenantLimits {
         match caller {
             Caller::Operator => TenantLimits::default(),
@@ -224,7 +220,7 @@ fn need(request: &Request) -> Need<'_> {
         Request::Get(get) | Request::GetStored(get) => Need::Rights(&get.bucket, Rights::READ),
         Request::List(list) => Need::Rights(&list.bucket, Rights::READ),
         Request::BatchGet(batch) => Need::Rights(&batch.bucket, Rights::READ),
-        // Both tell of one bucket's keys and nothing of any other's.
+        // Both reveal only the keys of one bucket.
         Request::Why(why) => Need::Rights(&why.bucket, Rights::READ),
         Request::Conflicts(list) => Need::Rights(&list.bucket, Rights::READ),
         Request::Uploads(list) => Need::Rights(&list.bucket, Rights::READ),

@@ -1,40 +1,38 @@
-//! Admission: how many of the clients' requests are at work at once, and whose.
+//! Admission control: limits the client requests in flight, and shares that limit between tenants.
 //!
-//! # How many
-//! A request that waits long serves nobody: its client has given up by then. So a node admits what it can answer within
-//! [`limits::ADMITTED_WITHIN`], and answers "overloaded" to the rest at once, for the price of reading the frame. It measures how many
-//! that are: by Little's law the requests at work are the rate of replies times the time that each takes.
+//! # The limit
+//! A request that waits too long is wasted, because its client has given up. A node therefore admits what it can answer within
+//! [`limits::ADMITTED_WITHIN`], and refuses the rest as overloaded as soon as it has read them. The limit follows Little's law: requests in
+//! flight equal throughput times latency.
 //!
-//! - While most replies take longer than they may, the bound becomes the measured rate times that time.
-//! - While requests are refused and most replies come in time, the bound grows by an eighth.
-//! - When most replies come after their deadlines, clients are less patient than that, and replies may take three quarters of their
-//!   patience only.
+//! - While most replies miss the latency target, the limit becomes the measured throughput times the target.
+//! - While requests are refused and most replies meet the target, the limit grows by an eighth.
+//! - When most replies miss their deadlines, the target drops to three quarters of those deadlines.
 //!
 //! (Admission by measured delay: DAGOR, Zhou et al., SoCC 2018; Breakwater, Cho et al., OSDI 2020.)
 //!
-//! Replies may be slow without overload, because an owner is far away or a disk is slow. Admitting less makes none of them quicker then, and
-//! the rate of replies falls with the bound. When that is seen, the bound goes back to where it was and stays there for
-//! [`limits::ADMISSION_PATIENCE`]. A node where nothing is at work is not overloaded.
+//! A distant owner or a slow disk makes replies slow without overload. A lower limit then only reduces throughput. When that happens, the
+//! previous limit is restored and kept for [`limits::ADMISSION_PATIENCE`]. An idle node resets the limit.
 //!
-//! A request counts from when its bytes have been read until it is answered. It does not count while only the last owner is awaited: one slow
-//! node must not close the doors of the others. A refused client is told to come again after about as long as replies take now.
+//! A request counts from being read until it is answered. Waiting for the last owner after that does not count, so one slow node does not
+//! make the others shed load. A refused client is told to retry after about the current latency.
 //!
-//! # Whose
-//! A tenant is the bearers of one token, or the operator at one source. It is counted over all of its connections, and what it leaves behind
-//! counts until it is answered, so that neither more connections nor new ones bring anything.
+//! # Tenants
+//! A tenant is all users of one token, or the operator at one source address. Its requests count across all its connections, including
+//! closed ones, so reconnecting or opening more connections gains nothing.
 //!
-//! While another tenant asks, too, nobody gets more than half of the bound. A token's own limits come first, and what they refuse says
-//! nothing about the node. Its rate is a token bucket of one second's requests, items of batches counted singly. A batch begins as soon as one
-//! request may, or one larger than the bucket never could; nothing else begins until the rest is earned.
+//! While several tenants are active, each gets at most half of the limit. A token's own limits are checked first, and their refusals do not
+//! affect the node's limit. The rate limit is a token bucket of one second's requests, in which each batch item counts. A batch needs only
+//! one token to start, or a large one never could. Later requests wait until the debt is repaid.
 //!
 //! # Reading first
-//! Requests that wait in a socket are counted by nobody. A node that works off what it has read before it reads on can have a second's
-//! requests there for ever, answer each too late, and see no crowd. So while many requests come, the driver lets the conversations read until
-//! fewer come, or until they have refused [`limits::REFUSALS_PER_TURN`].
+//! Requests that wait in a socket are not counted. A node that processes before it reads could keep a second's requests there for ever,
+//! answer each too late, and never see overload. During a burst, the driver therefore lets connections read until the burst ends or they
+//! have refused [`limits::REFUSALS_PER_TURN`] requests.
 //!
 //! # Not here
-//! Requests about the cluster are few, and are wanted most under overload. The engine bounds what peers ask, and the clients' accounts
-//! bound bytes.
+//! Administrative requests are exempt: they are few, and most needed under overload. The engine limits peer requests, and the listener
+//! limits bytes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -48,56 +46,55 @@ use crate::runtime::access::Caller;
 use crate::runtime::limits;
 use crate::runtime::net::quota::Source;
 
-/// Nanoseconds of a window, after which is decided anew.
+/// Length of a measurement window, in nanoseconds.
 const WINDOW_NS: u64 = limits::ADMITTED_WITHIN.as_nanos() as u64;
 
-/// The least that an answer may take, however impatient the clients are.
+/// The lowest latency target, however short the clients' deadlines are.
 const WITHIN_NS_MIN: u64 = 10_000_000;
 
-/// What a gate counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct AdmissionStats {
-    /// Gauge: requests that may be at work.
+    /// Gauge: the limit on requests in flight.
     pub(crate) limit: usize,
-    /// Gauge: requests at work.
+    /// Gauge: requests in flight.
     pub(crate) inside: usize,
-    /// Requests answered Overloaded at the gate.
+    /// Requests refused by the node's limit or a tenant's share of it.
     pub(crate) refused: u64,
-    /// Those among them for which there was room, but not for their tenant.
+    /// The part of `refused` that exceeded only the tenant's share.
     pub(crate) over_share: u64,
-    /// Requests answered Overloaded because their token had as many at work as it may.
+    /// Requests refused by their token's in-flight limit.
     pub(crate) over_in_flight: u64,
-    /// Requests answered Overloaded because their token had begun as many as it may.
+    /// Requests refused by their token's rate limit.
     pub(crate) over_rate: u64,
-    /// Requests answered Overloaded because their connection had as many at work as it may.
+    /// Requests refused by their connection's in-flight limit.
     pub(crate) over_connection: u64,
-    /// Requests and messages whose deadline had passed before anybody looked at them.
+    /// Requests and messages that expired while queued.
     pub(crate) expired: u64,
 }
 
-/// How a request that was let in ended.
+/// The latency of an admitted request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Pace {
-    /// It was answered, so many nanoseconds after its bytes had come.
+    /// It was answered this many nanoseconds after it arrived.
     Took(u64),
-    /// Its deadline passed after so many.
+    /// It timed out after this many nanoseconds.
     Late(u64),
 }
 
-/// What was seen since the last decision.
+/// Measurements since the last adjustment.
 #[derive(Clone, Copy, Debug, Default)]
 struct Window {
-    /// When the first answer came: before that nothing tells the rate.
+    /// The time of the first reply, from which throughput is measured.
     began_ns: u64,
     answered: u64,
-    /// Those that had come since the bound was lowered, the slow and late ones of them, and what they took in all.
+    /// Replies to requests that arrived after the limit was last lowered. The next four fields cover only these.
     samples: u64,
     slow: u64,
     late: u64,
     late_ns: u64,
     took_ns: u64,
     refused: bool,
-    /// The most that were inside at a time.
+    /// Peak number of requests in flight.
     most: usize,
 }
 
@@ -106,38 +103,37 @@ impl Window {
         self.took_ns / self.samples.max(1)
     }
 
-    /// Answers in a time, at the rate of a window that lasted so long.
+    /// The replies expected in `time_ns`, given that this window lasted `lasted_ns`.
     fn per(&self, time_ns: u64, lasted_ns: u64) -> usize {
         let answers = u128::from(self.answered) * u128::from(time_ns) / u128::from(lasted_ns);
         usize::try_from(answers).unwrap_or(usize::MAX)
     }
 }
 
-/// How it was before the bound was lowered, until it is seen whether that was in vain.
+/// The state before the limit was lowered, kept to check whether that helped.
 #[derive(Clone, Copy, Debug)]
 struct Lowered {
     /// When it was lowered last.
     at_ns: u64,
     from: usize,
-    /// Answers in the time of a window.
+    /// Replies per window.
     rate: usize,
     mean_ns: u64,
 }
 
-/// The bound and what is counted against it. Pure: the time is an argument.
+/// The adaptive limit. Pure: the time is an argument.
 #[derive(Debug)]
 struct Limiter {
-    /// The highest bound.
     ceiling: usize,
-    /// What an answer may take.
+    /// The latency target.
     within_ns: u64,
     stats: AdmissionStats,
     recent_tenants: RecentTenants,
     window: Window,
-    /// What answers took lately, on average; 0 when nothing tells.
+    /// Recent mean latency; 0 if unknown.
     usual_ns: u64,
     lowered: Option<Lowered>,
-    /// Until when slow answers lower nothing, because it did not help.
+    /// Until this time, slow replies do not lower the limit, because that did not help.
     patient_until_ns: u64,
 }
 
@@ -158,7 +154,7 @@ impl Limiter {
         }
     }
 
-    /// Whether there is room for one more of a tenant that has so many inside.
+    /// Tries to admit a request of a tenant that has `its_inside` requests in flight.
     fn enter(&mut self, tenant: TenantId, its_inside: usize, now_ns: u64) -> bool {
         let is_shared = self.recent_tenants.came(tenant, now_ns);
         if self.stats.inside == 0 {
@@ -199,7 +195,7 @@ impl Limiter {
         self.decide(now_ns);
     }
 
-    /// Decides about the bound, once a window is over in which enough was answered to tell.
+    /// Adjusts the limit at the end of a window with enough samples.
     fn decide(&mut self, now_ns: u64) {
         let window = self.window;
         let lasted_ns = now_ns.saturating_sub(window.began_ns);
@@ -209,7 +205,7 @@ impl Limiter {
         self.usual_ns = window.mean_ns();
         if window.slow * 2 <= window.samples {
             self.lowered = None;
-            // Clients may have become more patient. Slowly: to find out that they have not costs answers.
+            // Deadlines may have grown. Raise the target slowly, because overshooting makes requests time out.
             self.within_ns = (self.within_ns + self.within_ns / 256).min(WINDOW_NS);
             if window.refused {
                 self.set_limit(self.stats.limit + self.stats.limit / 8);
@@ -228,7 +224,7 @@ impl Limiter {
         self.begin_window();
     }
 
-    /// A few that are slow are no crowd: the disk or a peer is slow, and group commit needs company.
+    /// A few slow requests indicate a slow disk or peer, not overload, and group commit needs concurrency. They lower nothing.
     fn lower(&mut self, now_ns: u64, lasted_ns: u64) {
         let limit = self.window.per(self.within_ns, lasted_ns);
         if self.window.most > limits::ADMITTED_MIN && limit < self.stats.limit {
@@ -243,8 +239,7 @@ impl Limiter {
         }
     }
 
-    /// Whether there is room for a quarter less than was at work before, or even less, and the rate of answers fell by half of
-    /// that part or more.
+    /// Whether concurrency was cut by at least a quarter, and throughput fell by more than half of that fraction.
     fn lowering_did_not_help(&self, rate: usize) -> bool {
         self.lowered.is_some_and(|before| {
             let at_work = before.rate as u128 * u128::from(before.mean_ns) / u128::from(WINDOW_NS);
@@ -258,7 +253,7 @@ impl Limiter {
         self.stats.limit = limit.max(limits::ADMITTED_MIN).min(self.ceiling);
     }
 
-    /// When to come again: in the time that an answer takes, those who are inside leave.
+    /// The retry delay is the current latency, in which the requests in flight complete.
     fn retry_after_ms(&self) -> u32 {
         let usual_ms = u32::try_from(self.usual_ns / NS_PER_MS).unwrap_or(u32::MAX);
         usual_ms.clamp(RETRY_AFTER_MS, limits::RETRY_AFTER_MAX_MS)
@@ -269,54 +264,50 @@ impl Limiter {
     }
 }
 
-/// See the module's page. One for each node, shared by its conversations and its driver.
+/// A node's admission control, shared by its client connections and its driver.
 #[derive(Debug)]
 pub(crate) struct Admission {
     limiter: RefCell<Limiter>,
     tenants: RefCell<Tenants>,
     /// Refusals since the driver's last turn began.
     refusals: Cell<usize>,
-    /// Requests let in or refused since somebody asked whether they are a crowd.
+    /// Requests admitted or refused since the last call of `is_crowded`.
     came: Cell<usize>,
 }
 
-/// A request that was let in; it has left when this is dropped.
+/// An admitted request. Dropping the ticket releases its slot.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     admission: Rc<Admission>,
     tenant: Rc<Tenant>,
-    /// As how many requests it counts.
+    /// The number of requests that it counts as for its tenant's limits.
     weight: usize,
 }
 
-/// A request was not let in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Refused {
-    /// When to come again, in milliseconds.
     pub(crate) retry_after_ms: u32,
 }
 
 impl Admission {
-    /// Nobody is inside, and as many as the engine takes may be.
+    /// Starts with the engine's maximum as the limit.
     pub(crate) fn new() -> Rc<Admission> {
         Admission::of(MAX_REQUESTS)
     }
 
-    /// One that never lets in more than so many at a time.
     pub(crate) fn of(ceiling: usize) -> Rc<Admission> {
         let (tenants, refusals, came) = Default::default();
         Rc::new(Admission { limiter: RefCell::new(Limiter::new(ceiling)), tenants, refusals, came })
     }
 
-    /// The tenant of one more connection.
     pub(crate) fn tenant(&self, id: TenantId, limits: TenantLimits, now_ns: u64) -> Rc<Tenant> {
         self.tenants.borrow_mut().join(id, limits, now_ns)
     }
 
-    /// Lets a request in that counts as `weight` of its tenant's, if the tenant may begin one and there is room.
+    /// Admits a request of the given `weight`, if both the tenant's limits and the node's allow it.
     ///
     /// # Errors
-    /// When to come again.
+    /// The refusal holds the retry delay.
     pub(crate) fn enter(
         self: &Rc<Admission>,
         tenant: &Rc<Tenant>,
@@ -345,19 +336,18 @@ impl Admission {
         Ok(Ticket { admission: Rc::clone(self), tenant: Rc::clone(tenant), weight })
     }
 
-    /// Lets a request in of the only tenant that there is.
+    /// Admits a request of a default tenant.
     #[cfg(test)]
     pub(crate) fn enter_alone(self: &Rc<Admission>) -> Option<Ticket> {
         self.enter_alone_at(0)
     }
 
-    /// The same at a time.
     #[cfg(test)]
     pub(crate) fn enter_alone_at(self: &Rc<Admission>, now_ns: u64) -> Option<Ticket> {
         self.enter(&Tenant::anybody(), 1, now_ns).ok()
     }
 
-    /// A connection has as many requests at work as it may, and sends another one.
+    /// Refuses a request that exceeds its connection's in-flight limit.
     pub(crate) fn over_connection(&self) -> Refused {
         self.came.set(self.came.get() + 1);
         let mut limiter = self.limiter.borrow_mut();
@@ -365,37 +355,33 @@ impl Admission {
         Refused { retry_after_ms: limiter.retry_after_ms() }
     }
 
-    /// The driver begins a turn.
     pub(crate) fn turn_begins(&self) {
         self.refusals.set(0);
     }
 
-    /// Whether so many requests have come since this was asked last that more may wait in the sockets; and not so many were refused
-    /// that it is the driver's turn.
+    /// Whether connections should keep reading: a burst has arrived since the last call, and this turn's refusal budget is not used up.
     pub(crate) fn is_crowded(&self) -> bool {
         self.came.take() >= limits::CROWD && self.refusals.get() < limits::REFUSALS_PER_TURN
     }
 
-    /// Counts a refusal. Whether it is time to let the driver, and everybody else, have a turn before the next one.
+    /// Counts a refusal. Returns whether the caller should yield to other tasks.
     pub(crate) fn refused_enough(&self) -> bool {
         self.refusals.set(self.refusals.get() + 1);
         self.refusals.get() >= limits::REFUSALS_PER_TURN
     }
 
-    /// Something came too late to be looked at.
+    /// Counts a request or message that expired while queued.
     pub(crate) fn expired(&self) {
         self.limiter.borrow_mut().stats.expired += 1;
     }
 
-    /// What it has counted.
     pub(crate) fn stats(&self) -> AdmissionStats {
         self.limiter.borrow().stats
     }
 }
 
 impl Ticket {
-    /// The request has ended. Tells the gate how quickly the node works; not to be called of what takes long by its nature,
-    /// unless it was late.
+    /// Records the request's latency. Do not call this for inherently slow requests, unless they timed out.
     pub(crate) fn ended(self, now_ns: u64, pace: Pace) {
         self.admission.limiter.borrow_mut().ended(now_ns, pace);
     }
@@ -408,10 +394,9 @@ impl Drop for Ticket {
     }
 }
 
-/// Parts of a request in which allowances are counted: at a rate of 1 a second one part is earned in a nanosecond.
+/// Fixed-point scale of the token bucket: at one request per second, one part accrues per nanosecond.
 const PARTS: i128 = 1_000_000_000;
 
-/// Which tenant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum TenantId {
     /// The operator at a source. One with many machines is many tenants.
@@ -421,7 +406,6 @@ pub(crate) enum TenantId {
 }
 
 impl TenantId {
-    /// The tenant that a caller belongs to.
     pub(crate) fn of(caller: Caller, source: Source) -> TenantId {
         match caller {
             Caller::Operator => TenantId::Operator(source),
@@ -430,34 +414,31 @@ impl TenantId {
     }
 }
 
-/// What a tenant may take of one node; all that there is where nothing is said.
+/// A tenant's limits on one node. `None` is unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct TenantLimits {
-    /// Requests for data at work.
+    /// Data requests in flight.
     pub(crate) in_flight: Option<u32>,
-    /// Requests for data that begin in a second.
+    /// Data requests per second.
     pub(crate) rate: Option<u32>,
 }
 
 /// The limit that a request is over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OverLimit {
-    /// So many are at work already.
     InFlight,
-    /// So many have begun lately.
     Rate {
         /// When the next one may begin, in milliseconds from now.
         retry_after_ms: u32,
     },
 }
 
-/// A token bucket: what may begin now.
 #[derive(Debug)]
 struct TokenBucket {
     rate: u32,
-    /// What is there, in parts of a request; negative when a batch has taken more.
+    /// The balance, in [`PARTS`]. Negative after a large batch.
     parts: i128,
-    /// When that was so.
+    /// When the balance was computed.
     at_ns: u64,
 }
 
@@ -467,7 +448,6 @@ impl TokenBucket {
         TokenBucket { rate, parts: i128::from(rate) * PARTS, at_ns: now_ns }
     }
 
-    /// What is there at a moment.
     fn parts_at(&self, now_ns: u64) -> i128 {
         let earned = i128::from(now_ns.saturating_sub(self.at_ns)) * i128::from(self.rate);
         (self.parts + earned).min(i128::from(self.rate) * PARTS)
@@ -485,14 +465,14 @@ impl TokenBucket {
     }
 }
 
-/// One tenant: what it may take and what it has taken.
+/// A tenant's limits and usage.
 #[derive(Debug)]
 pub(crate) struct Tenant {
     id: TenantId,
     in_flight: Option<u32>,
-    /// Its requests inside the gate, a batch being one.
+    /// Requests in flight, counting a batch as one.
     inside: Cell<usize>,
-    /// Its requests at work, items of batches counted singly.
+    /// Requests in flight, counting each batch item.
     at_work: Cell<usize>,
     allowance: RefCell<Option<TokenBucket>>,
 }
@@ -508,7 +488,6 @@ impl Tenant {
         self.id
     }
 
-    /// Its requests inside the gate.
     pub(crate) fn inside(&self) -> usize {
         self.inside.get()
     }
@@ -529,7 +508,7 @@ impl Tenant {
         Err(OverLimit::Rate { retry_after_ms })
     }
 
-    /// A request that counts as so many has been let in.
+    /// Charges an admitted request of weight `requests`.
     pub(crate) fn began(&self, requests: usize, now_ns: u64) {
         self.inside.set(self.inside.get() + 1);
         self.at_work.set(self.at_work.get() + requests);
@@ -538,13 +517,12 @@ impl Tenant {
         }
     }
 
-    /// It has ended.
     pub(crate) fn ended(&self, requests: usize) {
         self.inside.set(self.inside.get() - 1);
         self.at_work.set(self.at_work.get() - requests);
     }
 
-    /// Whether a new one would be the same.
+    /// Whether the tenant is idle with a full token bucket, so that it can be forgotten.
     fn is_rested(&self, now_ns: u64) -> bool {
         let is_full = |it: &TokenBucket| it.parts_at(now_ns) == i128::from(it.rate) * PARTS;
         self.at_work.get() == 0 && self.allowance.borrow().as_ref().is_none_or(is_full)
@@ -558,13 +536,12 @@ impl Tenant {
     }
 }
 
-/// The tenants that are connected, have something at work, or have spent what they have not earned again. As many as there
-/// are connections and tokens.
+/// The tenants that are connected, have requests in flight, or whose token bucket is not full. Bounded by connections plus tokens.
 #[derive(Debug, Default)]
 pub(crate) struct Tenants(BTreeMap<TenantId, Rc<Tenant>>);
 
 impl Tenants {
-    /// The tenant of one more connection. Limits are those of its first one: a token's never change.
+    /// Returns the tenant for a new connection. An existing tenant keeps its limits, because a token's limits never change.
     pub(crate) fn join(&mut self, id: TenantId, limits: TenantLimits, now_ns: u64) -> Rc<Tenant> {
         self.0.retain(|_, tenant| Rc::strong_count(tenant) > 1 || !tenant.is_rested(now_ns));
         let tenant = self.0.entry(id).or_insert_with(|| Rc::new(Tenant::new(id, limits, now_ns)));
@@ -572,16 +549,16 @@ impl Tenants {
     }
 }
 
-/// Who came last, and when another one did: enough to tell whether a tenant is alone.
+/// Tracks whether more than one tenant is active.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RecentTenants {
     last: Option<(TenantId, u64)>,
-    /// When one came last that was not `last`'s.
+    /// The time of the latest request from a tenant other than `last`.
     another_ns: Option<u64>,
 }
 
 impl RecentTenants {
-    /// A tenant asks. Whether another one has asked within [`limits::SHARED_FOR`].
+    /// Records a request. Returns whether another tenant has sent one within [`limits::SHARED_FOR`].
     pub(crate) fn came(&mut self, id: TenantId, now_ns: u64) -> bool {
         if let Some((last, at_ns)) = self.last
             && last != id
@@ -594,7 +571,7 @@ impl RecentTenants {
     }
 }
 
-/// As how many a request counts.
+/// The number of requests that it counts as for its tenant's limits.
 pub(crate) fn weight(request: &Request) -> usize {
     match request.bare() {
         Request::BatchPut(batch) => batch.items.len().max(1),

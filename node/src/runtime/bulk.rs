@@ -1,8 +1,7 @@
-//! The thread of large values.
+//! The bulk thread, which runs the state machine for large values.
 //!
-//! It owns the machine that stores and reads their parts, the connections on which these travel, and the threads that look after their files.
-//! The driver hands it clients' requests and gets the answers. So a transfer takes turns with small requests only where the system lets
-//! threads take turns, and never stands in a queue in front of them.
+//! It owns that machine, the bulk connections and the fragment I/O threads. The driver sends it client requests and receives the replies.
+//! Transfers therefore compete with small requests only in the OS scheduler, and never queue in front of them.
 
 pub(super) mod lanes;
 pub(super) mod throttle;
@@ -38,14 +37,14 @@ use crate::runtime::storage::workers::{PanicGuard, WorkerReport};
 /// The cluster as the driver sees it.
 struct ClusterState {
     view: Arc<ClusterView>,
-    /// Peers that membership takes for dead, though they may be connected.
+    /// Peers that the failure detector considers down, even if they are connected.
     dead: BTreeSet<NodeId>,
 }
 
 /// An effect that the driver has to carry out, or the death of a thread.
 pub(crate) type BulkReport = WorkerReport<BulkEffect>;
 
-/// The driver's end.
+/// The driver's handle to the thread.
 pub(crate) struct BulkThread {
     inputs: Option<mpsc::Sender<BulkInput>>,
     state: watch::Sender<ClusterState>,
@@ -53,7 +52,6 @@ pub(crate) struct BulkThread {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the thread is made of.
 pub(crate) struct BulkParts<F> {
     pub(crate) me: NodeId,
     pub(crate) clock: Clock,
@@ -70,10 +68,10 @@ pub(crate) struct BulkParts<F> {
 }
 
 impl BulkThread {
-    /// Starts it. Connections for large values are to be driven by the [`BulkDoor`]'s runtime, and handed to it.
+    /// Starts the thread. Bulk connections must be created on the [`BulkHandle`]'s runtime, and then sent through it.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     pub(crate) fn start<F: Files>(parts: BulkParts<F>) -> io::Result<(BulkThread, BulkHandle)> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (inputs, inbox) = mpsc::channel(limits::BULK_ORDERS);
@@ -88,19 +86,17 @@ impl BulkThread {
         Ok((BulkThread { inputs: Some(inputs), state, small, thread: Some(thread) }, handle))
     }
 
-    /// A small request has come, for which transfers are to make way.
+    /// Feeds the throttle, which slows transfers while the node serves small requests.
     pub(crate) fn count_small_request(&self) {
         self.small.count_one();
     }
 
-    /// Tells whether a peer is alive.
     pub(crate) fn set_alive(&self, peer: NodeId, alive: bool) {
         self.state.send_modify(|state| {
             let _ = if alive { state.dead.remove(&peer) } else { state.dead.insert(peer) };
         });
     }
 
-    /// Members or layout have changed.
     pub(crate) fn set_view(&self, view: Arc<ClusterView>) {
         self.state.send_modify(|state| state.view = view);
     }
@@ -118,7 +114,6 @@ impl BulkThread {
     }
 }
 
-/// Where everything arrives.
 struct Inbox {
     inputs: mpsc::Receiver<BulkInput>,
     links: mpsc::Receiver<BulkLink>,
@@ -157,7 +152,7 @@ struct Peer {
     outgoing: Rc<Chunks>,
 }
 
-/// What waits to be written to a peer. Fragments are not copied into one buffer, as small frames are.
+/// A peer's send queue. Unlike small frames, fragments are not copied into one buffer.
 #[derive(Default)]
 struct Chunks {
     waiting: RefCell<Vec<Bytes>>,
@@ -167,7 +162,7 @@ struct Chunks {
 }
 
 impl Chunks {
-    /// Takes a frame; false when too much waits. Fragments cannot take the room of short messages.
+    /// Queues a frame, or returns false if the queue is full. Some space is reserved for short messages.
     fn push(&self, chunks: Vec<Bytes>) -> bool {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         let shares = if bytes < limits::SHORT_BULK_FRAME_BYTES { 2 } else { 1 };
@@ -202,12 +197,11 @@ impl Chunks {
     }
 }
 
-/// What the thread works with.
 struct EventLoop {
     clock: Clock,
     machine: Bulk,
     lanes: Lanes,
-    /// Since the peers' windows were set.
+    /// Small requests since the send windows were last set.
     small: Span,
     disk: mpsc::Receiver<WorkerReport<Numbered<FragmentDone>>>,
     peers: BTreeMap<NodeId, Peer>,
@@ -264,7 +258,7 @@ impl EventLoop {
                 input = inbox.inputs.recv() => match input {
                     Some(input) => {
                         self.handle(input);
-                        // To code a piece takes milliseconds. The connections get their turn between two.
+                        // Erasure-coding a piece takes milliseconds, so let the connections run in between.
                         yield_now().await;
                     }
                     None => break,
@@ -334,7 +328,7 @@ impl EventLoop {
         match event {
             PeerEvent::Frame { peer, frame, .. } => match codec::decode::<BulkFrame>(frame) {
                 Ok(frame) => self.handle(BulkInput::Peer { from: peer, frame }),
-                // Of a later version, or damaged: whoever waits for an answer has a deadline.
+                // The message is corrupt or from a later version. The request will time out.
                 Err(error) => {
                     tracing::warn!(%peer, %error, "ignoring a bulk message that cannot be decoded");
                 }
@@ -349,7 +343,7 @@ impl EventLoop {
         }
     }
 
-    /// Carries out everything that the machine wants.
+    /// Carries out all pending effects.
     async fn settle(&mut self) {
         while let Some(effect) = self.machine.poll_effect() {
             match effect {
@@ -361,7 +355,7 @@ impl EventLoop {
         }
     }
 
-    /// What a connection does not take is refused in the peer's place.
+    /// Sends a frame. A request that cannot be queued is refused locally as overloaded.
     fn send(&mut self, to: NodeId, frame: BulkFrame) {
         if let Some(window) = self.small.window() {
             self.peers.values().for_each(|peer| peer.connection.set_send_window(window));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::engine::Now;
 use crate::runtime::handicap;
 
-/// By how many milliseconds this node's wall clock is ahead of the time that most nodes share, as the driver knows and the doors need.
+/// How far this node's wall clock is ahead of most nodes', in milliseconds. The driver sets it, and the listener checks tokens with it.
 pub(crate) type ClockOff = Rc<Cell<i64>>;
 
 /// Monotonic time counts from the start of the process.
@@ -29,9 +29,9 @@ impl Clock {
         Now { mono_ns, wall_ms: wall_ms.saturating_add_signed(handicap::clock_ms()) }
     }
 
-    /// A moment of the machines as a moment of the timer.
+    /// Converts the state machines' monotonic time to a timer's instant.
     pub(crate) fn instant(&self, mono_ns: u64) -> tokio::time::Instant {
-        // Far beyond any process's life, and still addable.
+        // Cap it far beyond any uptime, so that the addition cannot overflow.
         let bounded = mono_ns.min(u64::MAX / 4);
         tokio::time::Instant::from_std(self.started + Duration::from_nanos(bounded))
     }

@@ -1,15 +1,13 @@
-//! The cluster's facts on this node: kept on disk, kept alike with other nodes, and turned into what the engine needs.
+//! Cluster metadata on this node: persisted, synchronised by gossip, and converted into the engine's view.
 //!
-//! [`Facts`] merges and exchanges; this module gives the facts their meaning. Members and buckets become a
-//! [`ClusterView`], requests about buckets become facts, and a client is told that its bucket exists once the fact is on
-//! disk here. The founders are derived from the settings, and so is the bucket `default`: anew at each start, so that corrected
-//! addresses take effect. Layout 1 is derived once (`founding`); which layout holds is the epoch's to say (`epochs`). Later members
-//! are let in by any member (`welcome`).
+//! A *fact* is one metadata entry. [`Facts`] merges and exchanges entries, and this module interprets them. Members and buckets become a
+//! [`ClusterView`]. Requests about buckets and access tokens write entries, and are answered once those are durable here.
 //!
-//! Access tokens and their revocations are facts, too. About itself a node's settings are right in any case: it writes
-//! its own member fact, and anew when it has moved or hears something else, and the others follow.
+//! The initial members and the bucket `default` are derived from the settings at every start, so corrected addresses take effect. Layout 1
+//! is derived only once (`initial_layout`), and the epoch selects the layout in force (`epochs`). Any member can admit a new one (`join`).
+//! A node is authoritative for its own member entry, and rewrites it when that differs from its settings.
 //!
-//! Pure: files are written and messages sent by whoever takes the [`ClusterOutput`]s.
+//! This module is pure: the driver carries out the [`ClusterOutput`]s.
 
 mod admin;
 mod buckets;
@@ -41,24 +39,24 @@ pub(crate) use initial_layout::{DeriveError, Marks, saved_layout};
 pub(crate) use stats::{Detection, PartitionCounts, PeerState, Snapshot, Traffic};
 pub(crate) use view::own_member;
 
-/// What is asked of the surroundings.
+/// An action for the driver.
 #[expect(clippy::large_enum_variant, reason = "outputs are few, and leave their queue at once")]
 pub(crate) enum ClusterOutput {
     /// Send to a peer on its facts stream.
     Send { to: NodeId, message: FactsMessage },
     /// Give this to the engine, and its answer to [`Cluster::answered`].
     Ask { number: u64, request: Box<Request> },
-    /// Spread the news through membership.
+    /// Announce a changed entry by gossip.
     Announce(FactSummary),
     /// The cluster looks different now.
     View(Arc<ClusterView>),
     /// Replace the facts file with this, durably, then call [`Cluster::saved`].
     Save(Vec<u8>),
-    /// What [`Cluster::note_kept`] was told is durable in both files.
+    /// The epoch passed to [`Cluster::note_kept`] is durable in both files.
     Kept,
-    /// [`Cluster::is_at_odds_with`] says something else of this peer now.
+    /// The result of [`Cluster::has_config_mismatch`] has changed for this peer.
     Judged(NodeId),
-    /// Let clients in.
+    /// Start accepting clients.
     Serves,
     /// Stop: this start has derived another layout than most members have.
     Outvoted,
@@ -66,7 +64,7 @@ pub(crate) enum ClusterOutput {
     Reply { client: ClientNumber, request_id: u64, response: Response },
 }
 
-/// An answer that waits until what it says is on disk.
+/// A reply that is held until its change is durable.
 struct Waiting {
     generation: u64,
     client: ClientNumber,
@@ -74,7 +72,6 @@ struct Waiting {
     response: Response,
 }
 
-/// See the module's page.
 pub(crate) struct Cluster {
     me: NodeId,
     config: Config,
@@ -104,10 +101,10 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Begins with what was saved and what follows from the settings, in epoch 0 unless another one is given.
+    /// Combines the saved metadata with the settings. Starts in epoch 0 unless `epoch` is given.
     ///
     /// # Errors
-    /// [`DeriveError`] when no layout follows from the settings, or another one than the data lies by.
+    /// [`DeriveError`] if the settings give no layout, or not the one under which the data is stored.
     pub(crate) fn resume(
         config: &Config,
         (saved, marks): (FactSet, Marks),
@@ -168,12 +165,10 @@ impl Cluster {
         self.marks.file(self.facts.set(), self.first_layout)
     }
 
-    /// The cluster as it looks now.
     pub(crate) fn view(&self) -> &Arc<ClusterView> {
         &self.view
     }
 
-    /// The access tokens that are known now.
     pub(crate) fn access(&self) -> &Arc<AccessTokens> {
         &self.access
     }
@@ -204,7 +199,6 @@ impl Cluster {
         self.settle();
     }
 
-    /// Time has passed.
     pub(crate) fn tick(&mut self, now_ns: u64) {
         if self.facts.next_deadline() <= now_ns {
             self.facts.tick(now_ns);
@@ -244,7 +238,7 @@ impl Cluster {
         self.outputs.push_back(ClusterOutput::Reply { client, request_id, response });
     }
 
-    /// Replies once the facts of now are on disk, which they may be already.
+    /// Replies as soon as the current metadata is durable.
     fn reply_when_saved(&mut self, client: ClientNumber, request_id: u64, response: Response) {
         if self.generation <= self.saved {
             return self.reply(client, request_id, response);
@@ -252,9 +246,9 @@ impl Cluster {
         self.waiting.push(Waiting { generation: self.generation, client, request_id, response });
     }
 
-    /// Passes on what the facts want done, and begins to save them when they have changed.
+    /// Drains the outputs of `facts`, and starts a save if the metadata has changed.
     fn settle(&mut self) {
-        // Two processes under one id would go on correcting each other: once between two periodic exchanges is enough.
+        // Correct at most once per periodic exchange, or two processes with one id would overwrite each other for ever.
         self.has_corrected =
             self.has_corrected || view::write_own_member(&self.config, &mut self.facts);
         let mut changed = false;
@@ -279,7 +273,7 @@ impl Cluster {
             self.show_view(&self.view.epoch.clone());
         }
         self.decide_serving();
-        // An epoch is adopted only when the facts tell of it, and a node that is behind does not serve before.
+        // A lagging node must save before it serves, because it adopts an epoch only once the facts file records it.
         let may_save = self.config_check.may_save()
             || self.marked_at.is_some() && self.config_check.has_matching_peer();
         // One write at a time; what changes meanwhile is in the next one.

@@ -1,19 +1,16 @@
-//! The driver: the loop that owns the engine, the store's core, membership and the cluster's facts.
+//! The driver: the event loop that owns the engine, the store's core, the failure detector and the cluster metadata.
 //!
-//! Everything that happens arrives in one of a few bounded queues. The driver takes a batch, gives each event to the machine that it is
-//! for, and carries out what the machines want until none wants anything more: replies and messages are encoded straight into the
-//! buffers of their connections, jobs go to the store's threads. Then it waits again. One timer stands for the earliest deadline of all
-//! machines. There is no lock, and nothing here waits for a disk or a peer. While more events wait than one batch takes, the
-//! connections get their turn after each.
+//! Events arrive in a few bounded queues. The driver takes a batch, passes each event to its state machine, and carries out effects until
+//! none remain. Replies and messages are encoded directly into connection buffers, and disk jobs go to the store's threads. One timer
+//! covers the earliest deadline of all machines. The driver takes no lock and never waits for a disk or a peer. Under load, it yields to
+//! the connections after each batch.
 //!
-//! **Order.** Effects are carried out in the order in which they come. The engine sees to it that nothing is said before it is durable;
-//! the driver ends the process when the store is poisoned.
+//! **Order.** Effects are carried out in order. The engine ensures that nothing is acknowledged before it is durable, and the driver ends
+//! the process if the store is poisoned.
 //!
-//! **Deadlines** travel as the time that is left. The driver subtracts how long a message has waited here, and does not begin what has
-//! no time left.
+//! **Deadlines** are sent as remaining time. The driver subtracts the queueing time, and expired requests are not started.
 //!
-//! **Stopping.** New requests are refused, requests under way are finished, the index is completed, and the connections write their last
-//! replies.
+//! **Shutdown.** New requests are refused, those in flight finish, the index is completed, and connections flush their last replies.
 
 mod checks;
 mod clients;
@@ -72,7 +69,6 @@ use crate::runtime::storage::workers::{WorkerReport, Workers};
 use crate::runtime::telemetry;
 use crate::runtime::tls::Current;
 
-/// What a driver is made of.
 pub(crate) struct Parts {
     pub(crate) me: NodeId,
     pub(crate) clock: Clock,
@@ -88,7 +84,7 @@ pub(crate) struct Parts {
     pub(crate) saver: Saver,
     /// Writes the epoch file.
     pub(crate) epoch_saver: Saver,
-    /// Becomes true when clients may come in.
+    /// Becomes true when the node may accept clients.
     pub(crate) serves: watch::Sender<bool>,
     pub(crate) dialler: Rc<Dialler>,
     pub(crate) members: watch::Sender<Members>,
@@ -100,13 +96,12 @@ pub(crate) struct Parts {
     pub(crate) admission: Rc<Admission>,
     /// How often this node has been started.
     pub(crate) starts: u64,
-    /// Logs that were set aside and lie beside the one in use.
+    /// Unreadable logs that were set aside.
     pub(crate) set_aside: Rc<[String]>,
-    /// Begins the jitter of reconnections.
+    /// Seeds the reconnection jitter.
     pub(crate) seed: u64,
 }
 
-/// See the module's page.
 pub(crate) struct Driver {
     parts: Parts,
     peers: Peers,
@@ -123,7 +118,6 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Begins with everything opened and nobody connected.
     pub(crate) fn new(parts: Parts) -> Driver {
         let clients = Clients::new(Rc::clone(&parts.meters));
         let mut driver = Driver {
@@ -167,13 +161,13 @@ impl Driver {
                 driver.tick(now);
             });
             if more {
-                // A long queue does not keep the connections from writing what is answered and refusing what is too much.
+                // Let the connections write replies and shed load, however long the queue is.
                 yield_now().await;
             }
         }
     }
 
-    /// While requests come in crowds, lets the conversations read what waits in the sockets, where nothing counts it.
+    /// During a burst, lets connections drain their sockets, where admission control cannot see the requests.
     async fn let_read(&self) {
         for _ in 0..limits::READS_PER_TURN {
             if !self.parts.admission.is_crowded() {
@@ -183,7 +177,7 @@ impl Driver {
         }
     }
 
-    /// One batch of work and all that follows from it, at one moment.
+    /// Runs one batch of work and all its effects, with a single clock reading.
     fn turn(&mut self, work: impl FnOnce(&mut Driver, Now)) {
         let now = self.parts.clock.now();
         work(self, now);
@@ -210,7 +204,7 @@ impl Driver {
             }
             inbox::Event::Bulk(WorkerReport::Done(effect)) => self.take_bulk(now, effect),
             inbox::Event::Question(question) => {
-                // Whoever asked may have gone.
+                // The requester may have disconnected.
                 let _ = question.send(self.snapshot(now));
             }
             inbox::Event::Saved(Ok(())) => self.parts.cluster.saved(),
@@ -270,7 +264,7 @@ impl Driver {
         if self.stopping.is_some() {
             return self.refuse(now, (client, request_id), &request, RequestError::Stopping);
         }
-        // Nobody waits for the answer to one that is gone.
+        // Skip requests of disconnected clients.
         let Some(caller) = self.clients.caller(client) else { return };
         let partitions = self.parts.cluster.view().layout().partitions();
         let arrived_ns = arrival.at_ns;
@@ -328,7 +322,7 @@ impl Driver {
 
     fn take_peer(&mut self, now: Now, event: PeerEvent) {
         match event {
-            // It was greeted just before it was gone.
+            // The peer was removed from the cluster just after its greeting.
             PeerEvent::Up { peer, link, .. } if self.parts.dialler.address_book.is_gone(peer) => {
                 CloseCode::Gone.close(&link.connection)
             }
@@ -372,7 +366,7 @@ impl Driver {
             PeerEvent::Gone { .. } => self.stop_as_removed(),
             PeerEvent::Announced { peer } => self.start_dialling(peer),
             PeerEvent::JoinRequest { member, answer } => {
-                // It may have given up.
+                // The requester may have disconnected.
                 let _ = answer.send(self.parts.cluster.welcome(&member));
             }
             PeerEvent::Deaf => self.fail(RunError::Deaf(Listener::Peers)),
@@ -394,7 +388,7 @@ impl Driver {
                 }
                 self.parts.engine.handle(now, Input::Peer { from: peer, frame });
             }
-            // Of a later version, or damaged: whoever waits for an answer has a deadline.
+            // The message is corrupt or from a later version. The request will time out.
             Err(error) => {
                 tracing::warn!(%peer, %error, "ignoring a message that cannot be decoded")
             }
@@ -421,7 +415,7 @@ impl Driver {
         }
     }
 
-    /// Tells the engine when a peer has come up or gone down by what is known now.
+    /// Tells the engine and the bulk thread if a peer has come up or gone down.
     fn report_peer_state(&mut self, now: Now, node: NodeId) {
         let belongs = self.accepts_from(node) && self.parts.cluster.view().member(node).is_some();
         let Some(change) = self.peers.change(node, belongs) else { return };
@@ -479,7 +473,7 @@ impl Driver {
     }
 }
 
-/// The kinds of background work that a request stops or lets go on.
+/// The kinds of background work that a request pauses or resumes.
 fn paused_by(request: &Request) -> Vec<(TaskKind, bool)> {
     match request {
         Request::Hints(HintsAsk { paused: Some(paused) }) => vec![(TaskKind::Hints, *paused)],
@@ -497,14 +491,14 @@ fn waited_ms(now: Now, arrived_ns: u64) -> u32 {
     u32::try_from(now.mono_ns.saturating_sub(arrived_ns) / NS_PER_MS).unwrap_or(u32::MAX)
 }
 
-/// Takes a request's wait off its deadline; false when nothing is left.
+/// Subtracts the queueing time from a request's deadline. Returns false if it has expired.
 pub(super) fn age_request(now: Now, arrived_ns: u64, request: &mut Request) -> bool {
     let waited_ms = waited_ms(now, arrived_ns);
     if waited_ms == 0 {
         return true;
     }
     let Some(options) = request.options_mut() else { return true };
-    // A deadline that is none is the engine's to refuse.
+    // A deadline of 0 is invalid, and the engine refuses it.
     if options.deadline_ms > 0 && options.deadline_ms <= waited_ms {
         return false;
     }
@@ -512,7 +506,7 @@ pub(super) fn age_request(now: Now, arrived_ns: u64, request: &mut Request) -> b
     true
 }
 
-/// The same of a peer's message. Answers do not age: the machine that waits for them has its own alarm.
+/// Like [`age_request`], for a peer's message. Replies do not expire, because the waiting machine has its own timer.
 pub(super) fn age_message(now: Now, arrived_ns: u64, message: &mut PeerMessage) -> bool {
     let (PeerMessage::Replicate { deadline_ms, .. }
     | PeerMessage::Hold { deadline_ms, .. }
@@ -529,7 +523,7 @@ pub(super) fn age_message(now: Now, arrived_ns: u64, message: &mut PeerMessage) 
 }
 
 impl Driver {
-    /// Carries out everything, until no machine wants anything more.
+    /// Carries out effects until no machine has any left.
     pub(super) fn settle(&mut self, now: Now) {
         loop {
             let mut quiet = true;
@@ -588,8 +582,8 @@ impl Driver {
         }
     }
 
-    /// Encodes a message straight into the peer's buffer. Lost when there is no connection or the buffer is full: then
-    /// the engine has heard, or will hear from its deadline.
+    /// Encodes a message into the peer's buffer. Without a connection or buffer space it is dropped, which the engine learns from
+    /// `PeerDown` or a timeout.
     fn send(&mut self, now: Now, to: NodeId, frame: &PeerFrame) {
         if let Some(link) = self.peers.route(now, to, frame) {
             let write = |out: &mut Vec<u8>| {
@@ -672,7 +666,7 @@ impl Driver {
                 self.parts.engine.handle(now, Input::View(view));
                 self.follow_members(now);
                 self.losses.look_again();
-                // Greetings ask the same tokens that every request is checked against.
+                // The listener authenticates greetings with the same tokens that authorise requests.
                 self.parts.access.send_replace(self.parts.cluster.access().clone());
                 self.parts.revocation_lists.send_replace(self.parts.cluster.revocation_lists());
             }
@@ -690,7 +684,7 @@ impl Driver {
     }
 }
 
-/// Says what was damaged. Keys are the clients' own, so only their hashes are told.
+/// Logs corruption. Keys are user data, so only their hashes are logged.
 fn log_damage(notice: &DamageNotice) {
     match notice {
         DamageNotice::Record { key, segment, offset } => tracing::warn!(
@@ -719,7 +713,7 @@ fn log_damage(notice: &DamageNotice) {
     }
 }
 
-/// How far a stop has come.
+/// The progress of a shutdown.
 pub(crate) struct Stopping {
     deadline_ns: u64,
     closing_store: bool,
@@ -732,7 +726,6 @@ impl Stopping {
         self.deadline_ns
     }
 
-    /// Whether the process can end.
     pub(crate) fn is_done(&self) -> bool {
         self.done
     }
@@ -770,7 +763,7 @@ impl Driver {
         }
     }
 
-    /// Lets the connections write what is pending, as far as the other sides take it, and ends the threads.
+    /// Flushes the connections, with a timeout, and stops the threads.
     pub(super) async fn end(mut self, inbox: &mut Inbox) {
         // Reports are no longer read, and the bulk thread must not block on a full queue.
         inbox.bulk.close();

@@ -1,4 +1,4 @@
-//! Why a node does not start, or stops.
+//! Errors that prevent a node from starting, or stop it.
 
 use std::fmt;
 use std::io;
@@ -21,7 +21,7 @@ pub enum Listener {
     ClientsTcp,
     /// Clients, UDP.
     ClientsQuic,
-    /// Figures and health, TCP.
+    /// Metrics and health, TCP.
     Admin,
 }
 
@@ -36,7 +36,7 @@ impl fmt::Display for Listener {
     }
 }
 
-/// A node that did not start or did not go on. What it had acknowledged is on its disk.
+/// Why a node failed to start, or stopped. All acknowledged writes are on its disk.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The settings cannot be used.
@@ -51,7 +51,7 @@ pub enum RunError {
     /// QUIC cannot use the TLS configuration.
     #[error("QUIC needs TLS 1.3")]
     Quic(#[from] quinn::crypto::rustls::NoInitialCipherSuite),
-    /// The node's certificate stands for nobody.
+    /// The certificate has no recognised identity.
     #[error("the node's certificate cannot be used: {0}")]
     Certificate(#[from] NameError),
     /// The node's certificate is another node's.
@@ -77,7 +77,7 @@ pub enum RunError {
         listener: Listener,
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         #[source]
         error: io::Error,
     },
@@ -89,7 +89,7 @@ pub enum RunError {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         error: io::Error,
     },
@@ -116,15 +116,15 @@ pub enum RunError {
     /// The members in the settings make no layout.
     #[error("cannot build a layout from the members in kvorum.toml: {0}")]
     Layout(#[source] LayoutError),
-    /// The settings make another layout than the one by which this node's data lies. Put the members' ids, zones and
-    /// weights and the number of partitions back.
+    /// The settings describe a different layout than the data is stored under. Restore the members' ids, zones and weights and the number
+    /// of partitions.
     #[error(
         "kvorum.toml describes layout {derived}, but this node's data is stored under layout {held}: restore the members' ids, zones and \
          weights and the number of partitions. To change members, use `kv cluster invite`, `join`, `leave`, `replace`, `zone` \
          and `weight`"
     )]
     LayoutChanged {
-        /// The layout that holds.
+        /// The layout of the stored data.
         held: LayoutName,
         /// The layout that the settings make.
         derived: LayoutName,
@@ -136,7 +136,7 @@ pub enum RunError {
          machine is added by `kv cluster invite`"
     )]
     OtherFounders,
-    /// An invited node was not let in.
+    /// An invited node could not join.
     #[error(transparent)]
     Join(#[from] JoinError),
     /// The node has left the cluster while it ran. It is no failure.
@@ -144,13 +144,13 @@ pub enum RunError {
         "{name} has left the cluster: its machine may be switched off, and its directory removed"
     )]
     Left {
-        /// The node's.
+        /// The node's name.
         name: String,
     },
-    /// The node is no member any more, and its data is served no more.
+    /// The node is no longer a member, and must not serve its data.
     #[error("{name} is no longer a member of the cluster: it has left, or was declared lost")]
     Gone {
-        /// The node's.
+        /// The node's name.
         name: String,
     },
     /// The directory of the log or of the index is on a read-only mount.
@@ -175,7 +175,7 @@ pub enum RunError {
         /// And of which cluster.
         cluster: String,
     },
-    /// A log that cannot be read would be set aside once more. Nothing was touched.
+    /// The log is unreadable, and too many logs have already been set aside. Nothing was changed.
     #[error(
         "{path} cannot be read, and {count} unreadable logs have already been set aside next to it: check the disk, then move them \
          away", path = path.display()
@@ -192,7 +192,7 @@ pub enum RunError {
     /// A thread of the store panicked: a defect. Nothing acknowledged is lost.
     #[error("the store's {0} thread died")]
     WorkerDied(&'static str),
-    /// The cluster facts could not be saved.
+    /// The cluster metadata could not be saved.
     #[error("the cluster metadata (file `facts`) could not be saved: {0}")]
     Facts(#[source] io::Error),
     /// The epoch could not be saved.
@@ -203,7 +203,7 @@ pub enum RunError {
     Runtime(#[source] io::Error),
 }
 
-/// Why an invited node was not let in. The cluster is as before, and the start may be repeated.
+/// Why an invited node could not join. The cluster is unchanged, and the start can be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// None of the members in its settings has decided.
@@ -229,7 +229,7 @@ pub enum JoinError {
          `kv cluster lost {name}`; then start this node again"
     )]
     OldMember {
-        /// That member's.
+        /// The node's name.
         name: String,
     },
     /// The member's answer makes no sense.

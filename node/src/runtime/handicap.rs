@@ -1,8 +1,7 @@
-//! Handicaps: a slow disk, a full disk and a wrong clock for one process, without privileges. `kv chaos` imposes them on the nodes that it
-//! has started.
+//! Fault injection for `kv chaos`: a slow disk, a full disk or a wrong clock for one process, without privileges.
 //!
-//! They stand between the node and the system, so that the node meets them as it would meet the real thing. No setting and no request
-//! leads here. The index, the small files beside the log, and the clock by which certificates are judged are spared.
+//! The faults sit between the node and the OS, so the node sees them as real. No setting or request can enable them. They do not affect the
+//! index, the small files next to the log, or the clock that TLS uses.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -23,7 +22,7 @@ static ROOM_BYTES: AtomicU64 = AtomicU64::new(UNLIMITED);
 static CLOCK_MS: AtomicI64 = AtomicI64::new(0);
 static PLANTED: OnceLock<Planted> = OnceLock::new();
 
-/// All that a process has to bear. The default is nothing.
+/// The faults injected into a process. The default is none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Handicap {
     /// Microseconds that each sync takes longer.
@@ -35,7 +34,7 @@ pub struct Handicap {
 }
 
 impl Handicap {
-    /// Has this process bear it, in place of the last one.
+    /// Applies these faults to this process, replacing the previous ones.
     pub fn impose(self) {
         SYNC_US.store(self.sync_us, Relaxed);
         CLOCK_MS.store(self.clock_ms, Relaxed);
@@ -75,7 +74,7 @@ fn slowly<T>(sync: impl FnOnce() -> T) -> T {
     sync()
 }
 
-/// A directory or a file that bears the handicap of the process.
+/// A directory or file that is subject to the injected faults.
 #[derive(Debug)]
 pub(crate) struct FaultInjected<F>(pub(crate) F);
 

@@ -1,11 +1,10 @@
-//! The admin port: figures for scrapers and a sign of life, over HTTP.
+//! The admin port: metrics and health checks over HTTP.
 //!
-//! `/metrics` gives every figure (`node/METRICS.md`), `/healthz` says that the driver answers, `/readyz` whether clients should be
-//! sent here (`docs/status.md`). On a loopback address it
-//! is plain HTTP: whoever is on this machine may see figures, and there is nothing else to see. On any other address it is
-//! mutual TLS under the cluster's authority, like the port for clients. One request a connection, a handful of connections, a
-//! deadline on each: nobody here can take anything from the clients. Who has not shown a certificate stands among the
-//! [`Strangers`] of this port, and keeps nobody from a place who has.
+//! `/metrics` serves all metrics (`node/METRICS.md`), `/healthz` shows that the driver responds, and `/readyz` whether clients should be
+//! sent here (`docs/status.md`). On loopback it is plain HTTP, because it exposes nothing else. On other addresses it requires mutual TLS.
+//!
+//! The port serves a few connections at a time, each with one request and a deadline, so it cannot starve clients. Unauthenticated
+//! connections count as pending [`Handshakes`], and do not block authenticated ones.
 
 use std::future::{Future, ready};
 use std::io;
@@ -27,7 +26,7 @@ use crate::runtime::net::transport;
 use crate::runtime::tls::Current;
 use crate::runtime::tls::rejections::{PortKind, Rejections, Who};
 
-/// A question for the driver: what it knows now.
+/// A request to the driver for a snapshot.
 pub(crate) type Question = oneshot::Sender<Snapshot>;
 
 /// How connections are secured.
@@ -74,7 +73,7 @@ pub(crate) async fn accept_admin(
     }
 }
 
-/// The open port. Who shows nothing stands among the strangers and takes none of the places.
+/// The open port. A connection takes one of the `places` only after its handshake.
 struct Port {
     security: AdminSecurity,
     driver: mpsc::Sender<Question>,
@@ -118,7 +117,7 @@ impl Port {
         }
     }
 
-    /// Answers once it is known who asks and there is a place.
+    /// Answers once the handshake is complete and a permit is free.
     async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut slot: HandshakeSlot,
@@ -144,7 +143,7 @@ async fn answer(
     driver: mpsc::Sender<Question>,
 ) -> io::Result<()> {
     let mut head = Vec::new();
-    // Who begins with TLS waits for an answer before it says more. That this is HTTP tells it what is wrong.
+    // A TLS client sends nothing more until it gets a reply. An HTTP error shows it what is wrong.
     while head.first() != Some(&TLS_HANDSHAKE)
         && !head.windows(4).any(|window| window == b"\r\n\r\n")
     {
@@ -173,7 +172,7 @@ enum Page {
 type Refusal = (&'static str, String);
 
 impl Page {
-    /// The page of a request line, and whether its body is wanted: HEAD asks for everything else.
+    /// Parses a request line into the page and whether to send its body, which HEAD omits.
     fn asked(line: &str) -> Result<(Page, bool), Refusal> {
         let words: Vec<&str> = line.split(' ').collect();
         let &[method, target, version] = &words[..] else {
@@ -229,11 +228,11 @@ fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
     )
 }
 
-/// Whether clients should be sent to this node, and why, in a line.
+/// Whether clients should be sent to this node, with a one-line reason.
 ///
-/// What all nodes see alike must not take all of them out of service: a few partitions without a quorum do not count, only
-/// that this node reaches none for most. Nor do buckets with one or two copies, which lose theirs with any node. Nor do
-/// unusable certificate files, while the certificate in use is good.
+/// A cluster-wide problem must not take all nodes out of service. Missing quorums therefore count only if they affect most partitions.
+/// Buckets with one or two copies are ignored, because any failure costs them a quorum. So are unusable certificate files, while the
+/// certificate in use is valid.
 fn readiness(snapshot: &Snapshot) -> Result<String, String> {
     let PartitionCounts { all, unserved, .. } = snapshot.partitions;
     if snapshot.is_stopping {

@@ -1,20 +1,16 @@
-//! The door for clients: TLS over TCP, QUIC, and plaintext TCP for development.
+//! The client listener: TLS over TCP, QUIC, and plaintext TCP for development.
 //!
-//! All three carry the same frames, so all end in one [`conversation`]: a greeting that agrees on version and features, then
-//! requests in any number and answers in any order. A client has shown a certificate of our authority in the handshake, or
-//! shows an access token in its greeting, of which no more than a few KiB are taken in; only a process started for
-//! development lets in anybody, and only from this machine.
+//! All three carry the same frames and share one [`conversation`]: a greeting that negotiates version and features, then any number of
+//! requests, answered in any order. A client authenticates with a certificate, or with an access token in its greeting, which is limited to
+//! a few KiB. Only development mode accepts unauthenticated clients, and only from this machine.
 //!
-//! Until its greeting a connection is a stranger ([`Strangers`](crate::runtime::net::handshakes::Strangers)): many may begin at
-//! once, each for a few seconds, and none of them takes a client's place.
+//! Until its greeting, a connection counts among the pending [`Handshakes`](crate::runtime::net::handshakes::Handshakes), and not towards
+//! the client limit.
 //!
-//! Overload goes back to where it comes from: requests for data are let in by the [`Gate`](crate::runtime::admission::Gate), or
-//! answered as overloaded at once, and so is what one connection asks beyond
-//! [`limits::REQUESTS_PER_CLIENT`](crate::runtime::limits::REQUESTS_PER_CLIENT) requests at work. Whoever was let in has a
-//! place in the driver's queue, so a conversation goes on reading and refusing whatever the node is busy with; only while answers
-//! wait that its client does not read, it stops, and the client waits in its own socket.
-//! What is large is counted by its bytes besides, against bounds of all clients together (`account`); without room the
-//! answer is Overloaded at once. Who sends a frame byte by byte or never reads is cut off.
+//! A request is refused as overloaded at once if [`Admission`](crate::runtime::admission::Admission) rejects it, if its connection exceeds
+//! [`limits::REQUESTS_PER_CLIENT`](crate::runtime::limits::REQUESTS_PER_CLIENT), or if it exceeds the shared byte quota for large frames.
+//! Every admitted request fits in the driver's queue, so a connection keeps reading and shedding load however busy the node is. It stops
+//! only while its client leaves replies unread. Clients that send a frame too slowly or never read are disconnected.
 
 mod conversation;
 mod quic;

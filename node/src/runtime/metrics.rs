@@ -1,11 +1,10 @@
-//! What a node counts about itself, and how it tells it.
+//! A node's metrics.
 //!
-//! Counters and gauges live where things happen: in the engine, the shard, the connections, and here for what only the
-//! runtime sees. Nothing is gathered before somebody asks; then all of it becomes one text in Prometheus' format, which
-//! scrapers read at the admin port and `kv` through a diagnosis. `node/METRICS.md` explains every family, and a test holds it
-//! against this code.
+//! Counters and gauges live in the engine, the store and the connections, and here for events that only the runtime sees. They are
+//! collected on request and rendered in Prometheus' text format. Scrapers read them at the admin port, and `kv` through a diagnosis.
+//! `node/METRICS.md` documents every family, which a test enforces.
 //!
-//! **Invariant:** counting takes no lock and reads no clock on the way of a request; the store's threads count with atomics.
+//! **Invariant:** counting takes no lock and reads no clock on the request path. The store's threads use atomics.
 
 mod exposition;
 mod histogram;
@@ -40,18 +39,18 @@ pub(crate) struct Meters {
     pub(crate) fragments: Arc<FragmentCounts>,
     /// Changed certificate files.
     pub(crate) credentials: CredentialCounts,
-    /// Certificates that ended a handshake, shared with all doors.
+    /// Certificate rejections on all ports.
     pub(crate) rejections: Rc<Rejections>,
 }
 
 impl Meters {
-    /// Nothing counted yet but what `syncs` already holds: the store opens before anything else begins.
+    /// `syncs` is passed in because the store opens, and syncs, before the other counters exist.
     pub(crate) fn new(syncs: Arc<SyncTimes>) -> Meters {
         Meters { syncs, ..Meters::default() }
     }
 }
 
-/// How often changed files were taken into use, how often not, and what is wrong now.
+/// Successful and failed reloads of the certificate files, and the current errors.
 #[derive(Default)]
 pub(crate) struct CredentialCounts {
     taken: Cell<u64>,

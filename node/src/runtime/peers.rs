@@ -1,22 +1,20 @@
 //! Connections to the other nodes.
 //!
-//! Each pair of nodes has three QUIC connections, because the streams of one connection share one congestion controller:
-//! a transfer must not hold up requests, and neither must hold up the datagrams by which nodes tell that they are alive.
-//! Of a pair, the node with the lower id dials, so that each connection exists once; the other accepts, and comes by when it
-//! has waited for long (`dial`). Where a peer is looked for stands in `whereabouts`. Whoever dials,
-//! both sides have proved who they are when the greeting begins, and any node that the authority has certified is
-//! accepted: it may be a member that this node has not heard of yet. A node that is none yet asks to be let in (`knock`).
+//! Each pair of nodes has three QUIC connections, because streams of one connection share a congestion controller. Transfers must not delay
+//! requests, and neither may delay failure detection. Each connection has one long-lived bidirectional stream, and in addition:
 //!
-//! A connection carries frames on one long-lived stream in both directions. The requests connection has a second stream
-//! for cluster facts, so that a large layout does not stand in front of requests; the membership connection carries
-//! datagrams besides. The bulk connection carries large values, and is driven by the thread of these; each side has one more stream on it
-//! for the engine's heavy messages. Everything here is unreliable in one sense: what was handed to a connection may be lost with it.
-//! Whoever needs an answer sets a deadline.
+//! - **Requests:** a stream for cluster metadata, so that a large layout does not block requests.
+//! - **Membership:** gossip datagrams.
+//! - **Bulk**, which the bulk thread drives: one stream per side for the engine's heavy messages.
 //!
-//! **Refused**, with a code in the close: who has no certificate of our authority (by TLS itself), clients, nodes that are gone,
-//! another cluster's or protocol's nodes, and of two processes with one node id the later one.
+//! The node with the lower id dials (`dial`, `addresses`), and the other accepts. Both are authenticated before the greeting. Any node that
+//! the authority has certified is accepted, because it may be a member that is not known here yet. A new node first sends a join request
+//! (`join`). Queued frames are lost with their connection, so every request needs a deadline.
 //!
-//! **Not here:** what a frame means. This module hands [`PeerEvent`]s to the driver and takes bytes from it.
+//! **Refused**, with a close code: certificates of other authorities (by TLS), clients, removed nodes, nodes of another cluster or protocol
+//! version, and the later of two processes with one node id.
+//!
+//! **Not here:** the meaning of frames. This module sends [`PeerEvent`]s to the driver and takes bytes from it.
 
 mod accept;
 mod addresses;

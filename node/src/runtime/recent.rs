@@ -1,8 +1,6 @@
 //! The last warnings and errors that this process logged, for `kv diag`.
 //!
-//! A log is the whole process's, like `tracing`'s subscriber, so this memory of it is too: whoever installs the
-//! subscriber feeds it with [`note`], and a diagnosis quotes it. It is written at warnings and errors only, which are
-//! rare, and it forgets the oldest.
+//! The buffer is global, like `tracing`'s subscriber, which feeds it through [`note`]. Writes are rare, and evict the oldest line.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,6 +1,6 @@
-//! What a node goes on with at a start: the facts and the epoch that it saved, or those that a member gives to an invited node.
+//! Loads the cluster metadata and the epoch at startup: from disk, or from a member if this node is joining.
 //!
-//! The epoch file is written before the facts that tell of it, here as while the node runs. So a crash between the two loses nothing.
+//! The epoch file is always written before the facts file that refers to it, so a crash between the two loses nothing.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(crate) struct Known {
     facts: FactSet,
     marks: Marks,
     found: Found,
-    /// The epoch of the member that has let this node in at this start, if it is above 0.
+    /// The epoch received by joining at this start, if it is above 0.
     given: Option<Arc<Epoch>>,
 }
 
@@ -65,7 +65,7 @@ impl Known {
         Ok(Known { context_keys: load_context_keys(&keys)?, facts, marks, found, given })
     }
 
-    /// The cluster, and what the engine begins with beside this store.
+    /// Builds the cluster metadata and the engine's epoch state for this store.
     ///
     /// # Errors
     /// When the settings do not fit, or a file cannot be written.
@@ -101,15 +101,15 @@ impl Known {
 
 fn load_context_keys(path: &Path) -> Result<ContextKeys, RunError> {
     let bytes = std::fs::read(path).map_err(RunError::file(path))?;
-    // What is no text has no key, and is refused in its first line.
+    // A file that is not text fails to parse in its first line.
     let text = text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
     parse_context_keys(&text).map_err(|error| RunError::ContextKeys { path: path.into(), error })
 }
 
-/// Whole or not at all, and for the owner alone.
+/// Writes the keys atomically, readable only by their owner.
 fn save_context_keys(path: &Path, text: &str) -> std::io::Result<()> {
     let next = path.with_extension("next");
-    // What a start that was cut off left behind.
+    // Remove the leftover of an interrupted attempt.
     let _ = std::fs::remove_file(&next);
     write_private(&next, text.as_bytes())?;
     std::fs::rename(&next, path)?;

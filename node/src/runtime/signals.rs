@@ -1,17 +1,18 @@
-//! What signals mean to a node.
+//! Signal handling.
 //!
-//! SIGTERM, SIGINT and SIGQUIT stop it in good order. SIGHUP has two senders. Service managers mean "reload": certificates and
-//! tokens are read again by themselves, so there is nothing to do. A terminal that closes takes the programs with it that were
-//! started from it: such a node stops in good order. SIGUSR1 and SIGUSR2 end a process that does not expect them; they change
-//! nothing here. SIGPIPE is ignored by every Rust program: a log that nobody reads any more is no reason to stop.
+//! - SIGTERM, SIGINT and SIGQUIT shut the node down gracefully.
+//! - SIGHUP does so only if the node's terminal was closed. From a service manager it means "reload", which needs no action, because
+//!   certificates and tokens are reloaded automatically.
+//! - SIGUSR1 and SIGUSR2, which would otherwise kill the process, are ignored.
+//! - SIGPIPE is ignored, as in every Rust program, so a closed log does not stop the node.
 
 use std::future::pending;
 use std::io::{self, IsTerminal};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Completes when a signal tells the node to stop. Until it is polled first, these signals end the process by themselves: a
-/// start can take long, and there is nothing to put in order yet.
+/// Completes when a signal tells the node to stop. Before the first poll these signals kill the process, which is safe and lets them
+/// interrupt a slow start.
 pub async fn told_to_stop() {
     let watched =
         [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit()].map(signal);
@@ -37,7 +38,7 @@ pub(super) struct NonFatalSignals {
 }
 
 impl NonFatalSignals {
-    /// From now on none of them ends the process.
+    /// Installs the handlers, so that these signals no longer kill the process.
     pub(super) fn watch() -> io::Result<NonFatalSignals> {
         let users = [signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?];
         let hang_up = signal(SignalKind::hangup())?;
@@ -65,7 +66,7 @@ impl NonFatalSignals {
     }
 }
 
-/// A closed terminal is none any more.
+/// Becomes false when the terminal is closed.
 fn is_on_terminal() -> bool {
     io::stdin().is_terminal() || io::stdout().is_terminal() || io::stderr().is_terminal()
 }

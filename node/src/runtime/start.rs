@@ -1,4 +1,4 @@
-//! From a directory and settings to a running node.
+//! Startup: opens the directory, ports and store, and wires them to the driver.
 
 use std::future::Future;
 use std::io;
@@ -69,7 +69,6 @@ struct Ports {
 }
 
 impl Ports {
-    /// What is told of renewed credentials.
     fn endpoints(&self) -> Endpoints {
         Endpoints { peers: self.peers.clone(), clients: self.clients_quic.clone() }
     }
@@ -255,8 +254,8 @@ type LogFiles = TimedFiles<FaultInjected<DiskFiles>>;
 
 type DiskShard = (Shard, StoreWorkers<LogFiles, kvorum_store::SledIndex>);
 
-/// Opens the store, which reads its index and the end of its log: seconds at most, and nothing else has begun yet. One that cannot be read is set aside,
-/// and an empty one takes its place. This process holds the directory's lock.
+/// Opens the store, blocking for at most seconds to read the index and the log's tail. An unreadable log is set aside and replaced by an
+/// empty one. The caller holds the directory's lock.
 fn open_store(
     directory: &Directory,
     config: &Config,
@@ -337,7 +336,7 @@ fn open_log(
     kvorum_store::open(Arc::new(files), opener, options, rand::random())
 }
 
-/// How many bytes of the log, and as many of the fragments, are checked in a second, and how often, in milliseconds.
+/// The scrub rate in bytes per second, for the log and the fragments each, and the interval in milliseconds.
 fn scrub_pace(config: &Config) -> (u64, u64) {
     let StoreConfig { scrub_mib_per_s, scrub_days, .. } = config.store;
     (scrub_mib_per_s * MIB, scrub_days * 24 * 60 * 60 * 1_000)
@@ -357,8 +356,7 @@ fn start_workers(
     Workers::start(workers, reports, remove_index(directory, config)).map_err(RunError::Runtime)
 }
 
-/// Opens the files of large values, which lie within the log's directory and so on its disk. Starts their thread, and the one that watches
-/// the disks.
+/// Opens the fragment files in the log's directory, and starts the bulk thread and the disk monitor.
 fn start_bulk(
     directory: &Directory,
     config: &Config,
@@ -404,7 +402,6 @@ fn remove_index(directory: &Directory, config: &Config) -> impl FnOnce() + Send 
     }
 }
 
-/// Mebibytes as bytes.
 fn bytes_of(mib: u64) -> usize {
     usize::try_from(mib.saturating_mul(MIB)).unwrap_or(usize::MAX)
 }
@@ -431,7 +428,7 @@ fn dialler(
     })
 }
 
-/// The driver tells it who else is expected.
+/// Starts without seeds. The driver supplies the members.
 fn membership(config: &Config, starts: u64) -> Membership {
     let (address, seeds) = (seed(config.node.id, &config.me().addresses.peers).address, Vec::new());
     Membership::new(
@@ -442,7 +439,7 @@ fn membership(config: &Config, starts: u64) -> Membership {
 
 /// What this process's connections to peers share.
 struct Process {
-    /// Drawn anew by each process.
+    /// Random for each process.
     number: u64,
     clock: Clock,
     links: Rc<LinkNumbers>,
@@ -470,7 +467,7 @@ impl Process {
     }
 }
 
-/// Who lets nodes in, and who clients.
+/// Builds the shared state of the peer port and the client port.
 fn acceptors(
     config: &Config,
     security: &Current,

@@ -1,9 +1,8 @@
-//! Spans: what the log says about requests.
+//! Tracing spans for requests.
 //!
-//! A client's request is a span at level `debug` from its arrival to its answer; what a peer asks is a span at the same
-//! level for a forwarded request and at `trace` for the copies and reads that every request causes. The engine logs
-//! nothing: a span tells where a request came from and which operation, bucket and partition it is about, and its events
-//! when it came and how it ended. Who installs the subscriber decides on level and format.
+//! Client requests and forwarded requests get a span at level `debug`. Replica reads and writes get one at `trace`. The engine itself logs
+//! nothing. A span records the request's origin, operation, bucket and partition, and its events record arrival and outcome. The subscriber
+//! chooses the level and format.
 
 use kvorum_protocol::{Request, Response};
 use kvorum_ring::{KeyHash, NodeId, PartitionCount};

@@ -1,7 +1,7 @@
-//! What all of a node's doors make of its credentials, so that renewed ones reach all of them at once.
+//! The TLS configurations of all ports, built together so that renewed credentials reach all ports at once.
 //!
-//! A handshake takes what is current when it begins; a connection that is open keeps what it began with. The QUIC endpoints
-//! are told of a change (`renewal`), everybody else looks at the moment of need.
+//! A handshake uses the configuration that is current when it starts, and open connections keep theirs. `renewal` pushes changes to the
+//! QUIC endpoints. All other users read the current value when they need it.
 
 pub(super) mod rejections;
 pub(super) mod renewal;
@@ -20,7 +20,7 @@ use crate::runtime::net::transport;
 /// The protocol's name in a TLS handshake at the admin port.
 const ALPN_ADMIN: &[u8] = b"http/1.1";
 
-/// The current one, wherever it is needed. A node's connections all live on one thread.
+/// A handle to the current configurations. It is used on one thread only.
 pub(crate) type Current = watch::Receiver<Rc<Security>>;
 
 /// One set of credentials, ready for every kind of handshake.
@@ -42,14 +42,14 @@ pub(crate) struct Security {
 }
 
 impl Security {
-    /// Prepares everything, or nothing.
+    /// Builds all configurations.
     ///
     /// # Errors
     /// TLS does not accept the credentials: the key is not the certificate's, for instance.
     pub(crate) fn of(credentials: &Credentials) -> Result<Security, RunError> {
         let peers = identity::accept_peers(credentials)?;
         let mut peers = transport::server(peers, transport::peer_transport())?;
-        // A node's address is what the members' list says; connections between nodes do not wander.
+        // Peers use the addresses in the member list, so connections never migrate.
         peers.migration(false);
         let dial = identity::dial(credentials, ALPN_PEER)?;
         let clients = identity::accept_clients(credentials)?;
@@ -71,7 +71,7 @@ impl Security {
     }
 }
 
-/// Completes when the authority has revoked the certificate that somebody has shown in a handshake; never for who has shown none.
+/// Completes when the presented certificate is revoked. Never completes without a certificate.
 pub(crate) async fn until_revoked(mut current: Current, shown: Option<CertificateDer<'static>>) {
     if shown.is_some() && current.wait_for(|it| it.revokes(shown.as_slice())).await.is_ok() {
         return;

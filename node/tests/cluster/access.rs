@@ -1,4 +1,4 @@
-//! Access tokens on whole nodes: made on one they hold on all, revoked on one they hold nowhere.
+//! Access tokens on real nodes: creation and revocation on one node take effect on all.
 
 use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, Needed, Nothing, TokenCreate, TokenRevoke, TokenTerms, Tokens,

@@ -1,4 +1,4 @@
-//! Who is let in as a client: over TLS and QUIC with certificates, and nobody without, unless with a token.
+//! Client authentication over TLS and QUIC: a client needs a certificate or a token.
 
 use std::io;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::nodes::{TestCluster, TestNode, provisioned_with};
 
-/// A cluster of one node whose door asks for certificates, running.
+/// Starts a single node whose client port uses TLS.
 fn guarded() -> TestCluster {
     let mut cluster = provisioned_with(1, false);
     cluster.nodes[0].start();
@@ -163,8 +163,7 @@ fn without_certificate_and_token_or_without_tls_nobody_is_let_in() {
     });
 }
 
-/// Bytes sent before the handshake has ended can be replayed by whoever recorded them, so a put could be carried out twice.
-/// A node gives no tickets, without which nobody can send them.
+/// Early data can be replayed, which could apply a put twice. A node issues no session tickets, so clients cannot send any.
 #[test]
 fn nothing_is_taken_before_the_handshake_has_ended() {
     let cluster = guarded();
@@ -199,8 +198,7 @@ fn nothing_is_taken_before_the_handshake_has_ended() {
     });
 }
 
-/// One source may take half of the handshakes under way; the node still greets who comes after it, and whoever says
-/// nothing is gone soon.
+/// One source may fill half of the pending handshakes. Later clients still connect, and silent connections are soon closed.
 #[test]
 fn a_crowd_that_says_nothing_keeps_nobody_out() {
     let cluster = guarded();

@@ -1,4 +1,4 @@
-//! Directories, nodes on threads, and waiting for what is sure to come.
+//! Test fixtures: node directories, nodes on threads, and polling with a deadline.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What a node that stops still says.
+//! Graceful shutdown: last replies, and closing connections.
 
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};

@@ -1,4 +1,4 @@
-//! Two tokens on one node: what one of them may take, and that the other one is served beside its flood.
+//! Tenant isolation: a token's limits hold, and another token is served during its flood.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

@@ -1,4 +1,4 @@
-//! Machines of large values wired by hand, over real fragment files on simulated disks: the test decides who is up and what is lost.
+//! Tests of bulk machines with real fragment files on simulated disks. Each test controls which nodes are up and which messages are lost.
 
 mod mending;
 mod moving;
@@ -39,7 +39,7 @@ struct Node {
     files: Arc<SimFiles>,
     worker: FragmentWorker<SimFiles>,
     is_up: bool,
-    /// Gets what it is sent, and says nothing.
+    /// Receives messages but never replies.
     is_silent: bool,
     /// What it has told its engine last.
     count: Option<FragmentCount>,
@@ -59,7 +59,7 @@ struct Nodes {
     verdict: Verdict,
     /// The upload whose parts are stored.
     upload: Actor,
-    /// Which node began to mend a part of which upload, in this order.
+    /// The node and upload of each reconstruction, in starting order.
     mended: Vec<(usize, Actor)>,
     /// How often one began to hand over fragments.
     moved: usize,
@@ -185,7 +185,7 @@ impl Nodes {
         }
     }
 
-    /// Lets everything arrive that can, and so much time pass, or less if a request is answered.
+    /// Delivers all messages and advances time by `ms`, or until `request` is answered.
     fn pass(&mut self, ms: u64, request: Option<u64>) {
         let until_ns = self.now.after_ms(ms);
         loop {
@@ -369,7 +369,7 @@ fn request_options() -> RequestOptions {
     RequestOptions::new(OperationId(1))
 }
 
-/// Every two of so many nodes.
+/// All pairs of `count` nodes.
 fn twos(count: usize) -> impl Iterator<Item = [usize; 2]> {
     pairs(count).filter(|(one, other)| one < other).map(|(one, other)| [one, other])
 }

@@ -1,7 +1,7 @@
-//! The uploads that this node does not know to be as they should: unchecked, below full redundancy, lost, or with fragments to move.
+//! The maintenance backlog: uploads that are unchecked, below full redundancy, lost, or have fragments to migrate.
 //!
-//! `kv status` and readiness are computed from this list. Whatever may have cost a value its redundancy marks it as unchecked first, and only a
-//! check that began afterwards removes the mark.
+//! `kv status` and readiness are computed from it. Any event that may reduce a value's redundancy first marks the value as unchecked. Only
+//! a check that started after the event clears the mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -24,7 +24,6 @@ pub(crate) enum Risk {
     Lost,
 }
 
-/// What is known of one upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Entry {
     /// Fragments that are to be handed over or reconstructed.
@@ -32,13 +31,12 @@ pub(crate) struct Entry {
     pub(crate) risk: Risk,
     /// This node is the one that counts the value.
     pub(crate) is_counted: bool,
-    /// Its key, where no fragment on this node's disk tells it.
+    /// The key, if no local fragment records it.
     pub(crate) key: Option<Box<RecordKey>>,
     /// This node has lost a fragment, and the other holders have not been told.
     pub(crate) has_unreported_loss: bool,
 }
 
-/// See the module's page.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unsettled {
     entries: BTreeMap<UploadName, Entry>,
@@ -63,7 +61,6 @@ impl Unsettled {
         ValueCount { known, counted: counts().map(|count| count.counted).sum() }
     }
 
-    /// How many uploads are unchecked.
     pub(crate) fn unchecked(&self) -> u64 {
         self.unchecked.len() as u64
     }
@@ -80,7 +77,7 @@ impl Unsettled {
         self.entries.get(&upload)
     }
 
-    /// Changes the entry of an upload, and removes it if nothing is left to say.
+    /// Changes the entry of an upload, and removes the entry if nothing is outstanding.
     pub(crate) fn update(&mut self, upload: UploadName, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(upload).unwrap_or_default();
         change(&mut entry);
@@ -102,13 +99,13 @@ impl Unsettled {
         Some(entry)
     }
 
-    /// Nobody needs this upload.
+    /// Removes an upload from the backlog.
     pub(crate) fn forget(&mut self, upload: UploadName) {
         self.unchecked.remove(&upload);
         self.take(upload);
     }
 
-    /// An upload may have lost redundancy.
+    /// Marks an upload as unchecked, because it may have lost redundancy.
     pub(crate) fn mark(&mut self, upload: UploadName) {
         self.unchecked.insert(upload);
         self.checking.take_if(|checking| *checking == upload);
@@ -122,12 +119,11 @@ impl Unsettled {
         waiting.into_iter().for_each(|upload| self.mark(upload));
     }
 
-    /// A check of this upload begins.
     pub(crate) fn begin_check(&mut self, upload: UploadName) {
         self.checking = Some(upload);
     }
 
-    /// The check has a result.
+    /// Records a check's result. The mark is cleared unless the upload was marked again during the check.
     pub(crate) fn end_check(&mut self, upload: UploadName, change: impl FnOnce(&mut Entry)) {
         if self.checking == Some(upload) {
             self.unchecked.remove(&upload);
@@ -143,12 +139,10 @@ impl Unsettled {
         self.entries.range(behind(after))
     }
 
-    /// The first upload after another one.
     pub(crate) fn next(&self, after: Option<UploadName>) -> Option<UploadName> {
         self.after(after).next().map(|(upload, _)| *upload)
     }
 
-    /// The same of the unchecked ones.
     pub(crate) fn next_unchecked(&self, after: Option<UploadName>) -> Option<UploadName> {
         self.unchecked.range(behind(after)).next().copied()
     }

@@ -1,9 +1,9 @@
-//! Handing over fragments of one part: they are copied to the nodes where they belong, and then given up here.
+//! Fragment migration: copies fragments of one part to their target nodes, and then drops the local ones.
 //!
-//! A holder reads its own files and sends them as they are. That needs no other fragment and no manifest, so it works for open uploads, too.
+//! A holder sends its own files unchanged. That needs no other fragment and no manifest, so it also works for open uploads.
 //!
-//! Holders plan by what they have found and by the epoch that they know, and two of them may each think that the other one keeps a fragment.
-//! So giving up rests on no plan:
+//! Holders plan independently, possibly under different epochs, so two of them may each expect the other to keep a fragment. A plan alone
+//! therefore never justifies dropping one. The other holders must first *vouch* for theirs, which means promising to keep them:
 //!
 //! ```text
 //!   offer it: from now on this node vouches for it to nobody
@@ -14,10 +14,10 @@
 //!   drop it
 //! ```
 //!
-//! The holder that offers last therefore sees all earlier offers. If it drops its fragment, everything in its plan is still stored, and the part
-//! has that plan's tolerance.
+//! The holder that offers last sees all earlier offers. If it drops its fragment, everything in its plan is still stored, and the part has
+//! that plan's tolerance.
 //!
-//! The task answers only if it has changed something, or has to wait for its turn.
+//! The task replies only if it has changed something or was postponed.
 
 use std::collections::BTreeMap;
 
@@ -33,11 +33,11 @@ use crate::engine::Verdict;
 use crate::engine::planted::Planted;
 use crate::limits;
 
-/// The node for whose sake a fragment is given up.
+/// The node that keeps a copy of the fragment to be dropped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keeper {
     pub(crate) node: NodeId,
-    /// The fragments of the part that it is expected to have at most. With more, its loss would cost more than was planned.
+    /// The most fragments of the part that it may hold. With more, losing it would cost more than the plan allows.
     pub(crate) most: u8,
 }
 
@@ -49,7 +49,6 @@ pub(crate) struct Spares {
     pub(crate) staying: Vec<Move>,
 }
 
-/// What is waited for.
 #[derive(Clone, Copy)]
 enum Step {
     Judging,
@@ -59,7 +58,6 @@ enum Step {
     Vouching(u8),
 }
 
-/// See the module's page.
 pub(crate) struct Migrate {
     key: RecordKey,
     upload: UploadName,
@@ -67,7 +65,7 @@ pub(crate) struct Migrate {
     copies: Vec<Move>,
     spares: Spares,
     step: Step,
-    /// Questions so far. Each has a number of its own, so an answer that comes twice is not taken for the next one.
+    /// Requests sent so far. Each has its own number, so a duplicate reply is not mistaken for the next one.
     asked: u32,
     has_changed: bool,
 }
@@ -107,7 +105,7 @@ impl Migrate {
         self.ask(turn, Step::Reading(copy, piece), turn.me, BulkMessage::Export { name, piece })
     }
 
-    /// Asks for a promise for each fragment that stays.
+    /// Asks the holder of each remaining fragment to vouch for it.
     fn ask_holders(&mut self, turn: &mut Turn<'_>, spare: u8, keeper: Keeper) -> Progress {
         let kept = (spare, keeper.node);
         let mut others = self.spares.staying.clone();
@@ -143,7 +141,7 @@ impl Migrate {
         turn.answer(Response::Done(Nothing {}))
     }
 
-    /// The step has failed. What it was about stays here until the next time.
+    /// Skips a failed step. Its fragment stays on this node until the next visit.
     fn skip_step(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.open.clear();
         match self.step {
@@ -158,7 +156,7 @@ impl Migrate {
 }
 
 impl Task for Migrate {
-    /// The question is how it gets its turn. Nothing is moved that nobody needs any more.
+    /// Asks the engine first. That paces the work, and avoids moving fragments that are no longer needed.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Part { length, coding, .. } = self.part;
         let files = self.copies.len().max(self.spares.keepers.len());

@@ -1,12 +1,12 @@
-//! What one holder has to do about one part, so that it has its full redundancy and is stored where the layout says (`spread.rs`).
+//! The maintenance plan: one holder's work to bring one part to full redundancy and to its target nodes (`targets.rs`).
 //!
-//! - A missing fragment is reconstructed by one of the part's holders, a different one for each part, so the work is spread over all.
-//! - A fragment in the wrong place is copied by its holder. While records are being copied that waits unless the part is at risk, because the
-//!   change may still be cancelled.
-//! - Spares are removed only when everything else is in place. So no move lowers the tolerance of a part.
-//! - A node that is down keeps its share: only after a while is that reconstructed on the others. Until it is back or gone, no spare is
-//!   removed, and nothing is copied from outside the preference list.
-//! - A node that cannot write is passed over at once. The others take what is missing, and what the minimum needs.
+//! - One of the part's holders reconstructs missing fragments. Each part selects a different holder, which spreads the work.
+//! - A misplaced fragment is copied by its holder. During the copy phase of a layout change this waits, unless the part is at risk, because
+//!   the change may still be cancelled.
+//! - Spare fragments are removed only when all others are in place, so migration never lowers a part's tolerance.
+//! - A node that is down keeps its share for a grace period, after which the share is reconstructed elsewhere. Until the node returns or is
+//!   removed, no spare is removed and nothing is copied from outside the preference list.
+//! - A node that cannot write is skipped at once. The others take the missing fragments, and any that the minimum tolerance needs.
 
 use kvorum_protocol::Part;
 use kvorum_ring::NodeId;
@@ -24,11 +24,10 @@ use crate::engine::planted::Planted;
 pub(crate) enum Need {
     Yes,
     No,
-    /// The key's owners could not say. The fragments are not reconstructed, and not forgotten.
+    /// The key's owners could not decide. The fragments are not reconstructed, but stay in the backlog.
     Perhaps,
 }
 
-/// See the module's page.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// Fragments to reconstruct.
@@ -39,9 +38,9 @@ pub(crate) struct Plan {
     pub(crate) copies: Vec<Move>,
     /// Own fragments to remove after that.
     pub(crate) spares: Spares,
-    /// Fragments that this node has still to hand over or to see reconstructed, whether that can be done now or not.
+    /// Fragments whose migration or reconstruction is outstanding, whether or not it can run now.
     pub(crate) left: u64,
-    /// Whether the part is below full redundancy. It is never [`Risk::Lost`]: that takes more than one look.
+    /// Whether the part is below full redundancy. Never [`Risk::Lost`], which takes two surveys to establish.
     pub(crate) risk: Risk,
     /// Too few fragments were found to read the part.
     pub(crate) is_unreadable: bool,
@@ -54,7 +53,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// `held` is what the nodes hold that can be reached.
+    /// `held` lists the fragments on reachable nodes.
     pub(crate) fn of(
         turn: &Turn<'_>,
         policy: &Policy,
@@ -79,7 +78,7 @@ impl Plan {
         let spares: Vec<u8> = own.difference(&targets.share(turn.me)).copied().collect();
         let mut plan = Plan { margin, is_unreadable, ..Plan::default() };
 
-        // Each round tries such a node again.
+        // Each round retries the nodes that could not write.
         let lately_ms = turn.options.round_ms.saturating_mul(2);
         let cannot_write = |node: &NodeId| turn.peers.has_refused(*node, turn.now, lately_ms);
         let is_blocked = copies.iter().chain(&reconstructs).any(|(_, node)| cannot_write(node));
@@ -102,7 +101,7 @@ impl Plan {
         }
         let waits =
             margin.is_some() || !away.is_empty() || targets.has_duplicates() && !copies.is_empty();
-        // Nobody is to wait until a disk has room again, unless this node has to get rid of the part.
+        // Do not make a layout change wait for a full disk, unless the part has to leave this node.
         if !plan.is_retry || !row.contains(&turn.me) {
             plan.left = spares.len().max(waits.into()) as u64;
         }
@@ -144,7 +143,7 @@ fn keeper(targets: &Targets, held: &Holdings, index: u8) -> Option<Keeper> {
     Some(Keeper { node, most: has.union(&targets.share(node)).count() as u8 })
 }
 
-/// The holder that copies a fragment: rather one that does not keep it.
+/// The holder that copies a fragment, preferably one that does not keep it.
 fn source(targets: &Targets, held: &Holdings, index: u8) -> Option<NodeId> {
     let holders = held.iter().filter(|(_, held)| held.contains(&index)).map(|(node, _)| *node);
     holders.min_by_key(|node| targets.share(*node).contains(&index))

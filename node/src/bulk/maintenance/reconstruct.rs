@@ -1,7 +1,7 @@
-//! Mending a part: fragments that are missing are computed from the others, and given to nodes that have few.
+//! Fragment reconstruction: computes the missing fragments of a part from the others, and writes them to their target nodes.
 //!
-//! The pieces are read like those of any reader, cut again, and written at their new holders. They are sealed there only if all of them together
-//! have the hash of the part. The task answers only if a fragment was sealed.
+//! Each piece is read through the normal read path and erasure-coded again. The new fragments are sealed only if the pieces together match
+//! the part's hash. The task replies only if it has sealed a fragment.
 
 use bytes::Bytes;
 use kvorum_protocol::message::{GetRange, Nothing, Request, RequestOptions, Response, TaskKind};
@@ -15,7 +15,6 @@ use crate::bulk::task::{Progress, Question, Task, Turn};
 use crate::engine::Verdict;
 use crate::engine::planted::Planted;
 
-/// See the module's page.
 pub(crate) struct Reconstruct {
     key: RecordKey,
     upload: Actor,
@@ -39,7 +38,7 @@ impl Reconstruct {
         Reconstruct { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
     }
 
-    /// The number of the present question about a fragment. An answer that comes twice must not be taken for that to the next question.
+    /// The number of the current request for a fragment. It changes with each step, so that duplicate replies are ignored.
     fn number_of(&self, (index, _): Move) -> u32 {
         (self.pieces.len() as u32 + u32::from(self.is_sealing)) << u8::BITS | u32::from(index)
     }
@@ -50,7 +49,7 @@ impl Reconstruct {
         let Part { coding, length, hash, .. } = self.part;
         let piece = self.pieces.len() as u32;
         if piece == coding.pieces(length) {
-            // What is not sealed is dropped after a while.
+            // After a mismatch, the unsealed fragments expire.
             let is_right = ContentHash::of_part(&self.pieces) == hash;
             return if is_right { self.seal(turn) } else { Progress::Done };
         }
@@ -96,7 +95,7 @@ impl Reconstruct {
 }
 
 impl Task for Reconstruct {
-    /// Nothing is computed for a value that was replaced meanwhile, or its holders would bring back what the others have just dropped.
+    /// Checks first that the value was not replaced. Reconstruction would otherwise restore fragments that others have just collected.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         if Planted::MendedUnasked.is_armed(turn.options.planted) {
             return self.advance(turn);
@@ -121,7 +120,7 @@ impl Task for Reconstruct {
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         match response {
             Response::Range(range) => self.write(turn, &range.bytes),
-            // It is tried again the next time round.
+            // The next round retries.
             _ => Progress::Done,
         }
     }
@@ -137,7 +136,7 @@ impl Task for Reconstruct {
         if is_done {
             turn.peers.note_write(from);
         } else {
-            // One bad target does not end the others.
+            // Continue with the other targets.
             turn.note_refusal(from, answer.refusal());
             self.moves.retain(|(index, _)| *index != number as u8);
         }

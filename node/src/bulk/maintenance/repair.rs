@@ -1,14 +1,11 @@
-//! The repair of a key that somebody ordered: of its record, and then of its large values.
+//! Manual repair of a key: first its record, then its large values.
 //!
-//! ```text
-//!   the engine repairs the record, and reads it
-//!     │
-//!   every member looks which files it has of the values
-//!     │
-//!   each is told to look after them next; the answer says what was missing until then
-//! ```
+//! 1. The engine repairs the record and reads it.
+//! 2. Every member checks which fragment files of the values it has.
+//! 3. Every member is told to maintain these values next. The reply reports what was missing before that.
 //!
-//! Rounds do the same by themselves, a little later. Whoever orders a repair doubts what nodes believe to have, so all files are looked for.
+//! Maintenance rounds do the same automatically, only later. A manual repair does not trust the in-memory fragment lists, so it checks the
+//! files.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +19,6 @@ use kvorum_store::clock::NS_PER_MS;
 use crate::bulk::message::{BulkMessage, HeldPart, UploadName};
 use crate::bulk::task::{Progress, Task, Turn};
 
-/// How far it is.
 enum Phase {
     Repairing,
     Reading(RepairDone),
@@ -34,11 +30,10 @@ struct Found {
     dot: Dot,
     manifest: Manifest,
     fragments: BTreeSet<(PartId, u8)>,
-    /// Members that have not said what they hold.
+    /// Members that have not replied.
     silent: BTreeSet<NodeId>,
 }
 
-/// See the module's page.
 pub(crate) struct RepairValues {
     repair: Repair,
     key: RecordKey,
@@ -73,7 +68,7 @@ impl RepairValues {
         }
     }
 
-    /// The record is repaired, and says which values there are.
+    /// Asks all members about the large values of the repaired record.
     fn look(&mut self, turn: &mut Turn<'_>, done: RepairDone, values: Vec<GetValue>) -> Progress {
         let members: BTreeSet<NodeId> = turn.view.members.iter().map(|member| member.id).collect();
         let found = |value: GetValue| {
@@ -87,7 +82,7 @@ impl RepairValues {
         self.conclude(turn)
     }
 
-    /// Once everybody has answered, has the values looked after, and says what they lacked.
+    /// Once all members have replied, schedules maintenance and reports the missing fragments.
     fn conclude(&mut self, turn: &mut Turn<'_>) -> Progress {
         match &mut self.phase {
             Phase::Asking(done) if turn.open.is_empty() => {
@@ -99,7 +94,7 @@ impl RepairValues {
                         turn.doubt(upload, Some(&self.key).filter(|_| told.unreadable > 0));
                     }
                 }
-                // Nobody waits for the answers: whoever does not hear it looks after them a little later.
+                // Replies are not awaited: a node that misses this does the work in its next round.
                 self.ask(turn, BulkMessage::Tend);
                 turn.answer(Response::Repair(done))
             }
@@ -149,9 +144,9 @@ impl Task for RepairValues {
                 Progress::Waiting
             }
             (Phase::Reading(done), Response::Get(read)) => self.look(turn, done, read.values),
-            // A value that merges by itself is never large.
+            // A CRDT is never a large value.
             (Phase::Reading(done), Response::Merged(_)) => self.look(turn, done, Vec::new()),
-            // Nobody can say which values there are.
+            // The read failed, so the values are unknown.
             (Phase::Reading(done) | Phase::Asking(done), _) => turn.answer(Response::Repair(done)),
             (Phase::Repairing, refused) => turn.answer(refused),
         }

@@ -1,14 +1,14 @@
-//! The rounds in which a node looks after all uploads that it holds fragments of, one after the other.
+//! Maintenance rounds: the order in which a node visits the uploads of which it holds fragments.
 //!
-//! A round mends nothing: it notes what is to be mended, by its [`Margin`]. That is done between rounds, the smallest margin first. So the most
-//! endangered parts of all values come first, and while much is being mended, rounds go on giving space back and finding what is more urgent.
-//! What somebody orders comes before both, and so do the uploads that are unchecked: status and readiness wait for these.
+//! A round does no reconstruction itself. It defers that work by [`Margin`], and the work runs between rounds, smallest margin first. The
+//! most endangered parts therefore come first, and rounds keep freeing space and finding more urgent work during a long repair. Requested
+//! visits precede both. So do unchecked uploads, because status and readiness wait for them.
 //!
-//! Of each margin only the first and the last upload are noted, and all between them are looked at again. That takes the same memory for any
-//! number of values, and a look costs little beside mending a part. What could not be mended waits until a round notes it again.
+//! For each margin only the first and last upload are stored, and all uploads between them are visited again. That takes constant memory,
+//! and a visit is cheap compared with a reconstruction. Failed work waits until a round defers it again.
 //!
-//! Another layout begins a round at once. Somebody waits for the end of what follows, so when nothing else is to do, the uploads that are still
-//! [unsettled](super::unsettled) are looked at again: soon while they become fewer, and ever more rarely when not.
+//! A new layout starts a round at once. The layout change waits for the migration, so an otherwise idle node revisits its
+//! [backlog](super::backlog): quickly while that shrinks, and with exponential backoff when it does not.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,64 +19,63 @@ use crate::bulk::holder::Holder;
 use crate::bulk::message::UploadName;
 use crate::limits;
 
-/// How far a part that needs mending is from being lost. The smaller, the more urgent.
+/// How close a part is to being lost. Smaller is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Margin {
-    /// It lacks fragments, and can lose so many more.
+    /// The part lacks fragments, and can lose this many more.
     Fragments(usize),
-    /// It has them all, and they lie unevenly.
+    /// The part is complete, but some fragments are misplaced.
     Whole,
 }
 
-/// An upload to look after.
+/// An upload to maintain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Visit {
     pub(crate) upload: UploadName,
-    /// Parts up to this margin are mended, and the others put off.
+    /// Parts up to this margin are reconstructed or migrated. The others are deferred.
     pub(crate) reconstructs: Option<Margin>,
     /// Whether nodes that could not write are tried again. That is done once in a round.
     pub(crate) retries: bool,
 }
 
 impl Visit {
-    /// Whether it is made because the upload is still unsettled.
+    /// Whether this visit is a retry from the backlog.
     pub(crate) fn is_repeated(&self) -> bool {
         self.reconstructs.is_some() && !self.retries
     }
 }
 
-/// The looks at what is unsettled.
+/// Repeated passes over the backlog.
 #[derive(Clone, Copy, Debug)]
 struct Retry {
-    /// The upload that was looked at last, while they are under way.
+    /// The last upload visited in the current pass.
     last: Option<UploadName>,
-    /// When they go on, or began.
+    /// When the current pass started, or the next one is due.
     at_ns: u64,
-    /// The rest before these, and the fragments that were unsettled when it began.
+    /// The pause before this pass, and the fragments in the backlog when the pause began.
     rest_ms: u64,
     fragments: u64,
 }
 
-/// See the module's page.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Round {
-    /// The upload that was looked at last, while a round is under way.
+    /// The last upload visited in the current round.
     last: Option<UploadName>,
-    /// One is being looked after.
+    /// A visit is running.
     is_busy: bool,
     began_ns: u64,
     next_ns: u64,
-    /// Somebody has come back since the last round began.
+    /// A peer has come up or gone down since the last round began.
     is_hurried: bool,
-    /// Uploads to look after before the others, whether a round is due or not.
+    /// Requested visits, which come first, whether or not a round is due.
     ordered: VecDeque<UploadName>,
     /// For each margin the next upload to visit, and the last one.
     deferred: BTreeMap<Margin, (UploadName, UploadName)>,
-    /// None while it is left to the rounds.
+    /// `None` while the backlog is left to the regular rounds.
     again: Option<Retry>,
-    /// The unchecked upload that was looked at last, while they are gone through.
+    /// The last upload visited in the current pass over unchecked uploads.
     checked: Option<UploadName>,
-    /// When they are gone through again: some checks fail.
+    /// When failed checks are retried.
     check_ns: u64,
 }
 
@@ -166,7 +165,7 @@ impl Round {
         None
     }
 
-    /// What is unsettled is looked at again soon.
+    /// Schedules a pass over the backlog and resets the backoff.
     pub(crate) fn retry_soon(&mut self, now: Now) {
         let (rest_ms, at_ns) = (limits::AGAIN_MS, now.after_ms(limits::AGAIN_MS));
         let fresh = Retry { last: None, at_ns, rest_ms, fragments: u64::MAX };
@@ -174,39 +173,37 @@ impl Round {
         *again = Retry { last: again.last, at_ns: again.at_ns.min(at_ns), ..fresh };
     }
 
-    /// What is unsettled is looked at again, unless that is planned already.
+    /// Schedules a pass over the backlog, unless one is scheduled.
     pub(crate) fn ensure_retry(&mut self, now: Now) {
         if self.again.is_none() {
             self.retry_soon(now);
         }
     }
 
-    /// Everything may belong elsewhere: a round begins now, in the place of one that is under way.
+    /// Abandons the current round and starts a new one now.
     pub(crate) fn restart(&mut self) {
         (self.last, self.next_ns) = (None, 0);
         self.deferred.clear();
     }
 
-    /// A part of this upload is to be mended when its turn has come. Visits never turn back, or parts that fail again and again would keep
-    /// them from those behind.
+    /// Defers work on an upload. The range never extends backwards, or parts that keep failing would starve later ones.
     pub(crate) fn defer(&mut self, upload: UploadName, margin: Margin) {
         let (_, last) = self.deferred.entry(margin).or_insert((upload, upload));
         *last = upload.max(*last);
     }
 
-    /// An upload was looked after.
     pub(crate) fn finish_visit(&mut self) {
         self.is_busy = false;
     }
 
-    /// Somebody wants this one looked after. When there are many, a later round does it.
+    /// Requests a visit. If the queue is full, the upload is left to a later round.
     pub(crate) fn order(&mut self, upload: UploadName) {
         if self.ordered.len() < limits::ORDERED_UPLOADS && !self.ordered.contains(&upload) {
             self.ordered.push_back(upload);
         }
     }
 
-    /// Somebody has come back, and may lack something: the next round begins soon, also after one that is under way.
+    /// Starts the next round soon, even if one is running now, because a returning peer may lack fragments.
     pub(crate) fn hurry(&mut self, now: Now) {
         self.is_hurried = true;
         self.next_ns = self.next_ns.min(now.after_ms(limits::HURRY_MS));
@@ -223,7 +220,7 @@ mod tests {
     use super::{Holder, Margin, Round};
     use crate::limits::{HURRY_MS, ROUND_MS};
 
-    /// Makes so many visits at one moment, or all that are due, to uploads with these margins. Says which were to be mended.
+    /// Makes up to `most` due visits to uploads with these margins. Returns the uploads selected for reconstruction.
     fn visit(round: &mut Round, at_ms: u64, margins: &[usize], most: usize) -> Vec<u64> {
         let (key, part) = (KeyHash(0), PartId(0));
         let name = |upload| FragmentName { key, upload: Actor(upload), part, index: 0 };

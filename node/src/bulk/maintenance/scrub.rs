@@ -1,4 +1,4 @@
-//! Scrubbing: every fragment is read now and then, one after the other, so that damage is found while enough others are left.
+//! Scrubbing: reads every fragment periodically, to find corruption while enough other fragments are intact.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,10 +9,9 @@ use kvorum_store::{FragmentName, Now};
 
 use crate::bulk::BulkOptions;
 
-/// See the module's page.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scrub {
-    /// The fragment that was read last. A start begins anywhere, or after many starts the last ones would never have been read.
+    /// The last fragment read. It starts at a random position, so that frequent restarts do not leave the last fragments unread.
     last: Option<FragmentName>,
     is_busy: bool,
     /// When this pass began, and how many fragments it has read.
@@ -22,7 +21,6 @@ pub(crate) struct Scrub {
 }
 
 impl Scrub {
-    /// Begins at a key.
     pub(crate) fn from(key: KeyHash) -> Scrub {
         let last = FragmentName { key, upload: Actor(0), part: PartId(0), index: 0 };
         Scrub { last: Some(last), ..Scrub::default() }
@@ -59,7 +57,7 @@ impl Scrub {
         self.last.filter(|_| self.is_busy)
     }
 
-    /// A fragment of so many bytes was read.
+    /// Schedules the next read according to the rate limit.
     pub(crate) fn finish_read(&mut self, now: Now, bytes: u64, options: &BulkOptions) {
         self.is_busy = false;
         let rest_ms = bytes.saturating_mul(1_000).checked_div(options.scrub_bytes_per_s);

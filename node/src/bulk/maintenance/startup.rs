@@ -1,10 +1,11 @@
-//! The check after a start: does this node lack fragments?
+//! The startup check: does this node lack fragments?
 //!
-//! A node cannot tell by itself. Its disk may be new, and no record says which fragments it had. So it tells every member that it has started.
-//! Each then checks all values of which it holds fragments, and reports how many are unchecked or being repaired. The node asks again until
-//! these are none. Values that wait for a third node, and lost ones, do not count: nothing that happens here would help them.
+//! A node cannot tell by itself, because its disk may be new and no record lists its fragments. It therefore tells every member that it has
+//! started. Each member checks all values of which it holds fragments, and reports how many are unchecked or under repair. The node polls
+//! until both counts are 0. Lost values and those that wait for a third node do not count, because this node cannot help them.
 //!
-//! Readiness is reached once and then stays. Else one node's return would take all nodes out of a load balancer that had started in its absence.
+//! A node that has become ready stays ready. Otherwise, a returning node would take all nodes that started in its absence out of the load
+//! balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,6 @@ use crate::engine::ClusterView;
 use crate::engine::planted::Planted;
 use crate::limits;
 
-/// See the module's page.
 #[derive(Clone, Debug)]
 pub(crate) struct Startup {
     me: NodeId,
@@ -33,7 +33,7 @@ pub(crate) struct Startup {
     reports: BTreeMap<NodeId, Backlog>,
     /// Members that have reported an empty backlog.
     done: BTreeSet<NodeId>,
-    /// Members that can be reached and have not.
+    /// Reachable members that have not reported an empty backlog.
     awaited: Vec<NodeId>,
     is_ready: bool,
     /// The run of each peer that has asked.
@@ -71,7 +71,7 @@ impl Startup {
         self.is_open().then_some(self.next_ns)
     }
 
-    /// A peer asks. Says whether it has started since it last asked.
+    /// Records a peer's run, and returns whether the peer has started since its last request.
     pub(crate) fn is_new_run(&mut self, peer: NodeId, run: u64, planted: Option<Planted>) -> bool {
         let known = self.runs.insert(peer, run);
         known != Some(run) && !(known.is_some() && Planted::RestartUnnoticed.is_armed(planted))
@@ -96,7 +96,7 @@ impl Startup {
             open.partition(|node| *node == self.me || peers.up.contains(node));
         let has_more = awaited.iter().any(|node| !self.awaited.contains(node));
         self.awaited = awaited;
-        // Checking millions of values takes long. If none of the first lacked a fragment, a disk that is not new is whole.
+        // Checking millions of values is slow. If the disk is not new and the first values lack nothing, assume that it is complete.
         let trusts_sample = self.had_fragments && passed_ms >= limits::STARTUP_SAMPLE_MS;
         let is_clear = |node: &NodeId| {
             trusts_sample && self.reports.get(node).is_some_and(|report| report.repairing == 0)

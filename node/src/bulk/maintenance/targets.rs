@@ -1,12 +1,12 @@
-//! Where the fragments of one part belong, given where they are.
+//! Computes the target nodes for the fragments of one part from their current locations.
 //!
-//! 1. Each fragment gets one place, within the nodes' quotas. As many as possible stay where they are: a maximum matching of fragments with
-//!    their holders. The others go to the nodes that have the fewest.
-//! 2. A part keeps the coding with which it was stored. Where that does not give the tolerance, some fragments are stored twice.
-//! 3. What is needed for neither is spare.
+//! 1. Each fragment gets one node, within the nodes' quotas. A maximum matching of fragments to their holders keeps as many as possible in
+//!    place. The others go to the nodes that have the fewest.
+//! 2. A part keeps its original coding. If that does not give the required tolerance, some fragments are stored twice.
+//! 3. All other copies are spare.
 //!
-//! Every holder plans for itself and does its own share. Spares are chosen in a fixed order, by a test that more fragments can only help to
-//! pass. So holders that have seen different spares removed still agree on the rest.
+//! Every holder computes this independently and does its own share of the work. Spares are chosen in a fixed order, by a test that extra
+//! fragments can never cause to fail. Holders that have seen different spares removed therefore still agree on the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +21,11 @@ pub(crate) type Holdings = BTreeMap<NodeId, BTreeSet<u8>>;
 /// A fragment that is to be stored on a node.
 pub(crate) type Move = (u8, NodeId);
 
-/// See the module's page.
 #[derive(Debug)]
 pub(crate) struct Targets {
-    /// What each node has in the end.
+    /// The target fragments of each node.
     shares: Holdings,
-    /// What of that is not there yet.
+    /// Target fragments that are not in place yet.
     pub(crate) moves: Vec<Move>,
 }
 
@@ -70,7 +69,6 @@ impl Targets {
         Targets { shares, moves }
     }
 
-    /// What a node has in the end.
     pub(crate) fn share(&self, node: NodeId) -> BTreeSet<u8> {
         self.shares.get(&node).cloned().unwrap_or_default()
     }
@@ -125,8 +123,8 @@ impl<'a> Matching<'a> {
         self.shares.iter().map(BTreeSet::len).sum::<usize>() == self.fragments
     }
 
-    /// Gives the other fragments to the nodes that have the fewest. Those that were not `found` choose first, because they are computed even
-    /// while nothing else may move.
+    /// Gives the other fragments to the nodes that have the fewest. Those that were not `found` choose first, because they are computed
+    /// even while nothing else may move.
     fn completed(mut self, found: &BTreeSet<u8>) -> Holdings {
         let all = 0..self.fragments as u8;
         let mut unplaced: Vec<u8> = all.filter(|index| self.place_of(*index).is_none()).collect();
@@ -144,7 +142,7 @@ impl<'a> Matching<'a> {
         self.shares.iter().position(|share| share.contains(&index))
     }
 
-    /// Where the quotas add up to more than there are fragments, only so many nodes fill theirs that none is left two short.
+    /// If the quotas exceed the number of fragments, this limits how many nodes fill theirs, so that no node ends two below its quota.
     fn has_room(&self, place: usize) -> bool {
         let slack = self.quotas.iter().sum::<usize>().saturating_sub(self.fragments);
         let has_gap = |place: &usize| self.shares[*place].len() < self.quotas[*place];
@@ -152,7 +150,7 @@ impl<'a> Matching<'a> {
         has_gap(&place) && (!is_last || (0..self.nodes.len()).filter(has_gap).count() > slack)
     }
 
-    /// Lets a node keep one more of the fragments that it holds, if need be by letting other nodes keep other ones.
+    /// Finds an augmenting path: lets a node keep one more of its fragments, reassigning other nodes if necessary.
     fn keep(&mut self, place: usize, held: &Holdings, tried: &mut BTreeSet<u8>) -> bool {
         let Some(own) = held.get(&self.nodes[place]) else { return false };
         let mut own: Vec<u8> = own.difference(&self.shares[place]).copied().collect();

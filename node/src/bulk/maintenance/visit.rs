@@ -1,20 +1,20 @@
-//! Looking after what this node holds of an upload.
+//! One maintenance visit to an upload: fragment garbage collection, a redundancy check, and the resulting work.
 //!
 //! ```text
-//!   whose is it?  read the fragments' heads
+//!   read the key from the fragments' headers
 //!     │
-//!   what became of it?  the engine asks the key's owners
-//!     ├─ replaced or unknown: drop all of it
-//!     ├─ a value without some of these parts, left by interrupted requests: drop them once all owners agree on the value
+//!   the engine asks the key's owners for the upload's state
+//!     ├─ replaced or unknown: drop all fragments
+//!     ├─ a value, but interrupted requests left extra parts: drop those once all owners agree on the value
 //!     │
-//!   who holds what of it?  (`chores.rs`)
-//!     ├─ less than full redundancy: note the risk (`unsettled.rs`); too little to read it, twice in a row: the value is lost
-//!     ├─ fragments that nobody holds: compute them anew, if the upload is open or a value (`mend.rs`)
-//!     └─ fragments that belong elsewhere: hand them over, whatever became of the upload (`hand.rs`)
+//!   survey the holders (`plan.rs`)
+//!     ├─ below full redundancy: record the risk (`backlog.rs`); unreadable twice in a row: the value is lost
+//!     ├─ missing fragments: reconstruct them, if the upload is open or a value (`reconstruct.rs`)
+//!     └─ misplaced fragments: migrate them, even if the upload's state is undecided (`migrate.rs`)
 //! ```
 //!
-//! So a node that leaves never has to wait until somebody can say whether its fragments are needed. Parts whose turn has not come are put off
-//! (`round.rs`). What is left to do is noted, and a new epoch ends the visit.
+//! A leaving node therefore never waits for a decision on whether its fragments are needed. Less urgent parts are deferred (`round.rs`).
+//! Remaining work is recorded in the backlog, and a new epoch ends the visit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,35 +34,34 @@ use crate::engine::Verdict;
 use crate::engine::planted::Planted;
 use crate::limits;
 
-/// Who holds what of each part.
+/// The fragment locations of each part.
 type Found = BTreeMap<PartId, Holdings>;
 
-/// How far it is.
 enum Phase {
     Describing,
-    /// The engine is asked; the second time for what all owners agree on.
+    /// Waiting for the upload's state. A thorough query checks whether all owners agree.
     Judging {
         thoroughly: bool,
     },
-    /// Everybody is asked what they hold.
+    /// Asking all members for their fragments.
     Finding(Found),
-    /// Parts are mended and moved, one after the other.
+    /// Reconstructing and migrating parts, one at a time.
     Working(Vec<Due>),
 }
 
-/// What this node is to do now about a part.
+/// Work on one part that can run now.
 struct Due {
     margin: Margin,
     task: Box<dyn Task>,
-    /// By so many fragments less is left to do after it.
+    /// The number of fragments that this work removes from the backlog.
     settles: u64,
 }
 
-/// What follows from one look at all holders.
+/// The result of one survey of all holders.
 #[derive(Default)]
 struct Findings {
     due: Vec<Due>,
-    /// Fragments that this node has still to hand over or to see reconstructed.
+    /// Fragments whose migration or reconstruction is outstanding, whether or not it can run now.
     left: u64,
     /// The holders that have to act first.
     awaits: BTreeSet<NodeId>,
@@ -78,7 +77,6 @@ struct Held {
     need: Need,
 }
 
-/// See the module's page.
 pub(crate) struct VisitUpload {
     visit: Visit,
     /// The number of the epoch in which it began.
@@ -88,17 +86,17 @@ pub(crate) struct VisitUpload {
     /// The key's owners have said that the upload is a value.
     is_value: bool,
     phase: Phase,
-    /// That of the work which is under way.
+    /// [`Due::settles`] of the running work.
     settles: u64,
-    /// Something was done since everybody was asked.
+    /// Some work has succeeded since the last survey.
     has_changed: bool,
-    /// How often they were.
+    /// The number of surveys so far.
     looks: u32,
-    /// Who was asked the last time.
+    /// The nodes in the last survey.
     asked: Vec<NodeId>,
     /// What was found when the value could not be read.
     unreadable: Option<Found>,
-    /// Nodes that wait for this node's work, and are then to look after the upload themselves.
+    /// Nodes that wait for this node's work, and are then told to visit the upload.
     waiting: BTreeSet<NodeId>,
 }
 
@@ -120,7 +118,7 @@ impl VisitUpload {
         }
     }
 
-    /// This node's disk has said what it holds of the upload.
+    /// Handles the local disk's description of the upload.
     fn described(
         &mut self,
         turn: &mut Turn<'_>,
@@ -175,7 +173,7 @@ impl VisitUpload {
     fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
         (self.phase, self.has_changed) = (Phase::Finding(BTreeMap::new()), false);
         (self.looks, self.asked) = (self.looks + 1, turn.reachable());
-        // A late answer to one look must not be taken for that to the next.
+        // A late reply to one survey must not count for the next.
         let first = self.looks << u16::BITS;
         for (number, node) in (first..).zip(turn.reachable()) {
             let ask =
@@ -186,7 +184,7 @@ impl VisitUpload {
         Progress::Waiting
     }
 
-    /// Everybody who can be reached has said what they hold.
+    /// Evaluates the survey once all reachable members have replied.
     fn found(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (Phase::Finding(found), Some(key)) = (&mut self.phase, self.key.clone()) else {
             return Progress::Done;
@@ -210,7 +208,7 @@ impl VisitUpload {
         let unsettled = turn.holder.unsettled();
         let before = unsettled.get(upload).map(|entry| entry.risk);
         if is_unreadable && turn.reaches_all() {
-            // The value may have been replaced since its owners were asked, or its fragments be on their way.
+            // Survey again: the value may have been replaced since its owners were asked, or its fragments may be migrating.
             let is_same = self.unreadable.as_ref() == Some(&found);
             if !is_same && self.unreadable.replace(found).is_none() {
                 return self.judge(turn, false);
@@ -240,16 +238,16 @@ impl VisitUpload {
         let is_unasked = Planted::MendedUnasked.is_armed(turn.options.planted);
         let is_later = |due: &mut Due| Some(due.margin) > self.visit.reconstructs && !is_unasked;
         due.extract_if(.., is_later).for_each(|later| turn.round.defer(upload, later.margin));
-        // Those of which fewest are left come first, and so last in the list.
+        // The list is popped from the end, so the most endangered parts go last.
         due.sort_by_key(|due| std::cmp::Reverse(due.margin));
         self.phase = Phase::Working(due);
         self.work(turn)
     }
 
-    /// Judges each part by who holds what of it.
+    /// Plans the work for each part.
     fn examine(&mut self, turn: &mut Turn<'_>, key: &RecordKey, found: &Found) -> Findings {
         let (policy, upload, nothing) = (turn.policy(key), self.visit.upload, Holdings::new());
-        // These have come meanwhile, or their heads could not be read.
+        // These parts arrived during the visit, or their headers could not be read.
         let unknown = found.iter().filter(|(id, _)| !self.held.contains_key(id));
         let left = unknown.filter_map(|(_, holdings)| holdings.get(&turn.me)).flatten().count();
         let mut findings = Findings { left: left as u64, ..Findings::default() };
@@ -316,7 +314,7 @@ impl VisitUpload {
         }
     }
 
-    /// The upload is a value with these parts. Says whether this node holds others, too.
+    /// Marks the manifest's parts as needed. Returns whether this node also holds other parts.
     fn compare(&mut self, parts: &[Part]) -> bool {
         self.need_all(Need::No);
         for (number, part) in (0..).zip(parts) {
@@ -350,7 +348,7 @@ impl Task for VisitUpload {
                 }
                 if turn.open.is_empty() { self.found(turn) } else { Progress::Waiting }
             }
-            // Who has not said what it holds would be taken for empty. It is looked at next time.
+            // A node that has not reported may hold fragments, and must not count as empty. The next visit retries.
             (Phase::Describing | Phase::Finding(_), _) => Progress::Done,
             _ => Progress::Waiting,
         }
@@ -387,7 +385,7 @@ impl Task for VisitUpload {
         }
     }
 
-    /// A part was mended or moved, or such work has to wait.
+    /// A part was reconstructed or migrated, or the work was postponed.
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         if let Response::Error { .. } = response {
             turn.round.defer(self.visit.upload, Margin::Whole);
@@ -406,7 +404,7 @@ impl Task for VisitUpload {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // Who is silent may hold something. It is looked at next time.
+        // A node that has not reported may hold fragments, and must not count as empty. The next visit retries.
         turn.give_up();
         Progress::Done
     }

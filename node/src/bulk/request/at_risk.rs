@@ -11,7 +11,6 @@ use crate::bulk::message::{BulkMessage, Refusal, UploadName};
 use crate::bulk::task::{Progress, Task, Turn};
 use crate::limits;
 
-/// See the module's page.
 pub(crate) struct ListValues {
     /// The upload that was looked at last.
     last: Option<UploadName>,

@@ -1,7 +1,7 @@
-//! The direct path: what a client asks that cuts its pieces itself, and talks to their holders.
+//! The direct path: requests of clients that erasure-code pieces themselves and contact the holders.
 //!
-//! It saves a hop and decides nothing. A part counts by its sealing, however its fragments came; and whoever is asked for a range answers it,
-//! from its own disk or not.
+//! It only saves a hop, and changes no guarantee. A part is durable once it is sealed, however its fragments arrived. Any node can serve
+//! any range, from its own disk or from others.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::bulk::placement::too_few;
 use crate::bulk::request::location_cache::Places;
 use crate::bulk::task::{Progress, Task, Turn};
 
-/// Has one fragment written by its holder, which usually is this node.
+/// Writes one fragment to its holder, which is usually this node.
 pub(crate) struct StoreFragment {
     holder: NodeId,
     write: FragmentWrite,
 }
 
 impl StoreFragment {
-    /// `None` if its piece has no such fragment. Its place is valid.
+    /// `None` if the fragment's index or length does not fit its piece. The caller has validated the placement.
     pub(crate) fn new(key: RecordKey, fragment: PutFragment) -> Option<StoreFragment> {
         let holder = fragment.holder()?;
         let length = fragment.place.coding.fragment_length(fragment.piece_length);
@@ -63,12 +63,12 @@ impl Task for StoreFragment {
     }
 }
 
-/// Says who holds the fragments of a part.
+/// Finds the holders of a part's fragments.
 pub(crate) struct Locate {
     upload: UploadName,
     part: Part,
     places: Places,
-    /// Members that have said what they hold.
+    /// Members that have replied.
     heard: usize,
 }
 

@@ -1,7 +1,7 @@
-//! Removing the parts of an upload that its client gives up.
+//! Removes the parts of an upload that its client has abandoned.
 //!
-//! An abort alone frees nothing at once, because an end may be under way beside it. Only the client knows that it has sent none.
-//! A holder that misses the message removes its fragments when the owners have forgotten the upload.
+//! An abort alone frees nothing at once, because a finish may be in flight. Only the client knows that it has sent none. A holder that
+//! misses the message removes its fragments once the owners have forgotten the upload.
 
 use kvorum_protocol::message::{Nothing, RequestError, Response};
 use kvorum_protocol::{Actor, RecordKey};
@@ -11,7 +11,6 @@ use crate::bulk::message::{BulkMessage, UploadName};
 use crate::bulk::task::{Progress, Task, Turn};
 use crate::engine::Verdict;
 
-/// See the module's page.
 pub(crate) struct Discard {
     pub(crate) key: RecordKey,
     pub(crate) upload: Actor,

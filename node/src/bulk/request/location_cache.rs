@@ -1,7 +1,7 @@
-//! Where the fragments of uploads lie, as their holders said lately.
+//! A cache of fragment locations.
 //!
-//! Only a guess: a holder that has lost, dropped or handed over a fragment says so when it is read, and then everybody is asked again. Who only
-//! tells clients where to read never hears that, so a guess also grows old.
+//! Entries may be stale. If a holder no longer has a fragment, the read fails and all members are asked again. A node that only passes
+//! locations to clients never sees that failure, so entries also expire.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,10 +16,9 @@ use crate::limits;
 /// The holders of each fragment of each part of one upload, in the order of the fragments.
 pub(crate) type Places = BTreeMap<PartId, Vec<(u8, NodeId)>>;
 
-/// See the module's page.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocationCache {
-    /// Each with the time until which it is believed, in monotonic nanoseconds.
+    /// Each with its expiry, in monotonic nanoseconds.
     uploads: BTreeMap<UploadName, (Arc<Places>, u64)>,
     /// The oldest first.
     order: VecDeque<UploadName>,
@@ -31,7 +30,7 @@ impl LocationCache {
         (now.mono_ns < *until_ns).then(|| Arc::clone(places))
     }
 
-    /// Remembers an upload in the place of the oldest one.
+    /// Caches an upload's locations, evicting the oldest entry if the cache is full.
     pub(crate) fn insert(&mut self, now: Now, upload: UploadName, places: Arc<Places>) {
         if self.uploads.insert(upload, (places, now.after_ms(limits::LOCATED_MS))).is_none() {
             self.order.push_back(upload);

@@ -1,11 +1,11 @@
-//! Which parts an upload has: asked by a client that goes on with a broken one, and by this node before an upload ends.
+//! Finds the parts of an upload: for a client that resumes it, and to verify it before it finishes.
 //!
-//! To go on with a broken upload is to begin another one and to give it the parts of the first. So an upload has one client, whose end of it is the
-//! same whenever it is repeated; two ends with different values would have one dot.
+//! Resuming starts a new upload and links the old one's parts into it. Each upload therefore has one client, whose retries of the finish
+//! are identical. Two finishes with different values would share one dot.
 //!
-//! A key may show a value only when each of its parts has the minimum tolerance (`tolerance.rs`). Only fragments count that are known to be
-//! durable for this very upload: their holder reports them now, or it does not answer and another holder has its confirmation. A fragment that is
-//! being handed over may be found at neither of its holders, so an end is refused only when they have said the same twice.
+//! A value becomes visible only when each part has the minimum tolerance (`tolerance.rs`). A fragment counts only if it is known to be
+//! durable for this upload: its holder reports it now, or does not reply while another holder has its confirmation. A migrating fragment
+//! can be missed at both of its holders, so a finish is refused only after two identical surveys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +24,13 @@ use crate::engine::planted::Planted;
 
 /// What is done with the parts.
 pub(crate) enum Wanted {
-    /// Those of another upload are given to this one, too. Then the same as [`Wanted::Durable`].
+    /// Link another upload's parts into this one, then continue as [`Wanted::Durable`].
     Take(UploadName),
-    /// Those with which the upload could end are listed.
+    /// List the parts that are durable enough to finish the upload.
     Durable,
-    /// Those that can be read are listed: they take space, and may be worth taking.
+    /// List the readable parts: they take space, and may be worth resuming.
     Readable,
-    /// The upload ends, if it has what its end names.
+    /// Finish the upload, if all parts in the request are durable.
     Finish(FinishUpload),
 }
 
@@ -47,7 +47,6 @@ struct Reported {
 /// Parts by their numbers and names.
 type Found = BTreeMap<(u32, PartId), Reported>;
 
-/// See the module's page.
 pub(crate) struct FindParts {
     key: RecordKey,
     upload: UploadName,
@@ -56,9 +55,9 @@ pub(crate) struct FindParts {
     parts: Found,
     /// The nodes that have reported these.
     heard: BTreeSet<NodeId>,
-    /// What was found the time before.
+    /// The result of the previous survey.
     earlier: Option<Found>,
-    /// The parts that were good enough at any of these times.
+    /// The parts that were good enough in any survey.
     good: BTreeMap<(u32, PartId), Part>,
     /// Those that were found with their full redundancy.
     full: BTreeSet<PartId>,
@@ -119,7 +118,7 @@ impl FindParts {
         Progress::Waiting
     }
 
-    /// Everybody has answered, or was waited for long enough.
+    /// Evaluates the survey once all members have replied or timed out.
     fn conclude(&mut self, turn: &mut Turn<'_>, has_time: bool) -> Progress {
         if let Wanted::Take(_) = self.wanted {
             self.wanted = Wanted::Durable;

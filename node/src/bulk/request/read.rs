@@ -1,11 +1,10 @@
-//! Reading a range of a part.
+//! Reads a range of a part.
 //!
-//! The first k fragments of a piece are its own bytes, so the range is read from the holders of those that it lies on, and no others. Where one
-//! of them has not answered for a while, or cannot, the same cells of other fragments are read, and what is missing is computed from any k.
+//! The code is systematic: the first k fragments of a piece are its plain bytes. A read therefore contacts only the holders whose fragments
+//! overlap the range. If one is slow or fails, the same cells of other fragments are read, and the missing bytes are decoded from any k.
 //!
-//! When too little is left, the value may have been replaced meanwhile, and its fragments dropped. So the key is read again, from a majority
-//! of its owners: only if they still hold the value, data are lost. Or fragments are being handed over, and each was looked for at its new holder
-//! too early and at its old one too late. So the holders are asked until they say the same twice.
+//! Too few fragments do not prove data loss. The value may have been replaced and collected, so the key is read again from a majority of
+//! its owners. A migrating fragment may also have been missed at both holders, so the survey is repeated until two results agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +35,7 @@ struct Cells {
     to: u32,
 }
 
-/// What is read of some cells.
+/// The progress of reading one range of cells.
 #[derive(Default, Debug)]
 struct Gathering {
     /// The fragments whose bytes are wanted.
@@ -46,14 +45,14 @@ struct Gathering {
     tried: BTreeSet<(u8, NodeId)>,
 }
 
-/// Where the bytes of a range lie.
+/// Maps a byte range of the part to cells of fragments.
 fn cells_of(part: &Part, offset: u32, length: u32) -> BTreeMap<Cells, Gathering> {
     let Part { coding, length: part_length, .. } = *part;
     let cell = CELL_BYTES as u32;
     let mut gathered: BTreeMap<Cells, Gathering> = BTreeMap::new();
     for Slice { piece, index, from, to, is_end } in part.slices(offset, length) {
         let whole = coding.fragment_length(coding.piece_length(part_length, piece));
-        // What pads the last fragment is read, too, so that a whole piece is the same cells of all fragments.
+        // Read the last fragment's padding too, so that a whole piece covers the same cells in all fragments.
         let to = if is_end { whole } else { to.next_multiple_of(cell).min(whole) };
         let cells = Cells { piece, from: from / cell * cell, to };
         gathered.entry(cells).or_default().wanted.insert(index);
@@ -61,16 +60,14 @@ fn cells_of(part: &Part, offset: u32, length: u32) -> BTreeMap<Cells, Gathering>
     gathered
 }
 
-/// How far a read is.
 enum Phase {
-    /// Everybody is asked which fragments they hold.
+    /// Asking all members for their fragments.
     Finding(Places),
     Reading(Arc<Places>),
-    /// Too little is left. The key's owners are asked whether it still has the value.
+    /// Too few fragments were found. Asking the key's owners whether the value is still live.
     Asking,
 }
 
-/// See the module's page.
 pub(crate) struct ReadRange {
     key: RecordKey,
     hash: KeyHash,
@@ -81,15 +78,15 @@ pub(crate) struct ReadRange {
     asked: BTreeMap<u32, (Cells, u8)>,
     next: u32,
     deadline_ns: u64,
-    /// Whoever was asked so far is slow: others are asked beside them.
+    /// The holders asked so far are slow, so the read is hedged to others.
     is_slow: bool,
-    /// The holders were asked for this read itself.
+    /// The locations come from a survey, not from the cache.
     is_fresh: bool,
-    /// Somebody who may hold something could not be asked, or did not answer in time.
+    /// A possible holder was unreachable or did not reply in time.
     lacks_replies: bool,
-    /// Too little was found without them, so everybody is waited for.
+    /// Too few fragments were found without the slow members, so the survey waits for all.
     is_patient: bool,
-    /// Who held what of the part when they were asked last, and before that.
+    /// The part's fragment locations in the last two surveys, newest first.
     findings: [Option<BTreeSet<(u8, NodeId)>>; 2],
     refused: Vec<(NodeId, Refusal)>,
     /// Fragments that their holders failed to read since the last search.
@@ -140,7 +137,7 @@ impl ReadRange {
         Progress::Waiting
     }
 
-    /// Whether the part can be read from those who have said what they hold.
+    /// Whether the members that have replied hold enough fragments.
     fn knows_enough(&self) -> bool {
         let Phase::Finding(places) = &self.phase else { return true };
         let held = places.get(&self.range.part.id).map_or(&[][..], Vec::as_slice);
@@ -148,13 +145,13 @@ impl ReadRange {
         found.len() >= usize::from(self.range.part.coding.data)
     }
 
-    /// Everybody has said what they hold, or was waited for long enough.
+    /// Evaluates the survey once all members have replied or timed out.
     fn found(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Phase::Finding(places) = &mut self.phase else { return Progress::Waiting };
         let places = Arc::new(std::mem::take(places));
         let held = places.get(&self.range.part.id).into_iter().flatten().copied().collect();
         self.findings = [Some(held), self.findings[0].take()];
-        // Who was silent would never be asked for what it holds.
+        // Do not cache an incomplete survey, or later reads would ignore the members that did not reply.
         if !self.refused.iter().any(is_away) {
             turn.locations.insert(turn.now, self.upload(), Arc::clone(&places));
         }
@@ -162,7 +159,7 @@ impl ReadRange {
         self.read(turn)
     }
 
-    /// Asks for what is missing, and answers once nothing is.
+    /// Requests the missing cells, or replies if none is missing.
     fn read(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Phase::Reading(places) = &self.phase else { return Progress::Waiting };
         let places = Arc::clone(places);
@@ -225,7 +222,7 @@ impl ReadRange {
         turn.answer(Response::Range(RangeDone { bytes }))
     }
 
-    /// Too few fragments are left of some cells, as far as is known.
+    /// Handles a shortage of fragments: bypasses the cache first, then checks whether the value is still live.
     fn lack(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.locations.forget(self.upload());
         turn.open.clear();
@@ -282,7 +279,7 @@ impl Gathering {
         self.found.len() >= data || self.has_wanted()
     }
 
-    /// Computes what is wanted and was not found; false if that cannot be done.
+    /// Decodes the wanted fragments that were not read. Returns false if that fails.
     fn compute(&mut self, coding: Coding) -> bool {
         if !self.has_wanted() {
             self.found = (0..).zip(coding.restore(&self.found).unwrap_or_default()).collect();
@@ -290,8 +287,8 @@ impl Gathering {
         self.has_wanted()
     }
 
-    /// The holders to ask beside those that are expected to answer: of what is wanted, or, where that cannot be had, of so many others that
-    /// it can be computed. `None` if too few are left.
+    /// Selects more holders to read from, in addition to the `expected` replies: those of the wanted fragments, or else enough others to
+    /// decode them. `None` if too few are left.
     fn more(
         &mut self,
         data: usize,
@@ -432,7 +429,7 @@ impl Task for ReadRange {
         }
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
         match self.phase {
-            // Whoever is silent may hold what is needed. Where the others have enough, nobody waits for it.
+            // Keep waiting for slow members only if they may be needed.
             Phase::Finding(_) if self.is_patient || !self.knows_enough() => Progress::Waiting,
             Phase::Finding(_) => {
                 self.lacks_replies = true;

@@ -1,10 +1,10 @@
-//! Storing a part: its pieces are cut and sent to their holders, and sealed at the end.
+//! Writes a part: erasure-codes its pieces, sends the fragments to their holders, and seals them, which makes them durable.
 //!
-//! A holder that misses a piece cannot seal its fragment. So nothing has to be remembered between the requests for one part, and each may come
-//! to another node. Both kinds of request succeed when the fragments that were taken give the part its minimum tolerance.
+//! A holder that misses a piece cannot seal its fragment. The coordinator therefore keeps no state between requests, and each request may
+//! go to a different node. A write or seal succeeds when the accepted fragments give the part its minimum tolerance.
 //!
-//! The holders are told the result. After a failure they remove what is unsealed. After a success they remember who has sealed what, so that the
-//! upload can end while one of them is down (`parts.rs`).
+//! The holders are told the result. After a failure they remove unsealed fragments. After a success they record who sealed which fragment,
+//! so that the upload can finish while one of them is down (`parts.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +20,14 @@ use crate::bulk::task::{Progress, Task, Turn};
 use crate::bulk::tolerance::{Policy, holdings};
 use crate::engine::planted::Planted;
 
-/// The holders of one part, and what each said.
+/// The holders of one part, and their replies.
 struct Share {
     upload: UploadName,
     place: PartPlace,
     policy: Policy,
     took: BTreeSet<(u8, NodeId)>,
     refused: Vec<(NodeId, Refusal)>,
-    /// Until then silent holders are waited for if the part needs them, in monotonic nanoseconds.
+    /// Deadline for slow holders that the part needs, in monotonic nanoseconds.
     last_ns: u64,
 }
 
@@ -46,7 +46,7 @@ impl Share {
         holders.into_iter().for_each(|node| turn.notify(node, message.clone()));
     }
 
-    /// Asks the holders of all fragments, but leaves out who was full or silent lately if the others are enough.
+    /// Sends a request to every holder. Skips those that were recently full or slow, if the others are enough.
     fn ask(&mut self, turn: &mut Turn<'_>, question: impl Fn(u8) -> BulkMessage) {
         let holders = self.place.holders.iter().copied();
         let all: BTreeSet<(u8, NodeId)> = (0..).zip(holders).collect();
@@ -91,7 +91,7 @@ impl Share {
         self.refused.extend(silent.map(|node| (node, Refusal::TimedOut)));
     }
 
-    /// Fails the request, of which so many fragments were taken.
+    /// Fails the request. `taken` is the number of accepted fragments.
     fn fail(&self, turn: &mut Turn<'_>, taken: usize) -> Progress {
         let reason =
             self.refused.iter().map(|(_, refusal)| *refusal).find(|it| it.is_disk_failure());
@@ -162,7 +162,7 @@ impl Task for StorePiece {
 pub(crate) struct SealAll {
     seal: SealPart,
     share: Share,
-    /// What the holders say that they have sealed, and whose fragments.
+    /// The sealed fragments, grouped by the part hash that their holders report.
     contents: BTreeMap<ContentHash, BTreeSet<(u8, NodeId)>>,
 }
 

@@ -1,4 +1,4 @@
-//! Tokens as facts: who is let in, what a token allows, and that nothing undoes a revocation.
+//! Tests of authentication, token rights, and the permanence of revocations.
 
 use bytes::Bytes;
 use kvorum_gossip::{Fact, FactKey, FactSet, FactVersion};

@@ -1,4 +1,4 @@
-//! The bound under load, and what the tenants get of it.
+//! Tests of the admission limit under load, and of fairness between tenants.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -16,7 +16,7 @@ use crate::runtime::limits::{
 
 const MS: u64 = 1_000_000;
 
-/// What became of the last second of some, and the bound at its end.
+/// The results of a run's last second, and the final limit.
 #[derive(Debug)]
 struct Second {
     in_time: u64,
@@ -24,8 +24,7 @@ struct Second {
     limit: usize,
 }
 
-/// A node that works one request off every so many microseconds, in the order in which they came, in time or not;
-/// asked every so many, for some seconds, by clients that wait so many milliseconds.
+/// Simulates a FIFO node that serves one request every `serves_us`, expired or not, and receives one every `asked_us`.
 fn overload(serves_us: u64, asked_us: u64, deadline_ms: u64, seconds: u64) -> Second {
     let admission = Admission::new();
     let mut queue: VecDeque<(u64, Ticket)> = VecDeque::new();
@@ -53,8 +52,8 @@ fn overload(serves_us: u64, asked_us: u64, deadline_ms: u64, seconds: u64) -> Se
     Second { in_time, longest_ms: longest_ns / MS, limit: admission.stats().limit }
 }
 
-/// A node that is asked twice as much as it can do, through a socket from which it reads 96 requests at a time: how many
-/// milliseconds after they came to the socket the slowest of the last second were answered.
+/// Simulates twice the sustainable load through a socket that yields 96 requests per read. Returns the worst latency of the last second in
+/// milliseconds, including the time in the socket.
 fn through_a_socket(reads_first: bool) -> u64 {
     const ASKED_NS: u64 = 25_000;
     const READ_NS: u64 = 8_000;
@@ -141,7 +140,7 @@ fn answers_that_are_slow_without_a_queue_are_left_alone() {
     assert!(refused < 80_000 / 20, "{refused} of 80,000 were refused");
 }
 
-/// A gate whose bound a crowd's slow answers have lowered to the least, what is inside, and when.
+/// Overloads admission control until its limit is minimal. Also returns the open tickets and the time.
 fn lowered() -> (Rc<Admission>, Vec<Ticket>, u64) {
     let admission = Admission::new();
     let mut crowd: Vec<_> = (0..=ADMITTED_MIN).map(|_| admission.enter_alone().unwrap()).collect();
@@ -216,7 +215,7 @@ fn a_few_slow_answers_lower_nothing() {
     assert_eq!(admission.stats().limit, MAX_REQUESTS);
 }
 
-/// As many of a tenant as are let in.
+/// Admits as many requests of a tenant as possible.
 fn filled(admission: &Rc<Admission>, tenant: &Rc<Tenant>, now_ns: u64) -> Vec<Ticket> {
     iter::from_fn(|| admission.enter(tenant, 1, now_ns).ok()).collect()
 }

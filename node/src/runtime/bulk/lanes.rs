@@ -1,4 +1,4 @@
-//! The threads that look after the files of large values: a few that write, and rest in between for small requests, and a few that read.
+//! The I/O threads for fragment files: a few throttled writers and a few readers.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use crate::runtime::storage::workers::{Lane, WorkerReport};
 /// A job and its number.
 pub(crate) type Numbered<T> = (u64, T);
 
-/// The threads that look after the files.
 pub(crate) struct Lanes {
     /// Writing, sealing and removing: all such jobs of a part go to the same one.
     writers: Vec<Lane<Numbered<FragmentJob>>>,

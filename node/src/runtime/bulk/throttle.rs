@@ -1,8 +1,8 @@
-//! How transfers of large values make way for small requests, where a low priority does not: on the disk and in the peers' sockets.
+//! Throttles large transfers while the node serves small requests. It covers what thread priority cannot: the disk and the peers' sockets.
 //!
-//! - A sync of the log waits for all that is being written. So a writer of fragments *rests* after each job, and meanwhile lets no bytes gather
-//!   for one long sync. Its answer waits as long, which slows the whole transfer down to the client.
-//! - Packets of all connections between two nodes wait in one socket. So a transfer's *window* is narrowed to what is read in a moment.
+//! - A log sync waits for all pending writes. A fragment writer therefore pauses after each job, and syncs at once instead of building up
+//!   one long sync. Its reply is delayed too, which applies backpressure to the client.
+//! - All connections between two nodes share one socket. A transfer's send window is therefore narrowed to what the peer reads quickly.
 //!
 //! A node without small requests does neither.
 
@@ -21,7 +21,7 @@ impl SmallRequests {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Begins to count anew.
+    /// Starts a measurement.
     pub(crate) fn span(&self) -> Span {
         Span { small: self.clone(), begun: Instant::now(), before: self.0.load(Ordering::Relaxed) }
     }
@@ -39,12 +39,12 @@ impl Span {
         self.small.0.load(Ordering::Relaxed).wrapping_sub(self.before)
     }
 
-    /// How long a writer rests whose job has taken this span.
+    /// How long a writer pauses after a job that took this span.
     pub(crate) fn rest(&self) -> Duration {
         rest(self.begun.elapsed(), self.count())
     }
 
-    /// Once the span is long enough to tell: the bytes that a transfer may have under way to a peer. The next span begins then.
+    /// Once the span is long enough, returns the send window in bytes and starts a new span.
     pub(crate) fn window(&mut self) -> Option<u64> {
         let took = self.begun.elapsed();
         (took >= limits::WINDOW_SET_EVERY).then(|| {

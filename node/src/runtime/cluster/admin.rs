@@ -1,7 +1,7 @@
-//! Requests about the cluster, answered by the node that is asked: buckets, status, background work, access tokens.
+//! Administrative requests, which the receiving node answers itself: buckets, status, background tasks and access tokens.
 //!
-//! A token's fact is written once and never changed. Its revocation is another fact, so that no write about the token, however late it
-//! arrives, can undo it. Both replies wait until the fact is on this node's disk.
+//! A token's metadata entry is immutable. Its revocation is a separate entry, so no late write of the token can undo it. Both replies wait
+//! until the entry is durable on this node.
 
 use std::fmt::Write;
 
@@ -26,8 +26,7 @@ use crate::runtime::listener::ClientNumber;
 use crate::runtime::{metrics, recent};
 
 impl Cluster {
-    /// Answers a request that is not about data, of a caller who may make it. The answer comes as an output, at once or
-    /// when it is durable.
+    /// Handles an authorised administrative request. The reply is an output, emitted at once or when the change is durable.
     pub(crate) fn request(
         &mut self,
         (client, caller): (ClientNumber, Caller),
@@ -268,7 +267,7 @@ fn describe_store(snapshot: &Snapshot) -> String {
 }
 
 impl Cluster {
-    /// The background tasks of this node, of those kinds that are meant.
+    /// Lists this node's background tasks of the requested kinds.
     pub(super) fn tasks(&self, ask: &TasksAsk, snapshot: &Snapshot) -> Response {
         let is_meant = |task: &&TaskFigures| ask.kinds.is_empty() || ask.kinds.contains(&task.kind);
         let task = |task: &TaskFigures| {
@@ -292,7 +291,7 @@ impl Cluster {
         })
     }
 
-    /// What is worth a remark beside a node's figures: what is paused, what waits for whom, and how far long work is.
+    /// The tasks to show in a status: those that are paused, blocked on a peer, or have progress to report.
     pub(super) fn task_remarks(&self, snapshot: &Snapshot) -> Vec<TaskStatus> {
         let remark = |task: &TaskFigures| {
             let Reading { done, total, .. } = whole(task, snapshot);
@@ -317,8 +316,7 @@ impl Cluster {
     }
 }
 
-/// How far a task is. Of hints the whole is what was given and what is still held, of reclaims likewise the tombstones that owners
-/// were made to agree on, and those to come.
+/// A task's progress. For hints the total is delivered plus pending, and for tombstone GC it is confirmed plus unconfirmed.
 fn whole(task: &TaskFigures, snapshot: &Snapshot) -> Reading {
     let held = snapshot.hinted.iter().find(|held| Some(held.target) == task.peer);
     match (task.kind, held) {
@@ -335,12 +333,10 @@ fn whole(task: &TaskFigures, snapshot: &Snapshot) -> Reading {
 }
 
 impl Cluster {
-    /// All tokens.
     pub(super) fn tokens(&self) -> Response {
         Response::Tokens(Tokens { tokens: self.access.list() })
     }
 
-    /// Makes a token known.
     pub(super) fn create_token(
         &mut self,
         client: ClientNumber,
@@ -360,7 +356,6 @@ impl Cluster {
         self.answer_token(client, request_id, id, written);
     }
 
-    /// Revokes a token.
     pub(super) fn revoke_token(
         &mut self,
         client: ClientNumber,

@@ -1,8 +1,8 @@
-//! Making and changing buckets.
+//! Creates and changes buckets.
 //!
-//! A bucket is a fact, and names its replication class. The table of a class comes into the layout with the first bucket that needs it: this
-//! node's engine has the cluster choose an epoch with it, and only then the fact is written. So no bucket exists without owners. Whatever is
-//! wrong with the request is found before, because a class is never taken out again.
+//! A bucket is a metadata entry that names a replication class. The first bucket of a class adds that class to the layout: the engine
+//! proposes an epoch, and the bucket is written only afterwards. No bucket therefore exists without owners. The request is validated first,
+//! because a class is never removed.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ type Asker = (ClientNumber, u64);
 pub(super) type AwaitingClass = BTreeMap<u64, (Asker, Bucket)>;
 
 impl Cluster {
-    /// Makes a bucket, after its class if the layout lacks that.
+    /// Creates a bucket, first adding its class to the layout if necessary.
     pub(super) fn create_bucket(&mut self, asker: Asker, bucket: Bucket) {
         match self.check_create(&bucket) {
             Ok(_) if self.has_class(&bucket.settings) => self.write_bucket(asker, bucket),
@@ -49,7 +49,7 @@ impl Cluster {
         match response {
             _ if self.has_class(&bucket.settings) => self.create_bucket(asker, bucket),
             Response::Error { error } if error.is_not_applied() => self.refuse(asker, error),
-            // The class may still come. The bucket does not, so the client may simply ask again.
+            // The class may still be added, but the bucket will not be, so the client can safely retry.
             _ => self.refuse(asker, RequestError::DeadlineExceeded),
         }
     }
@@ -107,7 +107,7 @@ impl Cluster {
         }
         check_settings(&bucket.settings)?;
         if bucket.settings.surplus.is_empty() {
-            // A client of an earlier version does not know what it would take away.
+            // Keep the settings that an older client does not know about.
             bucket.settings.surplus = held.surplus.clone();
         }
         Ok(bucket)
@@ -125,7 +125,7 @@ fn check_settings(settings: &BucketSettings) -> Result<u8, RequestError> {
     if !fits(settings.w) {
         return Err(invalid(ArgumentKind::WriteQuorum));
     }
-    // An operation keeps a value that merges itself alive, and none says until when.
+    // CRDT operations carry no expiry, so a CRDT bucket cannot have a TTL.
     if settings.ttl_ms.is_some() && settings.rule.is_mergeable() {
         return Err(invalid(ArgumentKind::Rule));
     }

@@ -1,11 +1,11 @@
-//! Whether the other nodes are of the same cluster as this one, and when it may begin to serve.
+//! The configuration check: verifies that peers have the same initial layout, and decides when this node may serve.
 //!
-//! Founders whose settings differ derive different layouts under one number. That shows in the first exchange of facts, in every release.
-//! Such a peer is down for this node: no fact and no record passes between the two.
+//! Initial members with different settings derive different layouts with the same number. The first metadata exchange reveals that, in
+//! every release. Such a peer is treated as down, and no metadata or records pass between the two.
 //!
-//! A node that starts may be the one that is wrong, or may have missed epochs, or been removed. So it lets clients in when a majority of the
-//! members is in accord with it and it has caught up with them, or when they have had [`limits::HEARD_WITHIN`] to object. A founder without
-//! facts wants to hear all: it cannot tell the cluster's first day from a wipe after years, when most members are unknown to it.
+//! A starting node may be misconfigured, behind or removed. It therefore accepts clients once a majority matches and it has caught up with
+//! them, or after they have had [`limits::CONFIG_CHECK_WITHIN`] to object. An initial member without saved metadata waits for all members.
+//! It cannot tell a new cluster from a disk lost years later, when most members are unknown to it.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,11 @@ use crate::runtime::cluster::initial_layout::current_layout_key;
 use crate::runtime::cluster::{Cluster, ClusterOutput};
 use crate::runtime::limits;
 
-/// What the peers have shown.
 pub(super) struct ConfigCheck {
-    /// Whether each has the same layout 1, when it last said so.
+    /// Whether each peer last reported the same layout 1.
     peers: BTreeMap<NodeId, bool>,
-    /// This start has derived layout 1, and no majority has confirmed it. It is not saved before the node serves, so that wrong settings can be corrected.
+    /// Layout 1 was derived at this start, and no majority has confirmed it. It is not saved before the node serves, so that wrong settings
+    /// can be corrected.
     is_new: bool,
     /// Until when peers are waited for, from the first tick on.
     until_ns: Option<u64>,
@@ -42,7 +42,7 @@ impl ConfigCheck {
         }
     }
 
-    /// Whether clients are let in.
+    /// Whether the node accepts clients.
     pub(super) fn serves(&self) -> bool {
         self.serves
     }
@@ -67,14 +67,14 @@ impl ConfigCheck {
         self.has_waited = now_ns >= *self.until_ns.get_or_insert(now_ns.saturating_add(within_ns));
     }
 
-    /// Whether facts may pass to or from a peer. What is derived from settings waits until these are known to be the same.
+    /// Whether an entry may be exchanged with a peer. Entries derived from settings wait until the settings are known to match.
     fn lets_pass(&self, peer: NodeId, fact: &Fact) -> bool {
         let is_written = fact.version != FactVersion::DERIVED;
         let is_shared = !matches!(fact.key.kind, FactKind::CURRENT_LAYOUT | FactKind::KEPT);
         is_shared && self.peers.get(&peer).copied().unwrap_or(is_written)
     }
 
-    /// What of a message may pass.
+    /// Removes the entries that may not be exchanged with this peer.
     pub(super) fn filter(&self, peer: NodeId, mut message: FactsMessage) -> Option<FactsMessage> {
         if let FactsMessage::Bodies { facts } = &mut message {
             facts.retain(|fact| self.lets_pass(peer, fact));
@@ -92,7 +92,7 @@ impl Cluster {
         self.config_check.peers.get(&peer) == Some(&false)
     }
 
-    /// A peer acts by the epoch of this number.
+    /// Records the epoch of a peer's message.
     pub(crate) fn note_stamp(&mut self, epoch: u64) {
         self.config_check.latest = self.config_check.latest.max(epoch);
     }
@@ -120,7 +120,7 @@ impl Cluster {
         self.outputs.push_back(ClusterOutput::Judged(peer));
     }
 
-    /// Begins to serve, or gives up, when enough is known.
+    /// Starts serving or stops the node, once enough peers have reported.
     pub(super) fn decide_serving(&mut self) {
         let ConfigCheck { peers, is_new, has_waited, serves, latest, .. } = &self.config_check;
         let members = &self.view.members;
@@ -132,7 +132,7 @@ impl Cluster {
             return self.outputs.push_back(ClusterOutput::Outvoted);
         }
         let is_doubted = is_outvoted || (*is_new && against > 0);
-        // Its epoch file is lost: layout 1 is known to hold no more.
+        // The epoch file is lost, and layout 1 is known to be outdated.
         let is_behind = self.marks.has_changed && self.view.epoch.number == 0 && members.len() > 1;
         let has_majority = 2 * with > members.len();
         // Nobody can have joined a cluster of `kv dev` before its first start.
@@ -148,7 +148,7 @@ impl Cluster {
         self.config_check.is_new &= !(has_majority && self.config_check.serves);
     }
 
-    /// Clients are let in from now on.
+    /// Start accepting clients.
     pub(super) fn serve(&mut self) {
         self.config_check.serves = true;
         self.outputs.push_back(ClusterOutput::Serves);

@@ -1,4 +1,4 @@
-//! What the cluster's facts have to do with the engine's epochs: the view follows them, and the facts file tells of them (`founding`).
+//! Connects the engine's epochs to the cluster metadata: updates the view, and marks the facts file (`initial_layout`).
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::epoch::Epoch;
 use crate::runtime::cluster::{Cluster, ClusterOutput, view};
 
 impl Cluster {
-    /// The epoch file is on disk, with this epoch. [`ClusterOutput::Kept`] follows when the facts file tells of it.
+    /// Call when the epoch file is durable. [`ClusterOutput::Kept`] follows once the facts file is marked accordingly.
     pub(crate) fn note_kept(&mut self, epoch: &Epoch) {
         let marks = self.marks.with(epoch);
         if marks == self.marks {
@@ -22,14 +22,14 @@ impl Cluster {
         self.settle();
     }
 
-    /// The engine acts by this epoch from now on.
+    /// Call when the engine has adopted this epoch.
     pub(crate) fn adopt(&mut self, epoch: &Arc<Epoch>) {
         self.show_view(epoch);
         self.settle();
     }
 
-    /// A peer has greeted with these features. Its fact goes on naming all that it has ever known, also after it went back to an earlier
-    /// release, with which no change must begin, and whose rules for large values apply.
+    /// Records the features in a peer's greeting. Its member entry keeps all features even after a downgrade. An older release must still
+    /// block layout changes, and its rules for large values must apply.
     pub(crate) fn greeted(&mut self, peer: NodeId, features: Features) {
         let lacking = (Features::EPOCHS | Features::REDUNDANCY).0 & !features.0;
         if self.lacking_features.insert(peer, lacking).unwrap_or(0) != lacking {
@@ -37,7 +37,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the view anew.
+    /// Rebuilds and publishes the view.
     pub(super) fn show_view(&mut self, epoch: &Arc<Epoch>) {
         let name = &self.config.cluster.name;
         let mut view = view::build(name, self.facts.set(), &self.context_keys, epoch);
@@ -56,7 +56,6 @@ impl Cluster {
         listed.into_iter()
     }
 
-    /// What people call this node.
     pub(crate) fn own_name(&self) -> String {
         self.config.node.name.clone()
     }

@@ -1,11 +1,11 @@
-//! Layout 1, which the founders derive from their settings, and what only this node's facts file says of later ones.
+//! The initial layout (layout 1), and the local marks that record later epochs in the facts file.
 //!
-//! Layout 1 is planned at a founder's first start, and read from the facts ever after: data lies by it, whatever a later planner would make
-//! of the same members. The fact that calls it current never changes. It tells nodes with other settings apart (`accord`), while the
-//! epoch says which layout holds.
+//! An initial member plans layout 1 at its first start, and afterwards reads it from the metadata, because a later planner might place the
+//! data differently. The entry that names it as current never changes. It only detects mismatched settings (`config_check`), while the
+//! epoch selects the layout in force.
 //!
-//! Releases without epochs would serve by layout 1 for ever. They refuse to start when the saved fact names another layout than they
-//! derive, so from the first change on the file names one that no settings make.
+//! Releases without epochs would use layout 1 for ever. They refuse to start if the saved entry names a different layout than they derive.
+//! After the first change, the file therefore names a layout that no settings produce.
 
 use std::sync::Arc;
 
@@ -32,22 +32,21 @@ pub(crate) enum DeriveError {
     /// The members do not make a layout.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The data lies by another layout than follows from the settings.
+    /// The data is stored under a different layout than the settings describe.
     #[error("the settings describe layout {derived}, but the data is stored under layout {held}")]
     LayoutChanged { held: LayoutName, derived: LayoutName },
 }
 
-/// What the facts file says of the epoch file beside it. No other node is told.
+/// Marks in the facts file about the epoch file. They are not gossiped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Marks {
-    /// There has been one.
+    /// An epoch file has been written.
     pub(crate) has_kept: bool,
     /// It has held an epoch above 0.
     pub(crate) has_changed: bool,
 }
 
 impl Marks {
-    /// As they were saved.
     pub(crate) fn of(saved: &FactSet) -> Marks {
         Marks {
             has_kept: saved.get(&kept_key()).is_some(),
@@ -77,7 +76,7 @@ impl Marks {
     }
 }
 
-/// What of the saved facts still holds: what was written by somebody, and the layout. Everything else was derived, and is derived again.
+/// The saved entries to keep: written ones, and the layout. All others are derived again.
 pub(super) fn lasting(saved: &FactSet) -> FactSet {
     let lasts = |fact: &&Fact| match fact.key.kind {
         FactKind::LAYOUT => true,
@@ -130,7 +129,7 @@ pub(super) fn layout(
     }
 }
 
-/// Adds what all founders derive alike: the founders, layout 1, the first bucket.
+/// Adds the entries that all initial members derive identically: themselves, layout 1 and the default bucket.
 pub(super) fn derive(config: &Config, layout: &Layout, facts: &mut Facts) {
     for member in config.cluster.members.iter().filter(|it| layout.member(it.id).is_some()) {
         facts.derive(FactKey::member(member.id), member_fact(member).encode());

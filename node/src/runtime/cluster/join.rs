@@ -1,4 +1,4 @@
-//! Letting an invited node in. Its certificate is the invitation; what is left to check is whether it fits the cluster of today.
+//! Admits an invited node. Its certificate proves the invitation, so this only checks for conflicts with the current cluster.
 
 use kvorum_gossip::facts::encode_file;
 use kvorum_gossip::{FactKey, MemberFact};
@@ -9,7 +9,7 @@ use crate::runtime::cluster::Cluster;
 use crate::runtime::peers::{Answer, Welcome};
 
 impl Cluster {
-    /// Makes a node a member, unless it is one, and gives it what it lacks to start.
+    /// Adds a node as a member, unless it is one, and returns the state that it needs to start.
     pub(crate) fn welcome(&mut self, guest: &MemberFact) -> Answer {
         if !self.config_check.serves() {
             return Answer::NotNow;
@@ -18,12 +18,12 @@ impl Cluster {
             if self.listed().any(|member| member.name == guest.name) {
                 return Answer::NameTaken;
             }
-            // It would refuse the new node's connections, and could take part in no change.
+            // An older member would refuse the new node's connections, and could not take part in a layout change.
             let members = &self.view.members;
             if let Some(old) = members.iter().find(|it| !it.features.contains(Features::EPOCHS)) {
                 return Answer::OldMember { name: old.name.clone() };
             }
-            // So the name is taken at once, and those who have to dial the node know where.
+            // Writing the entry now reserves the name, and tells the peers where to dial.
             if self.facts.write(FactKey::member(guest.id), guest.encode()).is_none() {
                 tracing::error!(
                     name = guest.name,

@@ -1,4 +1,4 @@
-//! What a node knows of itself, gathered by the driver for an answer.
+//! A snapshot of a node's state, from which status replies and metrics are built.
 
 use std::rc::Rc;
 
@@ -30,29 +30,28 @@ pub(crate) struct PeerState {
     pub(crate) up: bool,
     /// Membership says it is alive.
     pub(crate) alive: bool,
-    /// This node held records when the peer came up, the last time.
+    /// This node held records when the peer last came up.
     pub(crate) may_lack: bool,
     /// Round trip on the requests connection in microseconds, while it is open.
     pub(crate) rtt_us: Option<u64>,
-    /// How it answers, as the engine has learned.
+    /// The engine's statistics on its replies.
     pub(crate) answers: PeerStats,
-    /// Frames that its full buffer did not take.
+    /// Frames dropped because its send buffer was full.
     pub(crate) dropped: u64,
     pub(crate) traffic: Traffic,
 }
 
-/// How failure detection goes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Detection {
-    /// Times that membership found its own timing broken.
+    /// Times that the failure detector noticed a pause of this process.
     pub(crate) irregularities: u64,
-    /// How late this node was of late.
+    /// This node's recent lateness, which extends the timeout for suspects.
     pub(crate) lateness: u64,
     /// Peers that may be down.
     pub(crate) suspects: usize,
 }
 
-/// The partitions as this node sees their owners, each in the class in which it is worst off.
+/// Partition availability as seen by this node. Each partition counts in its least available class.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PartitionCounts {
     pub(crate) all: u32,
@@ -60,14 +59,13 @@ pub(crate) struct PartitionCounts {
     pub(crate) degraded: u32,
     /// Among them, those with fewer owners up than a majority.
     pub(crate) below_quorum: u32,
-    /// Among those, the ones of which that is so in the default class.
+    /// Those that are below quorum in the default class.
     pub(crate) unserved: u32,
 }
 
-/// All figures of one node.
 #[derive(Clone)]
 pub(crate) struct Snapshot {
-    /// The node's own, ready to be sent. Its name is filled in from the view.
+    /// The node's own status. Its name is filled in from the view.
     pub(crate) node: NodeStatus,
     /// Ascending by id, without this node.
     pub(crate) peers: Vec<PeerState>,
@@ -75,9 +73,9 @@ pub(crate) struct Snapshot {
     pub(crate) store: ShardStats,
     /// The disks under log and index.
     pub(crate) disks: Measured,
-    /// What is held for owners that were away, ascending by id.
+    /// Hints by target owner, ascending by id.
     pub(crate) hinted: Vec<TargetHints>,
-    /// Logs that were set aside and lie beside the one in use.
+    /// Unreadable logs that were set aside.
     pub(crate) set_aside: Rc<[String]>,
     /// Background work.
     pub(crate) tasks: Vec<TaskFigures>,
@@ -91,7 +89,7 @@ pub(crate) struct Snapshot {
     pub(crate) clients: usize,
     pub(crate) detection: Detection,
     pub(crate) partitions: PartitionCounts,
-    /// It was told to stop, and answers what is under way.
+    /// A graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
 }
 
@@ -106,7 +104,7 @@ impl Snapshot {
         self.meters.fragments.get(self.disks.mean_fragment_bytes)
     }
 
-    /// How many records are held here for an owner that was away, and for how long the oldest, in milliseconds.
+    /// The number of hints for a node, and the age of the oldest in milliseconds.
     pub(crate) fn hinted_for(&self, node: NodeId) -> (u64, u64) {
         let hinted = self.hinted.iter().find(|hinted| hinted.target == node);
         hinted.map_or((0, 0), |hinted| (hinted.keys as u64, hinted.oldest_ms))

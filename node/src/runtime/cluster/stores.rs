@@ -1,10 +1,9 @@
-//! Which stores this node has had, so that one that was replaced as a whole is missed.
+//! Detects that a node's whole store was replaced, by recording its store ids in the cluster metadata.
 //!
-//! A node whose log is gone knows from its directory that there was one. When the whole directory is gone, or that of an earlier store
-//! was put back, nothing there says so; but the other nodes remember. So each store that a node begins with is a fact, written when the
-//! store is whole: when the node began with it, and again when everything had come back that an earlier one held. A node that hears of a
-//! store of its own which it has not made good for yet begins to refill. Before, for some milliseconds after the first other node has
-//! connected, its absences do count.
+//! A node that loses only its log can tell from its directory. If the whole directory is lost, or an earlier store is restored, only the
+//! other nodes can tell. Each store therefore has a metadata entry, written when the store is complete: at its creation, and after each
+//! rebuild. A node that learns of one of its own stores whose records it has not recovered starts a rebuild. Until then, for a few
+//! milliseconds after the first peer connects, its missing keys do count towards read quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +28,7 @@ fn number(me: NodeId, fact: &Fact) -> Option<u128> {
     number.try_into().ok().map(u128::from_be_bytes)
 }
 
-/// Whether the store of this fact has got back what another one held.
+/// Whether this entry's store has recovered the records of store `other`.
 fn has_recovered(fact: &Fact, other: u128) -> bool {
     let (numbers, _) = fact.body.as_chunks::<NUMBER_BYTES>();
     numbers.iter().any(|number| u128::from_be_bytes(*number) == other)
@@ -53,7 +52,7 @@ impl Stores<'_> {
         let own = self.facts.iter().find(|fact| number(self.me, fact) == Some(mine));
         let others = self.facts.iter().filter_map(|fact| Some((number(self.me, fact)?, fact)));
         let is_missed = |(other, fact): &(u128, &&Fact)| {
-            // It took the place of mine after mine had taken its.
+            // The other store replaced mine again after mine had replaced it.
             let came_after = |own: &&Fact| has_recovered(fact, mine) && fact.version > own.version;
             !own.is_some_and(|own| has_recovered(own, *other) && !came_after(own))
         };
@@ -69,7 +68,7 @@ impl Cluster {
         Stores { me: self.me, facts }.missed_by(mine)
     }
 
-    /// The store in use is whole: it has what these held.
+    /// Records that the current store is complete, and has recovered the records of `missed`.
     pub(crate) fn note_store(&mut self, mine: u128, missed: &BTreeSet<u128>) {
         let key = FactKey::store(self.me, mine);
         let held = self.facts.set().body(&key);
@@ -112,7 +111,7 @@ mod tests {
     fn a_store_misses_those_before_it_until_it_has_made_good_for_them() {
         let mut facts = vec![fact(1, 1, &[])];
         assert_eq!(missed(&facts, 1), []);
-        // The directory is gone. The new store is written of before anybody could tell of the old one.
+        // The directory is lost. The new store is recorded before any peer reports the old one.
         assert_eq!(missed(&facts, 2), [1]);
         facts.push(fact(2, 1, &[]));
         assert_eq!(missed(&facts, 2), [1]);

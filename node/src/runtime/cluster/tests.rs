@@ -1,4 +1,4 @@
-//! Facts become views and answers, and what is answered is on disk.
+//! Tests that metadata yields the right views and replies, and is durable before a reply.
 
 use kvorum_gossip::facts::{NodeAddresses, decode_file};
 use kvorum_gossip::{FactKey, FactSet, Facts, FactsMessage, MemberFact};
@@ -118,7 +118,7 @@ fn every_node_derives_the_same_layout_members_and_first_bucket() {
     connect(&mut one, &mut two);
     assert_eq!(one.facts.set().digest(), two.facts.set().digest());
     assert_eq!(one.view(), two.view());
-    // Each says of itself alone what it knows.
+    // Each node reports only its own features.
     let features = one.view().members.iter().map(|member| member.features);
     assert!(features.eq([Features::KNOWN, Features::KNOWN, Features::NONE, Features::NONE]));
     assert_eq!(one.view().members.len(), 4);
@@ -166,7 +166,7 @@ fn corrected_settings_take_effect_and_a_node_is_right_about_its_own_addresses() 
     assert!(restarted.view().members[..2].iter().all(|member| member.peer_addr == MOVED));
     assert!(restarted.view().buckets.contains_key(&named("kept")));
 
-    // Somebody had written something else about node 1: node 1 knows better, and its word is newer.
+    // Another node wrote a different entry for node 1, which overwrites it with a newer one.
     let mut other = Facts::new(NodeId(3), FactSet::default());
     let stale =
         MemberFact::decode(one.facts.set().body(&FactKey::member(NodeId(1))).unwrap()).unwrap();
@@ -181,7 +181,7 @@ fn corrected_settings_take_effect_and_a_node_is_right_about_its_own_addresses() 
     assert_eq!(older.view().members[0].peer_addr, MOVED);
 }
 
-/// Carries what two nodes say to each other, from their connection until neither says anything more.
+/// Connects two nodes and delivers their messages. Panics unless the exchange ends.
 fn connect(one: &mut Cluster, two: &mut Cluster) {
     let (first, second) = (one.me, two.me);
     one.peer_up(second);
@@ -241,7 +241,7 @@ fn two_processes_under_one_id_do_not_correct_each_other_without_end() {
     copy.cluster.members[0].addresses.peers = MOVED.to_owned();
     let (mut one, mut other) =
         (cluster(1, FactSet::default()), with_keys(&copy, FactSet::default()));
-    // Ends.
+    // Asserts that the exchange ends.
     connect(&mut one, &mut other);
 }
 

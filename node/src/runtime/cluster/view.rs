@@ -1,4 +1,4 @@
-//! From facts to what the engine needs, and this node's own word among them.
+//! Builds the engine's view from the cluster metadata, and maintains this node's member entry.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ pub(crate) fn own_member(config: &Config) -> MemberFact {
     member
 }
 
-/// Writes this node's own member fact unless it has done so already and nothing has changed since: what a node says of itself
-/// is newer than what others derive from their settings, which may not know yet that it has moved.
+/// Writes this node's member entry unless it is up to date, and returns whether it did. A written entry supersedes those that peers derive
+/// from their settings, which may have an old address.
 pub(super) fn write_own_member(config: &Config, facts: &mut Facts) -> bool {
     let key = FactKey::member(config.node.id);
     let mut right = own_member(config);
@@ -38,8 +38,7 @@ pub(super) fn write_own_member(config: &Config, facts: &mut Facts) -> bool {
     written
 }
 
-/// What the facts say, in an epoch. Facts that this version cannot read are passed over. Epoch 0 was not chosen, so its stores are those
-/// that the facts name.
+/// Builds the view for an epoch, skipping unreadable entries. Epoch 0 was not voted on, so its stores come from the metadata.
 pub(super) fn build(
     cluster_name: &str,
     facts: &FactSet,
@@ -65,7 +64,6 @@ pub(super) fn build(
     }
 }
 
-/// Logs what cannot be read, and goes on without it.
 fn readable<T, E: std::fmt::Display>(decoded: Result<T, E>) -> Option<T> {
     decoded.inspect_err(|error| tracing::warn!(%error, "ignoring unreadable metadata")).ok()
 }

@@ -1,9 +1,9 @@
-//! What the driver checks after each batch of events.
+//! The driver's checks after each batch of events.
 //!
-//! - **Clocks.** A node whose wall clock is wrong is named in the log: when that is found, when it changes much, and then once an hour.
-//! - **Disks.** What was measured of the disks goes to the store, and into the log if it is news. The index's memory is looked at as often.
-//! - **Lost stores.** A store that took the place of another one is refilled from the other owners, though nothing in its directory
-//!   says that something is missing: the cluster's facts know the earlier store.
+//! - **Clocks.** A wrong wall clock is logged when it is detected, when it changes much, and then once an hour.
+//! - **Disks.** Free space is passed to the store, and changes of state are logged. Index memory is checked at the same time.
+//! - **Lost stores.** If the cluster metadata shows that this store replaced another, it is rebuilt from the other replicas, even though
+//!   its directory shows no loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,14 @@ use kvorum_store::clock::NS_PER_MS;
 use crate::engine::Now;
 use crate::runtime::driver::Driver;
 
-/// Milliseconds between two looks.
+/// Milliseconds between clock checks.
 const LOOK_EVERY_MS: u64 = 1_000;
 
-/// Milliseconds in which a node is named once at most, however its clock is set, and those after which it is named again.
+/// The minimum time between log lines about one node's clock, and the time between reminders.
 const QUIET_MS: u64 = 60_000;
 const REMIND_MS: u64 = 3_600_000;
 
-/// What was said last of whom.
+/// The last logged clock offset of each node.
 #[derive(Default)]
 pub(super) struct WrongClocks {
     said: BTreeMap<NodeId, Said>,
@@ -34,7 +34,7 @@ struct Said {
 }
 
 impl WrongClocks {
-    /// Whether a node's clock is to be spoken of now, which is off by so much, or right at 0.
+    /// Whether to log this offset now. 0 means that the clock is correct.
     fn is_news(&mut self, now_ns: u64, node: NodeId, off_ms: i64) -> bool {
         let Some(said) = self.said.get(&node).copied() else {
             if off_ms != 0 {
@@ -89,7 +89,7 @@ fn log_change(node: &str, off_ms: i64) {
 }
 
 impl Driver {
-    /// Tells the store, and the operator if it is news to him.
+    /// Passes a new measurement to the store, and logs any change of state.
     pub(super) fn check_disks(&mut self, now: Now) {
         let Some(measured) = self.parts.disks.news() else { return };
         let free_bytes = measured.log.map(|log| log.free_bytes);
@@ -100,13 +100,13 @@ impl Driver {
     }
 }
 
-/// What is known of it.
+/// The state of lost-store detection.
 pub(super) struct Losses {
-    /// The facts may say something new.
+    /// The metadata has changed since the last check.
     is_news: bool,
-    /// The others are to be told of this store as soon as it is whole.
+    /// This store must be recorded in the metadata once it is complete.
     is_owed: bool,
-    /// Earlier stores whose records are being got back.
+    /// Earlier stores whose records are being rebuilt.
     missed: BTreeSet<u128>,
 }
 
@@ -124,8 +124,7 @@ impl Losses {
 }
 
 impl Driver {
-    /// Begins to refill when the facts tell of a store that this one took the place of, and tells the others when it is whole.
-    /// Returns whether there was anything to do.
+    /// Starts a rebuild if this store replaced another, and records the store once it is complete. Returns whether it did anything.
     pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
         let (cluster, shard, losses) =
             (&mut self.parts.cluster, &mut self.parts.shard, &mut self.losses);

@@ -1,7 +1,7 @@
-//! The clients as the driver knows them: where their answers go, and a span for each request at work.
+//! The driver's table of clients: their reply buffers, requests in flight and tracing spans.
 //!
-//! A client that goes leaves its requests behind: the engine ends what it has begun. They count at the gate until then, so that
-//! whoever asks, goes and comes again gets no more work done than whoever stays.
+//! The engine finishes the requests of a client that disconnects. They count towards admission control until then, so reconnecting does not
+//! bypass the limits.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,17 +19,15 @@ use crate::runtime::metrics::{Meters, Operation};
 use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::telemetry;
 
-/// One client.
 struct Connected {
     caller: Caller,
     outgoing: Rc<Outgoing>,
     account: Rc<Account>,
-    /// Its requests at work, as many as a conversation lets in.
+    /// Its requests in flight, which the listener limits.
     at_work: ByRequest<AtWork>,
 }
 
-/// What belongs to the requests of one client, by request id. A client ought not to use an id twice at a time; of one that does
-/// each request counts all the same, or it would get more of them past the gate than anybody else.
+/// One client's requests by id. Concurrent requests with the same id count separately, so reusing ids does not bypass admission control.
 struct ByRequest<T>(BTreeMap<(u64, u32), T>);
 
 impl<T> ByRequest<T> {
@@ -49,22 +47,20 @@ impl<T> ByRequest<T> {
     }
 }
 
-/// A request at work.
 struct AtWork {
     operation: Operation,
     arrival: Arrival,
 }
 
-/// How a request came in.
 pub(crate) struct Arrival {
-    /// When its bytes had come, in monotonic nanoseconds.
+    /// When the request was read, in monotonic nanoseconds.
     pub(crate) at_ns: u64,
-    /// Of a request for data, which was let in.
+    /// Only data requests have a ticket.
     pub(crate) ticket: Option<Ticket>,
 }
 
 impl Arrival {
-    /// It is answered: tells the gate, and how many nanoseconds that took.
+    /// Reports the latency to admission control, and returns it in nanoseconds.
     fn answered(self, now: Now, response: &Response) -> u64 {
         let took_ns = now.mono_ns.saturating_sub(self.at_ns);
         if let (Some(ticket), Some(pace)) = (self.ticket, pace(took_ns, response)) {
@@ -74,19 +70,17 @@ impl Arrival {
     }
 }
 
-/// All clients.
 pub(crate) struct Clients {
     connected: BTreeMap<ClientNumber, Connected>,
-    /// What clients that are gone had asked for data, while the engine works on it. The gate bounds how many there are.
+    /// Unfinished data requests of disconnected clients, bounded by admission control.
     left_behind: BTreeMap<ClientNumber, ByRequest<Arrival>>,
     meters: Rc<Meters>,
-    /// Only while somebody listens at level `debug`: a span costs more than many a request.
+    /// Filled only at log level `debug`, because a span costs more than many requests do.
     spans: BTreeMap<(ClientNumber, u64), Span>,
     answered: u64,
 }
 
 impl Clients {
-    /// Nobody yet. Answers are counted in `meters`.
     pub(crate) fn new(meters: Rc<Meters>) -> Clients {
         Clients {
             connected: BTreeMap::new(),
@@ -97,7 +91,6 @@ impl Clients {
         }
     }
 
-    /// A client has connected.
     pub(crate) fn opened(
         &mut self,
         client: ClientNumber,
@@ -115,7 +108,6 @@ impl Clients {
         self.connected.get(&client).map(|connected| connected.caller)
     }
 
-    /// It is gone.
     pub(crate) fn gone(&mut self, client: ClientNumber) {
         let at_work = self.connected.remove(&client).map(|connected| connected.at_work.0);
         let arrivals = at_work.into_iter().flatten().map(|(id, at_work)| (id, at_work.arrival));
@@ -127,7 +119,7 @@ impl Clients {
         self.spans.retain(|(of, _), _| *of != client);
     }
 
-    /// Begins a request's time, and its span.
+    /// Registers a request and opens its span.
     pub(crate) fn began(
         &mut self,
         client: ClientNumber,
@@ -148,8 +140,7 @@ impl Clients {
         self.spans.insert((client, id), span);
     }
 
-    /// Sends an answer, and ends the request's span. A client that is gone gets none, and one that does not know large values is told so
-    /// in the place of each.
+    /// Sends a reply, if the client is still connected, and closes the span. An older client gets an error instead of each large value.
     pub(crate) fn answer(
         &mut self,
         now: Now,
@@ -200,7 +191,7 @@ impl Clients {
     }
 }
 
-/// An answer that shows large values, with an error in the place of each.
+/// Replaces each large value in a reply with an error. `None` if there is none.
 fn without_large_values(response: &Response) -> Option<Response> {
     let shows_one = |done: &GetDone| done.values.iter().any(|value| value.large.is_some());
     let is_large =
@@ -228,8 +219,8 @@ fn without_large_values(response: &Response) -> Option<Response> {
     }
 }
 
-/// What an answer's time says of how quickly the node works: that of one key's request that came to its end, and whatever
-/// was late. Listings and batches that succeeded take long by their nature, and what was refused took no work.
+/// The latency sample for admission control, taken from completed single-key requests and all timeouts. Successful listings and batches are
+/// inherently slow, and refusals take no work.
 fn pace(took_ns: u64, response: &Response) -> Option<Pace> {
     match response.bare() {
         Response::Put(_)

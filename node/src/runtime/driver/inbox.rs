@@ -1,4 +1,4 @@
-//! Where everything that happens arrives.
+//! The driver's event queues, and their priorities.
 
 use std::io;
 
@@ -12,18 +12,17 @@ use crate::runtime::listener::ClientEvent;
 use crate::runtime::peers::PeerEvent;
 use crate::runtime::storage::workers::WorkerReport;
 
-/// One thing that happened.
 pub(crate) enum Event {
     Peer(PeerEvent),
     Client(ClientEvent),
     Worker(WorkerReport),
     /// The thread of large values.
     Bulk(BulkReport),
-    /// The admin port asks for figures.
+    /// The admin port requests a snapshot.
     Question(Question),
     /// The facts file was written, or could not be.
     Saved(io::Result<()>),
-    /// The same of the epoch file.
+    /// The epoch file was written, or could not be.
     Kept(io::Result<()>),
     /// The process was told to stop.
     Stop,
@@ -31,7 +30,6 @@ pub(crate) enum Event {
     Deadline,
 }
 
-/// The queues.
 pub(crate) struct Inbox {
     pub(crate) peers: mpsc::Receiver<PeerEvent>,
     pub(crate) clients: mpsc::Receiver<ClientEvent>,
@@ -45,8 +43,7 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Waits for whatever happens first. What is rare goes first, or a flood would hide it; finished work goes before new
-    /// work.
+    /// Waits for the next event. Rare events have priority so that a flood cannot starve them, and completions precede new work.
     pub(crate) async fn next(&mut self, deadline: Option<Instant>) -> Event {
         let due = async {
             match deadline {
@@ -68,8 +65,7 @@ impl Inbox {
         }
     }
 
-    /// Takes what else is there, a bounded number from each queue, so that it is worked off as one batch. Whether that left
-    /// something in a queue.
+    /// Takes a bounded batch from each busy queue. Returns whether events remain.
     pub(crate) fn drain(&mut self, mut take: impl FnMut(Event)) -> bool {
         for _ in 0..limits::EVENTS_PER_TURN {
             let Ok(report) = self.workers.try_recv() else { break };

@@ -1,7 +1,6 @@
-//! Following who is a member: whom to dial, probe and tell the engine of, whom to shut out, and when this node itself is out.
+//! Applies membership changes: dials and probes new members, disconnects removed ones, and stops this node if it was removed.
 //!
-//! A node that learns that it is gone ends at once, as if it were killed: what it could still answer would be an error or out of date,
-//! and clients that lose a connection ask the others.
+//! A removed node exits at once, as if killed. Its replies could only be errors or stale, and disconnected clients retry on other nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,14 +15,14 @@ use crate::runtime::driver::{Driver, Parts};
 use crate::runtime::error::RunError;
 use crate::runtime::peers::{CloseCode, Members, Purpose};
 
-/// Membership only passes addresses on; connections are dialled by name each time. So names are not looked up for it.
+/// Host names are not resolved here: gossip only passes addresses on, and the dialler resolves names on every attempt.
 pub(crate) fn seed(node: NodeId, address: &str) -> Seed {
     Seed { node, address: address.parse().unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))) }
 }
 
 impl Driver {
-    /// Tells the doors, the dialling tasks and membership who is a member and where. Begins to keep in touch with new ones, and ends that
-    /// with those that are gone.
+    /// Publishes the member list to the listeners, the dialler and the failure detector. Connects to new members and disconnects removed
+    /// ones.
     pub(super) fn follow_members(&mut self, now: Now) {
         let view = Arc::clone(self.parts.cluster.view());
         let address = |member: &MemberView| (member.id, member.peer_addr.clone());
@@ -55,13 +54,13 @@ impl Driver {
         }
     }
 
-    /// Whether what a peer says counts: it is not gone, and began as the same cluster.
+    /// Whether to accept a peer's messages: it was not removed, and has the same initial layout.
     pub(super) fn accepts_from(&self, peer: NodeId) -> bool {
         let cluster = &self.parts.cluster;
         !cluster.view().epoch.gone.contains(&peer) && !cluster.has_config_mismatch(peer)
     }
 
-    /// Closes the connections of a node that is gone. Returns whether that is news.
+    /// Closes a removed node's connections. Returns false if that was already done.
     fn disconnect_removed(&mut self, now: Now, node: NodeId) -> bool {
         if !self.parts.dialler.address_book.forget(node) {
             return false;
@@ -73,7 +72,7 @@ impl Driver {
         true
     }
 
-    /// Tells a peer the number of the epoch before any facts, by which one that starts might think that it can serve.
+    /// Sends the epoch number before any metadata, which could otherwise convince a starting peer that it may serve.
     pub(super) fn show_epoch(&mut self, now: Now, peer: NodeId) {
         let epoch = self.parts.cluster.view().epoch.number;
         if epoch > 0 {
@@ -81,7 +80,7 @@ impl Driver {
         }
     }
 
-    /// The engine acts by this epoch from now on.
+    /// Call when the engine has adopted this epoch.
     pub(super) fn adopted(&mut self, epoch: &Arc<Epoch>) {
         tracing::info!(epoch = epoch.number, layout = %epoch.layout.name(), "adopted a new epoch");
         if epoch.gone.contains(&self.parts.me) {
@@ -90,7 +89,7 @@ impl Driver {
         self.parts.cluster.adopt(epoch);
     }
 
-    /// This node is no member any more. It has left if it had nothing to look after by the last epoch in which it was one.
+    /// Stops this node because it is no longer a member. It counts as having left cleanly if its last epoch gave it no data.
     pub(super) fn stop_as_removed(&mut self) {
         if self.is_gone() {
             return;
@@ -105,7 +104,7 @@ impl Driver {
         tracing::info!("stopping: this node is no longer a member of the cluster");
     }
 
-    /// Whether it has learnt so. Nothing more is taken up then.
+    /// Whether this node knows that it was removed. It then handles no more events.
     pub(super) fn is_gone(&self) -> bool {
         matches!(self.failed, Some(RunError::Gone { .. } | RunError::Left { .. }))
     }

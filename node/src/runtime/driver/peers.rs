@@ -1,4 +1,4 @@
-//! The peers as the driver knows them: connections, liveness, and what follows from both.
+//! The driver's table of peers: their connections, their liveness, and whether the engine sees them as up.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,14 @@ use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::cluster::{PeerState, Traffic};
 use crate::runtime::peers::{CloseCode, Link, LinkId, Purpose};
 
-/// One peer.
 #[derive(Default)]
 struct Peer {
     links: BTreeMap<Purpose, Link>,
-    /// Membership says so.
+    /// According to the failure detector.
     alive: bool,
     /// The engine has been told that it is up.
     up: bool,
-    /// This node held records when that was, the last time.
+    /// This node held records when the peer last came up.
     may_lack: bool,
     /// Until when the engine may be waiting for the answer to a heavy message, in monotonic nanoseconds.
     heavy_until_ns: u64,
@@ -27,13 +26,10 @@ struct Peer {
 /// What a change means for the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
-    /// It can be asked from now on.
     Up,
-    /// It cannot.
     Down,
 }
 
-/// All peers.
 #[derive(Default)]
 pub(crate) struct Peers {
     peers: BTreeMap<NodeId, Peer>,
@@ -71,8 +67,8 @@ impl Peers {
         peer.is_some_and(|peer| now.mono_ns < std::mem::take(&mut peer.heavy_until_ns))
     }
 
-    /// A connection is lost; false when it has been replaced before and nothing changes. The bulk connection has a long idle timeout, so it is
-    /// closed with the connection for requests to the same process.
+    /// A connection is lost; false when it has been replaced before and nothing changes. The bulk connection has a long idle timeout, so it
+    /// is closed with the connection for requests to the same process.
     pub(crate) fn disconnected(&mut self, node: NodeId, purpose: Purpose, id: LinkId) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let is_current = peer.links.get(&purpose).is_some_and(|link| link.id == id);
@@ -123,7 +119,7 @@ impl Peers {
         self.peers.values().flat_map(|peer| peer.links.values())
     }
 
-    /// For a status answer; how well the peer answers is the engine's to know.
+    /// A peer's state for status replies. `answers` comes from the engine.
     pub(crate) fn state(&self, node: NodeId, answers: PeerStats) -> PeerState {
         let peer = self.peers.get(&node);
         let link = peer.and_then(|peer| peer.links.get(&Purpose::Requests));

@@ -1,4 +1,4 @@
-//! A node's figures, gathered for an answer. The store's own work is shown like all other background work.
+//! Collects the node's snapshot, listing the store's maintenance among the background tasks.
 
 use std::rc::Rc;
 
@@ -31,7 +31,7 @@ impl Driver {
             log_bytes: store.log_bytes,
             live_bytes: store.live_bytes,
             index_backlog: store.index_backlog as u64,
-            // Either way it counts for no quorum yet, and whoever restarts one node after the other has to wait.
+            // In both cases the node counts for no quorum yet, and a rolling restart has to wait.
             refilling: store.refilling || store.rebuilding,
             requests: self.clients.answered(),
             hinted_keys: store.hints.keys as u64,
@@ -112,7 +112,7 @@ pub(super) fn with_upkeep(
 }
 
 fn reading(done: u64, total: u64, running_ms: u64) -> Reading {
-    // What is to be read is an estimate, and may turn out to be more.
+    // The total is an estimate, and may be too low.
     let total = total.max(done);
     let per_s = done.saturating_mul(1_000) / running_ms.max(1);
     Reading { done, total, per_s, running_ms, ..Reading::default() }

@@ -1,16 +1,14 @@
-//! One client's connection after the handshake, over whatever carries bytes both ways.
+//! One client connection after its handshake, over any bidirectional byte stream.
 //!
-//! Each request is admitted or refused as soon as it has been read. What is too much for the node, for the tenant or for the
-//! connection is answered "overloaded" before the requests that were admitted are. While too many bytes of replies wait for the client to
-//! read them, nothing more is read from it.
+//! Each request is admitted or refused as soon as it is read, so refusals overtake the replies to admitted requests. Reading stops while
+//! the client has too many unread replies.
 //!
-//! **Large frames** are counted before they are taken in: the length is in the first four bytes. If there is no room, the bytes are thrown
-//! away as they arrive, and the request id near the beginning of the frame gets an answer that says so. A frame that has begun must
-//! arrive in time, so that nobody holds memory by sending a byte now and then. Megabytes are read and written in turns with everything
-//! else that the thread does.
+//! **Large frames** reserve memory when their four-byte length arrives. Without memory, the bytes are discarded as they arrive, and the
+//! request id at the start of the frame gets an overload error. A frame must arrive within a timeout, so a slow sender cannot hold memory.
+//! Large reads and writes yield regularly to the thread's other tasks.
 //!
-//! **Accounts.** Small requests are bounded by their number. Large ones are counted by their bytes against a quota of all clients together,
-//! from the moment their length is known until they are answered; large replies until they have been written.
+//! **Accounts.** Small requests are limited by number. Large requests count towards a byte quota shared by all clients until they are
+//! answered, and large replies until they are written.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -47,7 +45,7 @@ use crate::runtime::net::quota::{Quota, Taken};
 /// Protocol versions that this node speaks with clients.
 const VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION..=PROTOCOL_VERSION;
 
-/// Why a conversation ended before its time. The client sees its connection closed.
+/// Why the node closed a client's connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConversationError {
     /// The connection failed.
@@ -56,13 +54,13 @@ pub(crate) enum ConversationError {
     /// No greeting in time.
     #[error("{0}")]
     Late(#[from] Late),
-    /// All places for clients are taken, or all for this client's source.
+    /// The connection limit of the node, or of this source, is reached.
     #[error("too many client connections")]
     NoPlace,
     /// What came first was no greeting, or one of another protocol.
     #[error("the greeting was refused")]
     Greeting,
-    /// It is not known who it is.
+    /// Authentication failed.
     #[error("authentication failed: {0}")]
     NotLetIn(AccessRefusal),
     /// A frame too long, or one without a request id to answer to.
@@ -76,7 +74,7 @@ pub(crate) enum ConversationError {
     Stopping,
 }
 
-/// Serves one client until it leaves. It is a stranger until it has been greeted.
+/// Serves one client until it disconnects. The handshake slot is released after the greeting.
 pub(crate) async fn serve<R, W>(
     port: Rc<ClientPort>,
     (source, shown): (Source, Shown),
@@ -93,7 +91,7 @@ where
     let (_place, caller, features) = slot.until(greeting).await??;
     drop(slot);
     let client = port.next_number();
-    // The conversation reads no further while much waits here, and `push_answer` bounds what its requests at work add to it.
+    // No limit is needed here: reading stops while the buffer is large, and `push_answer` bounds the remaining replies.
     let outgoing = Rc::new(Outgoing::new(usize::MAX));
     let (account, tenant) = (port.account(source, features), port.tenant(caller, source));
     intake.account_to(account.clone());
@@ -109,20 +107,20 @@ where
         Conversation { port: &port, client, outgoing: &outgoing, account: &account, tenant };
     let ended = tokio::select! {
         ended = conversation.read(&mut intake) => ended,
-        // Nothing that is still asked could be answered.
+        // Without a writer, no further request could be answered.
         _ = &mut writing => Err(ConversationError::Stopping),
     };
     outgoing.close();
     if ended.is_ok() {
-        // It says nothing more, and may still be reading.
+        // The client has finished sending, but may still be reading.
         let _ = timeout(limits::WRITE_OUT_WITHIN, writing).await;
     }
-    // A closed channel means that the driver is gone, and then nobody wants to know.
+    // This fails only if the driver is gone.
     let _ = port.events.send(ClientEvent::Gone { client }).await;
     ended
 }
 
-/// The first frame of both sides; the client's place, who it is and what it knows, if it was welcome.
+/// Exchanges greetings. Returns the client's connection permit, identity and features.
 async fn greet<R, W>(
     port: &ClientPort,
     (source, shown): (Source, Shown),
@@ -167,7 +165,7 @@ where
     outcome
 }
 
-/// Who a greeting is from and what to answer, or why it is refused.
+/// Negotiates the version and authenticates the client.
 fn welcome(
     port: &ClientPort,
     shown: Shown,
@@ -185,7 +183,7 @@ fn welcome(
     Ok((caller, Welcome { protocol, features, node: port.me, cluster_name }))
 }
 
-/// Logs why a conversation ended before its time. Who was not let in is worth knowing without looking closely.
+/// Logs why a connection ended. Only authentication failures are logged above level `debug`.
 pub(super) fn log_end(address: SocketAddr, error: &ConversationError) {
     match error {
         ConversationError::NotLetIn(reason) => {
@@ -257,7 +255,7 @@ impl Conversation<'_> {
         }
     }
 
-    /// Lets a request in, if there is a place for it. Requests about the cluster need one of their connection only.
+    /// Applies admission control. Administrative requests are subject only to the connection's limit.
     fn admit(&self, request: &Request, arrived_ns: u64) -> Result<Option<Ticket>, Refused> {
         let admission = &self.port.admission;
         if !self.account.has_place() {
@@ -269,7 +267,7 @@ impl Conversation<'_> {
         }
     }
 
-    /// Answers what is not begun. Whoever sends nothing else must not keep everybody else from their turn.
+    /// Sends a refusal, and yields regularly so that a flood of refused requests cannot starve other tasks.
     async fn refuse(&self, request_id: u64, answer: Response) {
         push_answer(self.outgoing, self.account, request_id, &answer);
         if self.port.admission.refused_enough() {
@@ -278,7 +276,7 @@ impl Conversation<'_> {
     }
 }
 
-/// Writes what gathers until the buffer is closed, and then waits until the transport has taken care of it.
+/// Writes batches until the buffer is closed, and then shuts the stream down.
 async fn write<W: AsyncWrite + Unpin>(mut writer: W, outgoing: Rc<Outgoing>, account: Rc<Account>) {
     let mut written = Ok(());
     while written.is_ok()
@@ -308,8 +306,8 @@ async fn write<W: AsyncWrite + Unpin>(mut writer: W, outgoing: Rc<Outgoing>, acc
     outgoing.finish();
 }
 
-/// Appends an answer. One that does not fit a frame is replaced by an error that says so, and so is one that tells what is
-/// there while too much waits already: it has changed nothing, and can be asked for again.
+/// Queues a reply. An oversized reply is replaced by an error. So is the reply to a read while too many bytes are unread, which is safe
+/// because the read can be retried.
 pub(crate) fn push_answer(
     outgoing: &Outgoing,
     account: &Account,
@@ -348,7 +346,7 @@ pub(crate) fn push_answer(
     }
 }
 
-/// Whether an answer only tells what is there.
+/// Whether this is the reply to a read-only request.
 fn tells(answer: &Response) -> bool {
     matches!(
         answer.bare(),
@@ -379,26 +377,25 @@ fn not_understood(error: DecodeError) -> RequestError {
     RequestError::InvalidArgument { argument }
 }
 
-/// Room made for the reader at a time: little at first, since most connections of a crowd say little, and twice as much
-/// whenever it was used up. Frames are slices of it, so it is left to them and a new one made.
+/// Bounds of the read buffer. It starts small, because most connections send little, and doubles when it is used up. Frames are slices of
+/// it, so it is replaced, not reused.
 const ROOM_BYTES_MIN: usize = 4 << 10;
 const ROOM_BYTES_MAX: usize = 64 << 10;
 
-/// The part of a room that is enough for another read.
+/// A buffer is replaced when less than 1/N of it is free.
 const ENOUGH: usize = 16;
 
 /// Bytes of the length in front of a frame.
 const LENGTH_BYTES: usize = 4;
 
-/// The longest beginning of a frame up to and with its request id.
+/// The most bytes from the start of a frame to the end of its request id.
 const HEAD_BYTES: usize = 24;
 
-/// What came.
 pub(super) enum Arrived {
     /// A whole frame.
     Frame {
         frame: Bytes,
-        /// What has been counted for it if it is large.
+        /// The memory reserved for a large frame.
         room: Option<Taken>,
         /// When its last bytes were read, in monotonic nanoseconds. It may have waited here since.
         arrived_ns: u64,
@@ -417,7 +414,7 @@ pub(super) struct Intake<R> {
     /// When something was read last, in monotonic nanoseconds.
     read_ns: u64,
     account: Option<Rc<Account>>,
-    /// Bytes of the next room.
+    /// Size of the next read buffer.
     room_bytes: usize,
     /// For the large frame that is arriving.
     room: Option<Taken>,
@@ -428,7 +425,7 @@ pub(super) struct Intake<R> {
 }
 
 impl<R: AsyncRead + Unpin> Intake<R> {
-    /// Takes in frames of a greeting's length only until there is an [`Account`].
+    /// Accepts only frames of a greeting's size until an [`Account`] is set.
     pub(super) fn new(reader: R, clock: Clock) -> Intake<R> {
         let decoder = FrameDecoder::new(HELLO_BYTES);
         Intake {
@@ -450,7 +447,7 @@ impl<R: AsyncRead + Unpin> Intake<R> {
         self.account = Some(account);
     }
 
-    /// The next thing that comes. Not to be cancelled: what has begun to arrive may be lost.
+    /// Reads the next frame. Not cancel-safe: partly received data may be lost.
     pub(super) async fn next(&mut self) -> Result<Arrived, ConversationError> {
         let mut in_a_row = 0;
         loop {
@@ -471,7 +468,7 @@ impl<R: AsyncRead + Unpin> Intake<R> {
         }
     }
 
-    /// What can be had of the bytes that are there.
+    /// Decodes a frame from the buffered bytes, if they are enough.
     fn take(&mut self) -> Result<Option<Arrived>, ConversationError> {
         let buffer = self.decoder.buffer();
         let thrown_away = self.skipped.min(buffer.len());
@@ -533,15 +530,15 @@ fn announced(buffer: &BytesMut) -> Option<usize> {
     buffer.first_chunk::<LENGTH_BYTES>().map(|length| u32::from_be_bytes(*length) as usize)
 }
 
-/// Longer than a frame may be is the decoder's business.
+/// Oversized frames are left to the decoder, which rejects them.
 fn is_large(length: usize) -> bool {
     (limits::LARGE_REQUEST_BYTES + 1..=CLIENT_FRAME_BYTES).contains(&length)
 }
 
-/// One client's share of the quotas. Everything comes back when it is dropped.
+/// One client's share of the quotas, released on drop.
 pub(crate) struct Account {
     source: Source,
-    /// What it has greeted with, as far as this node knows it.
+    /// The negotiated features.
     features: Features,
     requests: Rc<Quota>,
     unread: Rc<Quota>,
@@ -576,12 +573,12 @@ impl Account {
         self.requests.take(self.source, bytes)
     }
 
-    /// Whether one more request may be at work.
+    /// Whether the connection is below its in-flight limit.
     pub(super) fn has_place(&self) -> bool {
         self.at_work.get() < limits::REQUESTS_PER_CLIENT
     }
 
-    /// A request is at work now, and holds this room if it is large.
+    /// Registers a request in flight, with its reserved memory if it is large.
     pub(super) fn began(&self, request_id: u64, room: Option<Taken>) -> Result<(), IdInUse> {
         self.at_work.set(self.at_work.get() + 1);
         let Some(room) = room else { return Ok(()) };
@@ -598,7 +595,7 @@ impl Account {
         }
     }
 
-    /// Whether so many bytes of answers may wait for the client; from now on they are counted.
+    /// Tries to reserve memory for a total of `bytes` unread reply bytes.
     pub(crate) fn may_owe(&self, bytes: usize) -> bool {
         if bytes <= limits::UNREAD_FREE_BYTES {
             return true;
@@ -615,7 +612,7 @@ impl Account {
         true
     }
 
-    /// What has been counted for the answers that waited: they are about to be written, and drop it when they are.
+    /// Takes the reservation for the queued replies. The writer drops it once they are written.
     pub(super) fn take_owed(&self) -> Option<Taken> {
         self.owed.borrow_mut().take()
     }

@@ -75,8 +75,7 @@ async fn converse(
     }
 }
 
-/// The sending half of a client's stream. To close a connection discards what the other side has not acknowledged, so shutting
-/// this down takes until the client has everything.
+/// The sending half of a client's stream. Closing a connection discards unacknowledged data, so shutdown waits for the acknowledgement.
 struct Answers {
     stream: SendStream,
     taken: Option<Taken>,
@@ -104,7 +103,7 @@ impl AsyncWrite for Answers {
             let _ = stream.finish();
             Box::pin(stream.stopped())
         });
-        // A client that is gone, or wants nothing more, has everything that it will take.
+        // If the client has disconnected or stopped the stream, there is nothing left to wait for.
         taken.as_mut().poll(context).map(|_| Ok(()))
     }
 }

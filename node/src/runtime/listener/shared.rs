@@ -1,6 +1,6 @@
-//! What the connections of all transports share, and what they tell the driver.
+//! State shared by all client connections, and the events that they send to the driver.
 //!
-//! A connection ends when the certificate that its client has shown is revoked: reading from it fails then, as if it were broken.
+//! When a client's certificate is revoked, reads from its connection fail, which ends the connection.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -37,43 +37,46 @@ use crate::runtime::tls::{Current, until_revoked};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ClientNumber(pub(crate) u64);
 
-/// One thing that happened on a client's connection.
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all are requests, and a box for each would cost more"
 )]
 pub(crate) enum ClientEvent {
-    /// A client has been greeted. Its answers go here, and what it makes the node hold is counted there.
-    Opened { client: ClientNumber, caller: Caller, outgoing: Rc<Outgoing>, account: Rc<Account> },
-    /// It asks. A request for data has been let in, and brings its ticket.
+    /// A client has completed its greeting.
+    Opened {
+        client: ClientNumber,
+        caller: Caller,
+        outgoing: Rc<Outgoing>,
+        account: Rc<Account>,
+    },
+    /// An admitted request. Data requests carry a ticket.
     Request {
         client: ClientNumber,
         request_id: u64,
         request: Request,
-        /// When its bytes had come, in monotonic nanoseconds.
+        /// When the request was read, in monotonic nanoseconds.
         arrived_ns: u64,
         ticket: Option<Ticket>,
     },
-    /// It is gone.
-    Gone { client: ClientNumber },
-    /// The port for clients over QUIC has failed, and hears nothing any more.
+    Gone {
+        client: ClientNumber,
+    },
+    /// The QUIC socket for clients has failed.
     Deaf,
 }
 
-/// What a door asks whether to let somebody in, and where it sends who is in.
+/// The listener's handles for authentication, admission control and reaching the driver.
 pub(crate) struct Guard {
     pub(crate) access: watch::Receiver<Arc<AccessTokens>>,
     pub(crate) clock: Clock,
     pub(crate) clock_off: ClockOff,
     pub(crate) events: mpsc::Sender<ClientEvent>,
-    /// Certificates that are not accepted.
     pub(crate) rejections: Rc<Rejections>,
     pub(crate) admission: Rc<Admission>,
     pub(crate) meters: Rc<Meters>,
 }
 
 impl Guard {
-    /// With a gate through which nobody has come yet.
     pub(crate) fn new(
         access: watch::Receiver<Arc<AccessTokens>>,
         clock: Clock,
@@ -86,18 +89,18 @@ impl Guard {
     }
 }
 
-/// A certificate of our authority that does not let anybody in as a client.
+/// Why a certificate from our authority is not accepted on the client port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CertificateRefusal {
-    /// It stands for nobody.
+    /// The certificate has no recognised identity.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// It stands for a node that is no member.
+    /// It belongs to a node that is not a member.
     #[error("{0} is not a member of this cluster")]
     NotAMember(NodeId),
 }
 
-/// Who is let in, and where what they say goes.
+/// The shared state and quotas of the client port.
 pub(crate) struct ClientPort {
     pub(crate) me: NodeId,
     pub(crate) cluster: String,
@@ -117,7 +120,7 @@ pub(crate) struct ClientPort {
 }
 
 impl ClientPort {
-    /// A door with room for so many clients.
+    /// `places` is the connection limit.
     pub(crate) fn new(
         places: usize,
         me: NodeId,
@@ -145,20 +148,19 @@ impl ClientPort {
         }
     }
 
-    /// A place for one more client, given back when it is dropped; `None` when all are taken, or all for this source.
+    /// A connection permit, released on drop. `None` if the limit of the node or of this source is reached.
     pub(super) fn place(&self, source: Source) -> Option<Taken> {
         self.places.take(source, 1)
     }
 
-    /// A client's account.
     pub(super) fn account(&self, source: Source, features: Features) -> Rc<Account> {
         Rc::new(Account::new((source, features), self.requests.clone(), self.unread.clone()))
     }
 
-    /// Who a client is, by its greeting and by what the transport knows of it.
+    /// Authenticates a client, checking token expiry against the time that most nodes share.
     ///
     /// # Errors
-    /// Why it is not let in.
+    /// Why authentication failed.
     pub(super) fn caller(&self, shown: Shown, token: &ShownToken) -> Result<Caller, AccessRefusal> {
         let off_ms = self.clock_off.get().saturating_neg();
         let now_ms = self.clock.now().wall_ms.saturating_add_signed(off_ms);
@@ -171,8 +173,8 @@ impl ClientPort {
         self.admission.tenant(TenantId::of(caller, source), limits, self.clock.now().mono_ns)
     }
 
-    /// What a certificate chain that TLS has verified, or the lack of one, stands for here. Certificates are for clients
-    /// and for members, who could do more on the peers' port anyway; without one there has to be a token.
+    /// Classifies a verified certificate chain, which may be empty. Members are accepted as clients, because they could do more on the peer
+    /// port anyway.
     ///
     /// # Errors
     /// Why the certificate is refused.
@@ -188,7 +190,7 @@ impl ClientPort {
                 Err(CertificateRefusal::NotAMember(node))
             }
             PeerName::Client | PeerName::Node(_) => Ok(Shown::Certificate),
-            // It opens the admin ports. Here its owner needs a token like anybody, and is told so.
+            // A scraper's certificate is valid only on admin ports. Here its owner needs a token.
             PeerName::Scraper => Ok(Shown::Nothing),
         }
     }

@@ -94,7 +94,7 @@ async fn serve(
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     // Answers are written in whole batches; waiting for more would only delay them.
     stream.set_nodelay(true)?;
-    // A client whose machine is gone says nothing, and would keep its place for ever.
+    // Without keepalive, a dead client would hold its connection permit for ever.
     let probes = TcpKeepalive::new()
         .with_time(limits::CLIENT_PROBED_AFTER)
         .with_interval(limits::CLIENT_PROBED_EVERY);

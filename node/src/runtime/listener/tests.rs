@@ -352,7 +352,7 @@ fn values_that_nobody_reads_do_not_gather_without_bound() {
         answers.push(request_id, &Response::Get(get.clone()));
     }
     assert!(outgoing.pending() < limits::UNREAD_BYTES_PER_CLIENT + (2 << 20));
-    // What a write was told is never replaced: it has happened.
+    // A write's reply is never replaced, because the write has happened.
     let before = outgoing.pending();
     answers.push(200, &Response::Done(Nothing {}));
     assert!(outgoing.pending() > before && outgoing.dropped() == 0);
@@ -375,7 +375,7 @@ fn whatever_one_connection_asks_at_once_is_answered_and_what_is_too_much_before_
             writer.write_all(&asked).await.unwrap();
             writer
         });
-        // Nobody works on those that were let in, and the others hear at once.
+        // The admitted requests stay unanswered, and the others are refused at once.
         let overloaded = RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS };
         assert!(overloaded.is_not_applied());
         for request_id in LET_IN..ASKED {
@@ -388,7 +388,7 @@ fn whatever_one_connection_asks_at_once_is_answered_and_what_is_too_much_before_
             assert_eq!(read_message::<Response>(frame).unwrap(), refused);
             assert!(answers.outgoing.pending() < limits::UNREAD_FREE_BYTES + 100);
         }
-        // Of the retries nobody knows what came of the attempt before.
+        // For retries, the outcome of the earlier attempt is unknown.
         assert!(result_counted(&meters, "put", "overloaded", (ASKED - LET_IN) / 2));
         for expected in 0..LET_IN {
             let Some(ClientEvent::Request { request_id, ticket: Some(_), .. }) =

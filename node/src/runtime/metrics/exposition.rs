@@ -1,7 +1,6 @@
-//! The text in which figures are handed to others: Prometheus' exposition format 0.0.4.
+//! A writer for Prometheus' text exposition format 0.0.4.
 //!
-//! Thirty lines suffice for writing it, and they allocate one string. Names and labels are ours; only label values can hold
-//! anything, so only they are escaped.
+//! It allocates one string. Metric and label names are constants, so only label values are escaped.
 
 use std::fmt::Write;
 
@@ -79,7 +78,6 @@ impl Exposition {
         self.line("_count", labels, sum as f64);
     }
 
-    /// The whole text.
     pub(crate) fn finish(self) -> String {
         self.text
     }

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds in nanoseconds, ascending. What is above the last one stands in a bucket of its own.
+/// Upper bounds in nanoseconds, ascending. Larger values go into an overflow bucket.
 pub(crate) const BOUNDS: [u64; 41] = bounds();
 
 const fn bounds() -> [u64; 41] {

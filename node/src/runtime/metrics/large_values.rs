@@ -8,10 +8,9 @@ use kvorum_store::Now;
 use super::{Exposition, Kind};
 use crate::bulk::Bulk;
 
-/// How long values are below full redundancy before the log says so, in milliseconds. After a start or a restart that passes by itself.
+/// How long values must be below full redundancy before that is logged, in milliseconds. It hides the brief gap after a restart.
 const LOGGED_AFTER_MS: u64 = 5_000;
 
-/// See the module's page.
 #[derive(Default)]
 pub(crate) struct FragmentCounts(Mutex<Logged>);
 
@@ -67,7 +66,7 @@ impl FragmentCounts {
         }
     }
 
-    /// The latest state, where fragments have so many bytes on average.
+    /// The latest state, with bytes estimated from the mean fragment size.
     pub(crate) fn get(&self, mean_bytes: u64) -> LargeValues {
         let status = LargeValueStatus { is_starting: true, ..LargeValueStatus::default() };
         let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).latest;

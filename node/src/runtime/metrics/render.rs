@@ -1,6 +1,6 @@
-//! All figures of a node as one text.
+//! Renders all metrics of a node.
 //!
-//! The order is the one of `node/METRICS.md`: process, certificates, requests, engine, store, hints, background work, disk, peers, their
+//! The order matches `node/METRICS.md`: process, certificates, requests, engine, store, hints, background work, disk, peers, circuit
 //! breakers, clocks.
 
 use kvorum_store::ShardStats;
@@ -12,13 +12,11 @@ use crate::runtime::storage::index_memory::reported_limit_bytes;
 
 use Kind::{Counter, Gauge, Histogram};
 
-/// A number of anything as a sample.
 fn number(value: impl TryInto<u64>) -> f64 {
     // Beyond 2^53 a float rounds; no counter of ours gets there.
     value.try_into().map_or(f64::INFINITY, |value| value as f64)
 }
 
-/// Writes everything that a node knows of itself.
 pub(crate) fn expose(snapshot: &Snapshot) -> String {
     let mut out = Exposition::default();
     process(&mut out, snapshot);
@@ -418,13 +416,13 @@ mod tests {
     fn every_family_is_explained_and_every_explanation_has_its_family() {
         let snapshot = Snapshot::sample();
         let text = expose(&snapshot);
-        // The first table is about families; what comes after its section is about other figures.
+        // Only the first table lists metric families.
         let page = include_str!("../../../METRICS.md");
         let rows = page.split("\n## ").next().unwrap_or_default().lines();
         let explained: BTreeSet<&str> =
             rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
         let mut told = families(&text);
-        // Elsewhere than on Linux nobody tells the memory.
+        // Resident memory is reported only on Linux.
         told.insert("process_resident_memory_bytes");
         assert_eq!(told, explained);
     }

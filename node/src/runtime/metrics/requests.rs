@@ -1,7 +1,6 @@
-//! What became of the clients' requests: counted where they come in and where their answers leave.
+//! Counters and latency histograms of client requests.
 //!
-//! A request's time runs from the moment in which its last bytes had been read, which its conversation notes, to the turn of the
-//! driver that answers it. What it waited for in sockets shows at the client.
+//! Latency runs from reading a request's last byte to the driver turn that answers it. Time spent in sockets is visible only to the client.
 
 use std::cell::Cell;
 
@@ -11,7 +10,7 @@ use kvorum_protocol::{Request, Response};
 use crate::runtime::metrics::exposition::{Exposition, Kind};
 use crate::runtime::metrics::histogram::Histogram;
 
-/// What a client can ask for, as figures tell it apart.
+/// The values of the label `operation`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
     Put,
@@ -53,7 +52,7 @@ impl Operation {
     }
 }
 
-/// How requests end, as figures tell it apart.
+/// The values of the label `result`.
 const RESULTS: [&str; 9] = [
     "ok",
     "not_found",
@@ -81,7 +80,7 @@ fn result_of(response: &Response) -> usize {
     }
 }
 
-/// How quorums came out, and who stood in them.
+/// The values of the label `outcome`.
 const OUTCOMES: [&str; 4] = ["met", "incomplete", "short", "unknown"];
 
 /// Counters of one node's client requests.
@@ -118,7 +117,7 @@ impl RequestCounts {
         }
     }
 
-    /// Counts how a request ended, and no time: all there is to say of one that was not let in, which was refused at once.
+    /// Counts a result without a latency. Used alone for requests that were not admitted.
     pub(crate) fn count_result(&self, operation: Operation, response: &Response) {
         add(&self.results[operation as usize][result_of(response)], 1);
     }

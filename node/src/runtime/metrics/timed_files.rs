@@ -1,7 +1,6 @@
-//! The store's files with a watch beside every sync.
+//! A wrapper around the store's files that times every sync.
 //!
-//! A sync is what an acknowledgement waits for, so its time is the first thing to look at when writes are slow. The store
-//! itself reads no clock; this stands between it and the disk.
+//! Acknowledgements wait for syncs, so sync time is the first thing to check when writes are slow. The store itself reads no clock.
 
 use std::sync::Arc;
 use std::thread;

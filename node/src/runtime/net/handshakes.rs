@@ -1,12 +1,10 @@
-//! Connections that have not yet said who they are: a bounded crowd in front of each port.
+//! Limits pending handshakes: the connections to a port that have not authenticated yet.
 //!
-//! A handshake costs memory and some hundred microseconds of a processor, and whoever begins one need not end it. So each
-//! port lets a limited number be under way, of these a limited share from one address, each for a limited time. Nobody is
-//! refused at the gate: when the crowd is full, the connection that has stood in it longest has to go, from the address
-//! that has most there. A handshake takes milliseconds, so who has stood longest among hundreds is not about to end one,
-//! and a flood pushes out itself.
+//! A handshake costs memory and a few hundred microseconds of CPU, and its initiator may never finish it. Each port therefore limits their
+//! number, their number per source, and their duration. A new connection is never refused. Instead, the oldest handshake of the source with
+//! the most is evicted. Handshakes take milliseconds, so the oldest of hundreds has stalled, and a flood evicts its own connections.
 //!
-//! **Not here:** how many may stay once they are known; that is a [`Quota`](crate::runtime::net::quota::Quota).
+//! **Not here:** the limit on authenticated connections, which is a [`Quota`](crate::runtime::net::quota::Quota).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::runtime::limits;
 use crate::runtime::net::quota::Source;
 
-/// The crowd in front of one port.
+/// The pending handshakes of one port.
 pub(crate) struct Handshakes {
     limit: usize,
     limit_per_source: usize,
@@ -33,11 +31,11 @@ pub(crate) struct Handshakes {
 struct Table {
     entered: u64,
     present: usize,
-    /// In the order in which they came. Dropping a sender tells its owner to go.
+    /// In arrival order. Dropping a sender evicts its connection.
     by_source: BTreeMap<Source, BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
-/// One of the crowd; it leaves when this is dropped.
+/// One pending handshake, removed on drop.
 pub(crate) struct HandshakeSlot {
     handshakes: Rc<Handshakes>,
     source: Source,
@@ -46,13 +44,12 @@ pub(crate) struct HandshakeSlot {
     evicted: oneshot::Receiver<()>,
 }
 
-/// A connection did not get ready in time, or had to make room for another.
+/// A handshake timed out or was evicted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("no greeting within {0:?}, or evicted by newer connections", limits::GREETING_WITHIN)]
 pub(crate) struct Late;
 
 impl Handshakes {
-    /// An empty crowd of the usual size.
     pub(crate) fn new() -> Rc<Handshakes> {
         Handshakes::with_limits(limits::HANDSHAKES, limits::HANDSHAKES_PER_SOURCE)
     }
@@ -61,7 +58,7 @@ impl Handshakes {
         Rc::new(Handshakes { limit, limit_per_source, table: RefCell::default() })
     }
 
-    /// Lets a connection in, and another one out when there is no room.
+    /// Registers a connection, evicting another if a limit is reached.
     pub(crate) fn enter(self: &Rc<Handshakes>, address: IpAddr) -> HandshakeSlot {
         let source = Source::of(address);
         let (stays, evicted) = oneshot::channel();
@@ -81,7 +78,7 @@ impl Handshakes {
         HandshakeSlot { handshakes: self.clone(), source, number, deadline, evicted }
     }
 
-    /// After each that entered: now and then it is the turn of everybody else first.
+    /// Call after each accept. Yields to other tasks every few connections.
     pub(crate) async fn pace(&self) {
         if self.table.borrow().entered.is_multiple_of(limits::ACCEPTED_PER_TURN) {
             yield_now().await;
@@ -97,7 +94,7 @@ impl Handshakes {
             self.pace().await;
             let incoming = endpoint.accept().await?;
             if self.is_busy() && incoming.may_retry() && !incoming.remote_address_validated() {
-                // Who forged its address never sees the answer, and costs one packet and no memory.
+                // A sender with a spoofed address never sees the retry, and costs one packet and no memory.
                 let _ = incoming.retry();
                 yield_now().await;
                 continue;
@@ -107,7 +104,7 @@ impl Handshakes {
         }
     }
 
-    /// Whether so many are here that a newcomer by UDP should first show that its address is its own.
+    /// Whether new QUIC connections must validate their address first.
     fn is_busy(&self) -> bool {
         self.table.borrow().present >= self.limit / 4
     }

@@ -1,20 +1,17 @@
-//! How many files and sockets this process may have open.
+//! The process's limit on open files.
 //!
-//! Systems start a process with a soft limit of about a thousand, for the sake of old programs, and a hard limit far above
-//! it. A node takes what it may. Where even that is too little for the configured number of clients, it lets in fewer,
-//! and says so: running out of descriptors would hit the log and the peers, too.
+//! Systems set a soft limit of about a thousand and a much higher hard limit. The node raises the former to the latter. If that is still
+//! too low, it accepts fewer clients and logs a warning, because running out of descriptors would also break the log and peer connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::runtime::limits;
 
-/// Places for clients however few files there are.
+/// The lowest client connection limit.
 const CLIENTS_MIN: u64 = 64;
 
-/// The files of this process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OpenFiles {
-    /// How many may be open.
     pub(crate) limit: u64,
 }
 
@@ -27,7 +24,7 @@ impl OpenFiles {
         {
             tracing::info!(%error, ?current, ?maximum, "cannot raise the limit of open files");
         }
-        // What the system says now, not what was asked for. No limit at all reads as none.
+        // Read back the effective limit. `None` means unlimited.
         let files = OpenFiles { limit: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) };
         if let Some(advice) = files.advice() {
             tracing::warn!("{advice}");

@@ -1,17 +1,15 @@
-//! What is waiting to be written to one connection.
+//! The send buffer of one connection.
 //!
-//! The driver appends encoded frames; one writer task takes everything that has gathered and writes it in one piece.
-//! While a write is under way the next frames gather, so the busier a connection is, the more frames share a packet and a
-//! system call, and an idle one waits for nothing. Both sides run on one thread, so this is a buffer and a wake-up, no
-//! lock.
+//! The driver appends encoded frames, and one writer task sends all of them at once. More frames accumulate during each write, so a busy
+//! connection batches them into fewer packets and system calls, and an idle one adds no delay. Both run on one thread, so there is no lock.
 
 use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-/// Bounds of the room made for a batch when its first frame comes. In between it is as much as the batch before needed, so
-/// that a busy connection's batch does not grow frame by frame and an idle one's takes little.
+/// Bounds of a batch's initial capacity. It follows the previous batch's size, so busy connections rarely reallocate and idle ones stay
+/// small.
 const BATCH_BYTES_MIN: usize = 1 << 10;
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
@@ -70,14 +68,14 @@ impl Outgoing {
         self.pending.borrow().len()
     }
 
-    /// Waits until fewer than so many bytes wait to be written, or nothing is any more. For one waiter.
+    /// Waits until fewer than `bytes` are pending, or the buffer is closed. Supports one waiter.
     pub(crate) async fn pending_below(&self, bytes: usize) {
         while self.pending() >= bytes && !self.closed.get() {
             self.taken.notified().await;
         }
     }
 
-    /// Everything that has gathered, frame after frame; waits until there is something. `None` once closed and empty.
+    /// Waits for frames and takes all of them. `None` once closed and empty.
     pub(crate) async fn take(&self) -> Option<Bytes> {
         loop {
             let bytes = std::mem::take(&mut *self.pending.borrow_mut());

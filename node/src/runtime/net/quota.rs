@@ -1,14 +1,13 @@
-//! A bounded amount of something, of which each source may have half.
+//! A quota of which each source address may use half.
 //!
-//! Whatever clients can make a node hold is counted here: their number, the bytes of their requests, the bytes of replies that they have
-//! not read. What is taken comes back when the [`Taken`] is dropped, so that no way out of a task can forget it.
+//! Quotas limit client connections, request bytes and unread reply bytes. A [`Taken`] is released on drop, so no exit from a task can leak
+//! it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 
-/// How much there is, and who has it.
 pub(crate) struct Quota {
     limit: usize,
     limit_per_source: usize,
@@ -43,7 +42,6 @@ impl Quota {
         Some(Taken { quota: self.clone(), source, amount })
     }
 
-    /// How much is taken.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> usize {
         self.taken.get()
@@ -51,12 +49,11 @@ impl Quota {
 }
 
 impl Taken {
-    /// How much it is.
     pub(crate) fn amount(&self) -> usize {
         self.amount
     }
 
-    /// Makes it the larger by what `more` is.
+    /// Merges another reservation of the same source into this one.
     pub(crate) fn join(&mut self, mut more: Taken) {
         assert!(Rc::ptr_eq(&self.quota, &more.quota) && self.source == more.source);
         self.amount += std::mem::take(&mut more.amount);
@@ -76,13 +73,11 @@ impl Drop for Taken {
     }
 }
 
-/// One machine, or what must be taken for one: an IPv4 address, or the 64 leading bits of an IPv6 address, behind which
-/// a machine may take as many addresses as it likes.
+/// The unit of per-source limits: an IPv4 address, or an IPv6 /64, within which one machine can use any number of addresses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Source(IpAddr);
 
 impl Source {
-    /// The source of a connection.
     pub(crate) fn of(address: IpAddr) -> Source {
         Source(match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

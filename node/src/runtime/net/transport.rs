@@ -1,7 +1,7 @@
-//! Sockets, and the QUIC profile of a local network.
+//! Sockets, and QUIC settings tuned for a local network.
 //!
-//! `[::]` takes IPv4 as well where the system allows, so that a node whose name has addresses of both families answers at
-//! all of them; and it is `0.0.0.0` on a system without IPv6.
+//! `[::]` also accepts IPv4 where the system allows, so a dual-stack node answers at all its addresses. Without IPv6 it falls back to
+//! `0.0.0.0`.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,8 +17,8 @@ use tokio::net::TcpListener;
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::limits;
 
-/// The largest packet between nodes. Each connection probes how much of it its path carries: with jumbo frames a large value costs a third less
-/// processor time. Ten packets are handed to the system at once and must stay below 64 KiB together, or the connection stalls.
+/// The largest packet between nodes. Each connection probes how much of it its path carries: with jumbo frames a large value costs a third
+/// less processor time. Ten packets are handed to the system at once and must stay below 64 KiB together, or the connection stalls.
 const PEER_PACKET_BYTES: u16 = 6_500;
 
 /// TCP connections that the kernel keeps until they are accepted.
@@ -93,7 +93,7 @@ pub(crate) fn server(
 /// QUIC's side of a TLS configuration for dialling.
 ///
 /// # Errors
-/// As of [`server`].
+/// As for [`server`].
 pub(crate) fn client(
     tls: rustls::ClientConfig,
     transport: Arc<TransportConfig>,
@@ -141,7 +141,7 @@ pub(crate) fn reaches(endpoint: &Endpoint, address: SocketAddr) -> bool {
     address.is_ipv4() || endpoint.local_addr().is_ok_and(|local| local.is_ipv6())
 }
 
-/// The address of somebody who came over IPv4 to a socket of both families, as everybody else writes it.
+/// Converts an IPv4-mapped address from a dual-stack socket to plain IPv4.
 pub(crate) fn unmapped(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

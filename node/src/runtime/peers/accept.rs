@@ -1,4 +1,4 @@
-//! The accepting side.
+//! Accepts and authenticates connections from peers.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -39,7 +39,6 @@ pub(crate) struct Acceptor {
     pub(crate) events: mpsc::Sender<PeerEvent>,
     /// Connections that have not been greeted.
     pub(crate) handshakes: Rc<Handshakes>,
-    /// Certificates that are not accepted.
     pub(crate) rejections: Rc<Rejections>,
     pub(crate) accepted: Rc<Accepted>,
     pub(crate) address_book: Rc<AddressBook>,
@@ -178,7 +177,7 @@ impl Acceptor {
         Ok(greeted)
     }
 
-    /// Who is on the other side, if it may be here at all. TLS has verified the certificate against our authority.
+    /// Identifies the peer, refusing clients and removed nodes. TLS has already verified the certificate.
     fn identify(&self, connection: &Connection) -> Result<NodeId, CloseCode> {
         let peer = match PeerName::of(&verified_chain(connection)) {
             Ok(PeerName::Node(peer)) => peer,
@@ -188,14 +187,14 @@ impl Acceptor {
         if self.address_book.is_gone(peer) { Err(CloseCode::Gone) } else { Ok(peer) }
     }
 
-    /// The same, if it is the one of the two that has to dial.
+    /// Identifies the peer, and checks that it is the side that should dial.
     fn authorise(&self, connection: &Connection) -> Result<NodeId, CloseCode> {
         let peer = self.identify(connection)?;
         let address = transport::unmapped(connection.remote_address());
         match peer.cmp(&self.me) {
             Ordering::Less => Ok(peer),
             Ordering::Equal => Err(CloseCode::Duplicate),
-            // This node is connected to it, and it would know.
+            // The real peer is connected at another address, so it would not announce itself.
             Ordering::Greater if self.address_book.is_found_elsewhere(peer, address) => {
                 Err(CloseCode::Duplicate)
             }
@@ -203,7 +202,7 @@ impl Acceptor {
                 // Nodes dial from the port at which they listen.
                 self.address_book.saw(peer, address);
                 if !self.members.borrow().contains_key(&peer) {
-                    // It comes by again.
+                    // If the queue is full, the peer will announce itself again.
                     let _ = self.events.try_send(PeerEvent::Announced { peer });
                 }
                 Err(CloseCode::WrongDirection)
@@ -211,7 +210,7 @@ impl Acceptor {
         }
     }
 
-    /// Enters a connection for its purpose. A process replaces its own; another process's stays as long as it lives.
+    /// Registers a connection. It replaces one from the same process, but one from another process only if that process is dead.
     async fn claim(
         &self,
         peer: NodeId,

@@ -1,10 +1,10 @@
-//! Where a peer may be found.
+//! The addresses at which a peer is dialled.
 //!
-//! Nodes move, and whoever does not know it yet looks in the wrong place. So a peer is looked for at all addresses that anybody
-//! names: first the one that the cluster's facts have, then the one in this node's own settings, then the one from which the
-//! peer came by last. An old one costs an attempt and no more: whoever answers there has to show the peer's certificate.
+//! Nodes move, so all known addresses are tried: first the one in the cluster metadata, then the one in this node's settings, then the one
+//! from which the peer last announced itself. A stale address costs only one attempt, because the other side must present the peer's
+//! certificate.
 //!
-//! A name is looked up anew for every attempt, and stands for all of its addresses.
+//! Host names are resolved on every attempt, and all their addresses are tried.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,24 +29,22 @@ pub(crate) type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>
 /// Looks a `host:port` up.
 pub(crate) type Lookup = Rc<dyn Fn(String) -> Found>;
 
-/// The system's resolver. It blocks a thread of the runtime's pool for as long as it likes, so the runtime must end without
-/// waiting for that.
+/// The system's resolver. It can block a pool thread indefinitely, so shutdown must not wait for it.
 pub(crate) fn system_lookup() -> Lookup {
     Rc::new(|address| {
         Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
     })
 }
 
-/// See the module's page.
 pub(crate) struct AddressBook {
     members: watch::Receiver<Members>,
     /// As this node's settings have them.
     settings: Members,
-    /// From where peers came by that cannot be dialled at another address, perhaps.
+    /// The addresses from which peers announced themselves.
     seen: RefCell<BTreeMap<NodeId, SocketAddr>>,
     /// The last connection to each peer that was dialled.
     found: RefCell<BTreeMap<NodeId, Connection>>,
-    /// Those that are looked for no more.
+    /// Removed peers.
     gone: RefCell<BTreeSet<NodeId>>,
     lookup: Lookup,
 }
@@ -61,14 +59,13 @@ impl AddressBook {
         AddressBook { members, settings, seen, found, gone: RefCell::default(), lookup }
     }
 
-    /// A peer has left the cluster, or is lost, for good. Returns whether that is news.
+    /// Marks a peer as permanently removed. Returns false if it already was.
     pub(crate) fn forget(&self, peer: NodeId) -> bool {
         self.seen.borrow_mut().remove(&peer);
         self.found.borrow_mut().remove(&peer);
         self.gone.borrow_mut().insert(peer)
     }
 
-    /// Whether it has.
     pub(crate) fn is_gone(&self, peer: NodeId) -> bool {
         self.gone.borrow().contains(&peer)
     }
@@ -78,7 +75,7 @@ impl AddressBook {
         self.found.borrow_mut().insert(peer, connection);
     }
 
-    /// Whether it still does, at another address than this one.
+    /// Whether a dialled connection to the peer is open at a different address.
     pub(crate) fn is_found_elsewhere(&self, peer: NodeId, address: SocketAddr) -> bool {
         let is_elsewhere = |found: &Connection| unmapped(found.remote_address()) != address;
         let found = self.found.borrow();
@@ -90,7 +87,7 @@ impl AddressBook {
         self.seen.borrow_mut().insert(peer, address);
     }
 
-    /// All that is said of where a peer listens, the likeliest first.
+    /// All known addresses of a peer, the most likely first.
     pub(crate) fn of(&self, peer: NodeId) -> Vec<String> {
         let seen = self.seen.borrow().get(&peer).map(SocketAddr::to_string);
         let members = self.members.borrow();
@@ -104,7 +101,7 @@ impl AddressBook {
         places
     }
 
-    /// The addresses that a place has now; none when it cannot be looked up.
+    /// Resolves a `host:port`. Empty on failure.
     pub(crate) async fn look_up(&self, place: String) -> Vec<SocketAddr> {
         if let Ok(address) = place.parse() {
             return vec![address];
@@ -117,8 +114,8 @@ impl AddressBook {
     }
 }
 
-/// What the first attempt gives that succeeds. The next one begins when one has failed, or when none has ended for
-/// [`limits::NEXT_ADDRESS_AFTER`]; those that are not needed are broken off.
+/// Returns the first successful attempt and cancels the rest. The next attempt starts when one fails, or after
+/// [`limits::NEXT_ADDRESS_AFTER`].
 pub(crate) async fn first_of<T: 'static, A>(
     attempts: impl IntoIterator<Item = A, IntoIter: ExactSizeIterator>,
 ) -> Option<T>

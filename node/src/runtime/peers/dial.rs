@@ -1,10 +1,10 @@
-//! Dialling: one task for each peer with a higher id and each purpose, until the peer is gone.
+//! Dials peers: one task for each purpose and each peer with a higher id, until that peer is removed.
 //!
-//! A peer with a lower id dials this node, and cannot if this node has moved and nobody could tell it. So while such a peer stays away,
-//! this node dials it: the peer refuses, because it is the one that has to dial, but it has seen the new address. The first visit is
-//! made at once, because it is also how a node that was away hears that it is gone.
+//! A peer with a lower id should dial this node, but cannot if this node has moved. While such a peer is disconnected, this node announces
+//! itself by dialling it. The peer refuses the connection, but learns the address. The first announcement is immediate, because it is also
+//! how a returning node learns that it was removed.
 //!
-//! Attempts wait twice as long after each failure, up to a bound, with jitter.
+//! Retries use capped exponential backoff with jitter.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -37,7 +37,6 @@ pub(crate) struct Dialler {
     pub(crate) me: NodeId,
     pub(crate) endpoint: Endpoint,
     pub(crate) security: Current,
-    /// Certificates that are not accepted.
     pub(crate) rejections: Rc<Rejections>,
     pub(crate) cluster: String,
     pub(crate) process: u64,
@@ -72,8 +71,7 @@ impl ToldDuplicate {
 }
 
 impl Dialler {
-    /// Keeps the three connections to a member up from now on, at whatever address it has when it is dialled; or, when it is
-    /// the member that dials, lets it know where this node is. `seed` begins the jitter of the reconnections.
+    /// Maintains the three connections to a member, or announces this node to it if the member should dial. `seed` seeds the jitter.
     pub(crate) fn keep_connected(self: &Rc<Dialler>, peer: NodeId, seed: u64) {
         if peer < self.me {
             spawn_local(self.clone().keep_announcing(peer, StdRng::seed_from_u64(seed)));
@@ -85,7 +83,7 @@ impl Dialler {
         }
     }
 
-    /// Comes by at a peer that does not.
+    /// Announces this node's address whenever the peer that should dial is disconnected.
     async fn keep_announcing(self: Rc<Dialler>, peer: NodeId, mut jitter: StdRng) {
         let mut told = ToldDuplicate::default();
         while self.wants(peer) {

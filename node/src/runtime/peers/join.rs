@@ -1,7 +1,7 @@
-//! How an invited node gets in: one question to any member, on a connection of its own, before the node has opened its store.
+//! The join request: an invited node contacts any member on a separate connection, before it opens its store.
 //!
-//! The answer has the context keys, all facts and the epoch. So a node that joins derives nothing from its settings, and only who has
-//! shown a node's certificate ever sees the keys. A node that has lost its facts asks again.
+//! The reply holds the context keys, the cluster metadata and the epoch. A joining node therefore derives nothing from its settings, and
+//! the keys go only to holders of a node certificate. A node that has lost its metadata repeats the request.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,11 +30,11 @@ use crate::runtime::tls::Current;
 const JOIN_MARK: [u8; 8] = *b"kv join\0";
 
 kvorum_protocol::wire_struct! {
-    /// What the invited node says.
+    /// The invited node's request.
     struct JoinRequest {
         /// The cluster that it was invited to.
         cluster: String,
-        /// Itself.
+        /// Its member entry.
         member: MemberFact,
     }
 }
@@ -46,7 +46,7 @@ kvorum_protocol::wire_struct! {
         pub(crate) context_keys: String,
         /// As in their file.
         pub(crate) facts: Bytes,
-        /// The one by which the member acts.
+        /// The member's current epoch.
         pub(crate) epoch: Arc<Epoch>,
     }
 }
@@ -56,16 +56,16 @@ kvorum_protocol::wire_enum! {
     pub(crate) enum Answer {
         /// The node is a member.
         1 = Welcome {
-            /// What it lacks.
+            /// The state that it needs to start.
             welcome: Welcome,
         },
-        /// This member cannot say: ask again, or another one.
+        /// This member cannot decide now. Retry, or ask another.
         2 = NotNow,
         /// Another node has its name.
         3 = NameTaken,
         /// A member has not said that it knows epochs.
         4 = OldMember {
-            /// That one's.
+            /// The node's name.
             name: String,
         },
     }
@@ -80,7 +80,7 @@ fn join_connection_id() -> ConnectionId {
     marked_connection_id(JOIN_MARK)
 }
 
-/// The member's side: has the driver answer a node that has shown its certificate.
+/// The member's side: passes an authenticated node's request to the driver, and sends the reply.
 pub(super) async fn answer(
     (peer, connection): (NodeId, &Connection),
     cluster: &str,
@@ -100,7 +100,7 @@ pub(super) async fn answer(
     events.send(event).await.or(Err(CloseCode::Stopping))?;
     let answer = answered.await.or(Err(CloseCode::Stopping))?;
     write_message(&mut send, &answer).await.ok_or(CloseCode::Protocol)?;
-    // To close it here would discard what is under way.
+    // Closing the connection here would discard the reply in flight.
     connection.closed().await;
     Ok(())
 }

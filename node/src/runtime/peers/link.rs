@@ -1,4 +1,4 @@
-//! A connection to a peer, whoever dialled it: what it is for, the greeting in both directions, its frames, and why it is closed.
+//! A peer connection, whichever side dialled: its purpose, greeting, frames and close codes.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,8 +27,7 @@ use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::peers::join::Answer;
 use crate::runtime::tls::{Current, until_revoked};
 
-/// Bytes taken from a stream at a time, and room made for them. Frames are slices of that room, so it is left to them and
-/// new room made only when it is used up.
+/// Size of one read and of the read buffer. Frames are slices of the buffer, so it is replaced once it is used up.
 const READ_BYTES: usize = 64 << 10;
 
 /// Numbers the connections of a process.
@@ -42,7 +41,7 @@ impl LinkNumbers {
     }
 }
 
-/// One direction pair of a connection's stream.
+/// Both halves of a bidirectional stream.
 pub(crate) struct Duplex {
     pub(crate) send: SendStream,
     pub(crate) receive: RecvStream,
@@ -53,7 +52,7 @@ pub(crate) struct Greeted {
     pub(crate) peer: NodeId,
     pub(crate) purpose: Purpose,
     pub(crate) id: LinkId,
-    /// What the peer's greeting says that it knows.
+    /// The features in the peer's greeting.
     pub(crate) features: Features,
     /// The peer's process, from its greeting.
     pub(crate) process: u64,
@@ -63,7 +62,7 @@ pub(crate) struct Greeted {
     pub(crate) facts: Option<Duplex>,
 }
 
-/// The thread of large values: where their connections are driven and their frames go.
+/// A handle to the bulk thread, which drives the bulk connections.
 #[derive(Clone)]
 pub(crate) struct BulkHandle {
     pub(crate) runtime: Handle,
@@ -78,8 +77,8 @@ pub(crate) struct BulkLink {
     pub(crate) main: Duplex,
 }
 
-/// Marks the first packets of a connection for large values, so that the accepting side knows on which thread to drive it before it
-/// has read anything. A side that does not know the mark takes it for one random number like the others.
+/// Prefix of a bulk connection's initial id, so that the acceptor can choose its thread before reading anything. Older releases see an
+/// ordinary random id.
 const BULK_MARK: [u8; 8] = *b"kv bulk\0";
 
 /// The connection id of such packets.
@@ -115,8 +114,8 @@ fn open_stream(
     outgoing
 }
 
-/// Writes and reads the engine's heavy messages beside the large values of a connection. Each side writes on a stream of its own, of
-/// which the other hears with its first byte: so a release that has none never does.
+/// Opens the streams for the engine's heavy messages on a bulk connection. Each side writes on its own stream, which the other side sees
+/// only with the first byte. Releases without heavy messages therefore never see it.
 fn open_heavy_streams(
     peer: NodeId,
     connection: &Connection,
@@ -126,7 +125,7 @@ fn open_heavy_streams(
     let (opening, accepting, writing) = (connection.clone(), connection.clone(), outgoing.clone());
     spawn_local(async move {
         let Ok((send, _)) = opening.open_bi().await else { return writing.finish() };
-        // They are few and have deadlines; fragments would keep them waiting for as long as any are to be sent.
+        // Heavy messages are few and have deadlines. Without priority they would wait behind all fragments.
         let _ = send.set_priority(1);
         write(send, writing).await;
     });
@@ -138,8 +137,8 @@ fn open_heavy_streams(
     outgoing
 }
 
-/// Carries frames until the connection is lost or the peer's certificate is revoked. Reports it up and then down. Frames of large values are
-/// carried by their own thread.
+/// Carries frames until the connection is lost or the peer's certificate is revoked. Reports it up and then down. Frames of large values
+/// are carried by their own thread.
 pub(crate) async fn carry(
     greeted: Greeted,
     security: Current,
@@ -193,7 +192,7 @@ pub(crate) async fn carry(
     }
     main.close();
     facts.inspect(|facts| facts.close());
-    // A closed channel means that the driver is gone, and then nobody wants to know.
+    // This fails only if the driver is gone.
     let _ = events.send(PeerEvent::Down { peer, purpose, id }).await;
 }
 
@@ -211,8 +210,8 @@ pub(crate) fn verified_chain(connection: &Connection) -> Vec<CertificateDer<'sta
     chain.map(|chain| *chain).unwrap_or_default()
 }
 
-/// Writes what gathers until the connection or the buffer is closed, and waits until the peer has it: to close the connection
-/// discards the rest. The stream's loss shows as the connection's.
+/// Writes batches until the connection or the buffer closes. Then waits for the peer's acknowledgement, because closing the connection
+/// discards unacknowledged data. A lost stream is reported as a lost connection.
 async fn write(mut stream: SendStream, outgoing: Rc<Outgoing>) {
     while let Some(batch) = outgoing.take().await {
         if stream.write_chunk(batch).await.is_err() {
@@ -286,7 +285,7 @@ kvorum_protocol::wire_enum! {
     /// What a connection is for. Numbers are pinned: they stand in the greeting.
     #[derive(Copy, PartialOrd, Ord)]
     pub(crate) enum Purpose {
-        /// Datagrams by which nodes tell that they are alive.
+        /// Gossip datagrams for failure detection.
         1 = Membership,
         /// Requests and their answers, and cluster facts.
         2 = Requests,
@@ -323,7 +322,7 @@ pub(crate) enum Channel {
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) id: LinkId,
-    /// What the peer's greeting says that it knows.
+    /// The features in the peer's greeting.
     pub(crate) features: Features,
     /// The peer's process, from its greeting.
     pub(crate) process: u64,
@@ -334,7 +333,6 @@ pub(crate) struct Link {
     pub(crate) connection: quinn::Connection,
 }
 
-/// One thing that happened on a connection.
 pub(crate) enum PeerEvent {
     /// A connection is open and greeted.
     Up { peer: NodeId, purpose: Purpose, link: Link },
@@ -348,11 +346,11 @@ pub(crate) enum PeerEvent {
     Duplicate,
     /// A peer says that this node is no member any more.
     Gone { by: NodeId },
-    /// A node came by that this one has to dial, and does not know as a member.
+    /// An unknown node announced itself, and this node has to dial it.
     Announced { peer: NodeId },
-    /// An invited node asks to be let in.
+    /// An invited node asks to join.
     JoinRequest { member: Box<MemberFact>, answer: oneshot::Sender<Answer> },
-    /// The port for peers has failed, and hears nothing any more.
+    /// The peer socket has failed.
     Deaf,
 }
 
@@ -360,7 +358,7 @@ pub(crate) enum PeerEvent {
 const VERSIONS: std::ops::RangeInclusive<u16> = 1..=1;
 
 kvorum_protocol::wire_struct! {
-    /// What the dialling side says first, and, in the same form, what the accepting side answers.
+    /// The greeting, sent first by the dialler and then by the acceptor.
     pub(crate) struct PeerHello {
         /// The lowest protocol version that the sender speaks.
         pub(crate) version_min: u16,
@@ -370,7 +368,7 @@ kvorum_protocol::wire_struct! {
         pub(crate) features: Features,
         /// The sender's cluster.
         pub(crate) cluster: String,
-        /// Drawn anew by each process: tells a reconnection from a second process with the same node id.
+        /// Random for each process, to distinguish a reconnection from a second process with the same node id.
         pub(crate) process: u64,
         /// What the connection is for.
         pub(crate) purpose: Purpose,
@@ -389,7 +387,7 @@ impl PeerHello {
         }
     }
 
-    /// Whether this node can go on with a peer that said this.
+    /// Checks the peer's protocol versions and cluster name.
     pub(crate) fn check(&self, cluster: &str) -> Result<(), CloseCode> {
         if self.version_min > *VERSIONS.end() || self.version_max < *VERSIONS.start() {
             return Err(CloseCode::Version);
@@ -430,7 +428,7 @@ pub(crate) enum CloseCode {
     Client = 2,
     /// The node is not a member of this cluster. Only releases without epochs say so.
     NotAMember = 3,
-    /// The certificate stands for nobody.
+    /// The certificate has no recognised identity.
     Unnamed = 4,
     /// No common protocol version.
     Version = 5,
@@ -442,7 +440,7 @@ pub(crate) enum CloseCode {
     Replaced = 8,
     /// The greeting or a frame was malformed, or took too long.
     Protocol = 9,
-    /// The dialler has the higher id: it is the other one that dials, and knows now from where this one came.
+    /// The dialler has the higher id. The acceptor now knows its address, and will dial it.
     WrongDirection = 10,
     /// The authority has revoked the certificate.
     Revoked = 11,

@@ -1,4 +1,4 @@
-//! Real QUIC over loopback: who is let in, and what then travels.
+//! Tests of peer authentication and traffic, with real QUIC over loopback.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -564,7 +564,7 @@ impl Peer {
     }
 }
 
-/// TLS tells the other side by one number that a certificate is out of date, whichever way.
+/// TLS sends the same alert for expired and not yet valid certificates.
 #[test]
 fn both_sides_know_which_certificate_ended_a_handshake_and_why() {
     let authority = authority();

@@ -1,9 +1,10 @@
-//! A node's directory: who uses it, and what is kept in it besides the store.
+//! A node's directory: its lock, and the files that are not part of the store.
 //!
-//! `LOCK` is held for the life of the process, by the operating system's lock and not by the file's existence, so a
-//! killed process leaves nothing to clean up. `STARTS` counts the starts: it gives each life of the node a higher number
-//! than the one before, and its existence says that a store was here, so that a log that is gone is known to be lost.
-//! `facts` holds the cluster facts, `epoch` what the engine keeps. `GONE` says that the node is no member any more.
+//! - `LOCK` is held with an OS lock for the life of the process, so a killed process leaves nothing to clean up.
+//! - `STARTS` counts starts, which numbers the node's incarnations. It also proves that a store existed, so a missing log is known to be
+//!   lost.
+//! - `facts` holds the cluster metadata, and `epoch` the engine's epoch state.
+//! - `GONE` marks a node that is no longer a member.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -19,7 +20,7 @@ const STARTS_FILE: &str = "STARTS";
 const FACTS_FILE: &str = "facts";
 const EPOCH_FILE: &str = "epoch";
 
-/// The file in the directory of a node that is no member any more.
+/// The file that marks a node that is no longer a member.
 pub const GONE_FILE: &str = "GONE";
 
 /// A directory that this process, and no other, uses.
@@ -79,22 +80,20 @@ impl Directory {
         }
     }
 
-    /// Where the facts are saved.
     pub(crate) fn facts_path(&self) -> PathBuf {
         self.root.join(FACTS_FILE)
     }
 
-    /// Where the epoch is saved.
     pub(crate) fn epoch_path(&self) -> PathBuf {
         self.root.join(EPOCH_FILE)
     }
 
-    /// Whether the node has learnt that it is no member any more.
+    /// Whether the node is marked as removed from the cluster.
     pub(crate) fn is_gone(&self) -> bool {
         self.root.join(GONE_FILE).exists()
     }
 
-    /// Notes that, so that the next start needs nobody to tell it.
+    /// Marks the node as removed, so that the next start fails even without peers.
     pub(crate) fn note_gone(&self) {
         let text = b"This node is no longer a member of its cluster and will not start. Its directory may be removed.\n";
         if let Err(error) = replace(&self.root.join(GONE_FILE), text) {
@@ -145,7 +144,7 @@ fn lock(path: &Path) -> Result<File, RunError> {
         file.write_all(format!("{}\n", std::process::id()).as_bytes())
     };
     match write_holder(&mut file) {
-        // It is there for people to read. A node must start on a full disk, too, to make room.
+        // The process id is only informational. A node must start on a full disk, so that it can free space.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(file),
         written => written.map_err(RunError::file(path)).map(|()| file),
     }

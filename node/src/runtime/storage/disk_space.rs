@@ -1,10 +1,10 @@
-//! How much room the disks under the log and the index have, and who is told.
+//! Monitors the free space on the disks of the log and the index.
 //!
-//! A thread of its own asks the system every few seconds: a disk that hangs keeps whoever asks waiting, and nobody else may be. The
-//! driver looks at what it found, tells the store and the operator, and answers for it in the node's status.
+//! A separate thread measures every few seconds, because a hung disk would block the caller. The driver passes the results to the store,
+//! the log and the node's status.
 //!
-//! The same thread finds out whether the disk accepts fragments. After a failed fragment write, or when the directory is not writable, it writes
-//! a probe file at each measurement until that succeeds. A healthy disk is never written to.
+//! The same thread checks whether the disk accepts fragments. After a failed fragment write, or when the directory is not writable, it
+//! writes a probe file at each measurement until that succeeds. A healthy disk is never probed.
 
 use std::fs;
 use std::io;
@@ -44,7 +44,7 @@ impl DiskSpace {
     }
 }
 
-/// What was found last.
+/// One measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Measured {
     pub(crate) log: Option<DiskSpace>,
@@ -74,8 +74,8 @@ impl Measured {
         })
     }
 
-    /// What that means beside what the store says. A disk without room for another segment is not full yet: clients may use up some of
-    /// those in stock.
+    /// Combines the measurement with the store's state. A disk without room for a new segment is not full yet, because clients can still
+    /// use some preallocated ones.
     pub(crate) fn room(&self, store: &ShardStats) -> DiskRoom {
         let mut disks = [self.log, self.index].into_iter().flatten();
         if store.refuses_clients || store.index_full {
@@ -115,7 +115,7 @@ impl Disks {
     /// Starts the thread. `probe` tests whether a fragment can be written.
     ///
     /// # Errors
-    /// When the system gives none.
+    /// If the thread cannot be spawned.
     pub(crate) fn start(
         log: PathBuf,
         index: PathBuf,
@@ -136,12 +136,11 @@ impl Disks {
         self.write_errors.clone()
     }
 
-    /// What was found last.
     pub(crate) fn latest(&self) -> Measured {
         locked(&self.latest).1
     }
 
-    /// What was found since this was last asked.
+    /// The latest measurement, if it is new since the last call.
     pub(crate) fn news(&mut self) -> Option<Measured> {
         let (number, measured) = *locked(&self.latest);
         let is_new = number > self.seen;
@@ -149,7 +148,7 @@ impl Disks {
         is_new.then_some(measured)
     }
 
-    /// Tells the operator when the state has changed, and what to do.
+    /// Logs a change of state, with advice.
     pub(crate) fn log_change(&mut self, now: Now, measured: &Measured, store: &ShardStats) {
         self.log_fault(measured);
         let room = measured.room(store);
@@ -243,8 +242,7 @@ fn mean_file_bytes(directory: &Path) -> u64 {
     sizes.iter().sum::<u64>().checked_div(sizes.len() as u64).unwrap_or(0)
 }
 
-/// What the operator was told last. That it got worse is told at once, that it got better after a pause: a disk at the edge goes back and
-/// forth.
+/// The last logged state. Deterioration is logged at once, and improvement after a delay, because a disk near a threshold flaps.
 #[derive(Default, Debug)]
 struct Notices {
     told: u8,

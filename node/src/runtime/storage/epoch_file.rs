@@ -1,10 +1,10 @@
-//! The file `epoch`: what the engine keeps of the cluster's epochs, its promises as a voter among that.
+//! The file `epoch`, which holds the engine's epoch state, including its Paxos promises.
 //!
-//! `KVORUMEPOCH`, a format byte, the number of the store that it was written beside (16 bytes), the engine's [`Kept`], and BLAKE3 over
-//! all before it. It is replaced as a whole. There is none while a cluster stays as it was founded.
+//! Format: `KVORUMEPOCH`, a format byte, the store's id (16 bytes), the engine's [`Kept`], and a BLAKE3 hash of all that. The file is
+//! replaced atomically. It does not exist before the cluster's first change.
 //!
-//! A voter that has forgotten its promises must not vote under the number that it gave them under. So when the file is damaged, or missing
-//! though the facts tell of one, the node goes on under a random number and refills, as after a wipe.
+//! A voter that has forgotten its promises must not vote under the same store id. If the file is damaged, or missing although the facts
+//! file records one, the node therefore takes a random id and rebuilds, as after a lost disk.
 
 use std::fs;
 use std::io;
@@ -25,25 +25,23 @@ const FORMAT: u8 = 1;
 pub(crate) enum Found {
     /// There has never been a file.
     Nothing,
-    /// There has been one.
+    /// The file existed, but is missing or damaged.
     Lost,
-    /// It is there.
+    /// The file is intact.
     Kept {
-        /// The store that it was written beside.
+        /// The id of the store at the time of writing.
         store: u128,
-        /// What it holds.
         kept: Box<Kept>,
     },
 }
 
-/// The file.
 pub(crate) fn encode(store: u128, kept: &Kept) -> Vec<u8> {
     let mut out = [&MAGIC[..], &[FORMAT], &store.to_be_bytes(), &codec::encode(kept)].concat();
     out.extend_from_slice(blake3::hash(&out).as_bytes());
     out
 }
 
-/// Reads the file, of which the facts may say that there has been one. A damaged one stays until the next one replaces it.
+/// Reads the file. `has_been` says whether the facts file records one. A damaged file stays until the next write replaces it.
 ///
 /// # Errors
 /// [`RunError::File`] when it cannot be read, or is of a later release.
@@ -91,12 +89,12 @@ impl Found {
         }
     }
 
-    /// What the engine goes on with beside the store in use, if the node acts by `epoch`.
+    /// The engine's initial state for the store `in_use`. `epoch` is used if the saved state is not.
     pub(crate) fn resume(self, in_use: u128, epoch: Arc<Epoch>) -> Kept {
         match self {
             Found::Nothing => Kept::new(in_use, epoch),
             Found::Kept { store, kept } if store == in_use => *kept,
-            // A store that is put back may have voted before, so its own number will not do either.
+            // A restored store may have voted before, so its own id is not safe either.
             Found::Kept { .. } | Found::Lost => {
                 Kept { lacks: true, ..Kept::new(rand::random(), epoch) }
             }

@@ -1,9 +1,9 @@
-//! How much memory the index may take, and who is told when it has.
+//! Computes the index's memory limit, and warns when it is reached.
 //!
-//! The index is held whole in memory, so a node that took every key would be killed by the system in the end, and again at each start.
-//! The default limit is only half of what there is: other owners' writes, hints, refills and moves go on beyond it.
+//! The whole index is in memory. Without a limit, the system would eventually kill the node, and again at every start. The default is only
+//! half of the available memory, because replica writes, hints, rebuilds and rebalancing may exceed it.
 //!
-//! **Not here:** the refusal itself, which is the store's.
+//! **Not here:** refusing new keys, which the store does.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +15,10 @@ use crate::runtime::limits;
 
 const MIB: u64 = 1 << 20;
 
-/// The store's word for no limit.
+/// The store's value for no limit.
 const UNLIMITED: u64 = u64::MAX;
 
-/// The bytes of the index from which on the store refuses new keys.
+/// The index size at which the store refuses new keys.
 pub(crate) fn index_limit_bytes(store: &StoreConfig) -> u64 {
     limit_within(store, memory_bytes(|path| fs::read_to_string(path).ok()))
 }
@@ -82,7 +82,7 @@ impl MemoryNotice {
         }
     }
 
-    /// An index at the edge goes back and forth, so it is news again only after a tenth was free.
+    /// Warns again only after usage has dropped by a tenth, because an index near the limit flaps.
     fn is_due(&mut self, bytes: u64, limit_bytes: u64) -> bool {
         let is_due = bytes >= limit_bytes && !self.is_told;
         self.is_told = is_due || (self.is_told && bytes >= limit_bytes - limit_bytes / 10);

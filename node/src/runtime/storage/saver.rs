@@ -1,6 +1,6 @@
-//! Saves a small file, the cluster's facts or the epoch, on a thread of its own, so that the driver never waits for a disk.
+//! Saves the facts file or the epoch file on a separate thread, so that the driver never waits for a disk.
 //!
-//! On a full disk it is saved again until there is space. Whoever changed it has no answer meanwhile, and the node serves on.
+//! On a full disk it retries until there is space. The request that made the change waits, and the node keeps serving others.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,13 +23,13 @@ impl Saver {
     /// Starts the thread. Each file handed to [`Saver::save`] is answered on `saved`.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     pub(crate) fn start(
         name: &str,
         path: PathBuf,
         saved: mpsc::Sender<io::Result<()>>,
     ) -> io::Result<Saver> {
-        // One file at a time is what is asked for.
+        // The caller has at most one save in flight.
         let (files, queue) = sync_channel::<Vec<u8>>(1);
         let write = move || {
             while let Ok(content) = queue.recv() {

@@ -1,12 +1,11 @@
-//! Whose log a directory holds, and what becomes of one that cannot be read.
+//! Checks who owns a log, and sets unreadable logs aside.
 //!
-//! A log that cannot be read any more is *set aside*: its directory is renamed, with the reason in its name, and never deleted,
-//! and the node begins with an empty one. A directory that cannot be renamed, because it is a mount point, keeps the log in a
-//! directory within it. It knows that it lost what it had, so its absences count for nothing until the other
-//! owners have given it everything. An error of the disk is no such case: the disk may come back, and so the node stops.
+//! An unreadable log is never deleted. Its directory is renamed, with the reason in the name, or its files move to a subdirectory if it is
+//! a mount point. The node starts with an empty log, and its missing keys count for no quorum until it has rebuilt them. An I/O error stops
+//! the node instead, because the disk may recover.
 //!
-//! A file in the log's directory says which node's it is. A node never opens another's, nor sets it aside: two nodes that were
-//! given each other's disks would each lose what the other one still has.
+//! A file in the log's directory names its owner. A node never opens or sets aside another node's log, so swapping two disks by mistake
+//! loses no data.
 
 use std::fs;
 use std::io;
@@ -28,7 +27,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// The directory of large values within a log's. They are not the log, and stay in use when it is set aside.
 pub(crate) const FRAGMENTS: &str = "fragments";
 
-/// What stands behind a log's name when it was set aside.
+/// The suffix of a log that was set aside.
 const ASIDE: &str = ".set-aside-";
 
 fn owner_of(config: &Config) -> (NodeId, &str) {
@@ -70,7 +69,7 @@ pub(crate) fn note_owner(log: &Path, config: &Config) -> Result<(), RunError> {
     }
 }
 
-/// Where a log's directory is, whatever link leads there.
+/// The log's directory with symbolic links resolved.
 fn place_of(log: &Path) -> PathBuf {
     fs::canonicalize(log).unwrap_or_else(|_| log.to_owned())
 }
@@ -136,8 +135,7 @@ fn keep_fragments(aside: &Path, log: &Path) -> io::Result<()> {
     sync_directory(log.parent())
 }
 
-/// Moves what a directory holds into a new one within it: all but what was moved so before, large values, and what the file system keeps
-/// there.
+/// Moves a log into a new subdirectory, except for logs set aside earlier, fragments and `lost+found`.
 fn move_within(log: &Path, aside: &str) -> io::Result<PathBuf> {
     let within = log.join(aside);
     fs::create_dir(&within)?;

@@ -1,13 +1,11 @@
-//! Ends the process when the index hangs, so that whoever looks after it starts it again.
+//! Exits the process when the index hangs, so that a supervisor can restart it.
 //!
-//! sled works in threads of its own. When one of them panics, or waits for another one that never comes, the store's workers wait for
-//! ever, and the node would look merely slow. Nothing acknowledged depends on the index: its files are removed, and the next start
-//! rebuilds it from the log.
+//! sled runs its own threads. If one panics or deadlocks, the store's workers wait for ever, and the node would only look slow. No
+//! acknowledged write depends on the index, so its files are removed and the next start rebuilds it from the log.
 //!
-//! What must not be taken for that: a slow disk, a machine with too much to do, a process that was stopped for a while. So it is the
-//! looks that are counted, not the time between them (a stopped process takes none), and a worker counts as hanging only while neither
-//! it nor any thread of sled's waits for a disk or has work for a processor. A worker that uses a processor without an end is given
-//! longer than any job takes.
+//! A slow disk, an overloaded machine or a suspended process must not trigger this. The watchdog therefore counts polls, not elapsed time.
+//! A worker counts as hung only while neither it nor any sled thread is runnable or waiting for I/O. A worker that spins is given longer
+//! than any job takes.
 
 use std::fs;
 use std::io;
@@ -19,7 +17,7 @@ use std::thread;
 
 use crate::runtime::limits;
 
-/// How sled's own threads are called.
+/// The name prefix of sled's threads.
 const INDEX_THREADS: &str = "sled-io-";
 
 /// What a worker's thread is doing.
@@ -27,12 +25,12 @@ const INDEX_THREADS: &str = "sled-io-";
 pub(crate) struct Heartbeat {
     /// The system's number for the thread.
     thread: AtomicI32,
-    /// The number of the job in work, odd while there is one.
+    /// Incremented at the start and end of each job, so it is odd during a job.
     job: AtomicU64,
 }
 
 impl Heartbeat {
-    /// The calling thread is the worker's. Only Linux tells what a thread is doing.
+    /// Registers the calling thread as the worker. Only Linux reports thread states.
     pub(crate) fn take_thread(&self) {
         #[cfg(target_os = "linux")]
         self.thread.store(rustix::thread::gettid().as_raw_pid(), Ordering::Relaxed);
@@ -48,7 +46,7 @@ impl Heartbeat {
     }
 }
 
-/// Looks after the workers that use the index until it is dropped.
+/// Monitors the workers that use the index, until it is dropped.
 pub(crate) struct Watchdog {
     _stop: SyncSender<()>,
 }
@@ -57,7 +55,7 @@ impl Watchdog {
     /// Starts its thread. Before the process ends `remove_index` is called.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     pub(crate) fn start(
         heartbeats: Vec<Arc<Heartbeat>>,
         remove_index: impl FnOnce() + Send + 'static,
@@ -95,18 +93,17 @@ fn end(hangs: bool, remove_index: impl FnOnce()) {
     std::process::exit(limits::INDEX_HANGS_EXIT_CODE);
 }
 
-/// How long a worker has been at one job, in looks.
+/// How long a worker has been in one job, in polls.
 #[derive(Clone, Copy, Default, Debug)]
 struct Wait {
     job: Option<u64>,
-    /// Looks since the job was first seen.
+    /// Polls since the job was first seen.
     looks: u32,
-    /// Those in a row at which nobody was at work.
+    /// Consecutive polls at which no thread was active.
     idle: u32,
 }
 
 impl Wait {
-    /// Looks once.
     fn look(&mut self, job: Option<u64>, is_at_work: impl FnOnce() -> bool) {
         if job.is_none() || job != self.job {
             *self = Wait { job, ..Wait::default() };
@@ -117,8 +114,8 @@ impl Wait {
     }
 }
 
-/// Whether a worker hangs, and does not wait for another one that is long at its job and at work: one that a slow disk holds up while it
-/// has the index's lock.
+/// Whether a worker hangs. An idle worker does not count while another is active in a long job, because that one may hold the index's lock
+/// on a slow disk.
 fn is_hanging(waits: &[Wait]) -> bool {
     let is_slow = |wait: &Wait| wait.looks >= limits::INDEX_IDLE_LOOKS && wait.idle == 0;
     let waits_in_vain = waits.iter().any(|wait| wait.idle >= limits::INDEX_IDLE_LOOKS);
@@ -138,7 +135,7 @@ fn is_at_work(worker: i32) -> bool {
     })
 }
 
-/// A thread's name in a line of the system's; it may hold anything, parentheses too.
+/// The thread name in a `stat` line. It may contain any character, including parentheses.
 fn name_of(stat: &str) -> &str {
     let inner = stat.split_once('(').map_or("", |(_, rest)| rest);
     inner.rsplit_once(')').map_or("", |(name, _)| name)
@@ -148,7 +145,7 @@ fn state_of(stat: &str) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// Notes when a thread of sled's panics; sled itself tells nobody who waits for it.
+/// Installs a hook that records panics in sled's threads, which sled does not report to its callers.
 fn note_panics(has_panicked: Arc<AtomicBool>) {
     let earlier = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

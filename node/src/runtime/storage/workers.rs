@@ -1,8 +1,7 @@
-//! The store's workers, each on a thread of its own.
+//! The store's workers, each on its own thread.
 //!
-//! Jobs go out through bounded queues that never make the driver wait; finished jobs come back through one bounded
-//! channel that makes the threads wait when the driver is behind. A thread that panics says so before it is gone, because
-//! a store without one of its workers must not look merely slow.
+//! Jobs go out through bounded queues that never block the driver. Results return through one bounded channel, which blocks the workers
+//! when the driver falls behind. A thread reports its own panic, because a store without a worker must not look merely slow.
 
 use std::collections::VecDeque;
 use std::io;
@@ -51,11 +50,10 @@ pub(crate) struct StoreWorkers<F: Files, I: Index> {
 }
 
 impl Workers {
-    /// Starts the threads, and who looks after those that use the index; `remove_index` is called if that hangs. They end when this is
-    /// dropped.
+    /// Starts the workers and the watchdog, which calls `remove_index` if the index hangs. The threads end when this is dropped.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If a thread cannot be spawned.
     pub(crate) fn start<F, I>(
         workers: StoreWorkers<F, I>,
         reports: &mpsc::Sender<WorkerReport>,
@@ -86,7 +84,7 @@ impl Workers {
         Ok(Workers { commit, index, compact, readers, next_reader: 0, at_once, threads, watchdog })
     }
 
-    /// Gives the shard a request, and its key with it if memory has that.
+    /// Submits a request to the shard, together with its record if that can be read from memory.
     pub(crate) fn submit(&self, shard: &mut Shard, now: Now, request: StoreRequest) {
         (self.at_once)(shard, now, request);
     }
@@ -125,7 +123,7 @@ impl Workers {
     }
 }
 
-/// The queue of one thread. Whoever fills it bounds what it has under way, so little ever waits here.
+/// One thread's job queue. Callers limit their jobs in flight, so `waiting` stays short.
 pub(crate) struct Lane<J> {
     sender: SyncSender<J>,
     waiting: VecDeque<J>,
@@ -136,7 +134,7 @@ impl<J: Send + 'static> Lane<J> {
     /// Starts a thread that does the jobs one after the other, until this is dropped.
     ///
     /// # Errors
-    /// When the system gives none.
+    /// If the thread cannot be spawned.
     pub(crate) fn start<D: Send + 'static>(
         name: &'static str,
         run: impl FnMut(J) -> D + Send + 'static,
@@ -200,7 +198,7 @@ pub(crate) struct PanicGuard<D> {
 impl<D> Drop for PanicGuard<D> {
     fn drop(&mut self) {
         if thread::panicking() {
-            // Without a driver nobody needs to know.
+            // This fails only if the driver is gone.
             let _ = self.reports.blocking_send(WorkerReport::Died(self.name));
         }
     }

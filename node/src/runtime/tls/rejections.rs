@@ -1,11 +1,10 @@
-//! Certificates that ended a handshake: counted, and told in the log with who it was and what to do.
+//! Counts and logs handshakes that failed because of a certificate.
 //!
-//! Either this node does not accept the other's certificate, and knows exactly why, or the other does not accept this
-//! node's, and an alert says roughly why. A node that dials does so several times a second, so each fault of each other side
-//! is told once in a while; every one is counted.
+//! If this node rejected the certificate, it knows the exact reason. If the other side did, a TLS alert gives a rough one. Nodes redial
+//! several times a second, so log lines are rate-limited by source and reason. Every rejection is counted.
 //!
-//! **Invariant:** whoever did not finish a handshake proved nothing, so a line of the log names an address, and a node only
-//! where this node dialled it or the address is a member's own.
+//! **Invariant:** a failed handshake proves no identity. A log line names an address, and names a node only if this node dialled it or the
+//! address is a member's.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -28,7 +27,7 @@ use crate::runtime::net::quota::Source;
 pub(crate) enum PortKind {
     /// The port where nodes connect.
     Peers,
-    /// On the way to another node.
+    /// An outgoing connection to a peer.
     Dialled,
     /// The port for clients, over TCP or QUIC.
     Clients,
@@ -69,10 +68,9 @@ impl fmt::Display for Who {
 /// A fault of one side.
 type Fault = (Whose, CertificateFault);
 
-/// What must not be told again too soon.
+/// The key by which log lines are rate-limited.
 type LogKey = (PortKind, Result<NodeId, Source>, Fault);
 
-/// All faults of a node's handshakes.
 #[derive(Default)]
 pub(crate) struct Rejections {
     counts: [[[Cell<u64>; CertificateFault::ALL.len()]; SIDES.len()]; PORTS.len()],
@@ -115,7 +113,7 @@ impl Rejections {
         true
     }
 
-    /// Whether something is told now: not again within a while, and not if too many others were told within it.
+    /// Whether to log a rejection: neither it nor too many others were logged recently.
     fn may_log(&self, what: LogKey, now: Instant) -> bool {
         let mut logged = self.logged.borrow_mut();
         logged.retain(|_, at| now.duration_since(*at) < limits::FAULT_TOLD_EVERY);
@@ -162,7 +160,7 @@ fn of_tls(error: &rustls::Error) -> Option<Fault> {
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => Some((Whose::Theirs, CertificateFault::WrongName)),
         rustls::Error::InvalidCertificate(error) => {
-            // One alert is sent of wrong names, known by now, and of certificates that cannot be read.
+            // Wrong names, which are handled above, share their alert with unreadable certificates.
             let fault = CertificateFault::of_alert(AlertDescription::from(error.clone()).into());
             let fault = fault.filter(|fault| *fault != CertificateFault::WrongName);
             Some((Whose::Theirs, fault.unwrap_or(CertificateFault::Unfit)))
@@ -198,10 +196,10 @@ fn of_quic(error: &ConnectionError) -> Option<Fault> {
     }
 }
 
-/// How rustls writes that a certificate is not valid yet; a test of the peers' connections holds it to that.
+/// rustls's wording for a certificate that is not valid yet. A test in `peers` pins it.
 const NOT_YET: &str = "not valid yet";
 
-/// How rustls writes that a certificate is for another name; the same test holds it to that.
+/// rustls's wording for a certificate with the wrong name. The same test pins it.
 const NAME: &str = "not valid for name";
 
 #[cfg(test)]

@@ -1,17 +1,15 @@
-//! Takes renewed certificates into use while the node runs.
+//! Reloads renewed certificates while the node runs.
 //!
-//! The node reads its few small files every other moment and compares them with what it uses. That needs no signal that
-//! somebody might forget, and works the same for `kv cert renew`, for a copy over the network and for whatever else replaces
-//! files. Content that has changed is looked at twice before it counts, because several files are not replaced in one
-//! step. Then it is checked as at a start; what does not pass is logged once and leaves the old credentials in use.
+//! The node polls its certificate files, so no signal is needed and any way of replacing them works. Changed content must be the same in
+//! two consecutive polls, because several files cannot be replaced atomically. It is then validated as at startup. A failure is logged
+//! once, and the old credentials stay in use.
 //!
 //! Revocation lists also come from the cluster metadata. They are enforced at once, whatever state the files are in.
 //!
-//! Handshakes that begin later use the new credentials, at every door and when dialling. Open connections live on, but for those of clients
-//! whose certificate has been revoked. A
-//! certificate that nobody renews is warned of, 30, 7 and 1 days ahead and when it is over.
+//! New handshakes use the new credentials. Open connections stay open unless their certificate was revoked. The node warns 30, 7 and 1 days
+//! before its certificate expires, and when it has expired.
 //!
-//! **Not here:** the context keys and the settings, which a node reads at its start only.
+//! **Not here:** context keys and settings, which are read only at startup.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -38,14 +36,13 @@ use crate::runtime::tls::{Current, Security};
 /// Whose credentials, and where they are.
 #[derive(Clone)]
 pub(crate) struct Home {
-    /// The node.
     pub(crate) node: NodeId,
     /// The directory of the files.
     pub(crate) directory: PathBuf,
 }
 
 impl Home {
-    /// Understands the files and checks that they are this node's.
+    /// Parses the files and checks that they belong to this node.
     ///
     /// # Errors
     /// What is wrong with them.
@@ -67,7 +64,7 @@ impl Home {
     }
 }
 
-/// What a look at the files found.
+/// The result of one poll.
 enum Look {
     /// Nothing, or nothing new.
     Same,
@@ -83,7 +80,7 @@ struct Comparison {
     used: CredentialFiles,
     /// The revocation lists in the cluster metadata.
     spread: Vec<Bytes>,
-    /// What the last look found, when it was something else.
+    /// The result of the previous poll, if it differed from `used`.
     last: Option<Result<CredentialFiles, String>>,
     /// Why the files were refused last, until they are usable again.
     said: Option<String>,
@@ -100,7 +97,7 @@ impl Comparison {
             self.last = Some(found);
             return Look::Same;
         }
-        // Twice the same: nobody is writing any more.
+        // Unchanged for two polls, so the update is complete.
         let checked = found.and_then(|files| {
             let security = self.check(&files, now).map_err(|error| error.to_string())?;
             Ok((files, security))
@@ -139,7 +136,7 @@ pub(crate) struct Endpoints {
     pub(crate) clients: Endpoint,
 }
 
-/// Looks after a node's credentials.
+/// Watches and reloads a node's credentials.
 pub(crate) struct Renewal {
     comparison: Comparison,
     security: watch::Sender<Rc<Security>>,
@@ -147,8 +144,8 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// Begins with the credentials of a start. They have to be the cluster's; being out of date does not keep a node from
-    /// starting, because its clock may be set right or its certificate renewed while it runs.
+    /// Loads the credentials at startup. They must belong to the cluster, but may be expired or not yet valid, because the clock or the
+    /// certificate can be fixed while the node runs.
     ///
     /// # Errors
     /// What is wrong with the credentials.
@@ -217,7 +214,7 @@ impl Renewal {
     /// Reads the files. Returns new credentials if they have changed and can be used.
     async fn look(&mut self, now: SystemTime, meters: &Meters) -> Option<Security> {
         let directory = self.comparison.home.directory.clone();
-        // A disk may hang, and then nothing else shall.
+        // A hung disk must not block this thread.
         let found = spawn_blocking(move || CredentialFiles::read(&directory)).await.ok()?;
         match self.comparison.look(found, now) {
             Look::Same => None,
@@ -258,7 +255,7 @@ impl Renewal {
         &self.comparison.home.directory
     }
 
-    /// Says once in each stage that the end of the certificate comes nearer.
+    /// Logs the approaching expiry once per stage.
     fn warn(&mut self, now_ms: u64) {
         let expires_at_ms = self.security.borrow().expires_at_ms;
         let stage = ExpiryStage::at(expires_at_ms, now_ms);

@@ -1,4 +1,4 @@
-//! In which order, and how soon, what is missing of large values comes back.
+//! The order and timing of fragment reconstruction.
 
 use bytes::Bytes;
 use kvorum_protocol::message::GetValue;

@@ -1,4 +1,4 @@
-//! Fragments follow a change of the layout: they can be read throughout, no move costs redundancy, and the engine is told what is left.
+//! Fragment migration after a layout change: values stay readable, redundancy never drops, and the engine learns the progress.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::cluster::{bucket, key, node_id};
 
 const LENGTH: u32 = 2 * PIECE + 5;
 
-/// Less than lies between two rounds.
+/// Shorter than the interval between rounds.
 const SOON: u64 = 5_000;
 
 impl Nodes {
@@ -155,7 +155,7 @@ impl Nodes {
         }
     }
 
-    /// Lets so many things arrive, but none that has to wait. False when nothing else is under way.
+    /// Delivers up to `most` messages, except those that match `waits`. False when no others are in flight.
     pub(super) fn step(&mut self, most: usize, waits: impl Fn(&Flight) -> bool) -> bool {
         (0..most).all(|_| {
             let next = self.in_flight.iter().position(|flight| !waits(flight));
@@ -164,7 +164,7 @@ impl Nodes {
         })
     }
 
-    /// Every part can be read, and lies evenly on its row.
+    /// Asserts that every part is readable and evenly spread over its preference list.
     fn check_spread(&mut self, parts: &[Part]) {
         for part in parts {
             let (row, loads) = (row(&self.view, part.partition), self.loads(part));

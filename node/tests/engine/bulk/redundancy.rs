@@ -1,4 +1,4 @@
-//! What a value survives when it is acknowledged, and what nodes report about that afterwards.
+//! The failures that an acknowledged value survives, and the redundancy that nodes report.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

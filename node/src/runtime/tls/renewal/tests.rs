@@ -1,4 +1,4 @@
-//! What is taken, what is refused, and what is left alone.
+//! Tests of which changes to certificate files are loaded, refused or ignored.
 
 use std::fs;
 use std::future::ready;
