@@ -242,10 +242,10 @@ impl Limiter {
     /// Whether concurrency was cut by at least a quarter, and throughput fell by more than half of that fraction.
     fn lowering_did_not_help(&self, rate: usize) -> bool {
         self.lowered.is_some_and(|before| {
-            let at_work = before.rate as u128 * u128::from(before.mean_ns) / u128::from(WINDOW_NS);
+            let active = before.rate as u128 * u128::from(before.mean_ns) / u128::from(WINDOW_NS);
             let limit = self.stats.limit as u128;
-            let fell = rate as u128 * 2 * at_work < before.rate as u128 * (at_work + limit);
-            limit * 4 <= at_work * 3 && fell
+            let fell = rate as u128 * 2 * active < before.rate as u128 * (active + limit);
+            limit * 4 <= active * 3 && fell
         })
     }
 
@@ -271,7 +271,7 @@ pub(crate) struct Admission {
     tenants: RefCell<Tenants>,
     /// Refusals since the driver's last turn began.
     refusals: Cell<usize>,
-    /// Requests admitted or refused since the last call of `is_crowded`.
+    /// Requests admitted or refused since the last call of `is_bursting`.
     came: Cell<usize>,
 }
 
@@ -360,7 +360,7 @@ impl Admission {
     }
 
     /// Whether connections should keep reading: a burst has arrived since the last call, and this turn's refusal budget is not used up.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_bursting(&self) -> bool {
         self.came.take() >= limits::CROWD && self.refusals.get() < limits::REFUSALS_PER_TURN
     }
 
@@ -473,15 +473,15 @@ pub(crate) struct Tenant {
     /// Requests in flight, counting a batch as one.
     inside: Cell<usize>,
     /// Requests in flight, counting each batch item.
-    at_work: Cell<usize>,
+    active: Cell<usize>,
     allowance: RefCell<Option<TokenBucket>>,
 }
 
 impl Tenant {
     fn new(id: TenantId, limits: TenantLimits, now_ns: u64) -> Tenant {
         let allowance = limits.rate.map(|rate| TokenBucket::new(rate, now_ns));
-        let (inside, at_work) = Default::default();
-        Tenant { id, in_flight: limits.in_flight, inside, at_work, allowance: allowance.into() }
+        let (inside, active) = Default::default();
+        Tenant { id, in_flight: limits.in_flight, inside, active, allowance: allowance.into() }
     }
 
     pub(crate) fn id(&self) -> TenantId {
@@ -497,7 +497,7 @@ impl Tenant {
     /// # Errors
     /// The limit that holds it back.
     pub(crate) fn check(&self, now_ns: u64) -> Result<(), OverLimit> {
-        if self.in_flight.is_some_and(|limit| self.at_work.get() >= limit as usize) {
+        if self.in_flight.is_some_and(|limit| self.active.get() >= limit as usize) {
             return Err(OverLimit::InFlight);
         }
         let wait_ns = self.allowance.borrow().as_ref().map_or(0, |it| it.wait_ns(now_ns));
@@ -511,7 +511,7 @@ impl Tenant {
     /// Charges an admitted request of weight `requests`.
     pub(crate) fn began(&self, requests: usize, now_ns: u64) {
         self.inside.set(self.inside.get() + 1);
-        self.at_work.set(self.at_work.get() + requests);
+        self.active.set(self.active.get() + requests);
         if let Some(allowance) = self.allowance.borrow_mut().as_mut() {
             allowance.take(requests, now_ns);
         }
@@ -519,13 +519,13 @@ impl Tenant {
 
     pub(crate) fn ended(&self, requests: usize) {
         self.inside.set(self.inside.get() - 1);
-        self.at_work.set(self.at_work.get() - requests);
+        self.active.set(self.active.get() - requests);
     }
 
     /// Whether the tenant is idle with a full token bucket, so that it can be forgotten.
     fn is_rested(&self, now_ns: u64) -> bool {
         let is_full = |it: &TokenBucket| it.parts_at(now_ns) == i128::from(it.rate) * PARTS;
-        self.at_work.get() == 0 && self.allowance.borrow().as_ref().is_none_or(is_full)
+        self.active.get() == 0 && self.allowance.borrow().as_ref().is_none_or(is_full)
     }
 
     /// One without limits, for tests about other things.
@@ -656,7 +656,7 @@ mod tenant_tests {
     }
 
     #[test]
-    fn what_is_at_work_is_limited_and_items_of_batches_count_singly() {
+    fn requests_in_flight_are_limited_and_each_batch_item_counts() {
         let limits = TenantLimits { in_flight: Some(3), rate: None };
         let tenant = Tenant::new(ONE, limits, 0);
         tenant.began(1, 0);
@@ -687,7 +687,7 @@ mod tenant_tests {
     }
 
     #[test]
-    fn a_tenant_has_company_while_another_one_asks() {
+    fn the_limit_is_shared_while_another_tenant_is_active() {
         let shared_for_ns = SHARED_FOR.as_nanos() as u64;
         let mut recent_tenants = RecentTenants::default();
         assert!(!recent_tenants.came(ONE, 0) && !recent_tenants.came(ONE, 1));

@@ -170,7 +170,7 @@ impl Driver {
     /// During a burst, lets connections drain their sockets, where admission control cannot see the requests.
     async fn let_read(&self) {
         for _ in 0..limits::READS_PER_TURN {
-            if !self.parts.admission.is_crowded() {
+            if !self.parts.admission.is_bursting() {
                 return;
             }
             yield_now().await;
@@ -813,7 +813,7 @@ mod late_tests {
     }
 
     #[test]
-    fn what_a_request_waited_for_is_taken_off_and_no_time_is_no_request() {
+    fn queueing_time_is_subtracted_and_an_expired_request_is_not_started() {
         let mut request = get(100);
         assert!(age_request(now(130), 100 * MS, &mut request));
         assert_eq!(left_ms(&request), 70);

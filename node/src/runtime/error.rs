@@ -62,7 +62,7 @@ pub enum RunError {
         /// The name in the certificate.
         certified: String,
     },
-    /// Somebody else listens on the port.
+    /// Another process listens on the port.
     #[error("port for {listener} taken: {address} is in use by another process")]
     PortTaken {
         /// What the port is for.

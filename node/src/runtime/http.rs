@@ -104,7 +104,7 @@ impl Port {
                 let acceptor = TlsAcceptor::from(current.borrow().admin.clone());
                 let handshake = async {
                     let stream = acceptor.accept(stream).await.inspect_err(|error| {
-                        self.rejections.in_io(PortKind::Admin, Who::Somebody(address), error);
+                        self.rejections.in_io(PortKind::Admin, Who::Unknown(address), error);
                     })?;
                     let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
                     if current.borrow().revokes(shown) {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn figures_and_health_are_told_and_anything_else_is_refused() {
+    async fn metrics_and_health_are_served_and_other_paths_are_refused() {
         let snapshot = ask(b"GET /metrics?x=1 HTTP/1.1\r\nhost: a\r\n\r\n", true).await;
         assert!(snapshot.starts_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4"));
         assert!(snapshot.contains("kvorum_build_info{version=\"0\""), "{snapshot}");
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_speaks_tls_to_the_plain_port_is_answered_at_once() {
+    async fn tls_on_the_plaintext_port_is_answered_at_once() {
         let answer = timeout(Duration::from_secs(1), ask(&[22, 3, 1, 2, 0, 1], true)).await;
         assert!(answer.expect("an answer").starts_with("HTTP/1.1 400 Bad Request\r\n"));
     }
@@ -416,7 +416,7 @@ mod tests {
 
     /// The clock jumps to the next deadline whenever everybody waits, so that waiting shows.
     #[tokio::test(start_paused = true)]
-    async fn who_shows_nothing_keeps_nobody_waiting_who_shows_a_certificate() {
+    async fn unauthenticated_connections_do_not_delay_authenticated_ones() {
         let (directory, current) = home();
         let (driver, mut questions) = mpsc::channel::<Question>(1);
         let port = Rc::new(Port::new(AdminSecurity::Tls(current), driver, Rc::default()));

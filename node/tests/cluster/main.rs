@@ -5,9 +5,9 @@
 #![allow(clippy::disallowed_methods)]
 
 mod access;
+mod authentication;
 mod client;
 mod copies;
-mod doors;
 mod large;
 mod nodes;
 mod stopping;

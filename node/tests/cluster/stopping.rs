@@ -17,7 +17,7 @@ use quinn::{ConnectionError, ConnectionId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::Builder;
 
-use crate::doors::{credentials, greet, quic_stream, tls_stream};
+use crate::authentication::{credentials, greet, quic_stream, tls_stream};
 use crate::nodes::{provisioned_with, started};
 
 /// Twenty of them are far more than a connection has under way at once, and are written within a moment.

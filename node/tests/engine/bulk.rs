@@ -1,7 +1,7 @@
 //! Tests of bulk machines with real fragment files on simulated disks. Each test controls which nodes are up and which messages are lost.
 
-mod mending;
-mod moving;
+mod migration;
+mod reconstruction;
 mod redundancy;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,7 +60,7 @@ struct Nodes {
     /// The upload whose parts are stored.
     upload: Actor,
     /// The node and upload of each reconstruction, in starting order.
-    mended: Vec<(usize, Actor)>,
+    reconstructed: Vec<(usize, Actor)>,
     /// How often one began to hand over fragments.
     moved: usize,
     /// Moves are paused.
@@ -104,7 +104,7 @@ impl Nodes {
             held: Vec::new(),
             verdict: Verdict::Open,
             upload: UPLOAD,
-            mended: Vec::new(),
+            reconstructed: Vec::new(),
             moved: 0,
             is_paused: false,
             postponed: Vec::new(),
@@ -137,7 +137,7 @@ impl Nodes {
                 }
                 BulkEffect::Judge(judged) => {
                     if is_for(&judged, TaskKind::Mendings) {
-                        self.mended.push((node, judged.upload));
+                        self.reconstructed.push((node, judged.upload));
                     }
                     self.moved += usize::from(is_for(&judged, TaskKind::Moves));
                     let held = self.held.iter().find(|value| value.dot.actor == judged.upload);
@@ -672,7 +672,7 @@ fn what_was_stored_while_a_node_was_down_is_spread_over_all_when_it_is_back() {
 }
 
 #[test]
-fn the_share_of_a_node_is_computed_anew_only_after_a_while_and_given_up_when_it_is_back() {
+fn the_share_of_a_node_is_reconstructed_only_after_a_while_and_given_up_when_it_is_back() {
     let mut nodes = Nodes::new(6);
     let part = nodes.store(0, &value(PIECE)).unwrap();
     nodes.hold(&[part]);
@@ -716,7 +716,7 @@ fn a_part_that_was_sent_twice_is_dropped_once_the_value_stands_without_it() {
 }
 
 #[test]
-fn whoever_goes_on_with_a_broken_upload_has_its_parts_and_the_other_keeps_them() {
+fn a_resumed_upload_shares_the_parts_of_the_interrupted_one() {
     let mut nodes = Nodes::new(6);
     let part = nodes.store(0, &value(PIECE)).unwrap();
     let (bucket, key, options) = (bucket(), key("k"), request_options());
@@ -793,7 +793,7 @@ fn a_repair_tells_what_is_lost_from_what_may_come_back() {
 }
 
 #[test]
-fn a_fragment_that_rots_is_found_and_computed_anew() {
+fn a_fragment_that_rots_is_found_and_reconstructed() {
     let mut nodes = Nodes::new(6);
     let part = nodes.store(0, &value(2 * PIECE)).unwrap();
     nodes.hold(&[part]);
@@ -831,7 +831,7 @@ fn a_value_whose_holders_are_slow_is_not_called_damaged() {
 }
 
 #[test]
-fn what_nobody_goes_on_writing_is_removed() {
+fn idle_unsealed_fragments_expire() {
     let mut nodes = Nodes::new(6);
     let place = nodes.place(0, 0).unwrap();
     nodes.put_piece(0, &place, 0, value(PIECE)).unwrap();

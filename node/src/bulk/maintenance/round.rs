@@ -225,29 +225,29 @@ mod tests {
         let (key, part) = (KeyHash(0), PartId(0));
         let name = |upload| FragmentName { key, upload: Actor(upload), part, index: 0 };
         let holder = Holder::new((0..margins.len() as u64).map(name).collect(), key, None);
-        let (now, mut mended) = (Now { mono_ns: at_ms * NS_PER_MS, wall_ms: 0 }, Vec::new());
+        let (now, mut reconstructed) = (Now { mono_ns: at_ms * NS_PER_MS, wall_ms: 0 }, Vec::new());
         for _ in 0..most {
             let Some(visit) = round.next(now, ROUND_MS, &holder) else { break };
             let number = visit.upload.upload.0;
             let margin = Margin::Fragments(margins[number as usize]);
             match Some(margin) <= visit.reconstructs {
-                true => mended.push(number),
+                true => reconstructed.push(number),
                 false => round.defer(visit.upload, margin),
             }
             round.finish_visit();
         }
-        mended
+        reconstructed
     }
 
     #[test]
-    fn what_becomes_urgent_overtakes_and_what_has_failed_holds_nothing_up() {
+    fn urgent_work_goes_first_and_failed_work_blocks_nothing() {
         let mut round = Round::default();
         assert_eq!(visit(&mut round, 0, &[1, 1, 1, 1], 6), [0, 1]);
         assert_eq!(visit(&mut round, ROUND_MS, &[1, 1, 1, 1, 0], 99), [4, 2, 3]);
     }
 
     #[test]
-    fn who_comes_back_during_a_round_does_not_wait_for_the_usual_next_one() {
+    fn a_peer_that_returns_during_a_round_brings_the_next_round_forward() {
         let mut round = Round::default();
         visit(&mut round, 0, &[1, 1], 1);
         round.hurry(Now::default());

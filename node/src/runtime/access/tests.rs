@@ -167,7 +167,7 @@ fn a_refusal_says_what_is_needed() {
 }
 
 #[test]
-fn only_the_very_secret_lets_in() {
+fn only_the_exact_secret_authenticates() {
     let tokens = known(&[made(&terms(1, &["*:read"], None), 1, 1)]);
     assert_eq!(admit(&tokens, &token(1), NOW_MS), Ok(Caller::Token(TokenId(1))));
     for bit in 0..256 {

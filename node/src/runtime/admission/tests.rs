@@ -65,7 +65,7 @@ fn through_a_socket(reads_first: bool) -> u64 {
     let (mut now_ns, mut asked_ns, mut longest_ns) = (0, 0, 0);
     while now_ns < 10_000 * MS {
         for nth in 0..=READS_PER_TURN {
-            if nth > 0 && !(reads_first && admission.is_crowded()) {
+            if nth > 0 && !(reads_first && admission.is_bursting()) {
                 break;
             }
             for came_ns in socket.drain(..AT_A_TIME.min(socket.len())) {
@@ -93,7 +93,7 @@ fn through_a_socket(reads_first: bool) -> u64 {
 }
 
 #[test]
-fn a_crowd_is_read_before_it_is_worked_off_so_that_nothing_waits_where_nothing_counts_it() {
+fn a_burst_is_read_before_it_is_processed_so_that_no_request_waits_uncounted() {
     assert!(through_a_socket(false) > 2_000, "nothing to be seen by this test");
     let longest_ms = through_a_socket(true);
     assert!(longest_ms < 2 * ADMITTED_WITHIN.as_millis() as u64, "{longest_ms} ms");
@@ -109,7 +109,7 @@ fn under_twice_the_load_the_node_works_at_its_peak_and_answers_in_time() {
 }
 
 #[test]
-fn clients_of_little_patience_are_served_too() {
+fn clients_with_short_deadlines_are_served_too() {
     let Second { in_time, longest_ms, .. } = overload(100, 50, 150, 8);
     assert!(in_time > 8_000 && longest_ms < 400, "{in_time} of 10,000, {longest_ms} ms");
 }
@@ -126,13 +126,13 @@ fn below_its_peak_nothing_is_refused_and_the_bound_stays() {
 fn answers_that_are_slow_without_a_queue_are_left_alone() {
     const TAKES_US: u64 = 300_000;
     let admission = Admission::new();
-    let mut at_work: VecDeque<(u64, Ticket)> = VecDeque::new();
+    let mut active: VecDeque<(u64, Ticket)> = VecDeque::new();
     for us in 0..20_000_000 {
         if us % 250 == 0 {
-            at_work.extend(admission.enter_alone().map(|ticket| (us, ticket)));
+            active.extend(admission.enter_alone().map(|ticket| (us, ticket)));
         }
-        if at_work.front().is_some_and(|(came_us, _)| came_us + TAKES_US <= us) {
-            let (_, ticket) = at_work.pop_front().unwrap();
+        if active.front().is_some_and(|(came_us, _)| came_us + TAKES_US <= us) {
+            let (_, ticket) = active.pop_front().unwrap();
             ticket.ended(us * 1_000, Pace::Took(TAKES_US * 1_000));
         }
     }
@@ -143,26 +143,26 @@ fn answers_that_are_slow_without_a_queue_are_left_alone() {
 /// Overloads admission control until its limit is minimal. Also returns the open tickets and the time.
 fn lowered() -> (Rc<Admission>, Vec<Ticket>, u64) {
     let admission = Admission::new();
-    let mut crowd: Vec<_> = (0..=ADMITTED_MIN).map(|_| admission.enter_alone().unwrap()).collect();
+    let mut burst: Vec<_> = (0..=ADMITTED_MIN).map(|_| admission.enter_alone().unwrap()).collect();
     let mut now_ns = 2 * WINDOW_NS;
-    for ticket in crowd.split_off(crowd.len() - 2 * ADMISSION_SAMPLES as usize) {
+    for ticket in burst.split_off(burst.len() - 2 * ADMISSION_SAMPLES as usize) {
         ticket.ended(now_ns, Pace::Took(now_ns));
         now_ns += WINDOW_NS / ADMISSION_SAMPLES;
     }
     assert_eq!(admission.stats().limit, ADMITTED_MIN);
-    (admission, crowd, now_ns)
+    (admission, burst, now_ns)
 }
 
 #[test]
-fn who_is_not_let_in_hears_how_long_answers_take() {
+fn the_retry_delay_is_the_current_latency() {
     let admission = Admission::of(1);
     let _inside = admission.enter_alone().unwrap();
     let refused =
         |admission: &Rc<Admission>| admission.enter(&Tenant::anybody(), 1, 0).unwrap_err();
     assert_eq!(refused(&admission).retry_after_ms, RETRY_AFTER_MS, "nothing is known yet");
-    let (admission, mut crowd, now_ns) = lowered();
-    crowd.extend(iter::from_fn(|| admission.enter_alone()));
-    assert_eq!(crowd.len(), ADMITTED_MIN);
+    let (admission, mut burst, now_ns) = lowered();
+    burst.extend(iter::from_fn(|| admission.enter_alone()));
+    assert_eq!(burst.len(), ADMITTED_MIN);
     let last_took_ms = u32::try_from(now_ns / MS).unwrap();
     let told_ms = refused(&admission).retry_after_ms;
     assert!((2 * WINDOW_NS / MS) as u32 <= told_ms && told_ms <= last_took_ms, "{told_ms} ms");
@@ -184,8 +184,8 @@ fn the_driver_gets_its_turn_between_so_many_refusals() {
 
 #[test]
 fn a_bound_that_was_lowered_grows_again_when_answers_are_quick() {
-    let (admission, crowd, mut now_ns) = lowered();
-    let mut inside: VecDeque<_> = crowd.into();
+    let (admission, burst, mut now_ns) = lowered();
+    let mut inside: VecDeque<_> = burst.into();
     for _ in 0..100_000 {
         now_ns += MS;
         inside.extend(admission.enter_alone());
@@ -197,8 +197,8 @@ fn a_bound_that_was_lowered_grows_again_when_answers_are_quick() {
 
 #[test]
 fn a_node_without_work_is_open() {
-    let (admission, crowd, _) = lowered();
-    drop(crowd);
+    let (admission, burst, _) = lowered();
+    drop(burst);
     let _first = admission.enter_alone().unwrap();
     assert_eq!(admission.stats().limit, MAX_REQUESTS);
 }
@@ -221,7 +221,7 @@ fn filled(admission: &Rc<Admission>, tenant: &Rc<Tenant>, now_ns: u64) -> Vec<Ti
 }
 
 #[test]
-fn a_flood_leaves_half_of_the_room_while_another_one_asks() {
+fn a_flooding_tenant_gets_half_of_the_limit_while_another_is_active() {
     let admission = Admission::of(10);
     let tenant = |id| admission.tenant(TenantId::Token(TokenId(id)), TenantLimits::default(), 0);
     let (flood, other) = (tenant(1), tenant(2));
@@ -257,7 +257,7 @@ fn what_a_tokens_own_limits_refuse_is_counted_apart() {
 }
 
 #[test]
-fn what_ends_without_an_answer_has_left_all_the_same() {
+fn a_dropped_ticket_releases_its_slot() {
     let admission = Admission::new();
     let ticket = admission.enter_alone().unwrap();
     assert_eq!(admission.stats().inside, 1);

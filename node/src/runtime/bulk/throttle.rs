@@ -60,8 +60,8 @@ fn rest(took: Duration, small: u32) -> Duration {
 }
 
 fn window(took: Duration, small: u32) -> u64 {
-    let is_crowded = limits::THROTTLE_PER_REQUEST * small >= took;
-    if is_crowded { limits::NARROW_WINDOW_BYTES } else { limits::PEER_WINDOW_BYTES }
+    let is_bursting = limits::THROTTLE_PER_REQUEST * small >= took;
+    if is_bursting { limits::NARROW_WINDOW_BYTES } else { limits::PEER_WINDOW_BYTES }
 }
 
 #[cfg(test)]
@@ -74,7 +74,7 @@ mod tests {
     };
 
     #[test]
-    fn a_writer_rests_only_for_small_requests_and_is_never_kept_from_its_work() {
+    fn a_writer_pauses_only_for_small_requests_and_always_makes_progress() {
         let took = Duration::from_millis(10);
         assert_eq!(rest(took, 0), Duration::ZERO);
         assert_eq!(rest(took, 2), 2 * THROTTLE_PER_REQUEST);

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_misses_those_before_it_until_it_has_made_good_for_them() {
+    fn a_store_misses_earlier_ones_until_it_has_recovered_their_records() {
         let mut facts = vec![fact(1, 1, &[])];
         assert_eq!(missed(&facts, 1), []);
         // The directory is lost. The new store is recorded before any peer reports the old one.

@@ -268,7 +268,7 @@ fn starting(config: &Config) -> Cluster {
 }
 
 #[test]
-fn a_founder_with_other_settings_spreads_nothing_saves_nothing_and_gives_up() {
+fn an_initial_member_with_other_settings_gossips_nothing_saves_nothing_and_stops() {
     let mut other = config(4);
     other.cluster.members.push(MemberConfig { id: NodeId(5), ..other.me().clone() });
     let mut wrong = starting(&other);
@@ -290,7 +290,7 @@ fn a_founder_with_other_settings_spreads_nothing_saves_nothing_and_gives_up() {
 }
 
 #[test]
-fn a_node_serves_when_a_majority_is_in_accord_or_has_had_time_to_object() {
+fn a_node_serves_when_a_majority_matches_or_has_had_time_to_object() {
     let mut one = starting(&config(1));
     for (peer, serves) in [(2, false), (3, false), (4, true)] {
         connect(&mut one, &mut starting(&config(peer)));
@@ -351,7 +351,7 @@ fn epoch_0_names_the_stores_of_those_that_have_had_only_one() {
 }
 
 #[test]
-fn a_guest_is_let_in_under_a_free_name_when_all_members_know_epochs() {
+fn an_invited_node_joins_under_a_free_name_when_all_members_know_epochs() {
     let mut one = cluster(1, FactSet::default());
     let mut guest = own_member(&config(1));
     guest.id = NodeId(9);

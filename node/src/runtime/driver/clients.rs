@@ -24,7 +24,7 @@ struct Connected {
     outgoing: Rc<Outgoing>,
     account: Rc<Account>,
     /// Its requests in flight, which the listener limits.
-    at_work: ByRequest<AtWork>,
+    active: ByRequest<ActiveRequest>,
 }
 
 /// One client's requests by id. Concurrent requests with the same id count separately, so reusing ids does not bypass admission control.
@@ -47,7 +47,7 @@ impl<T> ByRequest<T> {
     }
 }
 
-struct AtWork {
+struct ActiveRequest {
     operation: Operation,
     arrival: Arrival,
 }
@@ -98,8 +98,7 @@ impl Clients {
         outgoing: Rc<Outgoing>,
         account: Rc<Account>,
     ) {
-        let connected =
-            Connected { caller, outgoing, account, at_work: ByRequest(BTreeMap::new()) };
+        let connected = Connected { caller, outgoing, account, active: ByRequest(BTreeMap::new()) };
         self.connected.insert(client, connected);
     }
 
@@ -109,8 +108,8 @@ impl Clients {
     }
 
     pub(crate) fn gone(&mut self, client: ClientNumber) {
-        let at_work = self.connected.remove(&client).map(|connected| connected.at_work.0);
-        let arrivals = at_work.into_iter().flatten().map(|(id, at_work)| (id, at_work.arrival));
+        let active = self.connected.remove(&client).map(|connected| connected.active.0);
+        let arrivals = active.into_iter().flatten().map(|(id, active)| (id, active.arrival));
         let left: BTreeMap<_, _> =
             arrivals.filter(|(_, arrival)| arrival.ticket.is_some()).collect();
         if !left.is_empty() {
@@ -130,7 +129,7 @@ impl Clients {
     ) {
         if let Some(connected) = self.connected.get_mut(&client) {
             let operation = Operation::of(request);
-            connected.at_work.insert(id, AtWork { operation, arrival });
+            connected.active.insert(id, ActiveRequest { operation, arrival });
         }
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;
@@ -159,7 +158,8 @@ impl Clients {
             telemetry::answered(&span, response);
         }
         if let Some(connected) = self.connected.get_mut(&client) {
-            if let Some(AtWork { operation, arrival }) = connected.at_work.remove(request_id) {
+            if let Some(ActiveRequest { operation, arrival }) = connected.active.remove(request_id)
+            {
                 let took_ns = arrival.answered(now, response);
                 self.meters.requests.answered(operation, took_ns, response);
             }
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_leaves_behind_counts_at_the_gate_until_it_is_answered() {
+    fn requests_of_a_disconnected_client_count_for_admission_until_answered() {
         let (admission, mut clients) = (Admission::of(2), Clients::new(Rc::default()));
         let partitions = PartitionCount::new(16).unwrap();
         opened(&mut clients);

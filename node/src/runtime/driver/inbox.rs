@@ -102,7 +102,7 @@ mod tests {
     async fn a_turn_takes_four_messages_of_peers_for_each_request_of_a_client_and_tells_what_it_left()
      {
         let (flood, peers) = mpsc::channel(4 * PEER_EVENTS_PER_TURN);
-        let (crowd, clients) = mpsc::channel(4 * EVENTS_PER_TURN);
+        let (burst, clients) = mpsc::channel(4 * EVENTS_PER_TURN);
         let (_workers, workers) = mpsc::channel(1);
         let (_bulk, bulk) = mpsc::channel(1);
         let (_questions, questions) = mpsc::channel(1);
@@ -111,7 +111,7 @@ mod tests {
         let (_epoch, kept) = mpsc::channel(1);
         let mut inbox = Inbox { peers, clients, workers, bulk, questions, saved, kept, stop };
         while flood.try_send(message()).is_ok() {}
-        while crowd.try_send(ClientEvent::Gone { client: ClientNumber(1) }).is_ok() {}
+        while burst.try_send(ClientEvent::Gone { client: ClientNumber(1) }).is_ok() {}
         for turn in 1..=4 {
             let (mut from_peers, mut from_clients) = (0, 0);
             let more = inbox.drain(|event| match event {

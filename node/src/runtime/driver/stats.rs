@@ -80,7 +80,7 @@ pub(super) fn with_upkeep(
 ) -> Vec<TaskFigures> {
     let (scrub, compaction, rebuild) = (store.scrub, store.compaction, store.rebuild);
     for task in &mut tasks {
-        let (is_slow, is_at_work, reading) = match task.kind {
+        let (is_slow, is_active, reading) = match task.kind {
             TaskKind::Scrubs => (
                 upkeep.scrub_percent < 100,
                 scrub.phase != ScrubPhase::Idle,
@@ -98,7 +98,7 @@ pub(super) fn with_upkeep(
             ),
             _ => continue,
         };
-        if !is_at_work {
+        if !is_active {
             continue;
         }
         task.reading = reading;

@@ -542,8 +542,8 @@ pub(crate) struct Account {
     features: Features,
     requests: Rc<Quota>,
     unread: Rc<Quota>,
-    at_work: Cell<usize>,
-    /// Large requests at work, by request id.
+    active: Cell<usize>,
+    /// Large requests in flight, by request id.
     large: RefCell<BTreeMap<u64, Taken>>,
     /// For the answers that wait to be written.
     owed: RefCell<Option<Taken>>,
@@ -559,8 +559,8 @@ impl Account {
         requests: Rc<Quota>,
         unread: Rc<Quota>,
     ) -> Account {
-        let (at_work, large, owed) = Default::default();
-        Account { source, features, requests, unread, at_work, large, owed }
+        let (active, large, owed) = Default::default();
+        Account { source, features, requests, unread, active, large, owed }
     }
 
     /// Whether the client can be told of large values.
@@ -575,12 +575,12 @@ impl Account {
 
     /// Whether the connection is below its in-flight limit.
     pub(super) fn has_place(&self) -> bool {
-        self.at_work.get() < limits::REQUESTS_PER_CLIENT
+        self.active.get() < limits::REQUESTS_PER_CLIENT
     }
 
     /// Registers a request in flight, with its reserved memory if it is large.
     pub(super) fn began(&self, request_id: u64, room: Option<Taken>) -> Result<(), IdInUse> {
-        self.at_work.set(self.at_work.get() + 1);
+        self.active.set(self.active.get() + 1);
         let Some(room) = room else { return Ok(()) };
         let earlier = self.large.borrow_mut().insert(request_id, room);
         earlier.map_or(Ok(()), |_| Err(IdInUse))
@@ -588,7 +588,7 @@ impl Account {
 
     /// A request that had begun has been answered.
     pub(crate) fn answered(&self, request_id: u64) {
-        self.at_work.set(self.at_work.get().saturating_sub(1));
+        self.active.set(self.active.get().saturating_sub(1));
         let mut large = self.large.borrow_mut();
         if !large.is_empty() {
             large.remove(&request_id);

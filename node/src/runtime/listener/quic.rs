@@ -43,7 +43,7 @@ async fn serve(
     let connection = match slot.until(async { incoming.await }).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error))
-            if port.rejections.in_quic(PortKind::Clients, Who::Somebody(address), &error) =>
+            if port.rejections.in_quic(PortKind::Clients, Who::Unknown(address), &error) =>
         {
             return;
         }

@@ -110,7 +110,7 @@ async fn handshake(
     let stream = match TlsAcceptor::from(config).accept(stream).await {
         Ok(stream) => stream,
         Err(error) => {
-            if !port.rejections.in_io(PortKind::Clients, Who::Somebody(address), &error) {
+            if !port.rejections.in_io(PortKind::Clients, Who::Unknown(address), &error) {
                 tracing::info!(%address, %error, "a client's handshake failed");
             }
             return None;

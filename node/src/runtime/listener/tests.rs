@@ -191,7 +191,7 @@ fn result_counted(meters: &Meters, operation: &str, result: &str, count: u64) ->
 }
 
 #[test]
-fn what_is_too_much_is_refused_at_once_and_questions_about_the_cluster_are_not() {
+fn excess_data_requests_are_refused_at_once_and_administrative_ones_are_not() {
     run(async {
         let (mut client, _answers) = Client::greeted_at(Admission::of(1)).await;
         client.say(1, &put(false)).await;
@@ -252,7 +252,7 @@ fn a_greeting_of_another_version_is_refused_with_the_versions_spoken() {
 }
 
 #[test]
-fn who_shows_neither_certificate_nor_token_or_a_wrong_one_is_told_so_and_not_let_in() {
+fn a_client_without_a_certificate_or_valid_token_is_refused_with_the_reason() {
     run(async {
         let wrong = AccessToken::new(TokenId(1), [1; 32]);
         let with_token = Hello::current().with_token(&wrong);
@@ -359,7 +359,7 @@ fn values_that_nobody_reads_do_not_gather_without_bound() {
 }
 
 #[test]
-fn whatever_one_connection_asks_at_once_is_answered_and_what_is_too_much_before_the_rest() {
+fn every_request_of_a_burst_is_answered_and_refusals_come_first() {
     const ASKED: u64 = 5_000;
     const LET_IN: u64 = limits::REQUESTS_PER_CLIENT as u64;
     run(async {
@@ -413,7 +413,7 @@ fn whatever_one_connection_asks_at_once_is_answered_and_what_is_too_much_before_
 }
 
 #[test]
-fn who_does_not_read_its_refusals_is_read_no_further_and_cut_off() {
+fn a_client_that_ignores_its_refusals_is_paused_and_then_disconnected() {
     run_without_waiting(async {
         let (mut client, answers) = Client::greeted_at(Admission::of(0)).await;
         let begun = Instant::now();
@@ -470,7 +470,7 @@ fn a_flood_of_refusals_lets_everybody_else_have_their_turns() {
 }
 
 #[test]
-fn a_client_without_a_place_is_told_when_to_come_again_and_the_others_stay() {
+fn a_client_over_the_connection_limit_gets_a_retry_delay_and_the_others_stay() {
     run(async {
         let (sender, mut events) = mpsc::channel(16);
         let (_members, members) = watch::channel(BTreeMap::new());
@@ -511,7 +511,7 @@ fn a_client_without_a_place_is_told_when_to_come_again_and_the_others_stay() {
 }
 
 #[test]
-fn who_says_nothing_is_no_client_for_long() {
+fn a_connection_without_a_greeting_times_out() {
     run_without_waiting(async {
         let mut client = client();
         client.pipe.write_all(&[0, 0]).await.unwrap();

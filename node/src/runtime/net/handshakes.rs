@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_stood_longest_makes_room_for_others_of_its_address() {
+    async fn a_source_at_its_limit_loses_its_oldest_handshake() {
         let handshakes = Handshakes::with_limits(8, 2);
         let mut other = handshakes.enter(address(2));
         let mut table = [(); 3].map(|()| handshakes.enter(address(1)));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_crowd_pushes_out_from_the_address_that_has_most() {
+    async fn a_full_table_evicts_from_the_source_with_the_most_handshakes() {
         let handshakes = Handshakes::with_limits(4, 4);
         let mut alone = handshakes.enter(address(2));
         let mut many = [(); 3].map(|()| handshakes.enter(address(1)));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_stands_for_longer_than_a_greeting_may_take() {
+    async fn a_handshake_ends_at_the_greeting_timeout() {
         let handshakes = Handshakes::new();
         let mut silent = handshakes.enter(address(1));
         assert_eq!(silent.until(pending::<()>()).await, Err(Late));

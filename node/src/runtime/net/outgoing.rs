@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_would_add_more_can_wait_until_what_is_there_was_taken() {
+    async fn a_producer_can_wait_until_the_buffer_is_drained() {
         let outgoing = Outgoing::new(1_000);
         outgoing.pending_below(1).await;
         assert!(outgoing.push(frame(b"one")));

@@ -132,7 +132,7 @@ impl Acceptor {
         let text = address.to_string();
         let members = self.members.borrow();
         let member = members.iter().find(|(_, listens)| **listens == text);
-        member.map_or(Who::Somebody(address), |(node, _)| Who::Node(*node, address))
+        member.map_or(Who::Unknown(address), |(node, _)| Who::Node(*node, address))
     }
 
     async fn answer_join(&self, connection: &Connection, slot: HandshakeSlot) {

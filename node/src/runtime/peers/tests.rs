@@ -31,7 +31,7 @@ use crate::runtime::tls::rejections::{PortKind, Rejections, Whose};
 
 const LOW: NodeId = NodeId(1);
 pub(crate) const HIGH: NodeId = NodeId(2);
-const STRANGER: NodeId = NodeId(0);
+const NEWCOMER: NodeId = NodeId(0);
 
 /// Runs a test on the kind of runtime that a node has.
 pub(crate) fn run(test: impl Future<Output = ()>) {
@@ -418,11 +418,11 @@ fn a_certified_node_is_accepted_before_it_is_known_and_told_when_it_is_gone() {
     run(async {
         let authority = authority();
         let mut high = peer(HIGH, 2, node(&authority, HIGH));
-        let mut new = peer(STRANGER, 1, node(&authority, STRANGER));
+        let mut new = peer(NEWCOMER, 1, node(&authority, NEWCOMER));
         new.dial(HIGH, &high);
         let (from, link) = high.all_up().await;
-        assert_eq!(from, STRANGER);
-        high.dialler.address_book.forget(STRANGER);
+        assert_eq!(from, NEWCOMER);
+        high.dialler.address_book.forget(NEWCOMER);
         CloseCode::Protocol.close(&link.connection);
         while !matches!(new.next().await, PeerEvent::Gone { by: HIGH }) {}
     });

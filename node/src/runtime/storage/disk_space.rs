@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn worse_is_told_at_once_and_better_after_a_pause() {
+    fn deterioration_is_logged_at_once_and_improvement_after_a_pause() {
         let mut notices = Notices::default();
         let at = |ms| Now { mono_ns: 1, wall_ms: 0 }.after_ms(ms);
         let mut is_due = |ms, room| notices.is_due(Now { mono_ns: at(ms), wall_ms: 0 }, room);

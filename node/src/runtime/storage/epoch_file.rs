@@ -124,24 +124,24 @@ mod tests {
     }
 
     #[test]
-    fn promises_hold_beside_the_same_store_and_whoever_may_have_forgotten_any_has_a_new_number() {
+    fn promises_hold_with_the_same_store_and_a_node_that_may_have_lost_any_gets_a_new_id() {
         let directory = tempfile::tempdir().unwrap();
         let (path, kept) = (directory.path().join("epoch"), kept());
         let resumed =
             |has_been, store| load(&path, has_been).unwrap().resume(store, kept.epoch.clone());
-        let is_anew = |resumed: Kept| resumed.store > 8 && resumed.lacks && resumed.done.is_none();
+        let is_reset = |resumed: Kept| resumed.store > 8 && resumed.lacks && resumed.done.is_none();
         assert_eq!(resumed(false, 7), Kept::new(7, kept.epoch.clone()));
-        assert!(is_anew(resumed(true, 7)));
+        assert!(is_reset(resumed(true, 7)));
         let file = encode(7, &kept);
         fs::write(&path, &file).unwrap();
         assert_eq!(resumed(true, 7), kept);
-        assert!(is_anew(resumed(true, 8)));
+        assert!(is_reset(resumed(true, 8)));
         for at in 0..file.len() {
             let mut flipped = file.clone();
             flipped[at] ^= 1;
             for damaged in [&flipped, &file[..at]] {
                 fs::write(&path, damaged).unwrap();
-                assert!(is_anew(resumed(false, 7)), "{at}");
+                assert!(is_reset(resumed(false, 7)), "{at}");
             }
         }
     }

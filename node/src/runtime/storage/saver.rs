@@ -97,7 +97,7 @@ mod tests {
     use super::retry_while_full;
 
     #[test]
-    fn what_finds_no_space_is_saved_again_until_there_is_some_or_the_node_stops() {
+    fn a_save_on_a_full_disk_is_retried_until_it_succeeds_or_the_node_stops() {
         let (files, queue) = sync_channel(1);
         let full = || Err(io::Error::from(io::ErrorKind::StorageFull));
         let pause = Duration::from_millis(1);

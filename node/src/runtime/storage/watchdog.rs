@@ -70,7 +70,7 @@ impl Watchdog {
             {
                 for (wait, heartbeat) in waits.iter_mut().zip(&heartbeats) {
                     let thread = heartbeat.thread.load(Ordering::Relaxed);
-                    wait.look(heartbeat.job(), || is_at_work(thread));
+                    wait.look(heartbeat.job(), || is_active(thread));
                 }
                 let hangs = is_hanging(&waits);
                 if hangs || has_panicked.load(Ordering::Relaxed) {
@@ -104,13 +104,13 @@ struct Wait {
 }
 
 impl Wait {
-    fn look(&mut self, job: Option<u64>, is_at_work: impl FnOnce() -> bool) {
+    fn look(&mut self, job: Option<u64>, is_active: impl FnOnce() -> bool) {
         if job.is_none() || job != self.job {
             *self = Wait { job, ..Wait::default() };
             return;
         }
         self.looks += 1;
-        self.idle = if is_at_work() { 0 } else { self.idle + 1 };
+        self.idle = if is_active() { 0 } else { self.idle + 1 };
     }
 }
 
@@ -125,7 +125,7 @@ fn is_hanging(waits: &[Wait]) -> bool {
 
 /// Whether a worker or one of sled's threads runs, could run, or waits for a disk. Where the system does not tell, they are given the
 /// benefit of the doubt.
-fn is_at_work(worker: i32) -> bool {
+fn is_active(worker: i32) -> bool {
     let Ok(threads) = fs::read_dir("/proc/self/task") else { return true };
     let worker = worker.to_string();
     threads.flatten().any(|thread| {
@@ -162,16 +162,16 @@ mod tests {
     use std::thread;
 
     use super::{
-        Heartbeat, INDEX_THREADS, Wait, Watchdog, is_at_work, is_hanging, name_of, state_of,
+        Heartbeat, INDEX_THREADS, Wait, Watchdog, is_active, is_hanging, name_of, state_of,
     };
     use crate::runtime::limits::{INDEX_HANGS_EXIT_CODE, INDEX_IDLE_LOOKS, INDEX_LOOKS};
 
     #[test]
     fn a_worker_hangs_when_it_is_long_at_one_job_and_nobody_is_at_work() {
         let mut wait = Wait::default();
-        let hangs = |wait: &mut Wait, job, is_at_work, looks: u32| {
+        let hangs = |wait: &mut Wait, job, is_active, looks: u32| {
             (0..looks).any(|_| {
-                wait.look(job, || is_at_work);
+                wait.look(job, || is_active);
                 is_hanging(std::slice::from_ref(wait))
             })
         };
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pulse_tells_of_a_job_while_there_is_one() {
+    fn a_heartbeat_reports_a_job_while_it_runs() {
         let heartbeat = Heartbeat::default();
         assert_eq!(heartbeat.job(), None);
         heartbeat.beat();
@@ -247,11 +247,11 @@ mod tests {
         let heartbeat = Heartbeat::default();
         heartbeat.take_thread();
         let me = heartbeat.thread.load(std::sync::atomic::Ordering::Relaxed);
-        assert!(is_at_work(me), "it asks");
+        assert!(is_active(me), "it asks");
         let (tell, told) = sync_channel(0);
         let looks = thread::spawn(move || {
             // It goes to sleep at some moment from now on.
-            while is_at_work(me) {
+            while is_active(me) {
                 thread::yield_now();
             }
             tell.send(()).expect("somebody waits");

@@ -52,15 +52,15 @@ const SIDES: [&str; 2] = ["theirs", "ours"];
 pub(crate) enum Who {
     /// A node: it was dialled, or the address is its own.
     Node(NodeId, SocketAddr),
-    /// Somebody at an address.
-    Somebody(SocketAddr),
+    /// An unidentified address.
+    Unknown(SocketAddr),
 }
 
 impl fmt::Display for Who {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Who::Node(node, address) => write!(formatter, "node {node} at {address}"),
-            Who::Somebody(address) => write!(formatter, "{address}"),
+            Who::Unknown(address) => write!(formatter, "{address}"),
         }
     }
 }
@@ -95,7 +95,7 @@ impl Rejections {
         count.set(count.get() + 1);
         let key = match who {
             Who::Node(node, _) => Ok(node),
-            Who::Somebody(address) => Err(Source::of(address.ip())),
+            Who::Unknown(address) => Err(Source::of(address.ip())),
         };
         if self.may_log((port, key, (whose, fault)), Instant::now()) {
             let remedy = fault.remedy();
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn every_fault_is_counted_by_whose_it_is_and_other_failures_are_not() {
         let rejections = Rejections::default();
-        let who = Who::Somebody(SocketAddr::from(([10, 0, 0, 1], 5)));
+        let who = Who::Unknown(SocketAddr::from(([10, 0, 0, 1], 5)));
         for whose in [Whose::Theirs, Whose::Theirs, Whose::Ours] {
             assert!(rejections.in_io(PortKind::Clients, who, &expired(whose)));
         }
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_told_once_in_a_while_and_a_crowd_does_not_flood_the_log() {
+    fn log_lines_about_rejections_are_rate_limited() {
         let (rejections, now) = (Rejections::default(), Instant::now());
         let fault = (Whose::Theirs, CertificateFault::Expired);
         let node = |node| (PortKind::Dialled, Ok(NodeId(node)), fault);

@@ -87,7 +87,7 @@ fn a_renewed_certificate_is_taken_once_it_stands_still() {
 }
 
 #[test]
-fn what_is_being_written_is_not_judged() {
+fn files_that_are_still_changing_are_not_loaded() {
     let mut fixture = fixture();
     let renewed = fixture.issue(ME, now());
     // A new certificate beside the old key, then the new key.
@@ -98,7 +98,7 @@ fn what_is_being_written_is_not_judged() {
 }
 
 #[test]
-fn what_cannot_be_used_leaves_the_old_in_use_and_is_said_once() {
+fn unusable_files_leave_the_old_credentials_in_use_and_are_logged_once() {
     type Issue = fn(&Fixture) -> Issued;
     let cases: [(&str, Issue); 5] = [
         ("has expired", |it| it.issue(ME, now() - CERTIFICATE_VALID - Duration::from_secs(1))),

@@ -29,7 +29,7 @@ fn lose(nodes: &mut Nodes, node: usize, is_lost: impl Fn(Actor) -> bool) {
 }
 
 #[test]
-fn of_all_values_those_with_the_fewest_fragments_left_are_mended_first() {
+fn of_all_values_those_with_the_fewest_fragments_left_are_reconstructed_first() {
     let mut nodes = Nodes::new(6);
     let parts = store_values(&mut nodes, 60);
     nodes.pass(MINUTES / 10, None);
@@ -38,9 +38,9 @@ fn of_all_values_those_with_the_fewest_fragments_left_are_mended_first() {
     lose(&mut nodes, 5, |upload| lost(upload) == 2);
     nodes.pass(MINUTES / 10, None);
     assert!(parts.iter().all(|part| nodes.spread(part) == [1; 6]));
-    assert_eq!(nodes.mended.len(), 40, "each once");
+    assert_eq!(nodes.reconstructed.len(), 40, "each once");
     for node in 0..6 {
-        let own = nodes.mended.iter().filter(|(mender, _)| *mender == node);
+        let own = nodes.reconstructed.iter().filter(|(worker, _)| *worker == node);
         let order: Vec<u64> = own.map(|(_, upload)| lost(*upload)).collect();
         assert!(order.iter().rev().is_sorted(), "node {node}: {order:?}");
     }
@@ -58,7 +58,7 @@ fn a_fragment_that_has_moved_leaves_its_old_place_at_once() {
 }
 
 #[test]
-fn what_cannot_be_mended_is_tried_once_in_a_round() {
+fn what_cannot_be_reconstructed_is_tried_once_in_a_round() {
     let mut nodes = Nodes::new(6);
     nodes.kill(5);
     store_values(&mut nodes, 10);

@@ -211,7 +211,7 @@ fn fragments_follow_at_once_with_the_fewest_moves_and_no_loss_of_redundancy() {
 }
 
 #[test]
-fn in_a_cluster_wider_than_a_row_each_part_goes_to_its_own() {
+fn in_a_large_cluster_each_part_moves_to_its_own_preference_list() {
     let mut nodes = Nodes::of(10, 0..7);
     let parts = nodes.store_value(8);
     nodes.switch(2..10);
@@ -220,7 +220,7 @@ fn in_a_cluster_wider_than_a_row_each_part_goes_to_its_own() {
 }
 
 #[test]
-fn nothing_moves_or_is_placed_anew_while_records_are_copied_or_after_a_cancel() {
+fn placement_does_not_change_while_records_are_copied_or_after_a_cancel() {
     let mut nodes = Nodes::of(6, 0..3);
     let target = nodes.plan(1..6);
     nodes.adopt(nodes.entering(Phase::Copying { target: Arc::clone(&target) }));
@@ -256,7 +256,7 @@ fn changes_in_a_row_and_restarts_overtake_the_moves() {
 
 /// The reader hears the new holders before the moves, and the old ones after them.
 #[test]
-fn who_looks_for_fragments_while_they_move_finds_them() {
+fn a_reader_finds_fragments_while_they_migrate() {
     for is_finish in [false, true] {
         let mut nodes = Nodes::of(7, 0..3);
         let part = nodes.store_value(1)[0];
@@ -336,11 +336,11 @@ fn a_fragment_is_not_given_up_for_a_copy_that_has_rotted() {
     let files = &nodes.nodes[3].files;
     assert!(files.flip(&files.list().unwrap()[0], 12_400, 1));
     nodes.follow(&[part], 1);
-    assert_eq!((nodes.sealed, nodes.mended.len()), (2, 0), "it is copied once more");
+    assert_eq!((nodes.sealed, nodes.reconstructed.len()), (2, 0), "it is copied once more");
 }
 
 #[test]
-fn the_share_of_a_lost_node_is_computed_anew_at_once_and_counts_until_then() {
+fn the_share_of_a_lost_node_is_reconstructed_at_once_and_counts_until_then() {
     for (count, after) in [(3, 1..4), (6, 1..7), (7, 1..7)] {
         let mut nodes = Nodes::of(7, 0..count);
         let parts = nodes.store_value(4);
@@ -440,7 +440,7 @@ fn a_node_does_not_leave_while_one_of_those_that_stay_is_down_or_full() {
 }
 
 #[test]
-fn moves_that_are_paused_hold_up_no_mending() {
+fn paused_migration_does_not_block_reconstruction() {
     let mut nodes = Nodes::of(7, 0..6);
     let parts = nodes.store_value(6);
     let give_up = |nodes: &mut Nodes| {

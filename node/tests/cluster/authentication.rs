@@ -125,14 +125,14 @@ fn clients_and_members_with_our_certificates_are_welcome() {
 }
 
 #[test]
-fn strangers_are_refused_before_a_word_is_heard() {
+fn foreign_and_non_member_certificates_are_refused_before_the_greeting() {
     let cluster = guarded();
     let (authority, now) = (&cluster.authority, SystemTime::now());
     let foreign = ClusterAuthority::create("test", now).unwrap();
     let of_foreign_authority = credentials(authority, &foreign.issue_client(now).unwrap());
     let no_member = credentials(authority, &authority.issue_node(NodeId(99), now).unwrap());
-    for stranger in [of_foreign_authority, no_member] {
-        for answer in answers(&cluster, &stranger) {
+    for outsider in [of_foreign_authority, no_member] {
+        for answer in answers(&cluster, &outsider) {
             assert!(answer.is_err(), "{answer:?}");
         }
     }
@@ -200,21 +200,21 @@ fn nothing_is_taken_before_the_handshake_has_ended() {
 
 /// One source may fill half of the pending handshakes. Later clients still connect, and silent connections are soon closed.
 #[test]
-fn a_crowd_that_says_nothing_keeps_nobody_out() {
+fn silent_connections_do_not_lock_out_clients() {
     let cluster = guarded();
     let node = &cluster.nodes[0];
     let client = cluster.authority.issue_client(SystemTime::now()).unwrap();
     let tls = identity::dial(&credentials(&cluster.authority, &client), ALPN_CLIENT).unwrap();
     Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         over_tls(node, tls.clone()).await.unwrap();
-        let mut crowd = Vec::new();
+        let mut burst = Vec::new();
         for _ in 0..limits::HANDSHAKES_PER_SOURCE + 64 {
-            crowd.push(TcpStream::connect(node.config.listen.clients).await.unwrap());
+            burst.push(TcpStream::connect(node.config.listen.clients).await.unwrap());
         }
         for answer in [over_tls(node, tls.clone()).await, over_quic(node, tls).await] {
             assert!(matches!(answer, Ok(Greeting::Welcome(_))), "{answer:?}");
         }
-        for mut silent in crowd {
+        for mut silent in burst {
             // An orderly end and a reset are both an end.
             assert_eq!(silent.read(&mut [0]).await.unwrap_or(0), 0);
         }
