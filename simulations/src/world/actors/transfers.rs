@@ -22,8 +22,6 @@ use kvorum_protocol::{
     RequestError,
 };
 
-use super::judge::{operation_of, shadow};
-use super::{Happening, World};
 use crate::checkers::p13_integrity::{about_of, value_of};
 use crate::checkers::p15_large_values;
 use crate::history::Outcome;
@@ -32,10 +30,12 @@ use crate::plan::{ContextChoice, LargePlan, Operation, OperationKind, UploadEnd}
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
+use crate::world::checks::store::{operation_of, shadow};
+use crate::world::{Happening, World};
 use direct::Route;
 
 /// The client as which all transfers ask.
-pub(super) const TRANSFERS: ClientId = ClientId(u64::MAX - 16);
+pub(crate) const TRANSFERS: ClientId = ClientId(u64::MAX - 16);
 
 /// How often a step is tried again, beyond the operation's retries: a part is sent anew from its beginning.
 const TRIES: u8 = 3;
@@ -77,8 +77,8 @@ struct Range {
 
 /// The state of a client's transfer.
 #[derive(Debug)]
-pub(super) struct Transfer {
-    pub(super) operation: Operation,
+pub(crate) struct Transfer {
+    pub(crate) operation: Operation,
     replaces: Replaces<Context>,
     node: u16,
     step: Step,
@@ -145,25 +145,25 @@ impl Transfer {
 
 /// An upload that some store has begun.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Known {
-    pub(super) key: u16,
+pub(crate) struct Known {
+    pub(crate) key: u16,
     /// A client was told of it.
-    pub(super) is_acknowledged: bool,
+    pub(crate) is_acknowledged: bool,
     /// Somebody asked to end it without a value.
-    pub(super) is_aborted: bool,
+    pub(crate) is_aborted: bool,
     /// The parts of its value. An end that was repeated with other parts leaves those that are in both.
-    pub(super) parts: Option<BTreeSet<PartId>>,
+    pub(crate) parts: Option<BTreeSet<PartId>>,
     /// The nodes that durably hold its beginning.
-    pub(super) copies: BTreeSet<u16>,
+    pub(crate) copies: BTreeSet<u16>,
 }
 
 /// Everything that clients know of large values.
 #[derive(Debug, Default)]
-pub(super) struct Transfers {
+pub(crate) struct Transfers {
     all: Vec<Transfer>,
     /// The bytes of each write.
-    pub(super) values: BTreeMap<WriteId, Bytes>,
-    pub(super) known: BTreeMap<Actor, Known>,
+    pub(crate) values: BTreeMap<WriteId, Bytes>,
+    pub(crate) known: BTreeMap<Actor, Known>,
     /// For each key the upload that was broken off last, and its write.
     broken: BTreeMap<u16, (Actor, WriteId)>,
 }
@@ -188,7 +188,7 @@ fn hash_of(part: &Bytes, plan: LargePlan) -> ContentHash {
 
 impl World {
     /// Begins an upload, or the reading of a key's large values. Its row is in the history.
-    pub(super) fn begin_transfer(&mut self, operation: Operation, replaces: Replaces<Context>) {
+    pub(crate) fn begin_transfer(&mut self, operation: Operation, replaces: Replaces<Context>) {
         let (mut value, mut step) = (Bytes::new(), Step::Look);
         if let OperationKind::Upload { key, size, resumes, .. } = operation.kind {
             let broken = self.transfers.broken.get(&key).filter(|_| resumes);
@@ -371,7 +371,7 @@ impl World {
     }
 
     /// A request of a transfer reaches its node.
-    pub(super) fn arrive_transfer(&mut self, node: u16, request_id: u64, request: Request) {
+    pub(crate) fn arrive_transfer(&mut self, node: u16, request_id: u64, request: Request) {
         // The libraries go on to the next node at once when a connection is refused.
         if self.plan.lifelike.is_some() && !self.nodes[usize::from(node)].is_up() {
             let (slot, request) = ((request_id >> 32) as u32, request_id as u32 >> 1);
@@ -385,7 +385,7 @@ impl World {
     }
 
     /// A node answers a request of a transfer.
-    pub(super) fn answer_transfer(&mut self, number: u16, request_id: u64, response: Response) {
+    pub(crate) fn answer_transfer(&mut self, number: u16, request_id: u64, response: Response) {
         let (slot, is_write) = ((request_id >> 32) as u32, request_id & 1 == 1);
         match &response {
             Response::Put(done) if is_write => {
@@ -405,7 +405,7 @@ impl World {
     }
 
     /// Nobody has answered a request in time.
-    pub(super) fn miss_answer(&mut self, slot: u32, request: u32) {
+    pub(crate) fn miss_answer(&mut self, slot: u32, request: u32) {
         if self.transfer(slot).route.awaits(request) {
             return self.lose_leg(slot, request, None);
         }
@@ -418,7 +418,7 @@ impl World {
     }
 
     /// An answer reaches its client.
-    pub(super) fn receive_answer(&mut self, slot: u32, request: u32, response: Response) {
+    pub(crate) fn receive_answer(&mut self, slot: u32, request: u32, response: Response) {
         if self.transfer(slot).route.awaits(request) {
             return self.receive_leg(slot, request, &response);
         }
@@ -577,12 +577,12 @@ impl World {
     }
 
     /// Notes that a store has begun an upload, or ended one without a value.
-    pub(super) fn note_upload(&mut self, key: u16, upload: Actor) {
+    pub(crate) fn note_upload(&mut self, key: u16, upload: Actor) {
         self.transfers.known.entry(upload).or_insert(Known { key, ..Known::default() });
     }
 
     /// Notes the parts of the value with which a store has ended an upload.
-    pub(super) fn note_manifest(&mut self, dot: Dot, manifest: &Manifest) {
+    pub(crate) fn note_manifest(&mut self, dot: Dot, manifest: &Manifest) {
         let Some(known) = self.transfers.known.get_mut(&dot.actor) else { return };
         let parts: BTreeSet<PartId> = manifest.parts.iter().map(|part| part.id).collect();
         let both = known.parts.as_ref().map(|earlier| earlier & &parts);
@@ -590,7 +590,7 @@ impl World {
     }
 
     /// Ends an upload without a value, as somebody else than its client.
-    pub(super) fn abort_upload(&mut self, upload: Actor, key: u16) {
+    pub(crate) fn abort_upload(&mut self, upload: Actor, key: u16) {
         let slot = self.transfers.all.len() as u32;
         let (replaces, end) = (ContextChoice::Nothing, UploadEnd::Aborted(0));
         let (size, resumes, doubled, direct) = (0, false, false, false);
@@ -616,7 +616,7 @@ impl World {
 /// Reading.
 impl World {
     /// The write that a value is of, judged by all but the bytes that have to be asked for.
-    pub(super) fn judge_large(
+    pub(crate) fn judge_large(
         &self,
         key: u16,
         dot: Dot,

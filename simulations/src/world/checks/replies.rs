@@ -3,13 +3,13 @@
 use kvorum_node::peer_message::{FetchOutcome, PeerFrame, PeerMessage};
 use kvorum_ring::NodeId;
 
-use super::World;
-use super::judge::shadow;
+use super::store::shadow;
 use crate::checkers::p14_honest_results;
+use crate::world::World;
 
 /// What a reply to a fetch is good for. Each is good for what the earlier ones are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     /// The replica has answered, perhaps that it cannot tell.
     Given,
     /// It counts for an ordinary read, though the replica may have lost writes.
@@ -20,7 +20,7 @@ pub(super) enum Reply {
 
 impl World {
     /// Notes a replica's reply to a fetch.
-    pub(super) fn note_reply(&mut self, number: u16, from: NodeId, frame: &PeerFrame) {
+    pub(crate) fn note_reply(&mut self, number: u16, from: NodeId, frame: &PeerFrame) {
         let PeerMessage::Fetched { outcome, refilling, .. } = &frame.message else { return };
         let reply = match (outcome, refilling) {
             (FetchOutcome::Refused { .. }, _) => return,
@@ -33,21 +33,21 @@ impl World {
     }
 
     /// Those of `nodes` that have sent a machine no reply as good as `needed`. The machine reads its own node's copy itself.
-    pub(super) fn silent(&self, machine: (u16, u64), nodes: &[u16], needed: Reply) -> Vec<u16> {
+    pub(crate) fn silent(&self, machine: (u16, u64), nodes: &[u16], needed: Reply) -> Vec<u16> {
         let has_replied =
             |node: u16| self.replies.get(&(machine.0, machine.1, node)) >= Some(&needed);
         nodes.iter().copied().filter(|node| *node != machine.0 && !has_replied(*node)).collect()
     }
 
     /// Judges a machine that declares a corrupt record repaired. Any other owner may hold its only other copy of a write.
-    pub(super) fn judge_repair(&mut self, number: u16, token: u64, key: u16) {
+    pub(crate) fn judge_repair(&mut self, number: u16, token: u64, key: u16) {
         let owners = self.owners_in(self.epoch_of(number), key);
         let silent = self.silent((number, token), &owners, Reply::Given);
         self.report(p14_honest_results::check_all_replied(&silent), Some(number), Some(key));
     }
 
     /// Judges a message that is sent, if it is a reply to a fetch.
-    pub(super) fn judge_fetched(&mut self, number: u16, frame: &PeerFrame) {
+    pub(crate) fn judge_fetched(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Fetched { outcome, refilling, synced, .. } = &frame.message else {
             return;
         };

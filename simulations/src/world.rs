@@ -24,31 +24,9 @@
 //! The trace hash covers time, node, input bytes and effect bytes. A message between nodes is hashed when it is sent;
 //! when it arrives, that hash stands for it.
 
-mod ambushes;
-mod bulk;
-mod clients;
-mod detectors;
-mod epochs;
-mod expiries;
-mod explanations;
-mod faults;
-mod finish;
-mod fragments;
-mod harm;
-mod judge;
-mod lifelike;
-mod node;
-mod operators;
-mod rebuilds;
-mod reclaims;
-mod redundancy;
-mod replies;
-mod responses;
-mod sources;
-mod tending;
-mod transfers;
-mod transitions;
-mod watch;
+mod actors;
+mod checks;
+mod machines;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,35 +57,35 @@ use crate::scenario::Record;
 use crate::schedule::Schedule;
 use crate::trace::{Trace, TraceHash, TraceLine};
 use crate::violation::{Property, Violation};
-pub(crate) use clients::CLIENT_DELAY_NS;
-use clients::{Client, Running};
-use detectors::{Absence, PeerViews};
-use epochs::Epochs;
-use expiries::Clocks;
-use explanations::Explanations;
-use finish::Phase;
-use harm::Harm;
-use lifelike::Hardware;
-use node::{Node, PlannedDeath};
-use operators::{Errand, Question};
-use replies::Reply;
-use responses::Told;
-use sources::Owed;
-use tending::Live;
-use transfers::Transfers;
-use transitions::Transitions;
-use watch::Watch;
+pub(crate) use actors::clients::CLIENT_DELAY_NS;
+use actors::clients::{Client, Running};
+use actors::fault_budget::Harm;
+use actors::operators::{Errand, Question};
+use actors::transfers::Transfers;
+use checks::expiries::Clocks;
+use checks::explanations::Explanations;
+use checks::finish::Phase;
+use checks::fragment_upkeep::Live;
+use checks::replies::Reply;
+use checks::responses::Told;
+use checks::sources::Owed;
+use checks::transitions::Transitions;
+use checks::watch::Watch;
+use machines::detectors::{Absence, PeerViews};
+use machines::epochs::Epochs;
+use machines::node::{Node, PlannedDeath};
+use machines::timing::Hardware;
 
 /// A message between nodes in transit, as a value or as bytes.
 #[derive(Debug, Clone)]
-enum Packet {
+pub(crate) enum Packet {
     Whole(PeerFrame),
     Encoded(Bytes),
 }
 
 /// A scheduled event.
 #[derive(Debug)]
-enum Happening {
+pub(crate) enum Happening {
     /// The plan's event of this index.
     Plan(usize),
     /// A message reaches a node. `digest` is the hash of its bytes, taken when it was sent.
@@ -121,7 +99,7 @@ enum Happening {
     /// That machine hears of the epochs that it has missed.
     ShowView { node: u16 },
     /// An operator who replaces disks asks for the status.
-    AskStatus(redundancy::Replacement),
+    AskStatus(checks::redundancy::Replacement),
     /// A request of a transfer reaches a node.
     Ask { node: u16, request_id: u64, request: Request },
     /// An answer reaches the client of a transfer.
@@ -199,7 +177,7 @@ impl Happening {
 
 /// One attempt of one operation: the operation's place among the running ones, and the attempt's number from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Attempt {
+pub(crate) struct Attempt {
     slot: u32,
     number: u8,
 }
@@ -734,7 +712,7 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         let zone = placing
             .zone
             .or((number as u8).checked_rem(zones))
-            .map(operators::zone)
+            .map(actors::operators::zone)
             .unwrap_or_default();
         Member { id: *id, zone, weight: weight.unwrap_or_default() }
     };

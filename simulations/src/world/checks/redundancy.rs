@@ -11,27 +11,27 @@ use kvorum_protocol::Actor;
 use kvorum_protocol::message::FinishUpload;
 use kvorum_ring::{Layout, NodeId};
 
-use super::{Happening, World};
 use crate::checkers::p15_large_values::{self, Promise, Zones};
 use crate::checkers::p17_dropping::Need;
 use crate::fragments::{Count, Fragment, PartName};
 use crate::reached::Rare;
+use crate::world::{Happening, World};
 
 /// Nanoseconds between two times that the operator asks for the status.
 const ASK_EVERY_NS: u64 = 15_000_000;
 
 /// An operator who watches the status, and replaces disks, each as soon as it says "healthy".
 #[derive(Clone, Debug)]
-pub(super) struct Replacement {
+pub(crate) struct Replacement {
     /// The nodes that are left, the next one last.
-    pub(super) nodes: Vec<u16>,
-    pub(super) down_ns: u64,
-    pub(super) until_ns: u64,
+    pub(crate) nodes: Vec<u16>,
+    pub(crate) down_ns: u64,
+    pub(crate) until_ns: u64,
 }
 
 impl World {
     /// The zone of each member of a layout.
-    pub(super) fn zones_in(&self, layout: &Layout) -> Zones {
+    pub(crate) fn zones_in(&self, layout: &Layout) -> Zones {
         let members = layout.members().iter();
         members.map(|member| (self.number_of(member.id), member.zone.clone())).collect()
     }
@@ -66,7 +66,7 @@ impl World {
     }
 
     /// A node lets an upload end. It has known since the request came that these nodes are `gone`.
-    pub(super) fn promise(&mut self, number: u16, finish: &FinishUpload, gone: &BTreeSet<NodeId>) {
+    pub(crate) fn promise(&mut self, number: u16, finish: &FinishUpload, gone: &BTreeSet<NodeId>) {
         let zones = self.zones_in(self.view.layout());
         for part in finish.parts.iter().map(|part| (finish.upload.0, part.id.0)) {
             let (held, full) =
@@ -88,7 +88,7 @@ impl World {
     }
 
     /// A node tells the holders of a part who has sealed which fragment.
-    pub(super) fn judge_confirmation(&mut self, number: u16, of: PartName, told: &[(u8, NodeId)]) {
+    pub(crate) fn judge_confirmation(&mut self, number: u16, of: PartName, told: &[(u8, NodeId)]) {
         for (index, node) in
             told.iter().map(|(index, node)| (*index, self.number_of(*node))).collect::<Vec<_>>()
         {
@@ -100,7 +100,7 @@ impl World {
     }
 
     /// A node has taken a new epoch, and still calls its values safe. If the epoch asks for more redundancy, they must have it.
-    pub(super) fn judge_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
+    pub(crate) fn judge_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
         let [(before, _), (promise, zones)] = [earlier, epoch].map(|epoch| {
             let mut zones = self.zones_in(&epoch.layout);
             zones.retain(|node, _| !self.is_gone(epoch, *node));
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// A client is told that its upload is a value.
-    pub(super) fn judge_acknowledged_value(&mut self, upload: Actor) {
+    pub(crate) fn judge_acknowledged_value(&mut self, upload: Actor) {
         let parts = self.transfers.known.get(&upload).and_then(|known| known.parts.clone());
         for part in parts.into_iter().flatten().map(|part| (upload.0, part.0)) {
             if self.need_of_part(part) == Need::Value {
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// A node has removed a spare fragment of a part.
-    pub(super) fn judge_spare(&mut self, part: PartName) {
+    pub(crate) fn judge_spare(&mut self, part: PartName) {
         if let Some(promise) =
             self.promise_of(part).filter(|_| self.fragments.struck(part).is_empty())
         {
@@ -153,7 +153,7 @@ impl World {
     }
 
     /// Whether a part has to survive the loss of what a node holds of it.
-    pub(super) fn is_covered(&self, part: PartName, number: u16) -> bool {
+    pub(crate) fn is_covered(&self, part: PartName, number: u16) -> bool {
         let mut struck: BTreeSet<u16> = self.fragments.struck(part);
         struck.insert(number);
         let zones = self.zones_in(self.view.layout());
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// A fault within the budget has destroyed fragments: every value can still be read.
-    pub(super) fn judge_survival(&mut self) {
+    pub(crate) fn judge_survival(&mut self) {
         for part in self.fragments.promised() {
             if self.need_of_part(part) == Need::Value {
                 let nothing = Promise { nodes: 0, zone: false };
@@ -176,13 +176,13 @@ impl World {
     }
 
     /// Whether a node reports no large value as unchecked or at risk.
-    pub(super) fn has_safe_values(&self, number: u16) -> bool {
+    pub(crate) fn has_safe_values(&self, number: u16) -> bool {
         let life = self.nodes[usize::from(number)].life.as_ref();
         life.and_then(|life| life.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
     }
 
     /// Whether `kv status` would say "healthy", as far as nodes and large values go.
-    pub(super) fn is_healthy(&mut self) -> bool {
+    pub(crate) fn is_healthy(&mut self) -> bool {
         let present = self.present();
         let has_lost =
             self.view.layout().members().iter().any(|it| !present.contains(&self.number_of(it.id)));
@@ -207,7 +207,7 @@ impl World {
     }
 
     /// Judges all values when a node's report has turned safe, and with it the status.
-    pub(super) fn judge_status(&mut self, number: u16) {
+    pub(crate) fn judge_status(&mut self, number: u16) {
         let Some(bulk) = self.life(number).and_then(|life| life.bulk.as_mut()) else { return };
         let is_safe = bulk.is_safe();
         if !std::mem::replace(&mut bulk.was_safe, is_safe) && is_safe && self.is_healthy() {
@@ -216,7 +216,7 @@ impl World {
     }
 
     /// The operator asks for the status, and replaces the next disk if it is healthy.
-    pub(super) fn ask_status(&mut self, mut replacement: Replacement) {
+    pub(crate) fn ask_status(&mut self, mut replacement: Replacement) {
         if self.healed || self.schedule.now_ns() >= replacement.until_ns {
             return replacement.nodes.into_iter().for_each(|number| self.watch_left_out(number));
         }

@@ -20,9 +20,6 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{Actor, Context, Dot, Replaces, Session, SessionToken};
 use kvorum_ring::KeyHash;
 
-use super::judge::operation_of;
-use super::responses::Arrival;
-use super::{Attempt, Happening, World};
 use crate::bits::Bits;
 use crate::checkers::p13_integrity::{about_of, value_of};
 use crate::checkers::{p7_sessions, p14_honest_results, p19_liveness};
@@ -33,34 +30,37 @@ use crate::plan::{ContextChoice, Operation, OperationKind, Rule};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::Violation;
+use crate::world::checks::responses::Arrival;
+use crate::world::checks::store::operation_of;
+use crate::world::{Attempt, Happening, World};
 
 /// How long after its deadline a response may still reach the client.
-pub(super) const GRACE_NS: u64 = 100_000_000;
+pub(crate) const GRACE_NS: u64 = 100_000_000;
 
 /// The least time between a client and a node, and the mean of what comes on top.
 pub(crate) const CLIENT_DELAY_NS: (u64, u64) = (50_000, 300_000);
 
 /// A context that a client was given.
 #[derive(Clone, Debug)]
-pub(super) struct Held {
-    pub(super) context: Context,
+pub(crate) struct Held {
+    pub(crate) context: Context,
     /// The versions that came with it.
-    pub(super) shown: Bits,
-    pub(super) clock: Vec<(u64, u64)>,
+    pub(crate) shown: Bits,
+    pub(crate) clock: Vec<(u64, u64)>,
 }
 
 /// A client with its contexts and its session.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(crate) struct Client {
     choice: Stream,
     /// For each key the contexts that it was given, the newest last.
     held: Vec<VecDeque<Held>>,
     /// Its session. Unused in plans without sessions.
-    pub(super) thread: Thread,
+    pub(crate) thread: Thread,
 }
 
 impl Client {
-    pub(super) fn new(seed: u64, number: u16, keys: usize, room: Option<u8>) -> Self {
+    pub(crate) fn new(seed: u64, number: u16, keys: usize, room: Option<u8>) -> Self {
         Self {
             choice: Stream::new(seed, Purpose::ClientChoice, number.into()),
             held: vec![VecDeque::new(); keys],
@@ -69,7 +69,7 @@ impl Client {
     }
 
     /// Remembers a context.
-    pub(super) fn hold(&mut self, key: u16, held: Held) {
+    pub(crate) fn hold(&mut self, key: u16, held: Held) {
         let kept = &mut self.held[usize::from(key)];
         if kept.len() == limits::CONTEXTS_KEPT {
             kept.pop_front();
@@ -126,30 +126,30 @@ impl Client {
 
 /// An operation, with the state of its attempts.
 #[derive(Debug)]
-pub(super) struct Running {
-    pub(super) operation: Operation,
+pub(crate) struct Running {
+    pub(crate) operation: Operation,
     replaces: Replaces<Context>,
     /// The latest attempt.
-    pub(super) attempt: u8,
+    pub(crate) attempt: u8,
     /// Earlier attempts that the client still waits for. A success of one of them ends the operation.
     overtaken: Vec<u8>,
-    pub(super) node: u16,
+    pub(crate) node: u16,
     /// When the latest attempt reached its node.
     arrived_ns: Option<u64>,
     deadline_ns: u64,
     /// Whether some attempt may have taken effect.
-    pub(super) uncertain: bool,
-    pub(super) done: bool,
+    pub(crate) uncertain: bool,
+    pub(crate) done: bool,
     /// Whether it belongs to its client's session.
-    pub(super) in_session: bool,
+    pub(crate) in_session: bool,
     /// What replicas held when each attempt reached its node.
-    pub(super) arrivals: Vec<Arrival>,
+    pub(crate) arrivals: Vec<Arrival>,
     /// For a listing: the versions of each key that all its owners held when it was requested.
-    pub(super) held: Vec<Bits>,
+    pub(crate) held: Vec<Bits>,
     /// Those of them that the new owners of a running copy held too.
-    pub(super) held_by_new_owners: Vec<Bits>,
+    pub(crate) held_by_new_owners: Vec<Bits>,
     /// The number of the newest epoch that a node acted by then.
-    pub(super) asked_in: u64,
+    pub(crate) asked_in: u64,
 }
 
 /// What a write replaces, for the request and for the oracle.
@@ -162,17 +162,17 @@ struct Choice {
 
 /// The state of a client's session.
 #[derive(Debug)]
-pub(super) struct Thread {
+pub(crate) struct Thread {
     token: SessionToken,
     /// For each key the writes that the session has written or read.
     seen: Vec<Bits>,
     /// Whether an operation of the session is under way.
-    pub(super) is_busy: bool,
+    pub(crate) is_busy: bool,
 }
 
 impl Thread {
     /// A session whose token has room for `room` versions. Versions of a key that does not exist fill the rest.
-    pub(super) fn new(room: u8, keys: usize) -> Self {
+    pub(crate) fn new(room: u8, keys: usize) -> Self {
         let taken = kvorum_protocol::limits::SESSION_VERSIONS as u64 - u64::from(room);
         let dots: Vec<Dot> = (0..taken).map(|actor| Dot::new(Actor(actor), 1)).collect();
         let mut session = Session::default();
@@ -183,7 +183,7 @@ impl Thread {
 
 impl World {
     /// Begins an operation.
-    pub(super) fn invoke(&mut self, operation: Operation) {
+    pub(crate) fn invoke(&mut self, operation: Operation) {
         let now_ns = self.schedule.now_ns();
         let deadline_ns = now_ns + operation.timeout_us * 1_000;
         let choice = self.choose(&operation);
@@ -298,7 +298,7 @@ impl World {
     }
 
     /// The delay of an attempt's request (leg 0) or response (leg 1).
-    pub(super) fn client_delay_ns(&self, attempt: Attempt, leg: u64) -> u64 {
+    pub(crate) fn client_delay_ns(&self, attempt: Attempt, leg: u64) -> u64 {
         let id = self.running[attempt.slot as usize].operation.id;
         let entity = u64::from(id) << 8 | u64::from(attempt.number);
         let mut stream = Stream::new(self.plan.seed, Purpose::ClientDelay, entity << 1 | leg);
@@ -321,7 +321,7 @@ impl World {
     }
 
     /// The client's patience is over: it sends the operation to the next node as well, if it has attempts left.
-    pub(super) fn lose_patience(&mut self, attempt: Attempt) {
+    pub(crate) fn lose_patience(&mut self, attempt: Attempt) {
         let now_ns = self.schedule.now_ns();
         let running = &self.running[attempt.slot as usize];
         let may_ask = running.attempt < running.operation.retries && now_ns < running.deadline_ns;
@@ -422,7 +422,7 @@ impl World {
     }
 
     /// A request reaches its node.
-    pub(super) fn arrive(&mut self, number: u16, attempt: Attempt, request: Request) {
+    pub(crate) fn arrive(&mut self, number: u16, attempt: Attempt, request: Request) {
         let now_ns = self.schedule.now_ns();
         let is_too_late = self.outlives_its_id(attempt);
         let node = &mut self.nodes[usize::from(number)];
@@ -459,7 +459,7 @@ impl World {
     }
 
     /// A node died: the clients that wait for it lose their connections.
-    pub(super) fn disconnect_clients(&mut self, number: u16) {
+    pub(crate) fn disconnect_clients(&mut self, number: u16) {
         for slot in 0..self.running.len() {
             let running = &self.running[slot];
             if !running.done && running.node == number && running.arrived_ns.is_some() {
@@ -471,19 +471,19 @@ impl World {
     }
 
     /// Whether an attempt is the latest one of an operation under way.
-    pub(super) fn is_current(&self, attempt: Attempt) -> bool {
+    pub(crate) fn is_current(&self, attempt: Attempt) -> bool {
         let running = &self.running[attempt.slot as usize];
         !running.done && running.attempt == attempt.number
     }
 
     /// Whether an attempt is an earlier one that its client still waits for.
-    pub(super) fn is_awaited(&self, attempt: Attempt) -> bool {
+    pub(crate) fn is_awaited(&self, attempt: Attempt) -> bool {
         let running = &self.running[attempt.slot as usize];
         !running.done && running.overtaken.contains(&attempt.number)
     }
 
     /// The connection of an attempt broke, or could not be opened.
-    pub(super) fn lose_attempt(&mut self, attempt: Attempt, was_sent: bool) {
+    pub(crate) fn lose_attempt(&mut self, attempt: Attempt, was_sent: bool) {
         if self.is_current(attempt) {
             self.running[attempt.slot as usize].uncertain |= was_sent;
             self.avoid(attempt);
@@ -495,7 +495,7 @@ impl World {
     }
 
     /// Retries at the next node, or ends the operation without a response.
-    pub(super) fn retry_or_end(&mut self, slot: u32, wait_ns: u64) {
+    pub(crate) fn retry_or_end(&mut self, slot: u32, wait_ns: u64) {
         let nodes = self.plan.topology.nodes;
         let now_ns = self.schedule.now_ns();
         let running = &mut self.running[slot as usize];
@@ -515,7 +515,7 @@ impl World {
     }
 
     /// The deadline and its grace have passed. A coordinator that was up all the time should have responded.
-    pub(super) fn give_up(&mut self, attempt: Attempt) {
+    pub(crate) fn give_up(&mut self, attempt: Attempt) {
         let running = &self.running[attempt.slot as usize];
         if running.done {
             return;
@@ -533,7 +533,7 @@ impl World {
     }
 
     /// Ends an operation: all of its rows that are still pending.
-    pub(super) fn end(&mut self, slot: u32, outcome: Outcome) {
+    pub(crate) fn end(&mut self, slot: u32, outcome: Outcome) {
         let running = &mut self.running[slot as usize];
         self.serving -= usize::from(!std::mem::replace(&mut running.done, true));
         let thread = &mut self.clients[usize::from(running.operation.client)].thread;
@@ -546,7 +546,7 @@ impl World {
     }
 
     /// Ends one row if it is still pending.
-    pub(super) fn end_row(&mut self, id: WriteId, outcome: Outcome) {
+    pub(crate) fn end_row(&mut self, id: WriteId, outcome: Outcome) {
         let now_ns = self.schedule.now_ns();
         let Some(row) = self.history.row_mut(id) else { return };
         if row.outcome != Outcome::Pending {
@@ -579,7 +579,7 @@ impl World {
     }
 
     /// The request, with the session's token if it belongs to one.
-    pub(super) fn in_session(&self, running: &Running, request: Request) -> Request {
+    pub(crate) fn in_session(&self, running: &Running, request: Request) -> Request {
         if !running.in_session {
             return request;
         }
@@ -588,7 +588,7 @@ impl World {
     }
 
     /// Takes the next token from a response, and judges the response by what the session had seen.
-    pub(super) fn receive_session(
+    pub(crate) fn receive_session(
         &mut self,
         attempt: Attempt,
         token: &SessionToken,

@@ -16,25 +16,25 @@ use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_ring::{ClassId, Layout};
 
 use super::node::Death;
-use super::{Happening, World};
 use crate::checkers::p10_epochs;
 use crate::plan::{IndexDamage, Moment};
 use crate::reached::Rare;
 use crate::streams::Purpose;
 use crate::violation::Violation;
+use crate::world::{Happening, World};
 
 /// By voter, the proposal that it had accepted.
 type Promises = BTreeMap<u16, Option<Accepted>>;
 
 /// See the module's page.
 #[derive(Debug)]
-pub(super) struct Epochs {
+pub(crate) struct Epochs {
     /// Every epoch that some node has taken for chosen. Epoch 0 names the stores of those who have had only one.
-    pub(super) chosen: BTreeMap<u64, Arc<Epoch>>,
+    pub(crate) chosen: BTreeMap<u64, Arc<Epoch>>,
     /// Whether the plan has operators.
-    pub(super) may_change: bool,
+    pub(crate) may_change: bool,
     /// Nodes that are switched off for good.
-    pub(super) off: BTreeSet<u16>,
+    pub(crate) off: BTreeSet<u16>,
     /// Every proposal that has been on a voter's disk, with those voters.
     accepted: Vec<(Accepted, BTreeSet<u16>)>,
     /// The promises that have reached a proposer, by epoch and ballot. None once the ballot has proposed something.
@@ -44,7 +44,7 @@ pub(super) struct Epochs {
 }
 
 impl Epochs {
-    pub(super) fn new(first: Arc<Epoch>, may_change: bool) -> Self {
+    pub(crate) fn new(first: Arc<Epoch>, may_change: bool) -> Self {
         Self {
             chosen: BTreeMap::from([(0, first)]),
             may_change,
@@ -65,12 +65,12 @@ impl Epochs {
     }
 
     /// The highest epoch that was chosen, though nobody may act by it yet.
-    pub(super) fn highest(&self) -> &Arc<Epoch> {
+    pub(crate) fn highest(&self) -> &Arc<Epoch> {
         self.chosen.values().next_back().expect("there is epoch 0")
     }
 
     /// Says in epoch 0 which store a node has, or that it has had several.
-    pub(super) fn name_store(&mut self, node: kvorum_ring::NodeId, store: Option<u128>) {
+    pub(crate) fn name_store(&mut self, node: kvorum_ring::NodeId, store: Option<u128>) {
         let Some(first) = self.chosen.get_mut(&0).map(Arc::make_mut) else { return };
         match store {
             Some(store) => first.stores.insert(node, store),
@@ -81,27 +81,27 @@ impl Epochs {
 
 impl World {
     /// The epoch that a node acts by, or would if it started now.
-    pub(super) fn epoch_of(&self, number: u16) -> &Arc<Epoch> {
+    pub(crate) fn epoch_of(&self, number: u16) -> &Arc<Epoch> {
         &self.epochs.chosen[&self.nodes[usize::from(number)].acts_by]
     }
 
     /// The cluster as a node sees it.
-    pub(super) fn view_of(&self, number: u16) -> Arc<ClusterView> {
+    pub(crate) fn view_of(&self, number: u16) -> Arc<ClusterView> {
         Arc::new(self.view.with_epoch(self.epoch_of(number).clone()))
     }
 
     /// The nodes that are not switched off for good.
-    pub(super) fn present(&self) -> Vec<u16> {
+    pub(crate) fn present(&self) -> Vec<u16> {
         (0..self.plan.topology.nodes).filter(|node| !self.epochs.off.contains(node)).collect()
     }
 
     /// Whether a node is gone by an epoch.
-    pub(super) fn is_gone(&self, epoch: &Epoch, number: u16) -> bool {
+    pub(crate) fn is_gone(&self, epoch: &Epoch, number: u16) -> bool {
         epoch.gone.contains(&self.nodes[usize::from(number)].id)
     }
 
     /// The owners of a key by a layout, gone or not, and its fallbacks.
-    pub(super) fn row(&self, layout: &Layout, key: u16) -> (Vec<u16>, Vec<u16>) {
+    pub(crate) fn row(&self, layout: &Layout, key: u16) -> (Vec<u16>, Vec<u16>) {
         let partition = self.record_of(self.keys[usize::from(key)].clone()).partition;
         let Some(row) = layout.preference(ClassId::default(), partition) else {
             return Default::default();
@@ -111,14 +111,14 @@ impl World {
     }
 
     /// The owners of a key by a layout of an epoch that are not gone.
-    pub(super) fn left_of(&self, epoch: &Epoch, layout: &Layout, key: u16) -> Vec<u16> {
+    pub(crate) fn left_of(&self, epoch: &Epoch, layout: &Layout, key: u16) -> Vec<u16> {
         let (mut owners, _) = self.row(layout, key);
         owners.retain(|node| !self.is_gone(epoch, *node));
         owners
     }
 
     /// The owners of a key by the layouts that serve in an epoch, the new ones behind the old ones, without those that are gone.
-    pub(super) fn owners_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
+    pub(crate) fn owners_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
         let mut owners = self.left_of(epoch, &epoch.layout, key);
         let new = epoch.target().map(|target| self.left_of(epoch, target, key));
         let new: Vec<u16> = new.into_iter().flatten().filter(|it| !owners.contains(it)).collect();
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// The others in the key's rows of both layouts of an epoch: fallbacks, and former owners.
-    pub(super) fn others_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
+    pub(crate) fn others_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
         let rows = std::iter::once(&epoch.layout).chain(epoch.other()).map(|it| self.row(it, key));
         let all: BTreeSet<u16> = rows.flat_map(|row| row.0.into_iter().chain(row.1)).collect();
         let owners = self.owners_in(epoch, key);
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Tells all nodes each other's stores, as their facts would have in a cluster that has formed.
-    pub(super) fn introduce_stores(&mut self) {
+    pub(crate) fn introduce_stores(&mut self) {
         for node in &self.nodes {
             self.epochs.name_store(node.id, node.life.as_ref().map(|life| life.shard.store_id()));
         }
@@ -145,7 +145,7 @@ impl World {
     }
 
     /// Takes up what a node that starts has kept. False if that says that it is gone.
-    pub(super) fn resume_epoch(&mut self, number: u16) -> bool {
+    pub(crate) fn resume_epoch(&mut self, number: u16) -> bool {
         let node = &mut self.nodes[usize::from(number)];
         let kept = node.kept.as_ref().map(|kept| kept.epoch.clone());
         if node.kept.as_ref().is_some_and(|kept| !kept.walked.is_empty() && !kept.is_done()) {
@@ -163,7 +163,7 @@ impl World {
     }
 
     /// A node begins to write what it keeps.
-    pub(super) fn begin_keeping(&mut self, number: u16, kept: Arc<Kept>) {
+    pub(crate) fn begin_keeping(&mut self, number: u16, kept: Arc<Kept>) {
         self.digest_place(number, 38);
         self.digest_wire(&*kept);
         self.note_chosen(number, &kept.epoch);
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// What a node keeps is on its disk.
-    pub(super) fn end_keeping(&mut self, number: u16, run: u32) {
+    pub(crate) fn end_keeping(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Happening::Kept { node: number, run }) {
             return;
         }
@@ -203,7 +203,7 @@ impl World {
     }
 
     /// Judges a message that is sent, if it is a vote. A later epoch on the disk replaces all votes.
-    pub(super) fn judge_vote(&mut self, number: u16, frame: &PeerFrame) {
+    pub(crate) fn judge_vote(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Voted { vote, has_taken, .. } = &frame.message else { return };
         let kept = self.nodes[usize::from(number)].kept.as_ref();
         if kept.is_none_or(|kept| kept.epoch.number <= frame.epoch) {
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Notes a message that arrives, if it is a promise.
-    pub(super) fn note_promise(&mut self, from: u16, frame: &PeerFrame) {
+    pub(crate) fn note_promise(&mut self, from: u16, frame: &PeerFrame) {
         if let PeerMessage::Voted { vote, has_taken: false, .. } = &frame.message
             && let Some(ballot) = vote.promised
             && frame.token == ballot.token
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// Judges a message that is sent, if it is the first with a ballot's proposal. A proposer's own promise is no message, and is assumed.
-    pub(super) fn judge_proposal(&mut self, number: u16, frame: &PeerFrame) {
+    pub(crate) fn judge_proposal(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Propose { ballot, epoch: Some(proposed) } = &frame.message else { return };
         let promises = self.epochs.promises.insert((frame.epoch, **ballot), None);
         let present = self.epoch_of(number);
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Judges a node that would now report its part of a change as done.
-    pub(super) fn judge_duty(&mut self, number: u16) {
+    pub(crate) fn judge_duty(&mut self, number: u16) {
         if !self.epochs.may_change {
             return;
         }
@@ -285,7 +285,7 @@ impl World {
     }
 
     /// A node has died while it wrote what it keeps.
-    pub(super) fn interrupt_keeping(&mut self, number: u16, kept: Arc<Kept>) {
+    pub(crate) fn interrupt_keeping(&mut self, number: u16, kept: Arc<Kept>) {
         let node = &mut self.nodes[usize::from(number)];
         match node.draw(Purpose::KeepRemains) % 4 {
             0 => self.epochs.note_vote(number, &node.kept.insert(kept).vote),
@@ -294,7 +294,7 @@ impl World {
     }
 
     /// A node acts by an epoch from now on.
-    pub(super) fn adopt(&mut self, number: u16, epoch: &Arc<Epoch>) {
+    pub(crate) fn adopt(&mut self, number: u16, epoch: &Arc<Epoch>) {
         self.digest_place(number, 39);
         self.note_chosen(number, epoch);
         let before = self.epoch_of(number).clone();
@@ -319,7 +319,7 @@ impl World {
     }
 
     /// Tells an engine beside which no machine of large values runs that there are no fragments.
-    pub(super) fn report_fragments(&mut self, number: u16) {
+    pub(crate) fn report_fragments(&mut self, number: u16) {
         let epoch = self.epoch_of(number);
         if self.plan.large.is_none() && epoch.number > 0 {
             self.hand(number, Input::Fragments { since: epoch.since, to_move: 0, held: 0 });
@@ -327,7 +327,7 @@ impl World {
     }
 
     /// Stops a node for good.
-    pub(super) fn switch_off(&mut self, number: u16) {
+    pub(crate) fn switch_off(&mut self, number: u16) {
         self.epochs.off.insert(number);
         self.end_life(number, Death { within_io: false, index: IndexDamage::Whole, power: true });
     }
@@ -388,14 +388,14 @@ impl World {
     }
 
     /// Has the world's view and owners go by an epoch.
-    pub(super) fn follow(&mut self, epoch: &Arc<Epoch>) {
+    pub(crate) fn follow(&mut self, epoch: &Arc<Epoch>) {
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
         let keys = 0..self.plan.topology.keys;
         self.owners = keys.map(|key| self.left_of(epoch, &epoch.layout, key)).collect();
     }
 
     /// The copies that the bucket wants of each key.
-    pub(super) fn copies(&self) -> usize {
+    pub(crate) fn copies(&self) -> usize {
         usize::from(self.plan.topology.replicas).min(self.plan.topology.nodes.into())
     }
 

@@ -31,9 +31,6 @@ use kvorum_store::{
 
 use super::bulk::BulkLife;
 use super::detectors::Detector;
-use super::rebuilds::Rebuild;
-use super::reclaims::Rounds;
-use super::{Happening, Packet, World};
 use crate::bits::Bits;
 use crate::checkers::p19_liveness;
 use crate::holders::Shelf;
@@ -44,71 +41,74 @@ use crate::plan::{ClockPlan, IndexDamage, Plan};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
+use crate::world::checks::rebuilds::Rebuild;
+use crate::world::checks::tombstone_gc::Rounds;
+use crate::world::{Happening, Packet, World};
 
 /// Wall-clock time at the start of every run, in milliseconds since 1970.
-pub(super) const WALL_START_MS: i64 = 1_750_000_000_000;
+pub(crate) const WALL_START_MS: i64 = 1_750_000_000_000;
 
 /// Stores with room for more unindexed records than this get a quarter of it in every other run of the node.
 const MANY_KEYS: usize = 100;
 
 /// Tokens from here on belong to the simulator's own requests to a store.
-pub(super) const OWN_TOKENS: u64 = u64::MAX - (1 << 32);
+pub(crate) const OWN_TOKENS: u64 = u64::MAX - (1 << 32);
 
 /// A change that was submitted to the store and is not durable yet.
 #[derive(Debug)]
-pub(super) struct Pending {
-    pub(super) token: Token,
-    pub(super) key: u16,
+pub(crate) struct Pending {
+    pub(crate) token: Token,
+    pub(crate) key: u16,
     /// The write of an update; none for a merge.
-    pub(super) write: Option<WriteId>,
+    pub(crate) write: Option<WriteId>,
     /// Whether it begins an upload, or ends one without a value.
-    pub(super) is_of_upload: bool,
+    pub(crate) is_of_upload: bool,
     /// Whether it repairs a corrupt record.
-    pub(super) heals: bool,
+    pub(crate) heals: bool,
     /// Once it was applied: the versions that the record's clock covered then.
-    pub(super) covered: Option<Bits>,
-    pub(super) minted: Option<Dot>,
+    pub(crate) covered: Option<Bits>,
+    pub(crate) minted: Option<Dot>,
     /// Whether applying it changed the record.
-    pub(super) changed: bool,
+    pub(crate) changed: bool,
     /// Once it was applied: the record's open uploads.
-    pub(super) uploads: Vec<Actor>,
+    pub(crate) uploads: Vec<Actor>,
     /// The record, if this ends a hint or removes a tombstone.
-    pub(super) released: Option<RecordKey>,
+    pub(crate) released: Option<RecordKey>,
     /// The owners, if the record is removed because it was handed over to them.
-    pub(super) handed_to: Option<Vec<u16>>,
-    pub(super) shelf: Shelf,
+    pub(crate) handed_to: Option<Vec<u16>>,
+    pub(crate) shelf: Shelf,
 }
 
 /// The state of a running process.
-pub(super) struct Life {
-    pub(super) engine: Engine,
-    pub(super) shard: Shard,
-    pub(super) committer: Committer<SimFiles>,
-    pub(super) reader: Reader<SimFiles, MemoryIndex>,
-    pub(super) indexer: Indexer<SimFiles, MemoryIndex>,
-    pub(super) compactor: Compactor<SimFiles, MemoryIndex>,
+pub(crate) struct Life {
+    pub(crate) engine: Engine,
+    pub(crate) shard: Shard,
+    pub(crate) committer: Committer<SimFiles>,
+    pub(crate) reader: Reader<SimFiles, MemoryIndex>,
+    pub(crate) indexer: Indexer<SimFiles, MemoryIndex>,
+    pub(crate) compactor: Compactor<SimFiles, MemoryIndex>,
     /// Jobs that were given to workers, by number.
-    pub(super) jobs: BTreeMap<u64, Job>,
-    pub(super) next_job: u64,
+    pub(crate) jobs: BTreeMap<u64, Job>,
+    pub(crate) next_job: u64,
     /// When each worker will have done all its jobs.
-    pub(super) free_ns: [u64; 4],
+    pub(crate) free_ns: [u64; 4],
     /// When the next tick is scheduled.
-    pub(super) tick_ns: Option<u64>,
-    pub(super) pending: VecDeque<Pending>,
+    pub(crate) tick_ns: Option<u64>,
+    pub(crate) pending: VecDeque<Pending>,
     /// What is being written about epochs.
-    pub(super) keeping: Option<Arc<Kept>>,
-    pub(super) rounds: Rounds,
+    pub(crate) keeping: Option<Arc<Kept>>,
+    pub(crate) rounds: Rounds,
     /// Its rebuild, from when its store has reported the loss until that reports the end.
-    pub(super) rebuild: Option<Rebuild>,
+    pub(crate) rebuild: Option<Rebuild>,
     /// The change phase whose work it has last reported as done, by the epoch that began it.
-    pub(super) done: u64,
-    pub(super) served: bool,
+    pub(crate) done: u64,
+    pub(crate) served: bool,
     /// The number of hinted keys at the last check.
-    pub(super) hinted: usize,
+    pub(crate) hinted: usize,
     /// Whether a scrub was requested.
-    pub(super) scrubs: bool,
-    pub(super) detector: Option<Box<Detector>>,
-    pub(super) bulk: Option<Box<BulkLife>>,
+    pub(crate) scrubs: bool,
+    pub(crate) detector: Option<Box<Detector>>,
+    pub(crate) bulk: Option<Box<BulkLife>>,
 }
 
 impl Life {
@@ -139,7 +139,7 @@ impl Life {
     }
 
     /// Both clocks, corrected by what the node knows of its peers' clocks.
-    pub(super) fn time(&self, now: Now) -> Now {
+    pub(crate) fn time(&self, now: Now) -> Now {
         self.engine.time(now)
     }
 
@@ -155,48 +155,48 @@ impl Life {
 }
 
 /// One node, up or down.
-pub(super) struct Node {
-    pub(super) id: NodeId,
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
     number: u16,
     seed: u64,
-    pub(super) files: SimFiles,
-    pub(super) index: MemoryDisk,
+    pub(crate) files: SimFiles,
+    pub(crate) index: MemoryDisk,
     /// What its disk holds about epochs.
-    pub(super) kept: Option<Arc<Kept>>,
+    pub(crate) kept: Option<Arc<Kept>>,
     /// The number of its store; none before its first start with this disk.
-    pub(super) store: Option<u128>,
+    pub(crate) store: Option<u128>,
     /// The number of the last epoch that it has acted by with this disk.
-    pub(super) acts_by: u64,
-    pub(super) keep_latency: Stream,
+    pub(crate) acts_by: u64,
+    pub(crate) keep_latency: Stream,
     shard_options: ShardOptions,
     engine_options: EngineOptions,
-    pub(super) life: Option<Life>,
+    pub(crate) life: Option<Life>,
     /// The number of the present or last run, from 1.
-    pub(super) run: u32,
+    pub(crate) run: u32,
     /// Runs since the disk was last wiped: the renewal with which membership begins.
-    pub(super) starts: u64,
-    pub(super) paused: bool,
+    pub(crate) starts: u64,
+    pub(crate) paused: bool,
     /// Events that arrived while the node was paused.
-    pub(super) deferred: Vec<Happening>,
-    pub(super) clock: ClockPlan,
-    pub(super) planned: Option<PlannedDeath>,
-    pub(super) slow_disk: (u64, u64),
+    pub(crate) deferred: Vec<Happening>,
+    pub(crate) clock: ClockPlan,
+    pub(crate) planned: Option<PlannedDeath>,
+    pub(crate) slow_disk: (u64, u64),
     /// When its files become readable again.
-    pub(super) unreadable_until_ns: u64,
+    pub(crate) unreadable_until_ns: u64,
     /// When its disk has room for fragments again.
-    pub(super) full_until_ns: u64,
+    pub(crate) full_until_ns: u64,
     /// How long it stays down after a disk error stopped it.
-    pub(super) stopped_for_ns: u64,
+    pub(crate) stopped_for_ns: u64,
     /// The last moment at which it was down or paused.
-    pub(super) disturbed_ns: u64,
+    pub(crate) disturbed_ns: u64,
     /// For each key the actor of its last mint.
-    pub(super) actors: Vec<Option<u64>>,
-    pub(super) latency: [Stream; 4],
-    pub(super) fragment_latency: Stream,
+    pub(crate) actors: Vec<Option<u64>>,
+    pub(crate) latency: [Stream; 4],
+    pub(crate) fragment_latency: Stream,
 }
 
 impl Node {
-    pub(super) fn new(plan: &Plan, id: NodeId, number: u16) -> Self {
+    pub(crate) fn new(plan: &Plan, id: NodeId, number: u16) -> Self {
         let latency =
             |worker| Stream::new(plan.seed, Purpose::WorkLatency, u64::from(number) << 8 | worker);
         Self {
@@ -230,22 +230,22 @@ impl Node {
     }
 
     /// Whether its process exists.
-    pub(super) const fn is_up(&self) -> bool {
+    pub(crate) const fn is_up(&self) -> bool {
         self.life.is_some()
     }
 
     /// Whether its process exists and is not paused.
-    pub(super) const fn is_awake(&self) -> bool {
+    pub(crate) const fn is_awake(&self) -> bool {
         self.life.is_some() && !self.paused
     }
 
     /// The number of keys for which it holds hints.
-    pub(super) fn hints(&self) -> usize {
+    pub(crate) fn hints(&self) -> usize {
         self.life.as_ref().map_or(0, |life| life.shard.hint_stats().keys)
     }
 
     /// The most bytes of hints that it may hold: its limits, and what was under way when the limit was reached.
-    pub(super) fn most_hint_bytes(&self) -> usize {
+    pub(crate) fn most_hint_bytes(&self) -> usize {
         let ShardOptions { bearing_bytes, spare_bytes, pending_bytes, queued_operations, .. } =
             self.shard_options;
         const LARGEST: usize = 8 * 1024;
@@ -253,7 +253,7 @@ impl Node {
     }
 
     /// Both clocks of the node at `at_ns` of virtual time.
-    pub(super) fn now(&self, at_ns: u64) -> Now {
+    pub(crate) fn now(&self, at_ns: u64) -> Now {
         let at_ms = (at_ns / 1_000_000) as i64;
         let drift_ms = at_ms * i64::from(self.clock.drift_ppm) / 1_000_000;
         let wall_ms = WALL_START_MS + at_ms + drift_ms + self.clock.offset_ms;
@@ -261,56 +261,56 @@ impl Node {
     }
 
     /// How long a disk operation takes that begins now. It ends as usual once the disk is no longer slow at `until_ns`.
-    pub(super) fn slowed(&self, usual_ns: u64, now_ns: u64, until_ns: u64) -> u64 {
+    pub(crate) fn slowed(&self, usual_ns: u64, now_ns: u64, until_ns: u64) -> u64 {
         let factor = if now_ns < self.slow_disk.1 { self.slow_disk.0 } else { 1 };
         (usual_ns * factor).min(until_ns.saturating_sub(now_ns) + usual_ns)
     }
 
     /// Empties its disk. The node must be down.
-    pub(super) fn wipe(&mut self) {
+    pub(crate) fn wipe(&mut self) {
         self.files = SimFiles::new();
         self.index = MemoryDisk::new();
         (self.starts, self.kept, self.store, self.acts_by) = (0, None, None, 0);
     }
 
     /// A random number for the present run.
-    pub(super) fn draw(&self, purpose: Purpose) -> u64 {
+    pub(crate) fn draw(&self, purpose: Purpose) -> u64 {
         Stream::at(self.seed, purpose, self.number.into(), self.run.into())
     }
 }
 
 /// A death that follows a number of mints.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PlannedDeath {
+pub(crate) struct PlannedDeath {
     /// Mints until then.
-    pub(super) mints: u32,
+    pub(crate) mints: u32,
     /// How long after the last of them the node dies.
-    pub(super) delay_ns: u64,
+    pub(crate) delay_ns: u64,
     /// How long the node is down.
-    pub(super) down_ns: u64,
-    pub(super) within_io: bool,
+    pub(crate) down_ns: u64,
+    pub(crate) within_io: bool,
 }
 
 /// How a process dies.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Death {
+pub(crate) struct Death {
     /// Whether it dies within a disk operation, if one is under way.
-    pub(super) within_io: bool,
-    pub(super) index: IndexDamage,
+    pub(crate) within_io: bool,
+    pub(crate) index: IndexDamage,
     /// Whether the power fails, so that unsynced writes may be lost or torn.
-    pub(super) power: bool,
+    pub(crate) power: bool,
 }
 
 impl World {
     /// The earliest and the latest of all nodes' wall clocks now, in milliseconds.
-    pub(super) fn wall_clocks(&self) -> (u64, u64) {
+    pub(crate) fn wall_clocks(&self) -> (u64, u64) {
         let now_ns = self.schedule.now_ns();
         let clocks = || self.nodes.iter().map(|node| node.now(now_ns).wall_ms);
         (clocks().min().unwrap_or(0), clocks().max().unwrap_or(0))
     }
 
     /// Starts a node that is down: its store recovers, and a new engine begins.
-    pub(super) fn start(&mut self, number: u16) {
+    pub(crate) fn start(&mut self, number: u16) {
         let is_off = self.epochs.off.contains(&number);
         if is_off || self.nodes[usize::from(number)].is_up() || !self.resume_epoch(number) {
             return;
@@ -403,7 +403,7 @@ impl World {
     }
 
     /// A node dies, and starts again after `down_ns`.
-    pub(super) fn die(&mut self, number: u16, death: Death, down_ns: u64) {
+    pub(crate) fn die(&mut self, number: u16, death: Death, down_ns: u64) {
         if self.nodes[usize::from(number)].is_up() {
             self.end_life(number, death);
             let delay = if self.healed { 0 } else { down_ns };
@@ -412,7 +412,7 @@ impl World {
     }
 
     /// A node dies.
-    pub(super) fn end_life(&mut self, number: u16, death: Death) {
+    pub(crate) fn end_life(&mut self, number: u16, death: Death) {
         let now_ns = self.schedule.now_ns();
         let node = &mut self.nodes[usize::from(number)];
         let Some(mut life) = node.life.take() else { return };
@@ -450,7 +450,7 @@ impl World {
     }
 
     /// A death that follows a mint is due.
-    pub(super) fn die_after_mint(&mut self, number: u16, run: u32, planned: PlannedDeath) {
+    pub(crate) fn die_after_mint(&mut self, number: u16, run: u32, planned: PlannedDeath) {
         if self.nodes[usize::from(number)].run == run && !self.healed {
             let PlannedDeath { within_io, down_ns, .. } = planned;
             self.die(number, Death { within_io, index: IndexDamage::Whole, power: true }, down_ns);
@@ -458,7 +458,7 @@ impl World {
     }
 
     /// Counts a mint towards a planned death.
-    pub(super) fn count_mint(&mut self, number: u16) {
+    pub(crate) fn count_mint(&mut self, number: u16) {
         let node = &mut self.nodes[usize::from(number)];
         let Some(planned) = node.planned else { return };
         node.planned =
@@ -470,7 +470,7 @@ impl World {
     }
 
     /// Marks the rare states that only the counters of engines and links show, at the end of a run.
-    pub(super) fn sum_up(&mut self) {
+    pub(crate) fn sum_up(&mut self) {
         for number in 0..self.nodes.len() {
             if let Some(life) = self.nodes[number].life.take() {
                 self.mark_work(&life.engine);
@@ -514,7 +514,7 @@ impl World {
             let Some(dot) = lost.minted else { continue };
             self.reached.mark(Rare::CrashBetweenMintAndSync);
             let key = usize::from(lost.key);
-            let version = self.oracle[key].version_of(super::judge::shadow(dot));
+            let version = self.oracle[key].version_of(crate::world::checks::store::shadow(dot));
             if version.is_some_and(|version| self.spread[key].contains(version)) {
                 self.reached.mark(Rare::DotOutlivedItsMinter);
             }
@@ -522,13 +522,13 @@ impl World {
     }
 
     /// Gives an engine one input and carries out what follows.
-    pub(super) fn feed(&mut self, number: u16, input: Input) {
+    pub(crate) fn feed(&mut self, number: u16, input: Input) {
         self.hand(number, input);
         self.pump(number);
     }
 
     /// Gives an engine one input. What follows is carried out by the turn under way.
-    pub(super) fn hand(&mut self, number: u16, input: Input) {
+    pub(crate) fn hand(&mut self, number: u16, input: Input) {
         self.digest_input(number, &input);
         self.note_input(number, &input);
         self.note_known_clocks(number);
@@ -541,7 +541,7 @@ impl World {
 
     /// Carries out all effects, store events and new jobs of a node. The steps are limited: a real node would hang if
     /// its engine and store answered each other for ever.
-    pub(super) fn pump(&mut self, number: u16) {
+    pub(crate) fn pump(&mut self, number: u16) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         for step in 0.. {
             let judgement = p19_liveness::check_turn(step, limits::MAX_STEPS_OF_A_TURN);
@@ -569,7 +569,7 @@ impl World {
         self.arm_bulk_tick(number, now.mono_ns);
     }
 
-    pub(super) fn life(&mut self, number: u16) -> Option<&mut Life> {
+    pub(crate) fn life(&mut self, number: u16) -> Option<&mut Life> {
         self.nodes[usize::from(number)].life.as_mut()
     }
 
@@ -668,7 +668,7 @@ impl World {
     }
 
     /// A worker completes a job: its file operations happen, and the shard gets the result.
-    pub(super) fn finish_job(&mut self, number: u16, run: u32, job: u64) {
+    pub(crate) fn finish_job(&mut self, number: u16, run: u32, job: u64) {
         let happening = Happening::Job { node: number, run, job };
         if self.is_deferred(number, run, happening) {
             return;
@@ -686,7 +686,7 @@ impl World {
     }
 
     /// A deadline of the engine or the store is due, unless an earlier tick replaced this one.
-    pub(super) fn tick(&mut self, number: u16, run: u32) {
+    pub(crate) fn tick(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Happening::Tick { node: number, run }) {
             return;
         }
@@ -718,7 +718,7 @@ impl World {
 
     /// Whether an event must not be handled now. If the node is paused, the event is kept until it wakes; if that run
     /// of the node is over, the event is dropped.
-    pub(super) fn is_deferred(&mut self, number: u16, run: u32, happening: Happening) -> bool {
+    pub(crate) fn is_deferred(&mut self, number: u16, run: u32, happening: Happening) -> bool {
         let node = &mut self.nodes[usize::from(number)];
         if node.run != run || !node.is_up() {
             return true;
@@ -767,7 +767,7 @@ impl World {
     }
 
     /// A message arrives, if its connection and its receiver still exist.
-    pub(super) fn deliver(
+    pub(crate) fn deliver(
         &mut self,
         from: u16,
         to: u16,

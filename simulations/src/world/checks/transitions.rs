@@ -7,7 +7,6 @@ use kvorum_node::epoch::Epoch;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::{RequestError, Space};
 
-use super::World;
 use crate::bits::Bits;
 use crate::checkers::p11_transitions::{self, Row};
 use crate::checkers::{p9_hints, p10_epochs};
@@ -15,10 +14,11 @@ use crate::holders::Shelf;
 use crate::oracle::WriteId;
 use crate::plan::Rule;
 use crate::reached::Rare;
+use crate::world::World;
 
 /// The epochs in which things were asked and done.
 #[derive(Debug, Default)]
-pub(super) struct Transitions {
+pub(crate) struct Transitions {
     /// The latest epoch in which a machine has asked a node anything: by the node, the asker, and the machine's token.
     asked_in: BTreeMap<(u16, u16, u64), u64>,
     /// The earliest epoch in which each write was minted.
@@ -42,7 +42,7 @@ const fn serves(message: &PeerMessage) -> bool {
 
 impl World {
     /// Notes the epoch of a message that arrives.
-    pub(super) fn note_asked(&mut self, number: u16, from: u16, frame: &PeerFrame) {
+    pub(crate) fn note_asked(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         if !self.epochs.may_change || serves(&frame.message) || !frame.message.is_of_epoch() {
             return;
         }
@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Judges a message that is sent.
-    pub(super) fn judge_served(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+    pub(crate) fn judge_served(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         let asked_in = self.transitions.asked_in.get(&(number, to, frame.token));
         if let Some(asked_in) = asked_in.filter(|_| serves(&frame.message)) {
             let judgement = p11_transitions::check_served(*asked_in, self.epoch_of(number).number);
@@ -63,7 +63,7 @@ impl World {
     }
 
     /// Notes the epoch of a mint.
-    pub(super) fn note_minted_in(&mut self, number: u16, write: WriteId) {
+    pub(crate) fn note_minted_in(&mut self, number: u16, write: WriteId) {
         let epoch = self.epoch_of(number).number;
         let earliest = self.transitions.minted_in.entry(write).or_insert(epoch);
         *earliest = epoch.min(*earliest);
@@ -73,7 +73,7 @@ impl World {
     }
 
     /// The rows of a key in an epoch, for a request with this quorum.
-    pub(super) fn rows_in(&self, epoch: &Epoch, key: u16, quorum: u8) -> Vec<Row> {
+    pub(crate) fn rows_in(&self, epoch: &Epoch, key: u16, quorum: u8) -> Vec<Row> {
         let old = self.row(&epoch.layout, key).0;
         let needed = usize::from(quorum).min(old.len());
         let Some(target) = epoch.target() else { return vec![Row { owners: old, needed }] };
@@ -86,13 +86,13 @@ impl World {
     }
 
     /// The epochs from this one on that some node has acted by: a request that began in it is answered by one of them.
-    pub(super) fn epochs_since(&self, number: u64) -> impl Iterator<Item = &Epoch> {
+    pub(crate) fn epochs_since(&self, number: u64) -> impl Iterator<Item = &Epoch> {
         let newest = self.view.epoch.number.max(number);
         self.epochs.chosen.range(number..=newest).map(|(_, epoch)| &**epoch)
     }
 
     /// Whether an acknowledgement says that owners alone are the write's quorum, so that strict reads have to find it.
-    pub(super) fn is_quorum_of_owners(
+    pub(crate) fn is_quorum_of_owners(
         &self,
         write: WriteId,
         quorum: u8,
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Judges the copies of a write that is acknowledged.
-    pub(super) fn judge_rows(&mut self, number: u16, write: WriteId) {
+    pub(crate) fn judge_rows(&mut self, number: u16, write: WriteId) {
         let minted_in = self.transitions.minted_in.get(&write).filter(|_| self.epochs.may_change);
         let (Some(row), Some(minted_in)) = (self.history.row(write), minted_in) else { return };
         let (key, oracle) = (row.key, &self.oracle[usize::from(row.key)]);
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Judges a write that began in an epoch and fails for want of copies, by the nodes that its error blames.
-    pub(super) fn judge_refusal(&mut self, write: WriteId, began_in: u64, error: &RequestError) {
+    pub(crate) fn judge_refusal(&mut self, write: WriteId, began_in: u64, error: &RequestError) {
         let (RequestError::Unavailable { causes, .. } | RequestError::AppliedBelowW { causes, .. }) =
             error.of_attempt()
         else {
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Judges whether a strict read of a key would find all that a majority of its owners has acknowledged.
-    pub(super) fn judge_findable(&mut self, key: u16) {
+    pub(crate) fn judge_findable(&mut self, key: u16) {
         if !self.epochs.may_change {
             return;
         }
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// A node has durably removed what it had handed over to these owners.
-    pub(super) fn judge_handed(&mut self, (number, key, shelf): (u16, u16, Shelf), owners: &[u16]) {
+    pub(crate) fn judge_handed(&mut self, (number, key, shelf): (u16, u16, Shelf), owners: &[u16]) {
         let (oracle, held) =
             (&self.oracle[usize::from(key)], self.holders.now_on(number, key, shelf));
         let given = |owner: &u16| (*owner, oracle.with_reclaimed(self.holders.given(*owner, key)));

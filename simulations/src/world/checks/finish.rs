@@ -21,11 +21,9 @@ use kvorum_protocol::{Actor, Change, Key, RecordKey, Replaces};
 use kvorum_ring::PartitionId;
 use kvorum_store::{ScrubPhase, StoreEvent, StoreRequest, StoreWrite, Token};
 
-use super::judge::{operation_of, seen};
-use super::node::{Death, Life, OWN_TOKENS};
+use super::fragment_upkeep::{Tending, parts_of};
 use super::sources::OWED_TOKENS;
-use super::tending::{Tending, parts_of};
-use super::{Happening, World};
+use super::store::{operation_of, seen};
 use crate::checkers::{
     p1_acknowledged_writes, p2_convergence, p3_siblings, p4_domination, p8_resurrection, p9_hints,
     p10_epochs, p12_trees, p13_integrity, p14_honest_results, p18_reclaim, p19_liveness,
@@ -37,6 +35,8 @@ use crate::plan::{IndexDamage, Operation, OperationKind};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
+use crate::world::machines::node::{Death, Life, OWN_TOKENS};
+use crate::world::{Happening, World};
 
 /// The deadline of a read after healing: far longer than the slowest links and disks of any plan need.
 const HEALED_TIMEOUT_US: u64 = 10_000_000;
@@ -77,11 +77,11 @@ const CHURN_TOKENS: u64 = OWN_TOKENS + (1 << 31);
 const SCRUB_TOKEN: Token = Token(OWN_TOKENS + (1 << 29));
 
 /// The key of the writes that force compaction. No operation of a plan uses it.
-pub(super) const CHURNED: &[u8] = b"churn";
+pub(crate) const CHURNED: &[u8] = b"churn";
 
 /// The phase of a run. It ends when nothing more is scheduled.
 #[derive(Debug)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     /// Operations and faults, healing, and the end of all requests and background work under way.
     Faults,
     /// Uploads that were left open are ended without a value, one after the other.
@@ -112,7 +112,7 @@ pub(super) enum Phase {
 
 /// A round of reads after healing.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(crate) struct Reading {
     /// From 1.
     round: u8,
     /// Keys to be read, the next one last.
@@ -125,7 +125,7 @@ pub(super) struct Reading {
 
 /// When the records are read from the stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(crate) enum Look {
     /// After exchanges, before any read.
     BeforeReads,
     /// After this number of rounds of reads.
@@ -137,11 +137,11 @@ pub(super) enum Look {
 }
 
 /// What owners hold, by key and place among its owners; `None` before their stores have answered.
-pub(super) type Records = Vec<Vec<Option<Seen>>>;
+pub(crate) type Records = Vec<Vec<Option<Seen>>>;
 
 /// The progress of exchanges after healing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Exchanging {
+pub(crate) struct Exchanging {
     /// Stretches so far.
     stretches: u32,
     /// The number of last stretches without a repair.
@@ -155,7 +155,7 @@ pub(super) struct Exchanging {
 
 /// When trees are compared with records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Comparison {
+pub(crate) enum Comparison {
     /// After exchanges. Every tree must be known.
     Exchanged,
     /// After the last power cut. A store that does not know a tree begins to count it.
@@ -166,7 +166,7 @@ pub(super) enum Comparison {
 
 /// The progress of reclaim rounds after healing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Reclaiming {
+pub(crate) struct Reclaiming {
     stretches: u32,
     /// The number of last stretches in which nothing was reclaimed, and at whose end no node knew of a tombstone.
     quiet: u32,
@@ -176,7 +176,7 @@ pub(super) struct Reclaiming {
 
 impl World {
     /// All faults end.
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.end_watch();
         self.healed = true;
         self.log(None, None, || "all faults end".to_owned());
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Begins the next phase. False when the run is over.
-    pub(super) fn next_phase(&mut self) -> bool {
+    pub(crate) fn next_phase(&mut self) -> bool {
         match std::mem::replace(&mut self.phase, Phase::Over) {
             Phase::Faults if self.awaits_membership() => {
                 self.phase = Phase::Faults;
@@ -307,7 +307,7 @@ impl World {
     }
 
     /// Judges whether all stores that lost records are refilled.
-    pub(super) fn check_refilled(&mut self) {
+    pub(crate) fn check_refilled(&mut self) {
         for number in 0..self.plan.topology.nodes {
             let judgement = p19_liveness::check_refilled(self.is_refilling(number));
             self.report(judgement, Some(number), None);
@@ -353,7 +353,7 @@ impl World {
     }
 
     /// Ends a stretch, and begins another one if there is still work.
-    pub(super) fn go_on_exchanging(&mut self) {
+    pub(crate) fn go_on_exchanging(&mut self) {
         let (repairs, exchanges) = (self.repairs(), self.sum_of(|stats| stats.exchanges));
         let pairs = self.pairs();
         let Phase::Exchanging(state) = &mut self.phase else { return };
@@ -594,7 +594,7 @@ impl World {
     }
 
     /// Judges that a node still has what was durable there, and nothing that it removed.
-    pub(super) fn judge_kept(
+    pub(crate) fn judge_kept(
         &self,
         place: (u16, u16, Shelf),
         seen: &Seen,
@@ -607,17 +607,17 @@ impl World {
     }
 
     /// The records of a key's owners, each with the owner's number.
-    pub(super) fn held(&self, key: u16, records: &[Option<Seen>]) -> Vec<(u16, Seen)> {
+    pub(crate) fn held(&self, key: u16, records: &[Option<Seen>]) -> Vec<(u16, Seen)> {
         let owners = self.owners[usize::from(key)].iter().zip(records);
         owners.filter_map(|(owner, seen)| Some((*owner, seen.clone()?))).collect()
     }
 
-    pub(super) fn is_refilling(&self, number: u16) -> bool {
+    pub(crate) fn is_refilling(&self, number: u16) -> bool {
         self.nodes[usize::from(number)].life.as_ref().is_some_and(|life| life.shard.is_refilling())
     }
 
     /// Pauses or resumes the reclaim rounds of all engines.
-    pub(super) fn pause_reclaims(&mut self, is_paused: bool) {
+    pub(crate) fn pause_reclaims(&mut self, is_paused: bool) {
         self.reclaims_paused = is_paused;
         if self.plan.reclaim.is_none() {
             return;
@@ -649,7 +649,7 @@ impl World {
     }
 
     /// Ends a stretch, and begins another one if there is still work.
-    pub(super) fn go_on_reclaiming(&mut self) {
+    pub(crate) fn go_on_reclaiming(&mut self) {
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
         let waiting: usize = lives.map(|life| life.engine.stats().tombstones).sum();
         let reclaimed = self.sum_of(|stats| stats.reclaimed);
@@ -751,7 +751,7 @@ impl World {
     }
 
     /// The record of a key.
-    pub(super) fn record_of(&self, key: Key) -> RecordKey {
+    pub(crate) fn record_of(&self, key: Key) -> RecordKey {
         let class = self.view.buckets[&self.bucket].class;
         RecordKey::new(class, self.view.layout().partitions(), self.bucket.clone(), key)
     }
@@ -766,7 +766,7 @@ impl World {
     }
 
     /// Handles the reply to a request of the simulator's own.
-    pub(super) fn receive_own(&mut self, number: u16, asked: u64, event: &StoreEvent) {
+    pub(crate) fn receive_own(&mut self, number: u16, asked: u64, event: &StoreEvent) {
         if let StoreEvent::Leaves { leaves, .. } = event {
             return self.judge_leaves(number, asked, leaves.as_deref());
         }

@@ -10,12 +10,12 @@ use kvorum_antientropy::{Answer, Question};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_store::Token;
 
-use super::World;
 use crate::checkers::p1_acknowledged_writes;
+use crate::world::World;
 
 /// What a node has asked and heard since it last lost records.
 #[derive(Debug, Default)]
-pub(super) struct Rebuild {
+pub(crate) struct Rebuild {
     sources: BTreeMap<u16, Source>,
 }
 
@@ -44,7 +44,7 @@ impl World {
     }
 
     /// Judges a message that is sent, if it asks for a page or brings one.
-    pub(super) fn judge_rebuild_message(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+    pub(crate) fn judge_rebuild_message(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         let now_ns = self.schedule.now_ns();
         match &frame.message {
             PeerMessage::Ask { number: asked, question } => {
@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Notes such a message that arrives.
-    pub(super) fn note_rebuild_message(&mut self, number: u16, from: u16, frame: &PeerFrame) {
+    pub(crate) fn note_rebuild_message(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         let now_ns = self.schedule.now_ns();
         match &frame.message {
             PeerMessage::Ask { number: asked, question }
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// A rebuild ends. Where owners change, its sources do too.
-    pub(super) fn end_rebuild(&mut self, number: u16) {
+    pub(crate) fn end_rebuild(&mut self, number: u16) {
         let rebuild = self.life(number).and_then(|life| life.rebuild.take());
         let Some(Rebuild { sources }) = rebuild.filter(|_| !self.epochs.may_change) else { return };
         for (node, source) in &sources {

@@ -6,19 +6,19 @@ use std::collections::BTreeMap;
 
 use kvorum_node::engine::EngineStats;
 
-use super::{Happening, World};
 use crate::history::{Outcome, Row};
 use crate::limits;
 use crate::oracle::{Seen, WriteId};
 use crate::plan::{Action, Operation, OperationKind};
 use crate::scenario::{Look, Record, Sighting, Work};
+use crate::world::{Happening, World};
 
 /// A read is held against so many of the last writes of its key. Earlier ones are in their past, or were missed with them.
 const WRITES_COMPARED: usize = 8;
 
 /// See the page.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(crate) struct Watch {
     record: Record,
     /// For each key the acknowledged writes, with the times at which their clients heard of it.
     acknowledged: BTreeMap<u16, Vec<(u64, WriteId)>>,
@@ -41,12 +41,12 @@ struct Note {
 
 impl Watch {
     /// A node sends so many bytes to another one.
-    pub(super) const fn sent(&mut self, bytes: u64) {
+    pub(crate) const fn sent(&mut self, bytes: u64) {
         self.past.peer_bytes += bytes;
     }
 
     /// A process ends.
-    pub(super) fn ended(&mut self, stats: &EngineStats) {
+    pub(crate) fn ended(&mut self, stats: &EngineStats) {
         self.past = self.past.with(work_of(stats), u64::saturating_add);
     }
 
@@ -79,25 +79,25 @@ impl World {
     }
 
     /// Schedules the first look, in a plan that is watched.
-    pub(super) fn begin_watch(&mut self) {
+    pub(crate) fn begin_watch(&mut self) {
         if let Some(lifelike) = self.plan.lifelike.as_ref().filter(|it| it.probe.is_none()) {
             self.schedule.push(lifelike.begins_at_us * 1_000, 0, Happening::Look);
         }
     }
 
     /// A node answers an operation.
-    pub(super) fn watch_answer(&mut self, id: WriteId, number: u16) {
+    pub(crate) fn watch_answer(&mut self, id: WriteId, number: u16) {
         self.note(id).into_iter().for_each(|note| note.node = Some(number));
     }
 
     /// A transfer has ended, which is after its row if it reads.
-    pub(super) fn watch_transfer(&mut self, id: WriteId) {
+    pub(crate) fn watch_transfer(&mut self, id: WriteId) {
         let now_ns = self.schedule.now_ns();
         self.note(id).into_iter().for_each(|note| note.ended_ns = now_ns);
     }
 
     /// A client hears that its write is done.
-    pub(super) fn watch_write(&mut self, id: WriteId, key: u16) {
+    pub(crate) fn watch_write(&mut self, id: WriteId, key: u16) {
         let Some(lifelike) = &self.plan.lifelike else { return };
         self.watch.acknowledged.entry(key).or_default().push((self.schedule.now_ns(), id));
         if let Some(probe) = &lifelike.probe {
@@ -111,7 +111,7 @@ impl World {
     }
 
     /// A client reads this.
-    pub(super) fn watch_read(&mut self, id: WriteId, seen: &Seen) {
+    pub(crate) fn watch_read(&mut self, id: WriteId, seen: &Seen) {
         let Some(row) = self.history.row(id).filter(|_| self.plan.lifelike.is_some()) else {
             return;
         };
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// The loss of a node's disk is not played.
-    pub(super) fn watch_left_out(&mut self, number: u16) {
+    pub(crate) fn watch_left_out(&mut self, number: u16) {
         if let Some(begins_at_ns) = self.begins_at_ns() {
             let at_us = self.schedule.now_ns().saturating_sub(begins_at_ns) / 1_000;
             self.watch.record.left_out.push((at_us, number));
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Whether healing has to wait for the watch.
-    pub(super) fn is_watching(&self) -> bool {
+    pub(crate) fn is_watching(&self) -> bool {
         let Some(look) = self.watch.record.looks.last() else { return false };
         let waited_us = (self.schedule.now_ns() / 1_000).saturating_sub(self.plan.heal_at_us);
         let is_fresh = waited_us >= limits::SETTLED_US + limits::LOOK_EVERY_US;
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// Looks at the cluster, and again soon.
-    pub(super) fn look(&mut self) {
+    pub(crate) fn look(&mut self) {
         let Some(begins_at_ns) = self.begins_at_ns().filter(|_| !self.healed) else { return };
         let keys = self.plan.topology.keys;
         let watched = (0..keys).step_by(usize::from(keys).div_ceil(limits::KEYS_WATCHED));
@@ -195,7 +195,7 @@ impl World {
     }
 
     /// Ends the watch, at healing or at a violation.
-    pub(super) fn end_watch(&mut self) {
+    pub(crate) fn end_watch(&mut self) {
         let Some(begins_at_ns) = self.begins_at_ns().filter(|_| !self.healed) else { return };
         let is_lost = |key: &u16| {
             let oracle = &self.oracle[usize::from(*key)];
@@ -224,7 +224,7 @@ impl World {
     }
 
     /// What the watch has seen.
-    pub(super) fn take_record(&mut self) -> Record {
+    pub(crate) fn take_record(&mut self) -> Record {
         self.end_watch();
         std::mem::take(&mut self.watch.record)
     }

@@ -8,12 +8,12 @@
 use kvorum_protocol::Space;
 use kvorum_store::sim_files;
 
-use super::node::{Death, PlannedDeath};
-use super::redundancy::Replacement;
-use super::{Happening, World};
 use crate::network::Rates;
 use crate::plan::{DiskErrorKind, Fault, IndexDamage};
 use crate::reached::Rare;
+use crate::world::checks::redundancy::Replacement;
+use crate::world::machines::node::{Death, PlannedDeath};
+use crate::world::{Happening, World};
 
 impl World {
     /// When a fault that begins now and lasts `for_us` ends: at healing at the latest.
@@ -23,7 +23,7 @@ impl World {
     }
 
     /// Begins a fault.
-    pub(super) fn begin_fault(&mut self, fault: &Fault) {
+    pub(crate) fn begin_fault(&mut self, fault: &Fault) {
         if self.healed {
             return;
         }
@@ -247,7 +247,7 @@ impl World {
     }
 
     /// False if it is left out.
-    pub(super) fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
+    pub(crate) fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
         let nodes = self.plan.topology.nodes;
         if !self.may_lose_fragments(node) {
             self.reached.mark(Rare::WipeOverBudget);
@@ -296,7 +296,7 @@ impl World {
     }
 
     /// A paused node continues, with all events that arrived meanwhile.
-    pub(super) fn wake(&mut self, node: u16) {
+    pub(crate) fn wake(&mut self, node: u16) {
         let woken = &mut self.nodes[usize::from(node)];
         if !woken.paused {
             return;

@@ -11,27 +11,27 @@ use std::collections::BTreeSet;
 use kvorum_protocol::{Actor, PartId, Run};
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Shard};
 
-use super::World;
-use super::bulk::fragments_of;
 use crate::checkers::p17_dropping::{self, Need};
 use crate::fragments::{Fragment, PartName};
 use crate::oracle::ShadowDot;
 use crate::reached::Rare;
+use crate::world::World;
+use crate::world::machines::bulk::fragments_of;
 
 /// The event of an upload's actor that ends it with a value.
-pub(super) const FINISHED: u64 = 2;
+pub(crate) const FINISHED: u64 = 2;
 
 /// Nodes that cannot tell what they hold: they are down after a run of their process, or being refilled in a run of their store.
-pub(super) type Unable = BTreeSet<(u16, u32, Option<Run>)>;
+pub(crate) type Unable = BTreeSet<(u16, u32, Option<Run>)>;
 
 /// A fragment's name in plain numbers.
-pub(super) const fn plain(name: &FragmentName) -> Fragment {
+pub(crate) const fn plain(name: &FragmentName) -> Fragment {
     Fragment { upload: name.upload.0, part: name.part.0, index: name.index }
 }
 
 impl World {
     /// Judges the fragments that a node finds at its start.
-    pub(super) fn judge_start(&mut self, number: u16, found: &[FragmentName]) {
+    pub(crate) fn judge_start(&mut self, number: u16, found: &[FragmentName]) {
         if self.is_written_off(number) {
             return;
         }
@@ -45,14 +45,14 @@ impl World {
     }
 
     /// Judges the fragments of a node that is gone from now on.
-    pub(super) fn judge_leave(&mut self, number: u16) {
+    pub(crate) fn judge_leave(&mut self, number: u16) {
         for fragment in self.fragments.of(number).collect::<Vec<_>>() {
             self.judge_removal(number, fragment);
         }
     }
 
     /// Notes what a job was asked for.
-    pub(super) fn note_fragment_job(&mut self, number: u16, job: &FragmentJob) {
+    pub(crate) fn note_fragment_job(&mut self, number: u16, job: &FragmentJob) {
         match job {
             FragmentJob::Read { name, .. }
                 if usize::from(name.index) >= self.fragments.needed(name.part.0) =>
@@ -69,7 +69,7 @@ impl World {
     }
 
     /// Notes what came of a job.
-    pub(super) fn note_fragments(&mut self, number: u16, done: &FragmentDone) {
+    pub(crate) fn note_fragments(&mut self, number: u16, done: &FragmentDone) {
         if let FragmentDone::Sealed(fragment) = done {
             self.fragments.note_seal(number, plain(&fragment.head.name()));
         }
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// The key of an upload, and its value's version if it has ended with one.
-    pub(super) fn value_of_upload(&self, upload: u64) -> Option<(u16, usize)> {
+    pub(crate) fn value_of_upload(&self, upload: u64) -> Option<(u16, usize)> {
         let key = self.transfers.known.get(&Actor(upload))?.key;
         let dot = ShadowDot { actor: upload, counter: FINISHED };
         Some((key, self.oracle[usize::from(key)].version_of(dot)?))
@@ -131,7 +131,7 @@ impl World {
     }
 
     /// Who needs a part.
-    pub(super) fn need_of_part(&self, (upload, part): PartName) -> Need {
+    pub(crate) fn need_of_part(&self, (upload, part): PartName) -> Need {
         let Some(known) = self.transfers.known.get(&Actor(upload)) else { return Need::Nobody };
         let Some((key, version)) = self.value_of_upload(upload) else {
             let is_open = known.is_acknowledged && !known.is_aborted;
@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Judges a node that has found out that a value was replaced.
-    pub(super) fn judge_replaced(&mut self, number: u16, upload: u64) {
+    pub(crate) fn judge_replaced(&mut self, number: u16, upload: u64) {
         let Some((key, version)) = self.value_of_upload(upload) else {
             return self.report(p17_dropping::check_was_value(upload), Some(number), None);
         };
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// The owners and fallbacks of an upload's key by a node's epoch that cannot tell what they hold.
-    pub(super) fn unable(&self, number: u16, upload: Actor) -> Unable {
+    pub(crate) fn unable(&self, number: u16, upload: Actor) -> Unable {
         let known = self.transfers.known.get(&upload).into_iter();
         let unable = |other: u16| {
             let node = &self.nodes[usize::from(other)];
@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Judges a node that has found out that all nodes agree on an upload, or that none knows it. `then` is of the moment when it asked.
-    pub(super) fn judge_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
+    pub(crate) fn judge_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
         let judgement = p17_dropping::check_resting(upload.0, self.epoch_of(number).is_resting());
         self.report(judgement, Some(number), None);
         let throughout = self.unable(number, upload).intersection(then).next().map(|it| it.0);
@@ -212,7 +212,7 @@ impl World {
     }
 
     /// Notes that a node durably holds a record with these open uploads.
-    pub(super) fn hold_uploads(&mut self, number: u16, uploads: &[Actor]) {
+    pub(crate) fn hold_uploads(&mut self, number: u16, uploads: &[Actor]) {
         for upload in uploads {
             if let Some(known) = self.transfers.known.get_mut(upload) {
                 known.copies.insert(number);
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// Notes that a node has let go of a key's record, or of all records.
-    pub(super) fn lose_uploads(&mut self, number: u16, key: Option<u16>) {
+    pub(crate) fn lose_uploads(&mut self, number: u16, key: Option<u16>) {
         let lost = self.transfers.known.values_mut();
         for known in lost.filter(|known| key.is_none_or(|key| known.key == key)) {
             known.copies.remove(&number);
@@ -229,7 +229,7 @@ impl World {
     }
 
     /// Whether a node has the only record of an open upload of a key, or of any key.
-    pub(super) fn has_last_upload(&self, number: u16, key: Option<u16>) -> bool {
+    pub(crate) fn has_last_upload(&self, number: u16, key: Option<u16>) -> bool {
         self.transfers.known.iter().any(|(upload, known)| {
             key.is_none_or(|key| known.key == key)
                 && known.copies.iter().eq([&number])
@@ -239,7 +239,7 @@ impl World {
     }
 
     /// Whether a disk may be lost, as far as large values are concerned.
-    pub(super) fn may_lose_fragments(&self, number: u16) -> bool {
+    pub(crate) fn may_lose_fragments(&self, number: u16) -> bool {
         self.fragments.of(number).all(|fragment| self.may_destroy(number, fragment))
             && !self.has_last_upload(number, None)
     }
@@ -253,7 +253,7 @@ impl World {
     }
 
     /// Flips a bit of one of a node's fragments, within the fault budget.
-    pub(super) fn rot_fragment(&mut self, number: u16, place: u32) {
+    pub(crate) fn rot_fragment(&mut self, number: u16, place: u32) {
         let held: Vec<Fragment> = self.fragments.of(number).collect();
         let Some(fragment) = held.get(place as usize % held.len().max(1)).copied() else { return };
         let Some(known) = self.transfers.known.get(&Actor(fragment.upload)) else { return };

@@ -15,17 +15,17 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{Dot, OperationId};
 use kvorum_ring::NodeId;
 
-use super::clients::GRACE_NS;
-use super::judge::shadow;
-use super::{Happening, World};
+use super::store::shadow;
 use crate::checkers::p24_explanations;
 use crate::checkers::p24_explanations::{Cause, Claim, Suspect, Truth};
 use crate::oracle::ShadowDot;
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
+use crate::world::actors::clients::GRACE_NS;
+use crate::world::{Happening, World};
 
 /// The client of `why` requests. No client of the plan has this id.
-pub(super) const EXPLAINER: ClientId = ClientId(u64::MAX);
+pub(crate) const EXPLAINER: ClientId = ClientId(u64::MAX);
 
 /// The interval between the requests for two keys, so that small queues accept them.
 const BETWEEN_NS: u64 = 2_000_000;
@@ -60,7 +60,7 @@ struct Question {
 
 /// What the simulator saw happen, and the requests so far.
 #[derive(Debug, Default)]
-pub(super) struct Explanations {
+pub(crate) struct Explanations {
     mints: BTreeMap<(u16, ShadowDot), Mint>,
     /// When an owner's acknowledgement first reached a minter: minter, token, owner.
     acks: BTreeMap<(u16, u64, u16), u64>,
@@ -74,44 +74,44 @@ pub(super) struct Explanations {
     refilling: BTreeSet<u16>,
     questions: Vec<Question>,
     /// Differences that were explained correctly.
-    pub(super) explained: u64,
+    pub(crate) explained: u64,
 }
 
 impl Explanations {
     /// When a version was minted.
-    pub(super) fn minted_ns(&self, key: u16, dot: ShadowDot) -> Option<u64> {
+    pub(crate) fn minted_ns(&self, key: u16, dot: ShadowDot) -> Option<u64> {
         self.mints.get(&(key, dot)).map(|mint| mint.at_ns)
     }
 
     /// The token of the machine for which a version was minted.
-    pub(super) fn minted_by(&self, key: u16, dot: ShadowDot) -> Option<u64> {
+    pub(crate) fn minted_by(&self, key: u16, dot: ShadowDot) -> Option<u64> {
         self.mints.get(&(key, dot)).map(|mint| mint.token)
     }
 
     /// A node is about to remove a tombstone.
-    pub(super) fn note_reclaiming(&mut self, number: u16, key: u16) {
+    pub(crate) fn note_reclaiming(&mut self, number: u16, key: u16) {
         self.reclaiming.insert((number, key));
     }
 
     /// Whether a `why` request has this number.
-    pub(super) fn has_asked(&self, request_id: u64) -> bool {
+    pub(crate) fn has_asked(&self, request_id: u64) -> bool {
         request_id < self.questions.len() as u64
     }
 
     /// A node's store found a damaged record.
-    pub(super) fn note_damage(&mut self, number: u16) {
+    pub(crate) fn note_damage(&mut self, number: u16) {
         self.damaged.insert(number);
     }
 
     /// A node's store says that it lost records.
-    pub(super) fn note_refilling(&mut self, number: u16) {
+    pub(crate) fn note_refilling(&mut self, number: u16) {
         self.refilling.insert(number);
     }
 }
 
 impl World {
     /// Schedules the `why` requests of the plan.
-    pub(super) fn schedule_explanations(&mut self) {
+    pub(crate) fn schedule_explanations(&mut self) {
         for at_us in self.plan.explain_at_us.clone() {
             for key in 0..self.plan.topology.keys {
                 let at_ns = at_us * 1_000 + u64::from(key) * BETWEEN_NS;
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Sends a `why` request for a key to the first of its owners that is awake, or else to any node that is.
-    pub(super) fn ask_why(&mut self, key: u16) {
+    pub(crate) fn ask_why(&mut self, key: u16) {
         let owners = self.owners[usize::from(key)].clone();
         let mut nodes = owners.into_iter().chain(0..self.plan.topology.nodes);
         let Some(number) = nodes.find(|number| self.nodes[usize::from(*number)].is_awake()) else {
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// Notes a mint.
-    pub(super) fn note_mint(
+    pub(crate) fn note_mint(
         &mut self,
         number: u16,
         key: u16,
@@ -156,7 +156,7 @@ impl World {
     }
 
     /// Notes what an engine learns from its peers.
-    pub(super) fn note_input(&mut self, number: u16, input: &Input) {
+    pub(crate) fn note_input(&mut self, number: u16, input: &Input) {
         let now_ns = self.schedule.now_ns();
         if let Input::Peer { from, frame } = input {
             self.note_reply(number, *from, frame);
@@ -202,7 +202,7 @@ impl World {
     }
 
     /// A process died: from here on all peers count as down for it.
-    pub(super) fn note_death(&mut self, number: u16) {
+    pub(crate) fn note_death(&mut self, number: u16) {
         let now_ns = self.schedule.now_ns();
         for other in 0..self.plan.topology.nodes {
             let spans = self.explanations.down.entry((number, other)).or_default();
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Judges the response to a `why` request.
-    pub(super) fn judge_why(&mut self, number: u16, request_id: u64, response: &Response) {
+    pub(crate) fn judge_why(&mut self, number: u16, request_id: u64, response: &Response) {
         let Some(question) = self.explanations.questions.get(request_id as usize).copied() else {
             return;
         };

@@ -11,10 +11,10 @@ use kvorum_protocol::RequestError;
 use kvorum_protocol::message::Response;
 
 use super::node::Death;
-use super::{Attempt, Happening, World};
 use crate::limits;
 use crate::plan::{Fault, Operation, Plan};
 use crate::streams::{Purpose, Stream};
+use crate::world::{Attempt, Happening, World};
 
 /// Bytes of a message in one packet.
 const PACKET_BYTES: u64 = 1_400;
@@ -69,7 +69,7 @@ struct Host {
 
 /// See the page.
 #[derive(Debug)]
-pub(super) struct Hardware {
+pub(crate) struct Hardware {
     hosts: Vec<Host>,
     wires: BTreeMap<(u16, u16), Wire>,
     stream: Stream,
@@ -78,7 +78,7 @@ pub(super) struct Hardware {
 }
 
 impl Hardware {
-    pub(super) fn new(plan: &Plan) -> Self {
+    pub(crate) fn new(plan: &Plan) -> Self {
         let hosts = vec![Host::default(); plan.topology.nodes.into()];
         Self {
             hedges: HEDGES_SAVED,
@@ -93,17 +93,17 @@ impl Hardware {
     }
 
     /// A node answers a client.
-    pub(super) fn note_answer(&mut self, number: u16, now_ns: u64) {
+    pub(crate) fn note_answer(&mut self, number: u16, now_ns: u64) {
         self.host(number).answered_ns = now_ns;
     }
 
     /// How much longer a sync of a node takes now.
-    pub(super) fn sync_ns(&self, number: u16, now_ns: u64) -> u64 {
+    pub(crate) fn sync_ns(&self, number: u16, now_ns: u64) -> u64 {
         self.hosts[usize::from(number)].sync_ns.at(now_ns)
     }
 
     /// Whether none of a node's files can grow now.
-    pub(super) fn is_full(&self, number: u16, now_ns: u64) -> bool {
+    pub(crate) fn is_full(&self, number: u16, now_ns: u64) -> bool {
         now_ns < self.hosts[usize::from(number)].full_until_ns
     }
 }
@@ -111,7 +111,7 @@ impl Hardware {
 /// Faults.
 impl World {
     /// Begins a fault that ends at `until_ns`.
-    pub(super) fn begin_lifelike_fault(&mut self, fault: &Fault, until_ns: u64) {
+    pub(crate) fn begin_lifelike_fault(&mut self, fault: &Fault, until_ns: u64) {
         let passing = |figure| Passing { figure, until_ns };
         let wires = &mut self.hardware.wires;
         match *fault {
@@ -135,20 +135,20 @@ impl World {
     }
 
     /// Keeps a node's files from growing, or lets them again.
-    pub(super) fn limit_disk(&mut self, number: u16) {
+    pub(crate) fn limit_disk(&mut self, number: u16) {
         let files = &self.nodes[usize::from(number)].files;
         let is_full = self.hardware.is_full(number, self.schedule.now_ns());
         files.set_capacity(is_full.then(|| files.used()));
     }
 
     /// A node is stopped in good order: its peers hear of it at once.
-    pub(super) fn stop(&mut self, number: u16, death: Death, down_ns: u64) {
+    pub(crate) fn stop(&mut self, number: u16, death: Death, down_ns: u64) {
         self.die(number, death, down_ns);
         (0..self.plan.topology.nodes).for_each(|observer| self.check_peer(observer, number));
     }
 
     /// After how long a node finds out how its connection to a peer stands: a silent one times out, and a new one is dialled.
-    pub(super) fn notice_ns(&mut self, observer: u16, target: u16) -> Option<u64> {
+    pub(crate) fn notice_ns(&mut self, observer: u16, target: u16) -> Option<u64> {
         self.plan.lifelike.as_ref()?;
         let ns = |time: std::time::Duration| time.as_nanos() as u64;
         Some(match self.reaches(observer, target) {
@@ -172,12 +172,12 @@ impl World {
     }
 
     /// A node stores a record.
-    pub(super) fn spend_on_record(&mut self, number: u16) {
+    pub(crate) fn spend_on_record(&mut self, number: u16) {
         self.spend(number, 3 * self.cpu_ns());
     }
 
     /// What happens now, unless it has to wait for a processor, or is refused at the gate.
-    pub(super) fn take_turn(&mut self, happening: Happening) -> Option<Happening> {
+    pub(crate) fn take_turn(&mut self, happening: Happening) -> Option<Happening> {
         let cpu_ns = self.cpu_ns();
         let (number, cost_ns) = match happening {
             Happening::Turn(waited) => return Some(*waited),
@@ -207,7 +207,7 @@ impl World {
 /// Wires.
 impl World {
     /// When a message has left for good, with all packets that had to be sent again. The link's usual delay comes on top.
-    pub(super) fn sent_ns(&mut self, (from, to): (u16, u16), bytes: usize, is_bulk: bool) -> u64 {
+    pub(crate) fn sent_ns(&mut self, (from, to): (u16, u16), bytes: usize, is_bulk: bool) -> u64 {
         let (now_ns, bytes) = (self.schedule.now_ns(), bytes as u64);
         let Some(lifelike) = &self.plan.lifelike else { return now_ns };
         let Hardware { wires, stream, .. } = &mut self.hardware;
@@ -232,7 +232,7 @@ impl World {
     }
 
     /// The same of a datagram, which is not sent again; none if it is lost.
-    pub(super) fn datagram_sent_ns(&mut self, from: u16, to: u16) -> Option<u64> {
+    pub(crate) fn datagram_sent_ns(&mut self, from: u16, to: u16) -> Option<u64> {
         let now_ns = self.schedule.now_ns();
         let Some(wire) = self.hardware.wires.get(&(from, to)) else { return Some(now_ns) };
         let is_lost = self.hardware.stream.chance(wire.loss_ppm.at(now_ns) as u32);
@@ -243,7 +243,7 @@ impl World {
 /// Clients.
 impl World {
     /// The node for an attempt: the key's owners in their order and then the others, without those that have just failed a client.
-    pub(super) fn chosen_node(&mut self, operation: &Operation, attempt: u8) -> Option<u16> {
+    pub(crate) fn chosen_node(&mut self, operation: &Operation, attempt: u8) -> Option<u16> {
         let lifelike = self.plan.lifelike.as_ref().filter(|_| !self.healed)?;
         let owners = &self.owners[usize::from(*operation.keys().first()?)];
         if lifelike.probe.is_some() && !operation.is_write() {
@@ -259,7 +259,7 @@ impl World {
     }
 
     /// The node of an attempt is down or silent. It is tried again soon; if it stands still, when it goes on.
-    pub(super) fn avoid(&mut self, attempt: Attempt) {
+    pub(crate) fn avoid(&mut self, attempt: Attempt) {
         let number = self.running[attempt.slot as usize].node;
         let rested_ns = self.schedule.now_ns() + limits::CLIENT_REST_US * 1_000;
         let disturbed_ns = self.nodes[usize::from(number)].disturbed_ns;
@@ -267,7 +267,7 @@ impl World {
     }
 
     /// Whether all nodes have just failed a client.
-    pub(super) fn avoids_all(&self) -> bool {
+    pub(crate) fn avoids_all(&self) -> bool {
         let now_ns = self.schedule.now_ns();
         self.present()
             .iter()
@@ -276,7 +276,7 @@ impl World {
 
     /// Whether a client whose patience is over asks another node as well: always if this one has been silent, else for a few requests of
     /// a hundred.
-    pub(super) fn may_hedge(&mut self, attempt: Attempt) -> bool {
+    pub(crate) fn may_hedge(&mut self, attempt: Attempt) -> bool {
         let number = self.running[attempt.slot as usize].node;
         let silent_ns = self.schedule.now_ns() - self.hardware.host(number).answered_ns;
         if self.plan.lifelike.is_none() || silent_ns >= self.plan.patience_us * 1_000 {
@@ -287,7 +287,7 @@ impl World {
     }
 
     /// The pause after the attempt of this number has failed: up to twice as long as the one before.
-    pub(super) fn backoff_ns(&mut self, attempt: Attempt) -> u64 {
+    pub(crate) fn backoff_ns(&mut self, attempt: Attempt) -> u64 {
         let bound_us = (limits::CLIENT_BACKOFF_US << attempt.number.min(6)).min(1_000_000);
         self.plan.lifelike.as_ref().map_or(0, |_| self.hardware.stream.below(bound_us * 1_000))
     }

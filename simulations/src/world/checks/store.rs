@@ -16,9 +16,7 @@ use kvorum_store::{
     StoreWrite, Token,
 };
 
-use super::World;
 use super::finish::CHURNED;
-use super::node::{OWN_TOKENS, Pending};
 use crate::bits::Bits;
 use crate::checkers::{
     p3_siblings, p4_domination, p5_dots, p6_contexts, p8_resurrection, p9_hints, p14_honest_results,
@@ -28,6 +26,8 @@ use crate::oracle::{Seen, ShadowDot, WriteId};
 use crate::plan::Rule;
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
+use crate::world::World;
+use crate::world::machines::node::{OWN_TOKENS, Pending};
 
 /// Tombstones that rest for so many milliseconds outlast every attempt and forwarded write of a plan that reclaims.
 const LONG_REST_MS: u64 = 1_500;
@@ -40,7 +40,7 @@ type Store = Opened<SimFiles, MemoryIndex>;
 
 impl World {
     /// Notes a request to a store, so that its events can be assigned to a key and a write.
-    pub(super) fn note_request(&mut self, number: u16, request: &StoreRequest) {
+    pub(crate) fn note_request(&mut self, number: u16, request: &StoreRequest) {
         self.digest_request(number, request);
         self.note_machine(request);
         let (token, key, change) = match request {
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// Judges an event of a node's store.
-    pub(super) fn judge_event(&mut self, number: u16, event: &StoreEvent) {
+    pub(crate) fn judge_event(&mut self, number: u16, event: &StoreEvent) {
         self.digest_event(number, event);
         match event {
             StoreEvent::Applied { token, set, minted, changed } => {
@@ -381,7 +381,7 @@ impl World {
 
     /// Judges what a store recovered. Repair would hide a loss from later checks, so a copy of the store is read at
     /// once. A store that reports lost records is refilled and not judged here.
-    pub(super) fn judge_opened(&mut self, number: u16, opened: &Store) {
+    pub(crate) fn judge_opened(&mut self, number: u16, opened: &Store) {
         let node = &self.nodes[usize::from(number)];
         let mut keys: Vec<u16> = (0..self.plan.topology.keys).collect();
         let is_large = self.plan.large.is_some();
@@ -446,7 +446,7 @@ impl World {
 
     /// A node died while it ended hints or removed tombstones. Whether that was durable is unknown, so the copies do
     /// not count.
-    pub(super) fn forget_released(&mut self, number: u16, pending: &[Pending]) {
+    pub(crate) fn forget_released(&mut self, number: u16, pending: &[Pending]) {
         for applied in pending.iter().filter(|one| one.shelf == Shelf::Owned) {
             applied
                 .covered
@@ -511,7 +511,7 @@ impl World {
     }
 
     /// Checks that a node still lists its durable hints. Only needed when their number fell.
-    pub(super) fn look_for_hints(&mut self, number: u16) {
+    pub(crate) fn look_for_hints(&mut self, number: u16) {
         let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
         if life.shard.is_rebuilding() {
             // It lists none yet, and says nothing about them. All are looked for afterwards.
@@ -618,7 +618,7 @@ const fn begins_or_aborts(write: &StoreWrite) -> bool {
 }
 
 /// The operation id of a write. The number comes first, so that it shows in printed ids.
-pub(super) const fn operation_of(write: WriteId) -> OperationId {
+pub(crate) const fn operation_of(write: WriteId) -> OperationId {
     OperationId((write as u128) << 96 | 0x6b76)
 }
 
@@ -628,12 +628,12 @@ const fn write_of(operation: OperationId) -> WriteId {
 }
 
 /// A dot in the oracle's type.
-pub(super) const fn shadow(dot: Dot) -> ShadowDot {
+pub(crate) const fn shadow(dot: Dot) -> ShadowDot {
     ShadowDot { actor: dot.actor.0, counter: dot.counter }
 }
 
 /// A version set in the oracle's type. An open upload is no value.
-pub(super) fn seen(set: &VersionSet) -> Seen {
+pub(crate) fn seen(set: &VersionSet) -> Seen {
     let live = set.versions().iter().filter(|(_, version)| !version.is_open());
     Seen {
         clock: set.clock().iter().map(|(actor, counter)| (actor.0, counter)).collect(),
@@ -642,7 +642,7 @@ pub(super) fn seen(set: &VersionSet) -> Seen {
 }
 
 /// A version set in short, for the trace.
-pub(super) fn describe(seen: &Seen) -> String {
+pub(crate) fn describe(seen: &Seen) -> String {
     let clock: Vec<String> = seen
         .clock
         .iter()

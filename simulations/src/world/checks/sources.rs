@@ -12,21 +12,21 @@ use kvorum_node::epoch::{Epoch, Kept, Walked};
 use kvorum_ring::{ClassId, NodeId, PartitionId, Preference};
 use kvorum_store::{StoreEvent, StoreRequest, Token};
 
-use super::World;
-use super::judge::seen;
-use super::node::OWN_TOKENS;
 use super::rebuilds::Rebuild;
+use super::store::seen;
 use crate::bits::Bits;
 use crate::checkers::{p1_acknowledged_writes, p11_transitions};
 use crate::holders::Shelf;
 use crate::reached::Rare;
+use crate::world::World;
+use crate::world::machines::node::OWN_TOKENS;
 
 /// Tokens of reads for what a refilled store seems to lack, plus the key.
-pub(super) const OWED_TOKENS: u64 = OWN_TOKENS + (1 << 28);
+pub(crate) const OWED_TOKENS: u64 = OWN_TOKENS + (1 << 28);
 
 /// What a reader must get from one source of one key.
 #[derive(Debug)]
-pub(super) struct Owed {
+pub(crate) struct Owed {
     key: u16,
     other: u16,
     /// What the source durably held when the copy or rebuild began.
@@ -65,7 +65,7 @@ fn copy_sources(
 
 impl World {
     /// Notes what each node has to copy, if a change begins with this epoch.
-    pub(super) fn begin_copies(&mut self, epoch: &Epoch) {
+    pub(crate) fn begin_copies(&mut self, epoch: &Epoch) {
         if epoch.since != epoch.number {
             return;
         }
@@ -84,13 +84,13 @@ impl World {
         }
     }
 
-    pub(super) fn partition_of(&self, key: u16) -> (ClassId, PartitionId) {
+    pub(crate) fn partition_of(&self, key: u16) -> (ClassId, PartitionId) {
         let record = self.record_of(self.keys[usize::from(key)].clone());
         (record.class, record.partition)
     }
 
     /// Judges the progress of a copy that a node begins to save: a bookmark, or that it is done.
-    pub(super) fn judge_copy(&mut self, number: u16, kept: &Kept) {
+    pub(crate) fn judge_copy(&mut self, number: u16, kept: &Kept) {
         if self.harm.doomed.contains(&number) {
             // Nobody listens to a lost node that runs again, and its copies are not tracked.
             return;
@@ -145,7 +145,7 @@ impl World {
 
     /// Judges a refill: when a store reports lost records, what the other owners hold is noted; when it reports that
     /// it is refilled, it must hold all that.
-    pub(super) fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
+    pub(crate) fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
         match event {
             StoreEvent::Refilling { .. } => {
                 self.log(Some(number), None, || "its store is refilling".to_owned());
@@ -240,7 +240,7 @@ impl World {
 
     /// A node's record is about to corrupt. The node need not get again the versions that it had already, because corruption repair brings
     /// those back. It is no source of that key any more.
-    pub(super) fn excuse_rotted(&mut self, number: u16, key: u16) {
+    pub(crate) fn excuse_rotted(&mut self, number: u16, key: u16) {
         let had = self.holders.at_most(number, key).unwrap_or_default();
         for (reader, owed) in self.losses.iter_mut().chain(&mut self.copies) {
             for owed in owed.iter_mut().filter(|owed| owed.key == key) {
@@ -251,7 +251,7 @@ impl World {
     }
 
     /// A node has lost its disk. What it owed as a source is owed by the other sources that hold it now.
-    pub(super) fn excuse_lost(&mut self, number: u16) {
+    pub(crate) fn excuse_lost(&mut self, number: u16) {
         for all in self.losses.values_mut().chain(self.copies.values_mut()) {
             let mut lost = Vec::new();
             for owed in all.iter_mut().filter(|owed| owed.other == number) {

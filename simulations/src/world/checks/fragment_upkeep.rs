@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::{Actor, Manifest, Part, PartId, VersionSet};
 
-use super::bulk::HEALED_ROUND_MS;
 use super::finish::{Phase, Records};
-use super::{Happening, World};
 use crate::checkers::p16_mending::{self, Spread};
 use crate::checkers::p18_reclaim;
 use crate::fragments::Fragment;
 use crate::violation::Violation;
+use crate::world::machines::bulk::HEALED_ROUND_MS;
+use crate::world::{Happening, World};
 
 /// Nanoseconds after which a look is taken: some rounds of every node.
 const STRETCH_NS: u64 = 4 * HEALED_ROUND_MS * 1_000_000;
@@ -22,17 +22,17 @@ const STRETCH_NS: u64 = 4 * HEALED_ROUND_MS * 1_000_000;
 const LOOKS: u32 = 15;
 
 /// Parts of live versions, by upload and part.
-pub(super) type Live = BTreeMap<(Actor, PartId), Part>;
+pub(crate) type Live = BTreeMap<(Actor, PartId), Part>;
 
 /// The progress of the phase.
 #[derive(Debug)]
-pub(super) struct Tending {
-    pub(super) found: Records,
+pub(crate) struct Tending {
+    pub(crate) found: Records,
     looks: u32,
 }
 
 /// The parts that a record names.
-pub(super) fn parts_of(set: &VersionSet) -> impl Iterator<Item = ((Actor, PartId), Part)> {
+pub(crate) fn parts_of(set: &VersionSet) -> impl Iterator<Item = ((Actor, PartId), Part)> {
     let manifests = set.versions().iter().filter_map(|(dot, one)| Some((dot, one.manifest()?)));
     let parts = |(dot, manifest): (&kvorum_protocol::Dot, &Manifest)| {
         let upload = dot.actor;
@@ -43,7 +43,7 @@ pub(super) fn parts_of(set: &VersionSet) -> impl Iterator<Item = ((Actor, PartId
 
 impl World {
     /// Ends the next upload without a value; one that has a value keeps it. One after the other, because queues may be small.
-    pub(super) fn end_next_upload(&mut self, mut left: Vec<(Actor, u16)>) -> bool {
+    pub(crate) fn end_next_upload(&mut self, mut left: Vec<(Actor, u16)>) -> bool {
         let Some((upload, key)) = left.pop() else { return false };
         self.phase = Phase::EndingUploads(left);
         self.abort_upload(upload, key);
@@ -51,12 +51,12 @@ impl World {
     }
 
     /// The uploads that any store has begun, with their keys. A crash may have lost an end that nobody was told of.
-    pub(super) fn known_uploads(&self) -> Vec<(Actor, u16)> {
+    pub(crate) fn known_uploads(&self) -> Vec<(Actor, u16)> {
         self.transfers.known.iter().map(|(upload, known)| (*upload, known.key)).collect()
     }
 
     /// Begins the phase. `found` are the owners' records.
-    pub(super) fn begin_tending(&mut self, found: Records) -> bool {
+    pub(crate) fn begin_tending(&mut self, found: Records) -> bool {
         self.phase = Phase::Tending(Tending { found, looks: 0 });
         self.restart_bulk(true);
         self.after(STRETCH_NS, Happening::Tended);
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Looks at all disks, and again after some rounds if something is not as it should be.
-    pub(super) fn go_on_tending(&mut self) {
+    pub(crate) fn go_on_tending(&mut self) {
         let judgement = self.judge_fragments();
         let Phase::Tending(state) = &mut self.phase else { return };
         state.looks += 1;

@@ -29,13 +29,9 @@ use kvorum_protocol::{Context, Dot, RequestError};
 use kvorum_ring::KeyHash;
 use kvorum_store::StoreRequest;
 
-use super::clients::Held;
 use super::explanations::EXPLAINER;
-use super::judge::{describe, shadow};
-use super::operators::OPERATORS;
 use super::replies::Reply;
-use super::transfers::TRANSFERS;
-use super::{Attempt, Happening, World};
+use super::store::{describe, shadow};
 use crate::bits::Bits;
 use crate::checkers::p1_acknowledged_writes::Page;
 use crate::checkers::p11_transitions::Row;
@@ -48,13 +44,17 @@ use crate::oracle::{Seen, WriteId};
 use crate::plan::{Operation, OperationKind, Rule};
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
+use crate::world::actors::clients::Held;
+use crate::world::actors::operators::OPERATORS;
+use crate::world::actors::transfers::TRANSFERS;
+use crate::world::{Attempt, Happening, World};
 
 /// In buckets of sets, a delete removes the elements of so many operations before it.
 const REMOVED: u32 = 4;
 
 /// What was durable when an attempt reached its coordinator.
 #[derive(Debug)]
-pub(super) struct Arrival {
+pub(crate) struct Arrival {
     attempt: u8,
     /// The number of the coordinator's epoch.
     epoch: u64,
@@ -75,11 +75,11 @@ enum Claim<'a> {
 }
 
 /// The writes to one key that strict reads returned, by the least number of owners that durably hold them.
-pub(super) type Told = BTreeMap<usize, Bits>;
+pub(crate) type Told = BTreeMap<usize, Bits>;
 
 impl World {
     /// A node sends a response.
-    pub(super) fn respond(
+    pub(crate) fn respond(
         &mut self,
         number: u16,
         client: ClientId,
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// A node acknowledges a write.
-    pub(super) fn note_acknowledged(
+    pub(crate) fn note_acknowledged(
         &mut self,
         number: u16,
         write: WriteId,
@@ -179,7 +179,7 @@ impl World {
     }
 
     /// A response reaches its client.
-    pub(super) fn receive_response(&mut self, attempt: Attempt, response: Response) {
+    pub(crate) fn receive_response(&mut self, attempt: Attempt, response: Response) {
         let is_error = matches!(response, Response::Error { .. });
         let counts = self.is_current(attempt) || !is_error && self.is_awaited(attempt);
         if !counts {
@@ -223,7 +223,7 @@ impl World {
     }
 
     /// A response that does not fit its request.
-    pub(super) fn receive_unasked(&mut self, id: WriteId, answer: &impl std::fmt::Debug) {
+    pub(crate) fn receive_unasked(&mut self, id: WriteId, answer: &impl std::fmt::Debug) {
         let what = format!("operation {id} was answered with {answer:?}");
         self.report(Err(Violation::new(Property::P19, what)), None, None);
     }
@@ -269,7 +269,7 @@ impl World {
     }
 
     /// The clock in a key's context.
-    pub(super) fn open(&self, key: u16, context: &Context) -> Result<Vec<(u64, u64)>, Violation> {
+    pub(crate) fn open(&self, key: u16, context: &Context) -> Result<Vec<(u64, u64)>, Violation> {
         let key = &self.keys[usize::from(key)];
         let hash = KeyHash::of(self.bucket.as_bytes(), key.as_bytes());
         match self.view.context_keys.open(hash, context) {
@@ -281,7 +281,7 @@ impl World {
         }
     }
 
-    pub(super) fn receive_write(&mut self, write: WriteId, done: &PutDone) {
+    pub(crate) fn receive_write(&mut self, write: WriteId, done: &PutDone) {
         let Some(row) = self.history.row(write) else { return };
         let (client, key) = (row.client, row.key);
         let judgement = self.judge_write(write, done);
@@ -326,7 +326,7 @@ impl World {
         Ok(Some(Held { context: context.clone(), shown, clock }))
     }
 
-    pub(super) fn receive_read(&mut self, read: WriteId, done: &GetDone) {
+    pub(crate) fn receive_read(&mut self, read: WriteId, done: &GetDone) {
         let Some(row) = self.history.row(read) else { return };
         let (client, key) = (row.client, row.key);
         match self.judge_read(read, done) {
@@ -402,7 +402,7 @@ impl World {
 
     /// The writes that a strict read of quorum `r` must account for: those acknowledged before it began with a quorum
     /// that overlaps its own.
-    pub(super) fn owed(&self, read: WriteId, r: u8) -> Bits {
+    pub(crate) fn owed(&self, read: WriteId, r: u8) -> Bits {
         let Some(row) = self.history.row(read) else { return Bits::new() };
         let n = self.copies();
         let meets = |write: &usize| {
@@ -413,7 +413,7 @@ impl World {
     }
 
     /// Notes what replicas durably hold when a request reaches its coordinator.
-    pub(super) fn note_arrival(&mut self, number: u16, attempt: Attempt) {
+    pub(crate) fn note_arrival(&mut self, number: u16, attempt: Attempt) {
         let keys = self.running[attempt.slot as usize].operation.keys().to_vec();
         let held = keys.into_iter().map(|key| {
             let nodes = self.known_by(number, key).into_iter();
@@ -428,7 +428,7 @@ impl World {
     }
 
     /// The owners, fallbacks and former owners of a key in a node's epoch.
-    pub(super) fn known_by(&self, number: u16, key: u16) -> Vec<u16> {
+    pub(crate) fn known_by(&self, number: u16, key: u16) -> Vec<u16> {
         let epoch = self.epoch_of(number);
         [self.owners_in(epoch, key), self.others_in(epoch, key)].concat()
     }
@@ -439,7 +439,7 @@ impl World {
     }
 
     /// Notes the coordinator's machine for a key: the first read that its node makes while it handles the request.
-    pub(super) fn note_machine(&mut self, request: &StoreRequest) {
+    pub(crate) fn note_machine(&mut self, request: &StoreRequest) {
         let (Some(slot), StoreRequest::Read { token, key }) = (self.arriving, request) else {
             return;
         };
@@ -451,7 +451,7 @@ impl World {
     }
 
     /// Notes a key that a node forwards while it handles the request.
-    pub(super) fn note_forward(&mut self, frame: &PeerFrame) {
+    pub(crate) fn note_forward(&mut self, frame: &PeerFrame) {
         let (Some(slot), PeerMessage::Forward { request, .. }) = (self.arriving, &frame.message)
         else {
             return;
@@ -602,7 +602,7 @@ impl World {
 
     /// The writes that a strict read of `r` owners which begins now must account for, because earlier strict reads
     /// returned them.
-    pub(super) fn told_to_strict_reads(&self, key: u16, r: u8) -> Bits {
+    pub(crate) fn told_to_strict_reads(&self, key: u16, r: u8) -> Bits {
         let owners = self.copies();
         let mut owed = Bits::new();
         for (copies, writes) in &self.told[usize::from(key)] {
@@ -668,7 +668,7 @@ impl World {
     }
 
     /// The key and the update of a write in a bucket of counters or sets; `None` for other operations and rules.
-    pub(super) fn change_of(&self, operation: &Operation) -> Option<(u16, Change)> {
+    pub(crate) fn change_of(&self, operation: &Operation) -> Option<(u16, Change)> {
         let (key, id) = (*operation.keys().first()?, operation.id);
         let change = match (self.plan.rule, &operation.kind) {
             (Rule::Counter, OperationKind::Put { .. } | OperationKind::Delete { .. }) => {
@@ -780,7 +780,7 @@ impl World {
     }
 
     /// For each key the versions that all its owners hold durably, in every epoch that some node acts by.
-    pub(super) fn held_everywhere(&self) -> Vec<Bits> {
+    pub(crate) fn held_everywhere(&self) -> Vec<Bits> {
         let oldest = self.present().into_iter().map(|node| self.epoch_of(node).number).min();
         let held = |key| {
             let epochs = self.epochs_since(oldest.unwrap_or(0));
@@ -792,7 +792,7 @@ impl World {
     }
 
     /// For each key those of its `versions` that all new owners of a running copy hold durably.
-    pub(super) fn held_by_new_owners(&self, versions: &[Bits]) -> Vec<Bits> {
+    pub(crate) fn held_by_new_owners(&self, versions: &[Bits]) -> Vec<Bits> {
         let epoch = &self.view.epoch;
         let held = |(versions, key): (&Bits, u16)| {
             let mut held = self.holders.held_by_all(&self.owners_in(epoch, key), key);
@@ -803,7 +803,7 @@ impl World {
     }
 
     /// For each key the versions that most of its owners hold durably.
-    pub(super) fn held_by_most(&self) -> Vec<Bits> {
+    pub(crate) fn held_by_most(&self) -> Vec<Bits> {
         let held = |key| self.holders.held_by_most(&self.row(self.view.layout(), key).0, key);
         (0..self.plan.topology.keys).map(held).collect()
     }

@@ -9,28 +9,28 @@ use std::collections::BTreeSet;
 use kvorum_protocol::message::GetDone;
 use kvorum_protocol::{VersionSet, limits};
 
-use super::World;
-use super::judge::shadow;
-use super::node::WALL_START_MS;
+use super::store::shadow;
 use crate::checkers::p25_expiry;
 use crate::oracle::{Seen, ShadowDot, WriteId};
 use crate::plan::{OperationKind, Rule};
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
+use crate::world::World;
+use crate::world::machines::node::WALL_START_MS;
 
 /// A clock that is further than this from the right time is wrong.
 const RIGHT_WITHIN_MS: u64 = 1_000;
 
 /// The expiry that a write asks for.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Expiry {
-    pub(super) at_ms: Option<u64>,
-    pub(super) ttl_ms: Option<u64>,
+pub(crate) struct Expiry {
+    pub(crate) at_ms: Option<u64>,
+    pub(crate) ttl_ms: Option<u64>,
 }
 
 /// Whether nodes can know the right time.
 #[derive(Debug, Default)]
-pub(super) struct Clocks {
+pub(crate) struct Clocks {
     /// Nodes whose clocks are or were wrong.
     wrong: BTreeSet<u16>,
     /// When a node last handled an input while it knew fewer than two other clocks.
@@ -39,7 +39,7 @@ pub(super) struct Clocks {
 
 impl World {
     /// The expiry of a write that begins now: alternately a time by an exact clock, and a time to live.
-    pub(super) fn expiry_of(&self, write: WriteId, kind: &OperationKind) -> Expiry {
+    pub(crate) fn expiry_of(&self, write: WriteId, kind: &OperationKind) -> Expiry {
         let OperationKind::Put { ttl_ms: Some(ttl_ms), .. } = kind else {
             return Expiry::default();
         };
@@ -51,7 +51,7 @@ impl World {
     }
 
     /// Notes which versions of a key have expired by the clocks of all its owners in some epoch.
-    pub(super) fn note_lapses(&mut self, key: u16) {
+    pub(crate) fn note_lapses(&mut self, key: u16) {
         let now_ns = self.schedule.now_ns();
         if !self.oracle[usize::from(key)].has_expiries() {
             return;
@@ -63,7 +63,7 @@ impl World {
     }
 
     /// Judges the expiry of a minted version, and notes it.
-    pub(super) fn judge_minted_expiry(
+    pub(crate) fn judge_minted_expiry(
         &mut self,
         key: u16,
         write: WriteId,
@@ -101,7 +101,7 @@ impl World {
 
     /// Judges the expiries of the values that a read returned: each must be as written, and not have passed by the
     /// clocks of all nodes.
-    pub(super) fn judge_expiry(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
+    pub(crate) fn judge_expiry(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
         let Some(row) = self.history.row(read) else { return Ok(()) };
         let oracle = &self.oracle[usize::from(row.key)];
         for value in &done.values {
@@ -124,7 +124,7 @@ impl World {
 
     /// Adds to what a read returned the versions that some clock may have hidden as expired. They count as deleted, so
     /// a write that replaces what was read replaces them too.
-    pub(super) fn with_expired(
+    pub(crate) fn with_expired(
         &mut self,
         read: WriteId,
         key: u16,
@@ -155,14 +155,14 @@ impl World {
     }
 
     /// Notes a clock that is wrong, at the start or after a jump.
-    pub(super) fn note_clock(&mut self, node: u16) {
+    pub(crate) fn note_clock(&mut self, node: u16) {
         if self.nodes[usize::from(node)].clock.offset_ms.unsigned_abs() > RIGHT_WITHIN_MS {
             self.clocks.wrong.insert(node);
         }
     }
 
     /// Notes whether a node that is about to handle an input knows too few clocks.
-    pub(super) fn note_known_clocks(&mut self, node: u16) {
+    pub(crate) fn note_known_clocks(&mut self, node: u16) {
         let life = self.nodes[usize::from(node)].life.as_ref();
         if life.is_some_and(|life| life.engine.known_clocks() < 2) {
             self.clocks.unknown_ns = self.schedule.now_ns();
@@ -181,7 +181,7 @@ impl World {
     }
 
     /// The latest time that a node may have gone by. What it knows of a clock that has jumped back runs on until it asks again.
-    pub(super) fn latest_time_ms(&self) -> u64 {
+    pub(crate) fn latest_time_ms(&self) -> u64 {
         let since_jump_ms = (self.schedule.now_ns() - self.jumped_ns) / 1_000_000;
         let run_on_ms = if self.plan.ask_clock_every_ms > 0 { since_jump_ms } else { 0 };
         (self.latest_ms + run_on_ms).max(self.wall_clocks().1)

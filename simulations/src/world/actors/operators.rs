@@ -17,14 +17,14 @@ use kvorum_protocol::message::{
 };
 use kvorum_ring::{Layout, LayoutInput, Member, Weight, Zone};
 
-use super::{Happening, World};
 use crate::checkers::p10_epochs::{self, Standing};
 use crate::plan::{Move, Operator, Step};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
+use crate::world::{Happening, World};
 
 /// The client of all operators. No client of the plan has this id.
-pub(super) const OPERATORS: ClientId = ClientId(1 << 16);
+pub(crate) const OPERATORS: ClientId = ClientId(1 << 16);
 
 /// The deadline of an operator's request, in milliseconds.
 const DEADLINE_MS: u32 = 2_000;
@@ -36,7 +36,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 /// An operator's step, with the state of its tries.
 #[derive(Debug)]
-pub(super) struct Errand {
+pub(crate) struct Errand {
     operator: Operator,
     /// Whether it is the last operator's.
     is_last: bool,
@@ -48,19 +48,19 @@ pub(super) struct Errand {
 
 /// One question of an errand.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Question {
+pub(crate) struct Question {
     errand: u32,
     number: u32,
 }
 
 /// The zone of this number.
-pub(super) fn zone(number: u8) -> Zone {
+pub(crate) fn zone(number: u8) -> Zone {
     Zone::try_from(format!("z{number}")).expect("the name is valid")
 }
 
 impl World {
     /// Whether an operator is at work, or some node has yet to end a change.
-    pub(super) fn is_changing(&self) -> bool {
+    pub(crate) fn is_changing(&self) -> bool {
         let rests = |node: &u16| {
             self.epoch_of(*node).is_resting() && self.epoch_of(*node).leaving.is_empty()
         };
@@ -68,7 +68,7 @@ impl World {
     }
 
     /// An operator of the plan begins. A machine that is to be named lost dies first.
-    pub(super) fn begin_errand(&mut self, operator: Operator) {
+    pub(crate) fn begin_errand(&mut self, operator: Operator) {
         if self.healed {
             return;
         }
@@ -114,7 +114,7 @@ impl World {
     }
 
     /// An operator's request reaches its node, if that runs.
-    pub(super) fn arrive_order(&mut self, question: Question, request: Request) {
+    pub(crate) fn arrive_order(&mut self, question: Question, request: Request) {
         let number = self.errands[question.errand as usize].operator.node;
         if !self.nodes[usize::from(number)].is_awake() {
             return self.ask_elsewhere(question);
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// The question has failed, unless it was answered.
-    pub(super) fn ask_elsewhere(&mut self, question: Question) {
+    pub(crate) fn ask_elsewhere(&mut self, question: Question) {
         if !self.is_open(question) {
             return;
         }
@@ -145,7 +145,7 @@ impl World {
     }
 
     /// A node answers an operator.
-    pub(super) fn answer_operator(&mut self, number: u16, request_id: u64, response: Response) {
+    pub(crate) fn answer_operator(&mut self, number: u16, request_id: u64, response: Response) {
         let question = Question { errand: (request_id >> 32) as u32, number: request_id as u32 };
         if !self.is_open(question) {
             return;
@@ -222,7 +222,7 @@ impl World {
     }
 
     /// The last operator looks at the cluster, which has so many seconds left to settle.
-    pub(super) fn settle(&mut self, seconds: u64) {
+    pub(crate) fn settle(&mut self, seconds: u64) {
         let mut staying = self.present();
         staying.retain(|node| !self.harm.doomed.contains(node));
         let epochs = staying.iter().map(|node| self.epoch_of(*node));

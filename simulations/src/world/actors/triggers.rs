@@ -1,11 +1,11 @@
 //! Ambushes: actions of the plan that wait for a moment of a change.
 
-use super::{Happening, World};
 use crate::plan::{Action, Moment};
+use crate::world::{Happening, World};
 
 impl World {
     /// Does what an event of the plan says.
-    pub(super) fn act(&mut self, action: Action) {
+    pub(crate) fn act(&mut self, action: Action) {
         match action {
             Action::Operation(operation) => self.invoke(operation),
             Action::Fault(fault) => self.begin_fault(&fault),
@@ -15,7 +15,7 @@ impl World {
     }
 
     /// A moment has come at a node. What has waited for it happens in events of its own, unless faults have ended by then.
-    pub(super) fn spring(&mut self, moment: Moment, number: u16) {
+    pub(crate) fn spring(&mut self, moment: Moment, number: u16) {
         let sprung = self.ambushes.extract_if(.., |ambush| {
             ambush.moment == moment && ambush.at.is_none_or(|node| node == number)
         });

@@ -23,23 +23,23 @@ use kvorum_store::{
     open_fragments,
 };
 
-use super::fragments::Unable;
-use super::{Happening, World};
 use crate::checkers::p17_dropping;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Plan};
 use crate::streams::Purpose;
 use crate::violation::{Property, Violation};
+use crate::world::checks::fragments::Unable;
+use crate::world::{Happening, World};
 
 /// The directory of the fragments on a node's disk.
 const DIRECTORY: &str = "fragments";
 
 /// Free bytes that fragments leave to the log. A plan's full disk has less.
-pub(super) const KEPT_FREE_BYTES: u64 = 4 << 20;
+pub(crate) const KEPT_FREE_BYTES: u64 = 4 << 20;
 
 /// The state of a running machine.
-pub(super) struct BulkLife {
-    pub(super) machine: Bulk,
+pub(crate) struct BulkLife {
+    pub(crate) machine: Bulk,
     /// The first writes and seals, the second does all else.
     workers: [FragmentWorker<SimFiles>; 2],
     /// Jobs that were given to workers, by the machine's numbers.
@@ -53,7 +53,7 @@ pub(super) struct BulkLife {
     /// The machine hears of no new epoch.
     is_stale: bool,
     /// What [`BulkLife::is_safe`] said last.
-    pub(super) was_safe: bool,
+    pub(crate) was_safe: bool,
     /// The last view that it was given.
     view: Arc<ClusterView>,
     /// The view by which it began to end an upload, by the id of the request.
@@ -68,7 +68,7 @@ pub(super) struct BulkLife {
 
 impl BulkLife {
     /// Whether the node reports that another one may be taken away.
-    pub(super) fn is_safe(&self) -> bool {
+    pub(crate) fn is_safe(&self) -> bool {
         self.machine.status().is_safe() && !self.is_stale
     }
 
@@ -86,7 +86,7 @@ impl BulkLife {
     }
 
     /// Runs the next job up to one of its disk operations, which does not complete. The job, if there was one.
-    pub(super) fn interrupt(&mut self, files: &SimFiles, seed: u64) -> Option<FragmentJob> {
+    pub(crate) fn interrupt(&mut self, files: &SimFiles, seed: u64) -> Option<FragmentJob> {
         let (_, job) = self.jobs.pop_first()?;
         files.fail_nth(seed % 4, sim_files::Fault::Death);
         // The result is lost with the process.
@@ -96,7 +96,7 @@ impl BulkLife {
 }
 
 /// A node's fragments on its disk.
-pub(super) fn fragments_of(files: &SimFiles) -> SimFiles {
+pub(crate) fn fragments_of(files: &SimFiles) -> SimFiles {
     files.directory(DIRECTORY)
 }
 
@@ -109,7 +109,7 @@ const fn worker_of(job: &FragmentJob) -> usize {
 }
 
 /// Milliseconds between two rounds after healing. More of them would find nothing more.
-pub(super) const HEALED_ROUND_MS: u64 = 1_000;
+pub(crate) const HEALED_ROUND_MS: u64 = 1_000;
 
 /// So long that it is never over.
 const NEVER_MS: u64 = u64::MAX / 4_000_000;
@@ -138,7 +138,7 @@ fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool))
 
 impl World {
     /// The machine of a node that starts, if the plan has large values.
-    pub(super) fn open_bulk(&mut self, number: u16) -> Result<Option<Box<BulkLife>>, FileError> {
+    pub(crate) fn open_bulk(&mut self, number: u16) -> Result<Option<Box<BulkLife>>, FileError> {
         let Some(large) = self.plan.large else { return Ok(None) };
         let node = &self.nodes[usize::from(number)];
         let files = Arc::new(fragments_of(&node.files));
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Begins all machines anew, with or without rounds.
-    pub(super) fn restart_bulk(&mut self, is_tending: bool) {
+    pub(crate) fn restart_bulk(&mut self, is_tending: bool) {
         self.is_tending = is_tending;
         for number in 0..self.plan.topology.nodes {
             if self.bulk(number).is_none() {
@@ -200,7 +200,7 @@ impl World {
     }
 
     /// Gives a machine one input and carries out what follows.
-    pub(super) fn feed_bulk(&mut self, number: u16, input: BulkInput) {
+    pub(crate) fn feed_bulk(&mut self, number: u16, input: BulkInput) {
         if self.bulk(number).is_some() {
             self.hand_bulk(number, input);
             self.pump(number);
@@ -208,7 +208,7 @@ impl World {
     }
 
     /// Gives a machine one input. What follows is carried out by the turn under way.
-    pub(super) fn hand_bulk(&mut self, number: u16, input: BulkInput) {
+    pub(crate) fn hand_bulk(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         let Some(bulk) = self.bulk(number) else { return };
         let earlier = match &input {
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// A machine hears of no new epoch for a while, as when its thread lags behind the engine's.
-    pub(super) fn withhold_views(&mut self, number: u16, until_ns: u64) {
+    pub(crate) fn withhold_views(&mut self, number: u16, until_ns: u64) {
         let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
         if let Some(bulk) = self.bulk(number).filter(|bulk| !bulk.is_stale) {
             bulk.is_stale = true;
@@ -249,7 +249,7 @@ impl World {
     }
 
     /// That while is over.
-    pub(super) fn show_view(&mut self, number: u16) {
+    pub(crate) fn show_view(&mut self, number: u16) {
         let run = self.nodes[usize::from(number)].run;
         if !self.is_deferred(number, run, Happening::ShowView { node: number })
             && self.bulk(number).is_some_and(|bulk| std::mem::take(&mut bulk.is_stale))
@@ -259,7 +259,7 @@ impl World {
     }
 
     /// An engine has found out what became of an upload.
-    pub(super) fn hear_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
+    pub(crate) fn hear_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
         self.log(Some(number), None, || format!("task {task:x} hears {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
         match (asked, &verdict) {
@@ -273,7 +273,7 @@ impl World {
     }
 
     /// Gives a client's request to the machine that it is for, as the runtime does.
-    pub(super) fn ask_node(
+    pub(crate) fn ask_node(
         &mut self,
         number: u16,
         client: ClientId,
@@ -287,7 +287,7 @@ impl World {
     }
 
     /// Carries out the next thing that a machine wants. False if there is nothing.
-    pub(super) fn carry_bulk(&mut self, number: u16) -> bool {
+    pub(crate) fn carry_bulk(&mut self, number: u16) -> bool {
         let Some(effect) = self.bulk(number).and_then(|bulk| bulk.machine.poll_effect()) else {
             return false;
         };
@@ -355,7 +355,7 @@ impl World {
     }
 
     /// A frame arrives, if its connection and its receiver still exist.
-    pub(super) fn deliver_fragment(
+    pub(crate) fn deliver_fragment(
         &mut self,
         from: u16,
         to: u16,
@@ -397,7 +397,7 @@ impl World {
     }
 
     /// A worker completes a job: its file operations happen, and the machine gets the result.
-    pub(super) fn finish_fragment_job(&mut self, number: u16, run: u32, job: u64) {
+    pub(crate) fn finish_fragment_job(&mut self, number: u16, run: u32, job: u64) {
         if self.is_deferred(number, run, Happening::FragmentJob { node: number, run, job }) {
             return;
         }
@@ -428,7 +428,7 @@ impl World {
     }
 
     /// A deadline of a machine is due, unless an earlier tick replaced this one.
-    pub(super) fn tick_bulk(&mut self, number: u16, run: u32) {
+    pub(crate) fn tick_bulk(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Happening::BulkTick { node: number, run }) {
             return;
         }
@@ -441,7 +441,7 @@ impl World {
     }
 
     /// Schedules a tick at a machine's next deadline.
-    pub(super) fn arm_bulk_tick(&mut self, number: u16, now_ns: u64) {
+    pub(crate) fn arm_bulk_tick(&mut self, number: u16, now_ns: u64) {
         let run = self.nodes[usize::from(number)].run;
         let Some(bulk) = self.bulk(number) else { return };
         let Some(next_ns) = bulk.machine.next_deadline() else { return };

@@ -14,20 +14,20 @@ use std::collections::BTreeSet;
 use kvorum_node::epoch::Epoch;
 use kvorum_ring::Layout;
 
-use super::{Happening, World};
 use crate::bits::Bits;
 use crate::holders::Shelf;
 use crate::oracle::WriteId;
 use crate::plan::Action;
 use crate::reached::Rare;
+use crate::world::{Happening, World};
 
 /// The harm that was done.
 #[derive(Debug, Default)]
-pub(super) struct Harm {
+pub(crate) struct Harm {
     /// Machines that have died for good, and are to be named lost.
-    pub(super) doomed: BTreeSet<u16>,
+    pub(crate) doomed: BTreeSet<u16>,
     /// Whether the last of them takes a new lineage.
-    pub(super) is_anew: bool,
+    pub(crate) is_anew: bool,
     /// The last node that was wiped, and the highest epoch then.
     wiped: Option<(u16, u64)>,
 }
@@ -43,7 +43,7 @@ enum Blow {
 
 impl World {
     /// Whether a node may be wiped in a plan with operators. If so, it is taken to be.
-    pub(super) fn allow_wipe(&mut self, number: u16) -> bool {
+    pub(crate) fn allow_wipe(&mut self, number: u16) -> bool {
         let alone = BTreeSet::from([self.nodes[usize::from(number)].id]);
         let known = self.present().into_iter().map(|node| self.epoch_of(node).number);
         let is_only_voter = known.chain([0]).any(|it| self.epochs.chosen[&it].voters() == alone);
@@ -63,7 +63,7 @@ impl World {
     }
 
     /// A machine dies for good, if the cluster has to bear that. It may run again after `back_us`, with its old disk.
-    pub(super) fn doom(&mut self, number: u16, anew: bool, back_us: Option<u64>) -> bool {
+    pub(crate) fn doom(&mut self, number: u16, anew: bool, back_us: Option<u64>) -> bool {
         let blow = if anew { Blow::LossAnew } else { Blow::Loss };
         let may_lose = self.may_lose_fragments(number)
             && self.holders.may_lose(number, self.plan.topology.nodes, &self.oracle);
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Nothing that a node holds counts any more.
-    pub(super) fn write_off(&mut self, number: u16) {
+    pub(crate) fn write_off(&mut self, number: u16) {
         self.holders.write_off(number);
         self.fragments.wipe(number);
         self.lose_uploads(number, None);
@@ -92,7 +92,7 @@ impl World {
     }
 
     /// A dead machine runs again once it was named lost, unless it could be a quorum alone or with another that is behind.
-    pub(super) fn bring_back(&mut self, number: u16) {
+    pub(crate) fn bring_back(&mut self, number: u16) {
         const AGAIN_NS: u64 = 50_000_000;
         let asks_one = |action: &Action| matches!(action, Action::Operation(it) if it.quorum < 2);
         let is_enough = self.epoch_of(number).layout.members().len() < 2
@@ -109,7 +109,7 @@ impl World {
     }
 
     /// Whether a node is in an earlier epoch than before it was wiped.
-    pub(super) fn has_fallen_back(&self, number: u16) -> bool {
+    pub(crate) fn has_fallen_back(&self, number: u16) -> bool {
         let is_behind = |(node, epoch)| node == number && self.epoch_of(node).number < epoch;
         self.harm.wiped.is_some_and(is_behind) && !self.epochs.off.contains(&number)
     }
@@ -167,7 +167,7 @@ impl World {
     }
 
     /// Whether every write to a key of which a node has a copy has another one that counts.
-    pub(super) fn keeps_copies(&self, victim: u16, key: u16) -> bool {
+    pub(crate) fn keeps_copies(&self, victim: u16, key: u16) -> bool {
         let (oracle, epoch) = (&self.oracle[usize::from(key)], &self.view.epoch);
         let serving = std::iter::once(&epoch.layout).chain(epoch.former().filter(|it| {
             // The layout that was cancelled has never served alone.

@@ -18,7 +18,6 @@ use kvorum_node::engine::Input;
 use kvorum_ring::NodeId;
 
 use super::node::Death;
-use super::{Happening, World};
 use crate::checkers::p19_liveness;
 use crate::limits;
 use crate::network::Network;
@@ -26,6 +25,7 @@ use crate::plan::{DetectorPlan, GossipPlan, IndexDamage};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
+use crate::world::{Happening, World};
 
 /// What one node's detector says of another node.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ struct PeerView {
 
 /// What every node's detector says of every other node.
 #[derive(Debug)]
-pub(super) struct PeerViews {
+pub(crate) struct PeerViews {
     nodes: u16,
     minimum_ns: u64,
     mean_ns: u64,
@@ -49,7 +49,7 @@ pub(super) struct PeerViews {
 }
 
 impl PeerViews {
-    pub(super) fn new(seed: u64, nodes: u16, plan: &DetectorPlan) -> Self {
+    pub(crate) fn new(seed: u64, nodes: u16, plan: &DetectorPlan) -> Self {
         let peer_views = (0..u64::from(nodes) * u64::from(nodes))
             .map(|pair| PeerView {
                 up: false,
@@ -77,7 +77,7 @@ impl PeerViews {
     }
 
     /// Resets a node's detector at its start.
-    pub(super) fn forget(&mut self, observer: u16) {
+    pub(crate) fn forget(&mut self, observer: u16) {
         for target in 0..self.nodes {
             let pair = self.pair(observer, target);
             (pair.up, pair.linked) = (false, false);
@@ -85,27 +85,27 @@ impl PeerViews {
     }
 
     /// Whether a node takes a connection for open that has broken.
-    pub(super) fn is_behind(&self, network: &Network, observer: u16, target: u16) -> bool {
+    pub(crate) fn is_behind(&self, network: &Network, observer: u16, target: u16) -> bool {
         let pair = usize::from(observer) * usize::from(self.nodes) + usize::from(target);
         let view = &self.peer_views[pair];
         view.up && view.connection != network.connection(observer, target)
     }
 
     /// Ends all wrong suspicions.
-    pub(super) fn trust(&mut self) {
+    pub(crate) fn trust(&mut self) {
         self.peer_views.iter_mut().for_each(|view| view.suspected_until_ns = 0);
     }
 }
 
 /// A membership machine, and when its next tick is scheduled.
-pub(super) struct Detector {
+pub(crate) struct Detector {
     machine: Membership,
     tick_ns: Option<u64>,
 }
 
 /// The steps of the phase in which a node goes and returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Absence {
+pub(crate) enum Absence {
     /// All nodes must see all others; then the node goes.
     Before,
     /// The others must have noticed; then it returns.
@@ -116,7 +116,7 @@ pub(super) enum Absence {
 
 impl World {
     /// Reports every node to every other at once: a run begins with a formed cluster.
-    pub(super) fn introduce_all(&mut self) {
+    pub(crate) fn introduce_all(&mut self) {
         for observer in 0..self.plan.topology.nodes {
             for target in (0..self.plan.topology.nodes).filter(|target| *target != observer) {
                 self.check_peer(observer, target);
@@ -125,14 +125,14 @@ impl World {
     }
 
     /// `node` went, returned, paused or woke: its own detector and those of its peers check after a delay.
-    pub(super) fn notice(&mut self, node: u16) {
+    pub(crate) fn notice(&mut self, node: u16) {
         for other in (0..self.plan.topology.nodes).filter(|other| *other != node) {
             self.notice_pair(node, other);
         }
     }
 
     /// The link between two nodes changed: the detectors of both check after a delay.
-    pub(super) fn notice_pair(&mut self, left: u16, right: u16) {
+    pub(crate) fn notice_pair(&mut self, left: u16, right: u16) {
         for (observer, target) in [(left, right), (right, left)] {
             let delay = self.notice_ns(observer, target);
             let delay = delay.unwrap_or_else(|| self.peer_views.delay_ns(observer, target));
@@ -141,7 +141,7 @@ impl World {
     }
 
     /// All detectors check all peers after a delay.
-    pub(super) fn check_all_peers(&mut self) {
+    pub(crate) fn check_all_peers(&mut self) {
         for left in 0..self.plan.topology.nodes {
             for right in left + 1..self.plan.topology.nodes {
                 self.notice_pair(left, right);
@@ -150,14 +150,14 @@ impl World {
     }
 
     /// `observer` considers the healthy `target` down for some time.
-    pub(super) fn suspect(&mut self, observer: u16, target: u16, for_ns: u64) {
+    pub(crate) fn suspect(&mut self, observer: u16, target: u16, for_ns: u64) {
         self.peer_views.pair(observer, target).suspected_until_ns = self.schedule.now_ns() + for_ns;
         self.check_peer(observer, target);
         self.after(for_ns, Happening::CheckPeer { observer, target });
     }
 
     /// Whether `observer` could have a connection to `target` now.
-    pub(super) fn reaches(&mut self, observer: u16, target: u16) -> bool {
+    pub(crate) fn reaches(&mut self, observer: u16, target: u16) -> bool {
         let now_ns = self.schedule.now_ns();
         self.nodes[usize::from(target)].is_awake()
             && !self.network.is_cut(now_ns, observer, target)
@@ -165,7 +165,7 @@ impl World {
     }
 
     /// `observer` checks whether it reaches `target`, and reports a change to its engine.
-    pub(super) fn check_peer(&mut self, observer: u16, target: u16) {
+    pub(crate) fn check_peer(&mut self, observer: u16, target: u16) {
         if observer == target || !self.nodes[usize::from(observer)].is_up() {
             return;
         }
@@ -198,14 +198,14 @@ impl World {
     }
 
     /// The peers that a node considers up.
-    pub(super) fn peers_of(&mut self, observer: u16) -> Vec<NodeId> {
+    pub(crate) fn peers_of(&mut self, observer: u16) -> Vec<NodeId> {
         let others = (0..self.plan.topology.nodes).filter(|other| *other != observer);
         let up = others.filter(|target| self.peer_views.pair(observer, *target).up);
         up.map(|target| self.nodes[usize::from(target)].id).collect()
     }
 
     /// The membership machine of a node that starts, if the plan uses them.
-    pub(super) fn detector(&self, number: u16) -> Option<Box<Detector>> {
+    pub(crate) fn detector(&self, number: u16) -> Option<Box<Detector>> {
         self.plan.gossip.as_ref().filter(|_| !self.detectors_stopped)?;
         let node = &self.nodes[usize::from(number)];
         let seed = |number: u16| Seed {
@@ -250,7 +250,7 @@ impl World {
     }
 
     /// A datagram arrives, if its receiver is still up.
-    pub(super) fn receive_datagram(
+    pub(crate) fn receive_datagram(
         &mut self,
         from: u16,
         to: u16,
@@ -275,7 +275,7 @@ impl World {
     }
 
     /// A deadline of a membership machine is due, unless an earlier tick replaced this one.
-    pub(super) fn tick_detector(&mut self, number: u16, run: u32) {
+    pub(crate) fn tick_detector(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Happening::DetectorTick { node: number, run }) {
             return;
         }
@@ -290,7 +290,7 @@ impl World {
     }
 
     /// Carries out a machine's outputs and schedules a tick at its next deadline.
-    pub(super) fn pump_detector(&mut self, number: u16) {
+    pub(crate) fn pump_detector(&mut self, number: u16) {
         while let Some(output) = self.detector_mut(number).and_then(|one| one.machine.poll_output())
         {
             self.carry_detector(number, output);
@@ -340,7 +340,7 @@ impl World {
     }
 
     /// Begins the phase in which a node goes and returns. False without machines.
-    pub(super) fn begin_absence(&mut self) -> bool {
+    pub(crate) fn begin_absence(&mut self) -> bool {
         if let Some(gossip) = self.plan.gossip.filter(|it| self.epochs.off.contains(&it.node)) {
             // That one has gone for good, so it is another's turn.
             let node = self.present()[0];
@@ -355,7 +355,7 @@ impl World {
     }
 
     /// The bound has passed: judges which peers all machines consider alive, and takes the next step.
-    pub(super) fn go_on_absence(&mut self, absence: Absence) {
+    pub(crate) fn go_on_absence(&mut self, absence: Absence) {
         let Some(GossipPlan { node, dies }) = self.plan.gossip else { return };
         let bound_ns = limits::NOTICE_WITHIN_MS * 1_000_000;
         let now_ns = self.schedule.now_ns();

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage, ReclaimAnswer, ReclaimStep};
 use kvorum_ring::{ClassId, PartitionId};
 
-use super::World;
 use crate::checkers::p8_resurrection::{self, Answers};
 use crate::holders::Shelf;
+use crate::world::World;
 
 /// What one process has heard of reclaim rounds.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(crate) struct Rounds {
     /// By leader and token: the partition that it was asked to watch, and whether it has stored a hint or lost records since.
     watches: BTreeMap<(u16, u64), (Option<PartitionId>, bool)>,
     /// Of the rounds that it leads, by token and participant.
@@ -22,7 +22,7 @@ pub(super) struct Rounds {
 
 impl World {
     /// Notes a message that arrives, if it begins a watch or answers a step.
-    pub(super) fn note_round(&mut self, number: u16, from: u16, frame: &PeerFrame) {
+    pub(crate) fn note_round(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         let (now_ns, epoch) = (self.schedule.now_ns(), self.epoch_of(number).number);
         let Some(rounds) = self.life(number).map(|life| &mut life.rounds) else { return };
         match &frame.message {
@@ -49,7 +49,7 @@ impl World {
     }
 
     /// A node is given a hint of one partition, or has lost records of any.
-    pub(super) fn disturb_watches(&mut self, number: u16, of: Option<PartitionId>) {
+    pub(crate) fn disturb_watches(&mut self, number: u16, of: Option<PartitionId>) {
         let watches = self.life(number).into_iter().flat_map(|it| it.rounds.watches.values_mut());
         for (partition, is_disturbed) in watches {
             *is_disturbed |= partition.is_some() && (of.is_none() || of == *partition);
@@ -57,7 +57,7 @@ impl World {
     }
 
     /// Judges a message that is sent, if it reports an undisturbed watch or begins one of the last two steps.
-    pub(super) fn judge_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+    pub(crate) fn judge_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         match &frame.message {
             PeerMessage::Reclaimed { answer } => {
                 if matches!(**answer, ReclaimAnswer::Fenced { is_quiet: true }) {

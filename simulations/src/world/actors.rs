@@ -1,0 +1,8 @@
+//! Everything that acts on the cluster from outside: clients, operators and faults.
+
+pub(super) mod clients;
+pub(super) mod fault_budget;
+pub(super) mod faults;
+pub(super) mod operators;
+pub(super) mod transfers;
+pub(super) mod triggers;

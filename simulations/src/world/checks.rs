@@ -1,0 +1,16 @@
+//! Observes the cluster, updates the oracle, and calls the property checkers.
+
+pub(super) mod expiries;
+pub(super) mod explanations;
+pub(super) mod finish;
+pub(super) mod fragment_upkeep;
+pub(super) mod fragments;
+pub(super) mod rebuilds;
+pub(super) mod redundancy;
+pub(super) mod replies;
+pub(super) mod responses;
+pub(super) mod sources;
+pub(super) mod store;
+pub(super) mod tombstone_gc;
+pub(super) mod transitions;
+pub(super) mod watch;
