@@ -3,15 +3,14 @@
 //! The numbers are those of the list of known bugs. Every script must pass without planted bugs. In a build that has
 //! the script's bug, it must violate the property that the script names.
 
-mod plans;
-
 use kvorum_simulations::plan::{
     Action, ClockPlan, ContextChoice, DiskErrorKind, Fault, GossipPlan, IndexDamage, Operation,
     OperationKind, Plan, PlanEvent, ReclaimPlan, Rule, Topology,
 };
 use kvorum_simulations::run::{RunReport, planted_bugs};
 use kvorum_simulations::violation::Property;
-use plans::{operation, play, quiet};
+
+use crate::plans::{operation, play, quiet};
 
 /// In clusters of four, the node that owns nothing.
 const FALLBACK: u16 = 3;

@@ -1,13 +1,12 @@
 //! Values that live for ten minutes, in a cluster of four in which one clock is an hour off.
 
-mod plans;
-
 use kvorum_simulations::plan::{
     ClockPlan, ContextChoice, DiskPlan, OperationKind, Plan, PlanEvent, Topology,
 };
 use kvorum_simulations::run::{RunReport, planted_bugs};
 use kvorum_simulations::violation::Property;
-use plans::{operation, quiet};
+
+use crate::plans::{self, operation, quiet};
 
 const NODES: u16 = 4;
 

@@ -1,13 +1,12 @@
 //! How long a tombstone lives in a healthy cluster, at the pace of real nodes, in virtual time.
 
-mod plans;
-
 use kvorum_node::engine::EngineOptions;
 use kvorum_node::limits::RECLAIM_EVERY_MS;
 use kvorum_simulations::plan::{
     ContextChoice, DiskPlan, OperationKind, Plan, PlanEvent, ReclaimPlan, Topology,
 };
-use plans::{play, quiet};
+
+use crate::plans::{self, play, quiet};
 
 const KEYS: u16 = 32;
 const MINUTE_US: u64 = 60_000_000;

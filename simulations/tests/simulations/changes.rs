@@ -3,15 +3,14 @@
 //! The numbers are those of the list of known bugs. Every script must pass without planted bugs. In a build that has the script's bug, it
 //! must violate the property that the script names. There is one partition, so in a layout of three members or fewer all are its owners.
 
-mod plans;
-
 use kvorum_simulations::plan::{
     Action, Ambush, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation,
     OperationKind, Operator, Plan, PlanEvent, ReclaimPlan, Step, Topology,
 };
 use kvorum_simulations::run::{RunReport, planted_bugs};
 use kvorum_simulations::violation::Property;
-use plans::{operation, play, quiet};
+
+use crate::plans::{operation, play, quiet};
 
 /// In a layout of the first four nodes, the one that owns nothing.
 const FALLBACK: u16 = 3;

@@ -3,11 +3,11 @@
 //! `kv sim run --seed S` plays one of these seeds again with its text; `kv sim swarm` plays as many as there is time
 //! for.
 
-mod cores;
-
 use kvorum_simulations::plan::Plan;
 use kvorum_simulations::run::{RunOptions, Source, run, twins};
 use kvorum_simulations::swarm::{Swarm, SwarmOptions};
+
+use crate::cores;
 
 /// The build with planted bugs is optimised, and plays many more seeds in the same time.
 const SEEDS: u64 = if cfg!(feature = "planted") { 3_000 } else { 160 };

@@ -1,13 +1,12 @@
 //! Every planted bug is found by plain seeds, soon, with a plan that a person can read or that shrinks to one.
-#![cfg(feature = "planted")]
-
-mod cores;
 
 use std::sync::Mutex;
 
 use kvorum_simulations::expand::expand;
 use kvorum_simulations::run::{RunOptions, Source, planted_bugs, shrink};
 use kvorum_simulations::swarm::{SwarmOptions, swarm};
+
+use crate::cores;
 
 /// Seeds within which every planted bug must be found.
 const BUDGET: u64 = 2_000;

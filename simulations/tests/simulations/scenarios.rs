@@ -1,9 +1,5 @@
 //! Scenarios: what their files may say, what their steps do to a simulated cluster, and how stale reads are.
 
-mod cores;
-#[path = "../../tests/fuzz/mod.rs"]
-mod fuzz;
-
 use std::sync::Mutex;
 
 use kvorum_simulations::consistency::{Latencies, LatencyError, Question};
@@ -11,6 +7,8 @@ use kvorum_simulations::expand::expand;
 use kvorum_simulations::plan::Plan;
 use kvorum_simulations::run::watch;
 use kvorum_simulations::scenario::{BUILT_IN, Figures, Record, Scenario, Script};
+
+use crate::{cores, fuzz};
 
 const SECOND_US: u64 = 1_000_000;
 

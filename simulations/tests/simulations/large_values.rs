@@ -1,14 +1,13 @@
 //! Large values as scripts: stored, read and replaced at every boundary of their pieces and parts, through a node and on the direct path,
 //! and while the cluster changes.
 
-mod plans;
-
 use kvorum_simulations::plan::{
     Action, ContextChoice, Fault, LargePlan, Move, OperationKind, Operator, Plan, PlanEvent,
     ReclaimPlan, Step, Topology, UploadEnd,
 };
 use kvorum_simulations::run::RunReport;
-use plans::{operation, play, quiet};
+
+use crate::plans::{operation, play, quiet};
 
 const LARGE: LargePlan =
     LargePlan { piece_bytes: 40, part_pieces: 2, round_ms: 200, away_ms: 1_000, zones: 0 };
