@@ -7,7 +7,7 @@ use kvorum_simulations::plan::{
     Action, Ambush, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation,
     OperationKind, Operator, Plan, PlanEvent, ReclaimPlan, Step, Topology,
 };
-use kvorum_simulations::run::{RunReport, planted_bugs};
+use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
 
 use crate::plans::{operation, play, quiet};
@@ -48,7 +48,7 @@ fn check(plan: &Plan, states: &[&str], bugs: &[(&str, Property)]) -> RunReport {
     for state in states {
         assert!(times(&honest, state) > 0, "{state} was not reached");
     }
-    for (bug, property) in bugs.iter().filter(|(bug, _)| planted_bugs().contains(bug)) {
+    for (bug, property) in bugs.iter().filter(|_| cfg!(feature = "planted")) {
         let violation = play(plan, Some(bug), false).violation;
         assert_eq!(
             violation.as_ref().map(|it| it.property),

@@ -3,7 +3,7 @@
 use kvorum_simulations::plan::{
     ClockPlan, ContextChoice, DiskPlan, OperationKind, Plan, PlanEvent, Topology,
 };
-use kvorum_simulations::run::{RunReport, planted_bugs};
+use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
 
 use crate::plans::{self, operation, quiet};
@@ -88,8 +88,9 @@ fn with_one_clock_an_hour_off_no_value_is_missing_early_or_shown_late() {
             assert_eq!(report.violation, None, "{wrong_ms}");
             assert_eq!(shown(&report), (VALUES.into(), 0), "{wrong_ms}");
         }
-        for bug in planted_bugs().into_iter().filter(|bug| bug.ends_with("own-clock-trusted")) {
-            let found = play(0, wrong_ms, Some(bug)).violation.map(|violation| violation.property);
+        if cfg!(feature = "planted") {
+            let report = play(0, wrong_ms, Some("71-own-clock-trusted"));
+            let found = report.violation.map(|violation| violation.property);
             assert_eq!(found, Some(Property::P25), "{wrong_ms}");
         }
     }

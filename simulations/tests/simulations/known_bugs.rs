@@ -7,7 +7,7 @@ use kvorum_simulations::plan::{
     Action, ClockPlan, ContextChoice, DiskErrorKind, Fault, GossipPlan, IndexDamage, Operation,
     OperationKind, Plan, PlanEvent, ReclaimPlan, Rule, Topology,
 };
-use kvorum_simulations::run::{RunReport, planted_bugs};
+use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
 
 use crate::plans::{operation, play, quiet};
@@ -40,7 +40,7 @@ fn get(id: u32, client: u16, node: u16) -> Action {
 fn check(plan: &Plan, bugs: &[(&str, Property)]) -> RunReport {
     let honest = play(plan, None, false);
     assert_eq!(honest.violation, None, "{}", honest.last_events.join("\n"));
-    for (bug, property) in bugs.iter().filter(|(bug, _)| planted_bugs().contains(bug)) {
+    for (bug, property) in bugs.iter().filter(|_| cfg!(feature = "planted")) {
         let report = play(plan, Some(bug), false);
         let found = report.violation.map(|violation| violation.property);
         assert_eq!(found, Some(*property), "{bug}");

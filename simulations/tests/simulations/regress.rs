@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use kvorum_simulations::plan::Plan;
-use kvorum_simulations::run::{RunOptions, Source, planted_bugs, run};
+use kvorum_simulations::run::{RunOptions, Source, run};
 
 fn kept() -> Vec<(String, Plan)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("regress");
@@ -21,7 +21,9 @@ fn kept() -> Vec<(String, Plan)> {
         })
         .collect();
     plans.sort_by(|left, right| left.0.cmp(&right.0));
-    assert!(plans.len() >= 7, "the kept plans are gone");
+    // Raise these counts when you add a plan, so that none can vanish unnoticed.
+    let planted = plans.iter().filter(|(_, plan)| plan.planted.is_some()).count();
+    assert!(planted >= 48 && plans.len() - planted >= 92, "saved plans are missing");
     plans
 }
 
@@ -36,16 +38,11 @@ fn kept_plans_violate_nothing_while_no_bug_is_armed() {
 }
 
 #[test]
+#[cfg(feature = "planted")]
 fn kept_plans_of_planted_bugs_show_them() {
-    let known = planted_bugs();
-    for (name, plan) in kept() {
-        let Some(bug) = plan.planted.clone() else { continue };
+    for (name, plan) in kept().into_iter().filter(|(_, plan)| plan.planted.is_some()) {
         assert!(plan.events.len() <= 30, "{name} is not small");
         assert!(plan.expect.is_some(), "{name} does not say what it shows");
-        if !known.contains(&bug.as_str()) {
-            assert!(known.is_empty(), "{name} needs a bug that nobody can plant any more");
-            continue;
-        }
         let expected = plan.expect;
         let source = Source::Plan(Box::new(plan));
         let report = run(&RunOptions { source, planted: None, trace: false }).unwrap();
