@@ -455,9 +455,20 @@ impl Operation {
 }
 
 impl Plan {
-    /// The plan as indented JSON.
+    /// The plan as JSON, with one line for each setting and each event.
     pub fn to_json(&self) -> String {
-        serde_json::to_string_pretty(self).expect("a plan has string keys and finite numbers only")
+        let pretty = serde_json::to_string_pretty(self).expect("a plan has only string keys");
+        // Lines with more than `max_indent` spaces, and their closing brackets, join the previous line.
+        let (mut json, mut max_indent) = ("{".to_owned(), 2);
+        for line in pretty.lines().skip(1) {
+            let content = line.trim_start();
+            let indent = line.len() - content.len() + usize::from(content.starts_with(['}', ']']));
+            json.extend(if indent > max_indent { [" ", content] } else { ["\n", line] });
+            if content == "\"events\": [" {
+                max_indent = 4;
+            }
+        }
+        json
     }
 
     /// Reads a plan from JSON and validates it.

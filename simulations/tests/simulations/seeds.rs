@@ -3,7 +3,8 @@
 //! `kv sim run --seed S` plays one of these seeds again with its text; `kv sim swarm` plays as many as there is time
 //! for.
 
-use kvorum_simulations::plan::Plan;
+use kvorum_simulations::expand::expand;
+use kvorum_simulations::plan::{Plan, PlanEvent};
 use kvorum_simulations::run::{RunOptions, Source, run, twins};
 use kvorum_simulations::swarm::{Swarm, SwarmOptions};
 
@@ -50,6 +51,16 @@ fn a_printed_plan_replays_its_seed() {
     let from_plan = run(&options(Source::Plan(Box::new(printed)))).unwrap();
     assert_eq!(from_plan.trace_hash, from_seed.trace_hash);
     assert_eq!(from_plan.events, from_seed.events);
+}
+
+#[test]
+fn a_printed_plan_has_one_line_for_each_event() {
+    for plan in (0..20).map(expand) {
+        let json = plan.to_json();
+        let lines = json.lines().filter(|line| line.starts_with("    "));
+        let events = lines.map(|line| serde_json::from_str(line.trim_end_matches(',')).unwrap());
+        assert_eq!(events.collect::<Vec<PlanEvent>>(), plan.events);
+    }
 }
 
 #[test]
