@@ -8,494 +8,295 @@ use serde::Serialize;
 
 use crate::limits;
 
-/// A rare state that a swarm should reach.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(usize)]
-pub enum Rare {
+/// Declares [`Rare`] from a table of `State: n`, where at least one run in n reaches the state.
+macro_rules! rare_states {
+    ($($(#[$doc:meta])* $state:ident: $one_in:literal,)*) => {
+        /// A rare state that a swarm should reach. Reports print the variant names.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(usize)]
+        pub enum Rare {
+            $($(#[$doc])* $state,)*
+        }
+
+        impl Rare {
+            /// All states, in the order of their discriminants.
+            pub const ALL: [Self; [$($one_in),*].len()] = [$(Self::$state),*];
+
+            /// At least one run in this many reaches the state: measured over about ten thousand seeds, and rounded up.
+            /// A change that makes the state rarer has weakened the search.
+            pub const fn one_in(self) -> u64 {
+                match self {
+                    $(Self::$state => $one_in,)*
+                }
+            }
+        }
+    };
+}
+
+rare_states! {
     /// A node died with a minted dot that was not synced.
-    CrashBetweenMintAndSync,
+    CrashBetweenMintAndSync: 5,
     /// A minted dot reached a peer before its minter lost it in a crash.
-    DotOutlivedItsMinter,
+    DotOutlivedItsMinter: 20,
     /// A process died within a disk operation.
-    CrashWithinDiskOperation,
+    CrashWithinDiskOperation: 5,
     /// All nodes were down at once.
-    AllDown,
+    AllDown: 20,
     /// A node died again before it had served anything.
-    CrashLoop,
+    CrashLoop: 5,
     /// A recovery found its index damaged and rebuilt it.
-    IndexRebuilt,
+    IndexRebuilt: 5,
     /// A recovery wrote the last batch again, because nothing proved that it had been synced.
-    Relogged,
+    Relogged: 5,
     /// A recovery found the last batch torn.
-    TornTail,
+    TornTail: 100,
     /// A failed disk operation stopped a node.
-    Poisoned,
+    Poisoned: 20,
     /// A disk was wiped.
-    Wiped,
+    Wiped: 20,
     /// A wipe was left out because it would have destroyed the last copy of an acknowledged write.
-    WipeOverBudget,
+    WipeOverBudget: 20,
     /// A node drew a fresh actor for a key that it had minted before.
-    FreshActorForOldKey,
+    FreshActorForOldKey: 5,
     /// A reply carried siblings.
-    Siblings,
+    Siblings: 5,
     /// A reply carried three siblings or more.
-    ThreeSiblings,
+    ThreeSiblings: 5,
     /// A strict read was checked against acknowledged writes.
-    StrictReadOwed,
+    StrictReadOwed: 5,
     /// A write replaced less than its coordinator held.
-    StaleContext,
+    StaleContext: 5,
     /// A forged or foreign context was refused.
-    BadContextRefused,
+    BadContextRefused: 20,
     /// A read found a tombstone.
-    TombstoneRead,
+    TombstoneRead: 20,
     /// A write was applied on some replicas and its client was told so.
-    PartlyApplied,
+    PartlyApplied: 5,
     /// A write's outcome was unknown to its client.
-    OutcomeUnknown,
+    OutcomeUnknown: 5,
     /// A write was definitely refused.
-    DefiniteFailure,
+    DefiniteFailure: 5,
     /// One operation was minted twice.
-    TwinMint,
+    TwinMint: 20,
     /// A retry was answered from the first attempt's version.
-    RetryRecognised,
+    RetryRecognised: 40,
     /// A read took an owner's digest for its record.
-    DigestAgreed,
+    DigestAgreed: 5,
     /// A digest differed, and its owner was asked for the record.
-    DigestDiffered,
+    DigestDiffered: 5,
     /// Read repair changed a replica.
-    ReadRepair,
+    ReadRepair: 5,
     /// A message was delivered twice.
-    DuplicateDelivered,
+    DuplicateDelivered: 5,
     /// A message overtook another one on its link.
-    Reordered,
+    Reordered: 20,
     /// A message arrived from a process that had died.
-    MessageFromTheDead,
+    MessageFromTheDead: 20,
     /// A healthy peer was considered down.
-    WrongSuspicion,
+    WrongSuspicion: 20,
     /// A node woke from a pause with events that had waited.
-    WokeLate,
+    WokeLate: 20,
     /// A log was compacted.
-    Compacted,
+    Compacted: 20,
     /// A request was refused for overload.
-    Overloaded,
+    Overloaded: 5,
     /// A reclaimed tombstone was durably removed.
-    Removed,
+    Removed: 40,
     /// A listing was checked against keys that are certainly live.
-    ListingOwed,
+    ListingOwed: 20,
     /// A listing said that it could not cover everything.
-    ListingPartial,
+    ListingPartial: 100,
     /// A read did not return a value that had expired.
-    ExpiredHidden,
+    ExpiredHidden: 20,
     /// The last copy of a write was destroyed, where the plan allows it.
-    LastCopyDestroyed,
+    LastCopyDestroyed: 400,
     /// A client did not reach the node that the plan names.
-    OutOfReach,
+    OutOfReach: 20,
     /// A membership machine declared a node down that was.
-    DeclaredDown,
+    DeclaredDown: 64,
     /// A membership machine declared a living node down.
-    FalselyDown,
+    FalselyDown: 64,
     /// A node learned that it had been declared down, and went on under another renewal.
-    Renewed,
+    Renewed: 64,
     /// A request was forwarded past the first owner that was up, because that one had failed repeatedly.
-    PassedOver,
+    PassedOver: 20,
     /// A read of a mergeable value was checked against acknowledged operations.
-    MergedOwed,
+    MergedOwed: 20,
     /// A record of a bucket that merges held concurrent states.
-    BranchesMet,
+    BranchesMet: 20,
     /// A write was refused because its coordinator's clock did not agree with a majority.
-    ClockRefused,
+    ClockRefused: 100,
     /// A node knew that its clock was wrong when its life ended.
-    WrongClockKnown,
+    WrongClockKnown: 20,
     /// A fallback was sent a hint.
-    HintHeld,
+    HintHeld: 40,
     /// A write was acknowledged with a fallback's copy.
-    FallbackCounted,
+    FallbackCounted: 40,
     /// A fallback coordinated a write.
-    FallbackMinted,
+    FallbackMinted: 40,
     /// A read used replies of fallbacks.
-    FallbackRead,
+    FallbackRead: 40,
     /// A hint was delivered and ended.
-    HintDelivered,
+    HintDelivered: 40,
     /// A delivery of a hint failed.
-    HintUndelivered,
+    HintUndelivered: 40,
     /// A node started with hints on its disk.
-    HintFoundAtStart,
+    HintFoundAtStart: 40,
     /// A hint was refused for lack of room.
-    HintRefused,
+    HintRefused: 400,
     /// A spare hint was dropped for its age.
-    HintDropped,
+    HintDropped: 400,
     /// An exchange gave an owner what it lacked.
-    ExchangeRepaired,
+    ExchangeRepaired: 5,
     /// The same while faults ran.
-    ExchangedAmidFaults,
+    ExchangedAmidFaults: 40,
     /// A hash tree was counted anew.
-    TreeCounted,
+    TreeCounted: 5,
     /// An owner lacked a version because its write was under way, its record damaged, or its records lost, and the
     /// explanation said so.
-    DifferenceExplained,
+    DifferenceExplained: 5,
     /// An owner lacked a version, and the node that minted it explained why.
-    ExplainedByWriter,
+    ExplainedByWriter: 5,
     /// An owner lacked a version, and the explanation said that the node that minted it had forgotten or did not
     /// reply.
-    WriterForgot,
+    WriterForgot: 5,
     /// A record was needed whose file could not be read.
-    Unreadable,
+    Unreadable: 40,
     /// A hint was set aside because it could not be read, and was read later.
-    HintReadable,
+    HintReadable: 400,
     /// A record rotted on its disk.
-    Rotted,
+    Rotted: 40,
     /// A store found a record damaged.
-    RecordDamaged,
+    RecordDamaged: 40,
     /// A damaged record was healed from all other owners.
-    RecordHealed,
+    RecordHealed: 40,
     /// A client sent a write to another node while the first one still had it.
-    WrittenTwiceAtOnce,
+    WrittenTwiceAtOnce: 40,
     /// A step of background work waited for the rate limit.
-    StepWaited,
+    StepWaited: 40,
     /// Background work was slowed down, because requests took longer than calm ones.
-    Yielded,
+    Yielded: 40,
     /// A session's token listed versions that some owner may lack.
-    SessionRemembers,
+    SessionRemembers: 5,
     /// A session's token had no room for them, so its reads were strict.
-    SessionStrict,
+    SessionStrict: 20,
     /// A read of a session failed because what the session had seen could not be read.
-    SessionUnmet,
+    SessionUnmet: 20,
     /// A store that had lost records was refilled.
-    Refilled,
+    Refilled: 40,
     /// A reclaim round removed a tombstone.
-    Reclaimed,
+    Reclaimed: 64,
     /// The same while faults ran.
-    ReclaimedAmidFaults,
+    ReclaimedAmidFaults: 64,
     /// A reclaim round was broken off.
-    ReclaimBrokenOff,
+    ReclaimBrokenOff: 64,
     /// A reclaim round dropped spent entries of a clock.
-    ClockPruned,
+    ClockPruned: 400,
     /// A message arrived, or arrived again, long after it was sent.
-    CameLate,
+    CameLate: 20,
     /// A node that held hints started again on a slow disk.
-    FallbackRestarted,
+    FallbackRestarted: 64,
     /// A retried write was applied after all replicas had been asked for earlier attempts.
-    RepeatedForCertain,
+    RepeatedForCertain: 64,
     /// A read said that the key certainly does not exist.
-    NothingForCertain,
+    NothingForCertain: 5,
     /// A range of a large value was read.
-    RangeRead,
+    RangeRead: 40,
     /// A range was computed, because a fragment that holds its bytes could not be read.
-    RangeDecoded,
+    RangeDecoded: 40,
     /// A value was replaced while it was read.
-    ReplacedWhileRead,
+    ReplacedWhileRead: 1_000,
     /// A client went away in the middle of an upload.
-    UploadBroken,
+    UploadBroken: 40,
     /// A client went on with what a broken upload had stored.
-    PartsTaken,
+    PartsTaken: 1_000,
     /// Two nodes ended the same upload.
-    UploadEndedTwice,
+    UploadEndedTwice: 150,
     /// A fragment of a value was computed anew, or copied.
-    FragmentMended,
+    FragmentMended: 40,
     /// A fragment was given up for another node's copy after the layout had begun to change.
-    FragmentFollowed,
+    FragmentFollowed: 40,
     /// The fragments of a replaced value went.
-    FragmentsDropped,
+    FragmentsDropped: 40,
     /// The same while an owner was down, so that a majority decided.
-    DroppedByMajority,
+    DroppedByMajority: 150,
     /// A fragment rotted on its disk.
-    FragmentRotted,
+    FragmentRotted: 150,
     /// An operator replaced a disk because the status was healthy.
-    DiskReplacedByStatus,
+    DiskReplacedByStatus: 150,
     /// A disk had no room for fragments.
-    FragmentRefused,
+    FragmentRefused: 1_000,
     /// Holders took all fragments of a piece from the client that had cut it.
-    PieceSentDirectly,
+    PieceSentDirectly: 64,
     /// A client gave a fragment to another node than its holder, which took it from that one.
-    FragmentPassedOn,
+    FragmentPassedOn: 400,
     /// A client gave a piece to a node, because a fragment of it was not taken.
-    PieceFellBack,
+    PieceFellBack: 64,
     /// A part was sealed of which holders had taken fragments from the client, before the rest went through a node.
-    FellBackInMidPart,
+    FellBackInMidPart: 400,
     /// A client read a range from the holders of its bytes.
-    RangeReadDirectly,
+    RangeReadDirectly: 64,
     /// A disk was wiped after something had been reclaimed.
-    WipedAfterReclaim,
+    WipedAfterReclaim: 150,
     /// An epoch with two layouts was chosen.
-    CopyingBegan,
+    CopyingBegan: 5,
     /// The new layout began to serve alone.
-    Switched,
+    Switched: 5,
     /// A change ended while faults ran.
-    ChangeEnded,
+    ChangeEnded: 20,
     /// A change was cancelled.
-    ChangeCancelled,
+    ChangeCancelled: 40,
     /// An operator was refused.
-    ChangeRefused,
+    ChangeRefused: 10,
     /// An operator asked a node that did not know the newest epoch.
-    OperatorAtLaggingNode,
+    OperatorAtLaggingNode: 40,
     /// A node went after it had handed everything over.
-    NodeLeft,
+    NodeLeft: 10,
     /// A node was named lost.
-    NamedLost,
+    NamedLost: 20,
     /// The same while data was copied.
-    LostWhileCopying,
+    LostWhileCopying: 64,
     /// A node that was named lost ran again with its old disk.
-    LostNodeReturned,
+    LostNodeReturned: 64,
     /// A wipe or a loss was left out because the cluster does not promise to bear it.
-    HarmOverBudget,
+    HarmOverBudget: 40,
     /// Those who were left began a new lineage.
-    NewLineage,
+    NewLineage: 100,
     /// A layout with fewer members than copies began to serve.
-    FewerMembersThanCopies,
+    FewerMembersThanCopies: 20,
     /// A disk was wiped while data was copied.
-    WipedWhileCopying,
+    WipedWhileCopying: 40,
     /// A disk was wiped while former owners handed over.
-    WipedWhileHandingOver,
+    WipedWhileHandingOver: 64,
     /// A disk was wiped at rest, after a change.
-    WipedAfterChange,
+    WipedAfterChange: 100,
     /// An epoch was chosen only to name a new store.
-    StoreNamedAnew,
+    StoreNamedAnew: 40,
     /// A node died before its epoch or its vote was on its disk.
-    KeepLost,
+    KeepLost: 40,
     /// A proposer gave way to a higher ballot.
-    VoteContested,
+    VoteContested: 40,
     /// A proposer went on with what another had got accepted.
-    AcceptedValueFound,
+    AcceptedValueFound: 64,
     /// A node was asked something in an earlier epoch than its own.
-    EarlierEpochRefused,
+    EarlierEpochRefused: 5,
     /// A request was begun again, because its coordinator had adopted an epoch.
-    BegunAgain,
+    BegunAgain: 5,
     /// A write was acknowledged while its key had two different rows of owners.
-    AcknowledgedInBothRows,
+    AcknowledgedInBothRows: 10,
     /// A hint for a node that no longer owns its key was given to the owners.
-    HintReaddressed,
+    HintReaddressed: 64,
     /// A former owner removed a record that it had handed over.
-    StrayHandedOver,
+    StrayHandedOver: 10,
     /// A tombstone was reclaimed after a change.
-    ReclaimedAfterChange,
+    ReclaimedAfterChange: 100,
     /// A layout got a table for another number of copies.
-    ClassAdded,
+    ClassAdded: 100,
     /// A node started in the middle of its copying, and knew how far it had come.
-    CopyingResumed,
+    CopyingResumed: 1_000,
 }
 
 impl Rare {
-    /// All states in the order of their numbers.
-    pub const ALL: [Self; 129] = [
-        Self::CrashBetweenMintAndSync,
-        Self::DotOutlivedItsMinter,
-        Self::CrashWithinDiskOperation,
-        Self::AllDown,
-        Self::CrashLoop,
-        Self::IndexRebuilt,
-        Self::Relogged,
-        Self::TornTail,
-        Self::Poisoned,
-        Self::Wiped,
-        Self::WipeOverBudget,
-        Self::FreshActorForOldKey,
-        Self::Siblings,
-        Self::ThreeSiblings,
-        Self::StrictReadOwed,
-        Self::StaleContext,
-        Self::BadContextRefused,
-        Self::TombstoneRead,
-        Self::PartlyApplied,
-        Self::OutcomeUnknown,
-        Self::DefiniteFailure,
-        Self::TwinMint,
-        Self::RetryRecognised,
-        Self::DigestAgreed,
-        Self::DigestDiffered,
-        Self::ReadRepair,
-        Self::DuplicateDelivered,
-        Self::Reordered,
-        Self::MessageFromTheDead,
-        Self::WrongSuspicion,
-        Self::WokeLate,
-        Self::Compacted,
-        Self::Overloaded,
-        Self::Removed,
-        Self::ListingOwed,
-        Self::ListingPartial,
-        Self::ExpiredHidden,
-        Self::LastCopyDestroyed,
-        Self::OutOfReach,
-        Self::DeclaredDown,
-        Self::FalselyDown,
-        Self::Renewed,
-        Self::PassedOver,
-        Self::MergedOwed,
-        Self::BranchesMet,
-        Self::ClockRefused,
-        Self::WrongClockKnown,
-        Self::HintHeld,
-        Self::FallbackCounted,
-        Self::FallbackMinted,
-        Self::FallbackRead,
-        Self::HintDelivered,
-        Self::HintUndelivered,
-        Self::HintFoundAtStart,
-        Self::HintRefused,
-        Self::HintDropped,
-        Self::ExchangeRepaired,
-        Self::ExchangedAmidFaults,
-        Self::TreeCounted,
-        Self::DifferenceExplained,
-        Self::ExplainedByWriter,
-        Self::WriterForgot,
-        Self::Unreadable,
-        Self::HintReadable,
-        Self::Rotted,
-        Self::RecordDamaged,
-        Self::RecordHealed,
-        Self::WrittenTwiceAtOnce,
-        Self::StepWaited,
-        Self::Yielded,
-        Self::SessionRemembers,
-        Self::SessionStrict,
-        Self::SessionUnmet,
-        Self::Refilled,
-        Self::Reclaimed,
-        Self::ReclaimedAmidFaults,
-        Self::ReclaimBrokenOff,
-        Self::ClockPruned,
-        Self::CameLate,
-        Self::FallbackRestarted,
-        Self::RepeatedForCertain,
-        Self::NothingForCertain,
-        Self::RangeRead,
-        Self::RangeDecoded,
-        Self::ReplacedWhileRead,
-        Self::UploadBroken,
-        Self::PartsTaken,
-        Self::UploadEndedTwice,
-        Self::FragmentMended,
-        Self::FragmentFollowed,
-        Self::FragmentsDropped,
-        Self::DroppedByMajority,
-        Self::FragmentRotted,
-        Self::DiskReplacedByStatus,
-        Self::FragmentRefused,
-        Self::PieceSentDirectly,
-        Self::FragmentPassedOn,
-        Self::PieceFellBack,
-        Self::FellBackInMidPart,
-        Self::RangeReadDirectly,
-        Self::WipedAfterReclaim,
-        Self::CopyingBegan,
-        Self::Switched,
-        Self::ChangeEnded,
-        Self::ChangeCancelled,
-        Self::ChangeRefused,
-        Self::OperatorAtLaggingNode,
-        Self::NodeLeft,
-        Self::NamedLost,
-        Self::LostWhileCopying,
-        Self::LostNodeReturned,
-        Self::HarmOverBudget,
-        Self::NewLineage,
-        Self::FewerMembersThanCopies,
-        Self::WipedWhileCopying,
-        Self::WipedWhileHandingOver,
-        Self::WipedAfterChange,
-        Self::StoreNamedAnew,
-        Self::KeepLost,
-        Self::VoteContested,
-        Self::AcceptedValueFound,
-        Self::EarlierEpochRefused,
-        Self::BegunAgain,
-        Self::AcknowledgedInBothRows,
-        Self::HintReaddressed,
-        Self::StrayHandedOver,
-        Self::ReclaimedAfterChange,
-        Self::ClassAdded,
-        Self::CopyingResumed,
-    ];
-
-    /// At least one run in this many reaches the state. Measured over some ten thousand seeds, and rounded up. A
-    /// change that makes a state rarer than this weakened the search.
-    pub const fn one_in(self) -> u64 {
-        match self {
-            Self::LastCopyDestroyed | Self::ClockPruned => 400,
-            Self::WipedAfterReclaim => 150,
-            Self::ListingPartial | Self::TornTail | Self::ClockRefused => 100,
-            Self::ReplacedWhileRead | Self::PartsTaken | Self::FragmentRefused => 1_000,
-            Self::UploadEndedTwice
-            | Self::DroppedByMajority
-            | Self::FragmentRotted
-            | Self::DiskReplacedByStatus => 150,
-            Self::RangeRead | Self::RangeDecoded | Self::UploadBroken => 40,
-            Self::PieceSentDirectly | Self::PieceFellBack | Self::RangeReadDirectly => 64,
-            Self::FragmentPassedOn | Self::FellBackInMidPart => 400,
-            Self::HintDropped | Self::HintRefused | Self::HintReadable => 400,
-            Self::HintHeld
-            | Self::FallbackCounted
-            | Self::FallbackMinted
-            | Self::FallbackRead
-            | Self::HintDelivered
-            | Self::HintUndelivered
-            | Self::HintFoundAtStart => 40,
-            Self::Rotted | Self::RecordDamaged | Self::RecordHealed | Self::FragmentsDropped => 40,
-            Self::Refilled | Self::StepWaited | Self::Yielded | Self::FragmentMended => 40,
-            Self::DeclaredDown | Self::FalselyDown | Self::Renewed => 64,
-            Self::Reclaimed | Self::ReclaimedAmidFaults | Self::ReclaimBrokenOff => 64,
-            Self::FallbackRestarted | Self::RepeatedForCertain => 64,
-            Self::Unreadable
-            | Self::WrittenTwiceAtOnce
-            | Self::RetryRecognised
-            | Self::Removed
-            | Self::ExchangedAmidFaults => 40,
-            Self::Poisoned | Self::WipeOverBudget | Self::BadContextRefused | Self::TwinMint => 20,
-            Self::DotOutlivedItsMinter
-            | Self::AllDown
-            | Self::Wiped
-            | Self::TombstoneRead
-            | Self::CameLate
-            | Self::Reordered
-            | Self::MessageFromTheDead
-            | Self::WrongSuspicion
-            | Self::WokeLate
-            | Self::Compacted
-            | Self::ExpiredHidden
-            | Self::ListingOwed
-            | Self::OutOfReach
-            | Self::MergedOwed
-            | Self::BranchesMet
-            | Self::SessionStrict
-            | Self::SessionUnmet
-            | Self::WrongClockKnown
-            | Self::PassedOver => 20,
-            _ => self.one_in_of_changes(),
-        }
-    }
-
-    /// The same of the states that need operators.
-    const fn one_in_of_changes(self) -> u64 {
-        match self {
-            Self::CopyingResumed => 1_000,
-            Self::NewLineage
-            | Self::WipedAfterChange
-            | Self::ReclaimedAfterChange
-            | Self::ClassAdded => 100,
-            Self::LostNodeReturned
-            | Self::WipedWhileHandingOver
-            | Self::AcceptedValueFound
-            | Self::HintReaddressed
-            | Self::LostWhileCopying => 64,
-            Self::ChangeCancelled
-            | Self::OperatorAtLaggingNode
-            | Self::WipedWhileCopying
-            | Self::KeepLost
-            | Self::FragmentFollowed
-            | Self::StoreNamedAnew
-            | Self::VoteContested
-            | Self::HarmOverBudget => 40,
-            Self::NamedLost | Self::FewerMembersThanCopies | Self::ChangeEnded => 20,
-            Self::ChangeRefused
-            | Self::NodeLeft
-            | Self::AcknowledgedInBothRows
-            | Self::StrayHandedOver => 10,
-            // All others are common. A rarer one that is not named above makes a swarm fail.
-            _ => 5,
-        }
-    }
-
     /// The state's name as reports print it.
     pub fn name(self) -> String {
         let mut name = String::new();
@@ -582,10 +383,7 @@ mod tests {
     use crate::limits;
 
     #[test]
-    fn all_states_are_listed_at_their_numbers_and_named() {
-        for (number, state) in Rare::ALL.into_iter().enumerate() {
-            assert_eq!(state as usize, number, "{state:?}");
-        }
+    fn a_state_is_printed_in_lowercase_words() {
         assert_eq!(Rare::CrashLoop.name(), "crash loop");
     }
 
