@@ -1,7 +1,7 @@
-//! One file for each property. Its tests contain a fabricated history that violates it.
+//! The property checkers: one module for each property, tested with fabricated histories that violate it.
 //!
-//! A checker judges plain ids, clocks and bits. It shares no code with the engine or the store, so that a bug there
-//! cannot hide in the checker as well.
+//! A checker works on plain ids, clocks and bit sets. It shares no logic with the engine or the store, so a bug there cannot also hide in
+//! the checker. The modules in `world/checks` observe a run and call the checkers.
 
 pub mod p10_epochs;
 pub mod p11_transitions;

@@ -1,14 +1,14 @@
 //! How often a read is stale, and for how long: probabilistically bounded staleness (Bailis and others, VLDB 2012).
 //!
-//! Their model draws four times for each replica: the write's way there, its acknowledgement, the read's way there, and its response. A
-//! read is stale if it reached the first r replicas that respond before the write did. Kvorum differs in four things, and so does the model:
+//! Their model draws four delays for each replica: the write, its acknowledgement, the read, and its response. A read is stale if it
+//! arrives before the write at each of the first r replicas to respond. This model adds four properties of Kvorum:
 //!
-//! - Both coordinators are owners, and have no way to themselves. That of the write is the first owner, that of the read any.
-//! - A replica shows a write when it arrives, and acknowledges it after a sync.
-//! - Other owners respond with digests. One that differs takes another round trip, in which stale owners may make the quorum.
+//! - Both coordinators are owners, and reach their own replica without delay. The first owner coordinates the write; any owner, the read.
+//! - A write is visible at a replica when it arrives, and is acknowledged after a sync.
+//! - Other owners respond with digests. A mismatch takes another round trip, during which stale owners may complete the quorum.
 //! - Messages between two nodes stay in order: nothing from the write's coordinator overtakes the write.
 //!
-//! [`Question::simulated`] asks the same of the real engine. Neither has faults.
+//! [`Question::simulated`] measures the same quantity with the real engine. Neither method injects faults.
 
 use serde::Serialize;
 
@@ -22,22 +22,22 @@ use crate::scenario::{Record, parse_time};
 use crate::streams::{Purpose, Stream};
 use crate::world::CLIENT_DELAY_NS;
 
-/// Keys that the writes of a run take turns at.
+/// The number of keys that the writes cycle through.
 const KEYS: u16 = 32;
 
-/// The times that messages between nodes take: half of each round trip that was measured. Ascending, and not empty.
+/// One-way delays between nodes: half of each measured round trip. Sorted and not empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Latencies(Vec<u64>);
 
-/// Why a text is no list of round trips.
+/// Why a list of round-trip times cannot be parsed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LatencyError {
-    /// A line is no time, or a time that is too long.
+    /// A line is not a duration, or the duration is too long.
     #[error(
         "line {0}: write one round trip of up to 2 s on each line, such as 0.4 (milliseconds) or 400us"
     )]
     Line(usize),
-    /// There is none.
+    /// The list is empty.
     #[error("there is no round trip in it")]
     Empty,
 }
@@ -56,7 +56,7 @@ impl Latencies {
                 false => line,
             };
             let time = time.split(['#', '(']).next().unwrap_or_default().trim();
-            // In some languages ping writes a comma.
+            // In some locales ping prints a decimal comma.
             let time = &if is_of_ping { time.replace(',', ".") } else { time.to_owned() };
             if !time.is_empty() {
                 let us = parse_time(time).or_else(|_| parse_time(&format!("{time}ms"))).ok();
@@ -73,13 +73,13 @@ impl Latencies {
         self.0.len()
     }
 
-    /// The microseconds within which so many of a hundred messages arrive.
+    /// A percentile of the one-way delay, in microseconds.
     pub fn percentile_us(&self, percent: usize) -> u64 {
         self.0[(self.0.len() * percent).div_ceil(100).clamp(1, self.0.len()) - 1]
     }
 }
 
-/// Quorums, and the times of the machines.
+/// The quorums and latencies for which staleness is estimated.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Question<'a> {
     /// Owners, from 1 to 5.
@@ -97,14 +97,14 @@ pub struct Question<'a> {
 }
 
 impl Question<'_> {
-    /// By the model: the share of reads that are stale if they begin so long after the writer has its acknowledgement.
+    /// The modelled share of stale reads among those that begin `after_us` after the write is acknowledged.
     pub fn modelled(&self, after_us: u64) -> f64 {
         let mut stream = Stream::new(0, Purpose::Staleness, 0);
         let stale = (0..limits::MODEL_TRIALS).filter(|_| self.is_stale(&mut stream, after_us));
         stale.count() as f64 / f64::from(limits::MODEL_TRIALS)
     }
 
-    /// By the model: from how many microseconds after the acknowledgement on at most this share of reads is stale.
+    /// The modelled time after the acknowledgement from which at most `share` of the reads are stale.
     pub fn fresh_after_us(&self, share: f64) -> u64 {
         let (mut low, mut high) = (0, self.latencies.percentile_us(100));
         while high - low > high / 100 {
@@ -150,10 +150,10 @@ impl Question<'_> {
         stale[usize::from(self.r) - 1] < first_fresh
     }
 
-    /// By the real engine in the simulator, of so many reads: the same share as [`Question::modelled`].
+    /// The same share as [`Question::modelled`], measured over `reads` reads with the real engine.
     ///
     /// # Errors
-    /// The question cannot be played.
+    /// The plan is invalid, or its run violates a property.
     pub fn simulated(&self, after_us: u64, reads: u32) -> Result<f64, RunError> {
         let (mut stale, mut done) = (0, 0);
         for run in 0..reads.div_ceil(limits::PROBES_PER_RUN) {
@@ -172,7 +172,7 @@ impl Question<'_> {
         Ok(f64::from(stale) / f64::from(done.max(1)))
     }
 
-    /// Writes that lie so far apart that each finds the cluster at rest. The first of each key does not count: it replaces nothing.
+    /// A plan whose writes are far enough apart to find the cluster idle. The first write of each key replaces nothing and is not counted.
     fn plan(&self, seed: u64, after_us: u64, writes: u32) -> Plan {
         let apart_us =
             after_us + 10 * self.latencies.percentile_us(100) + 30 * self.disk_us + 20_000;

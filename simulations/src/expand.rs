@@ -432,7 +432,7 @@ fn damage(stream: &mut Stream) -> IndexDamage {
     ])
 }
 
-/// Half of the seeds send `why` requests for all keys: twice while faults run, and at their end.
+/// Half of the seeds send `why` requests for all keys: twice during faults, and at their end.
 fn explain_at_us(seed: u64, heal_at_us: u64) -> Vec<u64> {
     let mut own = Stream::new(seed, Purpose::Topology, 5);
     match own.below(2) {
@@ -517,7 +517,7 @@ fn clocks(stream: &mut Stream, nodes: u16) -> Vec<ClockPlan> {
 /// The longest deadline in plans that reclaim: a round completes only when no older request is under way.
 const TIMEOUT_US: u64 = 300_000;
 
-/// An eighth of the seeds reclaim tombstones while faults run.
+/// An eighth of the seeds run tombstone GC during faults.
 fn reclaim_pace(seed: u64) -> Option<ReclaimPlan> {
     let mut own = Stream::new(seed, Purpose::Topology, 60);
     let pace = ReclaimPlan {
@@ -527,8 +527,7 @@ fn reclaim_pace(seed: u64) -> Option<ReclaimPlan> {
     (own.below(8) == 0).then_some(pace)
 }
 
-/// Turns a quarter of the puts into deletes, and adds a pause after half of the deletes, of about the length of a
-/// reclaim round.
+/// Turns a quarter of the puts into deletes, and adds a pause after half of the deletes, of about the length of a tombstone GC round.
 fn reclaim_amid_faults(seed: u64, pace: ReclaimPlan, events: &mut [PlanEvent]) {
     let mut later_us = 0;
     for (event, number) in events.iter_mut().zip(0..) {

@@ -1,6 +1,6 @@
-//! Which node durably holds which fragments of large values.
+//! Tracks which node durably holds which fragments of large values.
 //!
-//! As of versions, only what a disk worker reported as sealed counts. Any k fragments give a part back.
+//! A fragment counts only once a disk worker has reported it as sealed. Any k fragments are enough to decode a part.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ pub struct Fragment {
     pub upload: u64,
     /// The part.
     pub part: u64,
-    /// Which one of the part's it is.
+    /// Its index within the part.
     pub index: u8,
 }
 
@@ -25,11 +25,11 @@ pub type PartName = (u64, u64);
 /// Which fragments are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Count {
-    /// Those that can be read.
+    /// Readable fragments.
     Sound,
-    /// Those, and the ones that have rotted: their holder may not know, or not have told anybody yet.
+    /// Also corrupted fragments, which their holder may not have detected or reported yet.
     Believed,
-    /// Those, and the ones that went with a disk, but not with that of this node.
+    /// Also fragments lost in a wipe, except those of the given node.
     Ever(Option<u16>),
 }
 
@@ -39,7 +39,7 @@ impl Fragment {
         (self.upload, self.part)
     }
 
-    /// Whether another one of the same node may be the same file, which belongs to two uploads.
+    /// Whether two fragments on one node may be the same file, shared by two uploads.
     pub fn is_file(&self, other: &Self) -> bool {
         (self.part, self.index) == (other.part, other.index)
     }
@@ -48,26 +48,26 @@ impl Fragment {
 /// The sealed fragments on each disk.
 #[derive(Clone, Debug, Default)]
 pub struct Fragments {
-    /// All that nodes have ever sealed.
+    /// Every fragment ever sealed, by node.
     sealed: BTreeSet<(u16, Fragment)>,
     held: BTreeMap<u16, BTreeSet<Fragment>>,
-    /// What has rotted, by node. A power cut may bring it back after it was removed.
+    /// Corrupted fragments, by node. A power cut can bring one back after its removal.
     rotten: BTreeSet<(u16, Fragment)>,
-    /// What went with a disk, by node.
+    /// Fragments lost in a wipe, by node.
     wiped: BTreeSet<(u16, Fragment)>,
-    /// Those of them that were not sealed again. The node that had handed one over may not have heard of the loss.
+    /// Wiped fragments that were not sealed again. The node that migrated one may not know of the loss.
     missed: BTreeSet<Fragment>,
     /// The parts that were wiped since the status was last healthy, each with the node.
     struck: BTreeSet<(PartName, u16)>,
     promises: BTreeMap<PartName, Promise>,
-    /// For each part how many fragments give it back.
+    /// For each part, the number of fragments needed to decode it.
     needed: BTreeMap<u64, usize>,
 }
 
 impl Fragments {
-    /// Notes that a node has sealed a fragment of a part of which so many give it back.
+    /// Records that a node has sealed a fragment. Decoding its part takes `needed` fragments.
     pub fn hold(&mut self, node: u16, fragment: Fragment, needed: u8) {
-        // To seal once more what is there writes nothing, so it mends no rot.
+        // Sealing an existing fragment writes nothing, so it does not repair corruption.
         if self.held.entry(node).or_default().insert(fragment) {
             self.rotten.remove(&(node, fragment));
             self.missed.remove(&fragment);
@@ -75,7 +75,7 @@ impl Fragments {
         self.needed.insert(fragment.part, needed.into());
     }
 
-    /// Notes that a node has a fragment under another upload, too. It is the same file.
+    /// Records that a node has a fragment under another upload, too. It is the same file.
     pub fn share(&mut self, node: u16, fragment: Fragment) {
         self.held.entry(node).or_default().insert(fragment);
         let same = |(holder, other): &(u16, Fragment)| *holder == node && other.is_file(&fragment);
@@ -88,13 +88,13 @@ impl Fragments {
         !self.rotten.contains(&(node, *fragment))
     }
 
-    /// Notes that a fragment is gone, and says whether it was held and sound.
+    /// Records a removal. Returns whether the fragment was present and intact.
     pub fn drop(&mut self, node: u16, fragment: Fragment) -> bool {
         let was_held = self.held.get_mut(&node).is_some_and(|held| held.remove(&fragment));
         was_held && self.is_sound(node, &fragment)
     }
 
-    /// Notes that nothing of a node is left.
+    /// Records that a node has lost all its fragments.
     pub fn wipe(&mut self, node: u16) {
         let rotten = self.rotten.iter().filter(|(holder, _)| *holder == node);
         let rotten: Vec<Fragment> = rotten.map(|(_, fragment)| *fragment).collect();
@@ -107,34 +107,34 @@ impl Fragments {
         }
     }
 
-    /// Notes that a node has sealed a fragment, whatever becomes of either.
+    /// Records a seal permanently, even if the node or the fragment is lost later.
     pub fn note_seal(&mut self, node: u16, fragment: Fragment) {
         self.sealed.insert((node, fragment));
     }
 
-    /// Whether it ever has.
+    /// Whether the node has ever sealed this fragment.
     pub fn was_sealed(&self, node: u16, fragment: Fragment) -> bool {
         self.sealed.contains(&(node, fragment))
     }
 
-    /// The status has said that what was wiped is restored.
+    /// Frees the fault budget once the status reports that wiped fragments are restored.
     pub fn forget_wipes(&mut self) {
         self.struck.clear();
     }
 
-    /// The nodes whose fragments of a part were destroyed, as long as nobody can rely on their being restored.
+    /// The nodes whose fragments of a part were destroyed and are not yet known to be restored.
     pub fn struck(&self, part: PartName) -> BTreeSet<u16> {
         let rotten = self.rotten.iter().filter(|(_, fragment)| fragment.of() == part);
         let wiped = self.struck.range((part, 0)..=(part, u16::MAX)).map(|(_, node)| *node);
         rotten.map(|(node, _)| *node).chain(wiped).collect()
     }
 
-    /// Notes what a part has to survive from now on.
+    /// Records a part's guarantee, unless it has one.
     pub fn give_promise(&mut self, part: PartName, promise: Promise) {
         self.promises.entry(part).or_insert(promise);
     }
 
-    /// What a part has to survive, if its upload was allowed to end.
+    /// A part's guarantee, if its upload was allowed to finish.
     pub fn promise(&self, part: PartName) -> Option<Promise> {
         self.promises.get(&part).copied()
     }
@@ -160,41 +160,41 @@ impl Fragments {
         holdings
     }
 
-    /// Notes that a file has rotted, under all its names.
+    /// Records that a file was corrupted, under all its names.
     pub fn rot(&mut self, node: u16, fragment: Fragment) {
         let names: Vec<Fragment> = self.of(node).filter(|other| other.is_file(&fragment)).collect();
         self.rotten.extend(names.into_iter().map(|name| (node, name)));
     }
 
-    /// What a node holds.
+    /// The fragments that a node holds.
     pub fn of(&self, node: u16) -> impl Iterator<Item = Fragment> + '_ {
         self.held.get(&node).into_iter().flatten().copied()
     }
 
-    /// Whether some node has a fragment, as far as it knows: it may have rotted, or gone with its disk, a moment ago.
+    /// Whether any node may be believed to hold a fragment, even if it was just corrupted or wiped.
     pub fn is_held(&self, fragment: Fragment) -> bool {
         self.held.values().any(|held| held.contains(&fragment)) || self.missed.contains(&fragment)
     }
 
-    /// How many fragments give a part back.
+    /// The number of fragments needed to decode a part.
     pub fn needed(&self, part: u64) -> usize {
         self.needed.get(&part).copied().unwrap_or(0)
     }
 
-    /// Whether a part can still be given back without a node's fragments, or cannot even with them.
+    /// Whether a part can be decoded without this node's fragments, or cannot be decoded even with them.
     pub fn can_spare(&self, node: u16, part: PartName) -> bool {
         let mut held = self.holdings(part, Count::Sound);
         let sound = held.remove(&node).unwrap_or_default();
         let others: BTreeSet<u8> = held.into_values().flatten().collect();
-        // Other copies of its fragments may be about to go, because it has them.
+        // Other nodes may be about to remove their duplicates of this node's fragments.
         let own = self.of(node).filter(|one| one.of() == part).map(|one| one.index).collect();
         others.union(&sound).count() < self.needed(part.1)
             || others.difference(&own).count() >= self.needed(part.1)
     }
 
-    /// Judges what a node found at its start: it must have all that it had sealed.
+    /// Checks that a starting node still has every fragment that it had sealed.
     pub fn check_kept(&mut self, node: u16, found: BTreeSet<Fragment>) -> Result<(), Violation> {
-        // What a power cut has brought back was removed without a sync.
+        // Extra fragments are allowed: removals are not synced, so a power cut can undo them.
         let held = self.held.insert(node, found.clone()).unwrap_or_default();
         let lost = held.difference(&found).next().copied();
         p17_dropping::check_kept(node, lost)

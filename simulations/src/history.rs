@@ -97,7 +97,7 @@ impl History {
         self.rows.get_mut(index as usize)
     }
 
-    /// A number that no operation has, nor any higher one.
+    /// An id above those of all operations so far.
     pub fn unused(&self) -> WriteId {
         self.by_operation.len().max(1) as WriteId
     }

@@ -1,8 +1,7 @@
-//! Which node durably holds which versions.
+//! Tracks which node durably holds which versions.
 //!
-//! A simulated disk may be wiped only while every write on it is durable on another disk as well. This is computed
-//! from actual copies and not from n: an acknowledgement promises w copies, and some of them may be lost already.
-//! Only what a shard reported as synced counts as durable.
+//! A disk may be wiped only if every write on it is also durable on another disk. This is computed from the actual copies, not from n: an
+//! acknowledgement promises only w copies, and some may already be lost. A version is durable once its shard has reported the sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -11,7 +10,7 @@ use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
-/// What a node has of one key. When owners change, it may have a record and a hint at once.
+/// A node's versions of one key. After a layout change it may have both a record and a hint.
 #[derive(Clone, Debug, Default)]
 struct Copies {
     owned: Bits,
@@ -44,12 +43,12 @@ impl Copies {
     }
 }
 
-/// As what a node holds a copy.
+/// The role in which a node holds a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shelf {
     /// As an owner, or a former one.
     Owned,
-    /// For others.
+    /// As a hint for another node.
     Hinted,
 }
 
@@ -59,24 +58,24 @@ pub struct Holders {
     durable: BTreeMap<(u16, u16), Copies>,
     /// What each node ever held durably, including what it has lost or delivered since.
     ever: BTreeMap<(u16, u16), Copies>,
-    /// Copies that have rotted. They do not count until they are written anew, whatever their node reports.
+    /// Copies that were corrupted. They do not count until they are rewritten, whatever their node reports.
     rotten: BTreeSet<(u16, u16)>,
-    /// Records that were written over rotten ones and are not repaired yet. They say so when they are read, also after a restart.
+    /// Records written over corrupted ones and not yet repaired. Reads report them as in doubt, even after a restart.
     in_doubt: BTreeSet<(u16, u16)>,
-    /// For each key the writes whose last durable copy a plan has destroyed.
+    /// For each key, the writes whose last durable copy a plan has destroyed.
     lost: BTreeMap<u16, Bits>,
-    /// What each node had applied when it died. Its disk may have kept that.
+    /// The unsynced versions of each node when it crashed. They may have survived.
     perhaps: BTreeMap<(u16, u16), Bits>,
     /// By key and node, the versions that it has synced, or had applied to a record or hint when it died.
     synced: BTreeMap<(u16, u16), Bits>,
-    /// For each node the writes that it held for others when they were acknowledged. Others came along with a later write of the key.
+    /// For each node, the writes that it held as hints when they were acknowledged. Its other hinted writes arrived with a later write.
     counted: BTreeMap<u16, Bits>,
-    /// Nodes that are gone, or will be. Nothing that they hold counts.
+    /// Lost or removed nodes, whose copies do not count.
     written_off: BTreeSet<u16>,
 }
 
 impl Holders {
-    /// Notes that `node` has `versions` of `key` on its disk.
+    /// Records that `node` has `versions` of `key` on its disk.
     pub fn hold(&mut self, node: u16, key: u16, shelf: Shelf, versions: &Bits) {
         let is_rotten = shelf == Shelf::Owned && self.rotten.contains(&(node, key));
         if !is_rotten && !self.written_off.contains(&node) {
@@ -86,7 +85,7 @@ impl Holders {
         self.note_synced(node, key, versions);
     }
 
-    /// Notes that `versions` of `key` have reached the disk of `node`, or may have.
+    /// Records that `versions` of `key` have reached the disk of `node`, or may have.
     pub fn note_synced(&mut self, node: u16, key: u16, versions: &Bits) {
         self.synced.entry((key, node)).or_default().union_with(versions);
     }
@@ -99,7 +98,7 @@ impl Holders {
         all
     }
 
-    /// Notes that `node` has ended its hint or removed its record of `key`.
+    /// Records that `node` has ended its hint or removed its record of `key`.
     pub fn let_go(&mut self, node: u16, key: u16, shelf: Shelf) {
         if let Some(copies) = self.durable.get_mut(&(node, key)) {
             copies.clear(shelf);
@@ -111,7 +110,7 @@ impl Holders {
         self.held(node, key).cloned().unwrap_or_default()
     }
 
-    /// Those of them that are on one shelf.
+    /// Like [`Self::now`], for the record or the hint alone.
     pub fn now_on(&self, node: u16, key: u16, shelf: Shelf) -> Bits {
         self.durable.get(&(node, key)).map(|copies| copies.on(shelf).clone()).unwrap_or_default()
     }
@@ -120,35 +119,35 @@ impl Holders {
         self.durable.get(&(node, key)).map(|copies| &copies.all).filter(|all| !all.is_empty())
     }
 
-    /// Notes that what `node` has of `key` on its disk has rotted.
+    /// Records that the record of `key` on `node` is corrupted.
     pub fn rot(&mut self, node: u16, key: u16) {
         self.let_go(node, key, Shelf::Owned);
         self.rotten.insert((node, key));
     }
 
-    /// Whether what `node` has of `key` on its disk has rotted.
+    /// Whether the record of `key` on `node` is corrupted.
     pub fn is_rotten(&self, node: u16, key: u16) -> bool {
         self.rotten.contains(&(node, key))
     }
 
-    /// Notes that `node` has written its record of `key` anew.
+    /// Records that `node` has rewritten its record of `key`.
     pub fn write_anew(&mut self, node: u16, key: u16) {
         if self.rotten.remove(&(node, key)) {
             self.in_doubt.insert((node, key));
         }
     }
 
-    /// Notes that the record of `key` at `node` was repaired or removed.
+    /// Records that the record of `key` at `node` was repaired or removed.
     pub fn end_doubt(&mut self, node: u16, key: u16) {
         self.in_doubt.remove(&(node, key));
     }
 
-    /// Whether the record of `key` at `node` has replaced a rotten one, and is not repaired yet.
+    /// Whether the record of `key` at `node` has replaced a corrupted one, and is not repaired yet.
     pub fn is_in_doubt(&self, node: u16, key: u16) -> bool {
         self.in_doubt.contains(&(node, key))
     }
 
-    /// Whether what `node` has of `key` may rot: every version of it that is durable there is durable elsewhere, too.
+    /// Whether the record of `key` on `node` may be corrupted: all its durable versions are also durable elsewhere.
     pub fn may_rot(&self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) -> bool {
         let Some(held) = self.held(node, key) else { return false };
         held.iter().all(|version| {
@@ -162,29 +161,29 @@ impl Holders {
         self.ever.get(&(node, key)).map(|copies| copies.all.clone()).unwrap_or_default()
     }
 
-    /// Those of them that were on one shelf.
+    /// Like [`Self::ever`], for the record or the hint alone.
     pub fn ever_on(&self, node: u16, key: u16, shelf: Shelf) -> Bits {
         self.ever.get(&(node, key)).map(|copies| copies.on(shelf).clone()).unwrap_or_default()
     }
 
-    /// Notes that `node` has died with `versions` of `key` in its record that it had not called durable yet.
+    /// Records that `node` crashed with `versions` of `key` applied but not yet reported durable.
     pub fn hold_perhaps(&mut self, node: u16, key: u16, versions: &Bits) {
         self.perhaps.entry((node, key)).or_default().union_with(versions);
     }
 
-    /// The versions of `key` that `node` may have found again after a death.
+    /// The unsynced versions of `key` that `node` may have recovered after a crash.
     pub fn perhaps(&self, node: u16, key: u16) -> Bits {
         self.perhaps.get(&(node, key)).cloned().unwrap_or_default()
     }
 
-    /// The versions of `key` that `node` ever held durably as an owner, or may have found again after a death.
+    /// The versions of `key` that `node` ever held durably as an owner, or may have recovered after a crash.
     pub fn given(&self, node: u16, key: u16) -> Bits {
         let mut given = self.ever_on(node, key, Shelf::Owned);
         given.union_with(&self.perhaps(node, key));
         given
     }
 
-    /// The versions of `key` that the record of `node` has, or may have. None if it has rotted, which the node finds out when it reads.
+    /// An upper bound on the versions in the record of `key` on `node`. `None` if it is corrupted, which a read would detect.
     pub fn at_most(&self, node: u16, key: u16) -> Option<Bits> {
         let mut held = self.now_on(node, key, Shelf::Owned);
         self.perhaps.get(&(node, key)).inspect(|perhaps| held.union_with(perhaps));
@@ -199,7 +198,7 @@ impl Holders {
             .count()
     }
 
-    /// Notes that `write` is acknowledged, for which every hint may have counted that has it by now.
+    /// Records an acknowledgement. Every hint that has contained `write` so far may have counted towards its quorum.
     pub fn acknowledge(&mut self, key: u16, oracle: &KeyOracle, write: WriteId, nodes: u16) {
         for node in 0..nodes {
             if oracle.write_is_in(write, &self.ever_on(node, key, Shelf::Hinted)) {
@@ -229,15 +228,15 @@ impl Holders {
         held().flat_map(Bits::iter).filter(|version| copies(*version) > owners.len() / 2).collect()
     }
 
-    /// Notes which writes will be gone with the disk of `node`: it holds their last durable copies.
+    /// Records which writes will be gone with the disk of `node`: it holds their last durable copies.
     pub fn lose(&mut self, node: u16, nodes: u16, keys: &[KeyOracle]) {
         for (oracle, key) in keys.iter().zip(0..) {
             self.lose_key(node, nodes, key, oracle);
         }
     }
 
-    /// Notes which writes to `key` lose their last durable copy at `node`. A dropped hint may be the last copy if the
-    /// disks of the owners that had the write were wiped.
+    /// Records which writes to `key` lose their last durable copy at `node`. A dropped hint may be the last copy if the disks of the owners
+    /// that had the write were wiped.
     pub fn lose_key(&mut self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) {
         let here = self.held(node, key).into_iter().flat_map(Bits::iter);
         let here = here.map(|version| oracle.versions()[version].write);
@@ -252,10 +251,10 @@ impl Holders {
         writes.iter().filter(|write| !lost.is_some_and(|lost| lost.contains(*write))).collect()
     }
 
-    /// Notes that nothing of `node` is left.
+    /// Records that `node` has lost all its copies.
     pub fn wipe(&mut self, node: u16) {
         self.durable.retain(|(holder, _), _| *holder != node);
-        // It may have told others that it had these, too.
+        // It may have reported these versions to peers as well.
         for (place, perhaps) in self.perhaps.range_mut((node, 0)..=(node, u16::MAX)) {
             self.ever.entry(*place).or_default().add(Shelf::Owned, &std::mem::take(perhaps));
         }
@@ -263,7 +262,7 @@ impl Holders {
         self.in_doubt.retain(|(holder, _)| *holder != node);
     }
 
-    /// Notes that nothing counts any more that `node` holds, or will hold.
+    /// Stops counting the current and future copies of `node`.
     pub fn write_off(&mut self, node: u16) {
         self.wipe(node);
         self.written_off.insert(node);
@@ -286,8 +285,7 @@ impl Holders {
             .count()
     }
 
-    /// Judges what `node` holds of `key`: it must account for all that was durable there, unless it was wiped or
-    /// reclaimed since.
+    /// Checks what `node` holds of `key`: it must account for all that was durable there, unless it was wiped or reclaimed since.
     pub fn check_kept(
         &self,
         (node, key, shelf): (u16, u16, Shelf),
@@ -308,9 +306,9 @@ impl Holders {
         }
     }
 
-    /// Whether the disk of `node` may be lost: no write loses its last durable copy that is acknowledged or may still
-    /// be. A copy counts towards an acknowledgement as soon as it is durable, even if its disk is wiped before the
-    /// other owners reply. What was reclaimed needs no copy.
+    /// Whether the disk of `node` may be lost without destroying the last durable copy of a write that is, or may yet be, acknowledged. A
+    /// copy counts towards a quorum as soon as it is durable, even if it is wiped before the other owners reply. Garbage-collected versions
+    /// need no copy.
     pub fn may_lose(&self, node: u16, nodes: u16, keys: &[KeyOracle]) -> bool {
         keys.iter().zip(0..).all(|(oracle, key)| {
             let held = self.held(node, key);

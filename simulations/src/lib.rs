@@ -1,17 +1,20 @@
 //! The deterministic simulator: a second runtime for the engine and the store.
 //!
-//! A whole cluster runs in one thread in virtual time. The nodes are the production engine and the production shard
-//! with its workers. Network, disks, clocks, failure detectors and clients are models with faults. A plan determines
-//! every bit of its run, so a failure can be replayed, shrunk and kept as a plan.
+//! A whole cluster runs in one thread in virtual time. The nodes run the production engine and store. The network, disks, clocks, failure
+//! detectors and clients are models with injected faults. A plan fully determines its run, so a failure can be replayed, shrunk and saved.
 //!
-//! [`expand`] turns a seed into a [`plan`]. The world plays it on the [`schedule`]. The [`oracle`] keeps the shadow
-//! history, and the [`checkers`], one file for each property, judge every store event and every response. After a
-//! failure the run is repeated with its text, and [`shrink`] looks for a smaller plan.
+//! [`expand`] turns a seed into a [`plan`], and the world plays it on the [`schedule`]. The [`oracle`] records which version really
+//! superseded which, and the [`checkers`] compare every store event and response with it. A failed run is repeated to produce a readable
+//! trace, and [`shrink`] searches for a smaller plan. Users write a [`scenario`] instead of a plan. [`consistency`] estimates stale reads.
 //!
-//! A [`scenario`] is a plan that a user writes, and [`consistency`] says how often reads are stale.
+//! Terms used throughout:
 //!
-//! Not simulated: QUIC, frames to clients, threads. Peer messages are not split, and only a part of the runs encodes
-//! them.
+//! - *mint*: a store assigns a new dot to a write, which creates a version;
+//! - *healing*: the moment at which all faults end and the liveness checks begin;
+//! - *fault budget*: the losses that the cluster promises to survive; faults beyond it are skipped;
+//! - *planted bug*: a deliberate defect behind the feature `planted`, which shows that the checkers can fail.
+//!
+//! Not simulated: QUIC, client frames and threads. Peer messages are delivered whole, and only some runs encode them.
 
 pub mod bits;
 pub mod checkers;

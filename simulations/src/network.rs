@@ -1,16 +1,13 @@
-//! Links between nodes: whether and when a message arrives.
+//! The network model: whether and when a peer message arrives.
 //!
-//! Peer messages are simulated whole. A link is one direction of one connection. Its messages stay in order unless
-//! they are drawn to be reordered, as messages on separate streams or across a reconnection can be. A connection that
-//! breaks loses the last messages under way. The faults of a link are rules with an end: cut (messages sent or due
-//! meanwhile are lost), clogged (all of them arrive when the clog ends), degraded, slow. A rule for all links makes
-//! some messages arrive again, or for the first time, long after their sender has stopped waiting.
+//! A link is one direction of one connection, and carries whole messages. They stay in order unless they are randomly reordered, as can
+//! happen across streams or reconnections. A broken connection loses the last messages in flight. For a limited time a link can be cut
+//! (messages are lost), clogged (they all arrive when the clog ends), degraded or slow. Another fault, on all links, delivers some messages
+//! or duplicates long after their sender has stopped waiting.
 //!
-//! Fragments of large values have a connection of their own between each two nodes, and so links on which they hold up nothing else. Every fault
-//! meets both.
+//! Fragments of large values use a separate connection, so they delay no other message. Every fault affects both connections.
 //!
-//! The model allows more than QUIC does: a live stream never loses a message from its middle. The engine makes no
-//! assumptions about delivery.
+//! The model is harsher than QUIC, where a live stream never loses a message in the middle. The engine assumes nothing about delivery.
 
 use crate::plan::NetworkPlan;
 use crate::streams::{Purpose, Stream};
@@ -37,7 +34,7 @@ const LANES: [Lane; 2] = [Lane::Requests, Lane::Fragments];
 /// The copies of a message that will arrive: none, one or two.
 pub type Arrivals = [Option<Arrival>; 2];
 
-/// The rates of a link's own faults, each of a million messages.
+/// A link's fault rates, per million messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
     /// Lost.
@@ -140,17 +137,17 @@ impl Network {
         if now_ns < until_ns { factor } else { 1 }
     }
 
-    /// Sends a message and says when its copies arrive.
+    /// Sends a message and returns when its copies arrive.
     pub fn send(&mut self, now_ns: u64, from: u16, to: u16) -> Arrivals {
         self.journey(now_ns, (Lane::Requests, from, to), true)
     }
 
-    /// Sends a message about fragments and says when its copies arrive.
+    /// Sends a fragment message and returns when its copies arrive.
     pub fn send_fragment(&mut self, now_ns: u64, from: u16, to: u16) -> Arrivals {
         self.journey(now_ns, (Lane::Fragments, from, to), true)
     }
 
-    /// Sends a datagram, which is not kept in order, and says when its copies arrive.
+    /// Sends a datagram, which is not kept in order, and returns when its copies arrive.
     pub fn send_datagram(&mut self, now_ns: u64, from: u16, to: u16) -> Arrivals {
         self.journey(now_ns, (Lane::Requests, from, to), false)
     }
@@ -211,7 +208,7 @@ impl Network {
         self.still_delivers(now_ns, (Lane::Requests, from, to), connection)
     }
 
-    /// The same of a message about fragments.
+    /// Like [`Self::delivers`], for a fragment message.
     pub fn delivers_fragment(&mut self, now_ns: u64, from: u16, to: u16, connection: u32) -> bool {
         self.still_delivers(now_ns, (Lane::Fragments, from, to), connection)
     }
@@ -292,7 +289,7 @@ impl Network {
         self.late = Late::default();
     }
 
-    /// When the last message arrives that holds up others on its link. Between two slow nodes that may be minutes after healing.
+    /// When the last in-order message on any link arrives. Between two slow nodes that can be minutes after healing.
     pub fn free_ns(&self) -> u64 {
         self.links.iter().map(|link| link.last_arrival_ns).max().unwrap_or(0)
     }

@@ -1,18 +1,16 @@
-//! The shadow history of one key: what every version really superseded, as noted by the simulator.
+//! The shadow history of one key: what every version really superseded, as recorded by the simulator.
 //!
-//! The system under test decides with clocks which version replaces which. The oracle keeps the same relation without
-//! them. When a write is minted, it notes which versions the client had been given (or, for a `latest` write, which
-//! ones the coordinator reports as replaced), with all that those had superseded. This closure is the version's
-//! *shadow past*. Every checker compares what clocks claim with the shadow pasts.
+//! The system under test decides with clocks which version replaces which. The oracle keeps the same relation without them. When a write is
+//! minted, it notes which versions the client had been given (or, for a `latest` write, which ones the coordinator reports as replaced),
+//! with all that those had superseded. This closure is the version's *shadow past*. Every checker compares what clocks claim with the
+//! shadow pasts.
 //!
-//! A clock *covers* a version when it counts the version's dot. A stored set *knows* a version that is live in it, in
-//! the past of a live one, or in the past of a delete that the clock covers. A version that is covered but not known
-//! is lost.
+//! A clock *covers* a version when it counts the version's dot. A stored set *knows* a version that is live in it, in the past of a live
+//! one, or in the past of a delete that the clock covers. A version that is covered but not known is lost.
 //!
-//! One write can have two versions, *twins*, when a retry through another coordinator mints the same operation again.
-//! Both have the same value, and a reply contains only one of them under a clock that covers both. So in a reply a
-//! version accounts for its covered twins as well. In a record it does not: both versions are there until they are
-//! superseded.
+//! One write can have two versions, *twins*, when a retry through another coordinator mints the same operation again. Both have the same
+//! value, and a reply contains only one of them under a clock that covers both. So in a reply a version accounts for its covered twins as
+//! well. In a record it does not: both versions are there until they are superseded.
 
 use std::collections::BTreeMap;
 
@@ -55,12 +53,12 @@ pub struct Version {
     pub delete: bool,
     /// All versions that it supersedes, transitively, without itself.
     pub past: Bits,
-    /// Those of them that it supersedes on some nodes alone, because the end of an upload was minted on two that held different versions.
+    /// The part of `past` that it supersedes only on some nodes, because two nodes with different records finished the same upload.
     pub doubted: Bits,
 }
 
 impl Version {
-    /// Whether it supersedes another version wherever it is.
+    /// Whether it supersedes another version on every node.
     pub fn surely_supersedes(&self, other: usize) -> bool {
         self.past.contains(other) && !self.doubted.contains(other)
     }
@@ -83,7 +81,7 @@ pub struct KeyOracle {
     deletes: Vec<usize>,
     /// Versions that have twins.
     twins: Vec<usize>,
-    /// Versions of which it depends on the node whether an end of an upload supersedes them.
+    /// Versions that a finished upload supersedes only on some nodes.
     doubted: Bits,
     acknowledged: Bits,
     failed: Bits,
@@ -143,7 +141,7 @@ impl KeyOracle {
         index
     }
 
-    /// Notes that the end of an upload was minted once more, under its one dot.
+    /// Records that an upload was finished again, with the same dot.
     pub fn mint_again(&mut self, index: usize, past: &Bits) {
         let before = self.versions[index].past.clone();
         let both = || before.iter().chain(past.iter());
@@ -244,17 +242,17 @@ impl KeyOracle {
         self.versions.iter().any(replaces)
     }
 
-    /// Notes that `write` was acknowledged.
+    /// Records that `write` was acknowledged.
     pub fn acknowledge(&mut self, write: WriteId) {
         self.acknowledged.insert(write as usize);
     }
 
-    /// Notes that `write` was reported as not applied.
+    /// Records that `write` was reported as not applied.
     pub fn fail(&mut self, write: WriteId) {
         self.failed.insert(write as usize);
     }
 
-    /// Notes that an owner removed the record that accounted for these versions.
+    /// Records that an owner removed the record that accounted for these versions.
     pub fn reclaim(&mut self, versions: &Bits) {
         self.reclaimed.union_with(versions);
     }
@@ -265,7 +263,7 @@ impl KeyOracle {
         versions
     }
 
-    /// Versions that a record may have replaced or never heard of, because the end of an upload was minted on two nodes.
+    /// Versions that a record may have superseded or never seen, because two nodes finished the same upload.
     pub const fn doubted(&self) -> &Bits {
         &self.doubted
     }
@@ -275,12 +273,12 @@ impl KeyOracle {
         &self.reclaimed
     }
 
-    /// Notes that a version expires.
+    /// Records that a version expires.
     pub fn expire(&mut self, version: usize, at_ms: u64) {
         self.expiries.insert(version, at_ms);
     }
 
-    /// Notes which versions have expired when the clocks of all owners have reached `wall_ms`.
+    /// Records which versions have expired when the clocks of all owners have reached `wall_ms`.
     pub fn lapse(&mut self, wall_ms: u64) {
         let over = self.expiries.iter().filter(|(_, at_ms)| **at_ms <= wall_ms);
         let over: Vec<usize> = over.map(|(version, _)| *version).collect();

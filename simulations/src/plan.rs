@@ -26,7 +26,7 @@ pub struct Plan {
     pub format: u32,
     /// The seed of all random streams of the run.
     pub seed: u64,
-    /// The planted bug that is armed, by name; needs the `planted` feature.
+    /// The planted bug that is enabled, by name; needs the `planted` feature.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted: Option<String>,
     /// In a saved plan: why it is kept.
@@ -72,17 +72,17 @@ pub struct Plan {
     /// Whether, before the last power cut, open indexes lose entries and the logs are compacted.
     #[serde(default)]
     pub index_loss: bool,
-    /// Milliseconds between two exchanges of owners while faults run; 0 for no exchanges.
+    /// The anti-entropy interval during faults; 0 disables anti-entropy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub exchange_every_ms: u64,
     /// Milliseconds between two requests for the clock of the same peer; 0 for none, so that every node uses its own
     /// clock.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ask_clock_every_ms: u64,
-    /// The pace of reclaim rounds; no tombstone is reclaimed if absent.
+    /// The timing of tombstone GC, which is disabled if this is absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaim: Option<ReclaimPlan>,
-    /// Moments while faults run at which `why` requests for all keys are sent.
+    /// Moments during faults at which `why` requests for all keys are sent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub explain_at_us: Vec<u64>,
     /// Present if every client keeps a session: the number of versions for which its token has room.
@@ -92,17 +92,16 @@ pub struct Plan {
     /// only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub over_budget: bool,
-    /// After how long without a response clients send the operation to the next node as well and wait for both; 0 for
-    /// never.
+    /// The hedge delay, after which a client also sends the operation to the next node; 0 disables hedging.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub patience_us: u64,
-    /// For each client the nodes that it reaches while faults run; all nodes for clients without an entry.
+    /// For each client the nodes that it reaches during faults; all nodes for clients without an entry.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reach: Vec<Vec<u16>>,
-    /// Present if clients store large values: how these are cut and looked after.
+    /// Present if clients store large values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub large: Option<LargePlan>,
-    /// Present if the plan is to show how long things take.
+    /// Present in a timed plan, which measures how long things take.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lifelike: Option<Lifelike>,
     /// Operations and faults in the order of their times.
@@ -152,15 +151,15 @@ pub struct Topology {
 /// How links behave while no fault touches them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPlan {
-    /// The least delay of a message.
+    /// The minimum delay of a message.
     pub minimum_us: u64,
-    /// The mean of the exponentially distributed delay above the least.
+    /// The mean of the exponentially distributed delay above the minimum.
     pub mean_us: u64,
-    /// Messages lost of a million, each independently.
+    /// Messages lost per million, each independently.
     pub loss_ppm: u32,
-    /// Messages delivered twice of a million.
+    /// Messages delivered twice per million.
     pub duplicate_ppm: u32,
-    /// Messages of a million that may overtake others. All others on a link stay in order.
+    /// Messages per million that may overtake others. All others on a link stay in order.
     pub reorder_ppm: u32,
 }
 
@@ -180,33 +179,33 @@ pub struct DiskPlan {
 /// The delay of failure detectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetectorPlan {
-    /// The least time until it is noticed that a peer went or returned.
+    /// The minimum time until it is noticed that a peer went or returned.
     pub minimum_us: u64,
-    /// The mean of the exponentially distributed time above the least.
+    /// The mean of the exponentially distributed time above the minimum.
     pub mean_us: u64,
 }
 
-/// The pace of reclaim rounds.
+/// The timing of tombstone GC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimPlan {
     /// Milliseconds between two searches for tombstones.
     pub every_ms: u64,
-    /// How long a tombstone must rest before a round reclaims it, in milliseconds.
+    /// The grace period of a tombstone, in milliseconds.
     pub rest_ms: u64,
 }
 
-/// How large values are cut and looked after.
+/// How large values are split and maintained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LargePlan {
     /// Bytes of a piece.
     pub piece_bytes: u32,
     /// Pieces of a part.
     pub part_pieces: u32,
-    /// Milliseconds between two rounds in which a node looks after the fragments that it holds.
+    /// Milliseconds between two fragment maintenance rounds.
     pub round_ms: u64,
-    /// Milliseconds that a node may be away before its fragments are computed anew.
+    /// Milliseconds that a node may be down before its fragments are reconstructed.
     pub away_ms: u64,
-    /// The nodes stand in so many zones in turn; 0 for none.
+    /// The number of zones, assigned to the nodes round-robin; 0 for none.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub zones: u8,
 }
@@ -218,7 +217,7 @@ impl LargePlan {
     }
 }
 
-/// The node that goes and returns after healing, which all others must notice.
+/// The node that fails and returns after healing, which all others must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipPlan {
     /// The node.
@@ -232,16 +231,16 @@ pub struct GossipPlan {
 pub struct ClockPlan {
     /// The error at the start, in milliseconds.
     pub offset_ms: i64,
-    /// The drift, in parts of a million.
+    /// The drift, in parts per million.
     pub drift_ppm: i32,
 }
 
 /// An operation or a fault with its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanEvent {
-    /// When.
+    /// The virtual time of the event.
     pub at_us: u64,
-    /// What.
+    /// The action at that time.
     #[serde(flatten)]
     pub action: Action,
 }
@@ -256,7 +255,7 @@ pub enum Action {
     Fault(Fault),
     /// An operator asks for a change of the cluster.
     Operator(Operator),
-    /// An action begins to wait for a moment of a change.
+    /// Sets a trigger: an action that waits for a moment of a layout change.
     Ambush(Ambush),
 }
 
@@ -345,18 +344,18 @@ pub enum OperationKind {
         key: u16,
         /// What the value replaces.
         replaces: ContextChoice,
-        /// Bytes of the value. One without any is an ordinary put.
+        /// Bytes of the value. An empty value is an ordinary put.
         size: u32,
         /// How it ends.
         #[serde(default)]
         end: UploadEnd,
-        /// Whether it takes over what the last broken upload of the key has stored, and stores the same value.
+        /// Whether it resumes the key's last interrupted upload, with the same value.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         resumes: bool,
         /// Whether each request is also sent to another node.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         doubled: bool,
-        /// Whether its client cuts the pieces, and sends their fragments to the holders. Otherwise a node does.
+        /// Whether the client erasure-codes the pieces and sends the fragments to their holders. Otherwise a node does.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         direct: bool,
     },
@@ -377,22 +376,22 @@ pub enum OperationKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UploadEnd {
-    /// With its value.
+    /// The client finishes it.
     #[default]
     Finished,
-    /// Its client ends it without a value after so many requests.
+    /// The client aborts it after this many requests.
     Aborted(u16),
-    /// Its client is gone after so many requests.
+    /// The client disappears after this many requests.
     Broken(u16),
-    /// With its value, while somebody else ends it without one.
+    /// The client finishes it while another client aborts it.
     Contested,
-    /// With its value, but its client waits so many microseconds before it asks for the end.
+    /// The client waits this many microseconds before finishing it.
     Late(u64),
     /// Its client is interrupted just before the end, and resumes it as another upload.
     Resumed {
-        /// After so long.
+        /// The delay before it resumes.
         after_us: u64,
-        /// It names all parts in its end, whichever it is told that the new upload has.
+        /// Whether the client finishes with all its old parts, ignoring which of them the new upload took over.
         careless: bool,
     },
 }
@@ -612,18 +611,18 @@ pub enum Fault {
         from: u16,
         /// The receiver.
         to: u16,
-        /// Lost of a million.
+        /// Lost per million.
         loss_ppm: u32,
-        /// Duplicated of a million.
+        /// Duplicated per million.
         duplicate_ppm: u32,
-        /// Out of order of a million.
+        /// Out of order per million.
         reorder_ppm: u32,
         /// How long.
         for_us: u64,
     },
     /// Some messages arrive a second time long after they were sent, or for the first time if they were lost.
     Late {
-        /// Of a million.
+        /// Affected messages per million.
         ppm: u32,
         /// The longest delay.
         by_us: u64,
@@ -747,7 +746,7 @@ pub enum Fault {
         /// When the operator gives up.
         for_us: u64,
     },
-    /// A node's machine of large values hears of no new epoch, while its engine does.
+    /// A node's bulk machine receives no new epoch, while its engine does.
     StaleView {
         /// The node.
         node: u16,
@@ -761,7 +760,7 @@ pub enum Fault {
         /// Which fragment, and where in it.
         place: u32,
     },
-    /// A node's disk has no room for fragments of large values. What the log needs is left.
+    /// A node's disk has no room for fragments, but still has room for the log.
     FullDisk {
         /// The node.
         node: u16,
@@ -791,7 +790,7 @@ pub enum Fault {
         /// How far, in milliseconds.
         by_ms: i64,
     },
-    /// The process is stopped in good order, so that its peers know at once, and starts again.
+    /// The process stops gracefully, so that its peers notice at once, and restarts.
     Stop {
         /// The node.
         node: u16,
@@ -800,18 +799,18 @@ pub enum Fault {
         /// What its index loses.
         index: IndexDamage,
     },
-    /// In a lifelike plan: a link loses packets, which its connections send again.
+    /// In a timed plan: a link loses packets, which its connections send again.
     Lossy {
         /// The sender.
         from: u16,
         /// The receiver.
         to: u16,
-        /// Lost of a million.
+        /// Lost per million.
         ppm: u32,
         /// How long.
         for_us: u64,
     },
-    /// In a lifelike plan: everything on a link takes longer.
+    /// In a timed plan: everything on a link takes longer.
     Far {
         /// The sender.
         from: u16,
@@ -831,7 +830,7 @@ pub enum Fault {
         /// How long.
         for_us: u64,
     },
-    /// No file of a node can grow. What it has preallocated or removed it can use.
+    /// No file of a node can grow. Preallocated and freed space remains usable.
     NoRoom {
         /// The node.
         node: u16,

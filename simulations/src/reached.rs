@@ -1,8 +1,7 @@
-//! Rare states: evidence that a swarm searches where bugs are.
+//! Coverage of rare states: evidence that a swarm of seeds reaches the states in which bugs hide.
 //!
-//! A swarm without a violation proves little if it never crashed a node between mint and sync. The world counts each
-//! state where it occurs. Each state has a frequency; a swarm fails if it plays many times as many seeds as the state
-//! needs and never reaches it.
+//! A swarm without a violation proves little if it never crashed a node between mint and sync. So each run counts such states, and each
+//! state has an expected frequency. A swarm fails if it misses a state in many times the expected number of seeds.
 
 use serde::Serialize;
 
@@ -54,7 +53,7 @@ rare_states! {
     Poisoned: 20,
     /// A disk was wiped.
     Wiped: 20,
-    /// A wipe was left out because it would have destroyed the last copy of an acknowledged write.
+    /// A wipe was skipped because it would have destroyed the last copy of an acknowledged write.
     WipeOverBudget: 20,
     /// A node drew a fresh actor for a key that it had minted before.
     FreshActorForOldKey: 5,
@@ -80,7 +79,7 @@ rare_states! {
     TwinMint: 20,
     /// A retry was answered from the first attempt's version.
     RetryRecognised: 40,
-    /// A read took an owner's digest for its record.
+    /// An owner's digest matched, so a read did not fetch its record.
     DigestAgreed: 5,
     /// A digest differed, and its owner was asked for the record.
     DigestDiffered: 5,
@@ -112,21 +111,21 @@ rare_states! {
     LastCopyDestroyed: 400,
     /// A client did not reach the node that the plan names.
     OutOfReach: 20,
-    /// A membership machine declared a node down that was.
+    /// Gossip correctly declared a node down.
     DeclaredDown: 64,
-    /// A membership machine declared a living node down.
+    /// Gossip declared a running node down.
     FalselyDown: 64,
-    /// A node learned that it had been declared down, and went on under another renewal.
+    /// A node learned that it had been declared down, and rejoined with a new incarnation.
     Renewed: 64,
     /// A request was forwarded past the first owner that was up, because that one had failed repeatedly.
     PassedOver: 20,
     /// A read of a mergeable value was checked against acknowledged operations.
     MergedOwed: 20,
-    /// A record of a bucket that merges held concurrent states.
+    /// A record in a CRDT or last-write-wins bucket held concurrent states.
     BranchesMet: 20,
     /// A write was refused because its coordinator's clock did not agree with a majority.
     ClockRefused: 100,
-    /// A node knew that its clock was wrong when its life ended.
+    /// A node knew that its clock was wrong when its process ended.
     WrongClockKnown: 20,
     /// A fallback was sent a hint.
     HintHeld: 40,
@@ -144,13 +143,13 @@ rare_states! {
     HintFoundAtStart: 40,
     /// A hint was refused for lack of room.
     HintRefused: 400,
-    /// A spare hint was dropped for its age.
+    /// A best-effort hint was dropped because of its age.
     HintDropped: 400,
-    /// An exchange gave an owner what it lacked.
+    /// Anti-entropy repaired a replica.
     ExchangeRepaired: 5,
-    /// The same while faults ran.
+    /// The same during faults.
     ExchangedAmidFaults: 40,
-    /// A hash tree was counted anew.
+    /// A Merkle tree was recomputed.
     TreeCounted: 5,
     /// An owner lacked a version because its write was under way, its record damaged, or its records lost, and the
     /// explanation said so.
@@ -164,17 +163,17 @@ rare_states! {
     Unreadable: 40,
     /// A hint was set aside because it could not be read, and was read later.
     HintReadable: 400,
-    /// A record rotted on its disk.
+    /// A record was corrupted on disk.
     Rotted: 40,
     /// A store found a record damaged.
     RecordDamaged: 40,
-    /// A damaged record was healed from all other owners.
+    /// A corrupt record was repaired from all other owners.
     RecordHealed: 40,
     /// A client sent a write to another node while the first one still had it.
     WrittenTwiceAtOnce: 40,
     /// A step of background work waited for the rate limit.
     StepWaited: 40,
-    /// Background work was slowed down, because requests took longer than calm ones.
+    /// Background work was throttled because request latency rose.
     Yielded: 40,
     /// A session's token listed versions that some owner may lack.
     SessionRemembers: 5,
@@ -182,15 +181,15 @@ rare_states! {
     SessionStrict: 20,
     /// A read of a session failed because what the session had seen could not be read.
     SessionUnmet: 20,
-    /// A store that had lost records was refilled.
+    /// A store that had lost records was rebuilt.
     Refilled: 40,
-    /// A reclaim round removed a tombstone.
+    /// A tombstone GC round removed a tombstone.
     Reclaimed: 64,
-    /// The same while faults ran.
+    /// The same during faults.
     ReclaimedAmidFaults: 64,
-    /// A reclaim round was broken off.
+    /// A tombstone GC round was aborted.
     ReclaimBrokenOff: 64,
-    /// A reclaim round dropped spent entries of a clock.
+    /// Tombstone GC pruned obsolete entries from a vector clock.
     ClockPruned: 400,
     /// A message arrived, or arrived again, long after it was sent.
     CameLate: 20,
@@ -202,37 +201,37 @@ rare_states! {
     NothingForCertain: 5,
     /// A range of a large value was read.
     RangeRead: 40,
-    /// A range was computed, because a fragment that holds its bytes could not be read.
+    /// A range was decoded from parity, because a data fragment could not be read.
     RangeDecoded: 40,
     /// A value was replaced while it was read.
     ReplacedWhileRead: 1_000,
     /// A client went away in the middle of an upload.
     UploadBroken: 40,
-    /// A client went on with what a broken upload had stored.
+    /// A client resumed an interrupted upload and reused its parts.
     PartsTaken: 1_000,
     /// Two nodes ended the same upload.
     UploadEndedTwice: 150,
-    /// A fragment of a value was computed anew, or copied.
+    /// A fragment of a value was reconstructed or copied.
     FragmentMended: 40,
     /// A fragment was given up for another node's copy after the layout had begun to change.
     FragmentFollowed: 40,
-    /// The fragments of a replaced value went.
+    /// The fragments of a replaced value were removed.
     FragmentsDropped: 40,
     /// The same while an owner was down, so that a majority decided.
     DroppedByMajority: 150,
-    /// A fragment rotted on its disk.
+    /// A fragment was corrupted on disk.
     FragmentRotted: 150,
     /// An operator replaced a disk because the status was healthy.
     DiskReplacedByStatus: 150,
     /// A disk had no room for fragments.
     FragmentRefused: 1_000,
-    /// Holders took all fragments of a piece from the client that had cut it.
+    /// Holders accepted all fragments of a piece directly from the client.
     PieceSentDirectly: 64,
-    /// A client gave a fragment to another node than its holder, which took it from that one.
+    /// A node forwarded a client's fragment to its holder.
     FragmentPassedOn: 400,
-    /// A client gave a piece to a node, because a fragment of it was not taken.
+    /// A client sent a whole piece through a node, because one of its fragments failed.
     PieceFellBack: 64,
-    /// A part was sealed of which holders had taken fragments from the client, before the rest went through a node.
+    /// A part was sealed after it had switched from the direct path to a node.
     FellBackInMidPart: 400,
     /// A client read a range from the holders of its bytes.
     RangeReadDirectly: 64,
@@ -242,7 +241,7 @@ rare_states! {
     CopyingBegan: 5,
     /// The new layout began to serve alone.
     Switched: 5,
-    /// A change ended while faults ran.
+    /// A change ended during faults.
     ChangeEnded: 20,
     /// A change was cancelled.
     ChangeCancelled: 40,
@@ -250,17 +249,17 @@ rare_states! {
     ChangeRefused: 10,
     /// An operator asked a node that did not know the newest epoch.
     OperatorAtLaggingNode: 40,
-    /// A node went after it had handed everything over.
+    /// A node left after handing everything over.
     NodeLeft: 10,
-    /// A node was named lost.
+    /// A node was declared lost.
     NamedLost: 20,
     /// The same while data was copied.
     LostWhileCopying: 64,
-    /// A node that was named lost ran again with its old disk.
+    /// A node that was declared lost ran again with its old disk.
     LostNodeReturned: 64,
-    /// A wipe or a loss was left out because the cluster does not promise to bear it.
+    /// A wipe or node loss was skipped because it exceeded the fault budget.
     HarmOverBudget: 40,
-    /// Those who were left began a new lineage.
+    /// A forced recovery began a new generation.
     NewLineage: 100,
     /// A layout with fewer members than copies began to serve.
     FewerMembersThanCopies: 20,
@@ -268,7 +267,7 @@ rare_states! {
     WipedWhileCopying: 40,
     /// A disk was wiped while former owners handed over.
     WipedWhileHandingOver: 64,
-    /// A disk was wiped at rest, after a change.
+    /// A disk was wiped after a change had finished.
     WipedAfterChange: 100,
     /// An epoch was chosen only to name a new store.
     StoreNamedAnew: 40,
@@ -276,13 +275,13 @@ rare_states! {
     KeepLost: 40,
     /// A proposer gave way to a higher ballot.
     VoteContested: 40,
-    /// A proposer went on with what another had got accepted.
+    /// A proposer adopted a value accepted under an earlier ballot.
     AcceptedValueFound: 64,
-    /// A node was asked something in an earlier epoch than its own.
+    /// A node received a request from an earlier epoch.
     EarlierEpochRefused: 5,
     /// A request was begun again, because its coordinator had adopted an epoch.
     BegunAgain: 5,
-    /// A write was acknowledged while its key had two different rows of owners.
+    /// A write was acknowledged while its key had two different replica sets.
     AcknowledgedInBothRows: 10,
     /// A hint for a node that no longer owns its key was given to the owners.
     HintReaddressed: 64,
@@ -290,9 +289,9 @@ rare_states! {
     StrayHandedOver: 10,
     /// A tombstone was reclaimed after a change.
     ReclaimedAfterChange: 100,
-    /// A layout got a table for another number of copies.
+    /// A replication class was added.
     ClassAdded: 100,
-    /// A node started in the middle of its copying, and knew how far it had come.
+    /// A node restarted during streaming and resumed from its bookmark.
     CopyingResumed: 1_000,
 }
 
@@ -325,7 +324,7 @@ pub struct Visits {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reached {
     times: [u64; Rare::ALL.len()],
-    /// Of a sum: the runs that reached the state.
+    /// In a swarm's total: the number of runs that reached each state.
     runs: [u64; Rare::ALL.len()],
 }
 

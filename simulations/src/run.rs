@@ -1,4 +1,4 @@
-//! One run: a seed or a plan goes in, a report comes out.
+//! Runs one seed or plan and reports the result.
 
 use std::panic::{self, AssertUnwindSafe};
 
@@ -28,13 +28,13 @@ pub enum Source {
 pub struct RunOptions {
     /// Where the plan comes from.
     pub source: Source,
-    /// The planted bug to arm, by name; a plan's own is armed where this is `None`.
+    /// The planted bug to enable. If `None`, the plan's own setting applies.
     pub planted: Option<String>,
     /// Whether the report contains the whole trace, with or without a violation.
     pub trace: bool,
 }
 
-/// Why a run cannot begin, or tells nothing.
+/// Why a run has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The plan is invalid.
@@ -48,7 +48,7 @@ pub enum RunError {
     UnknownPlanted {
         /// The name that was asked for.
         name: String,
-        /// The names that there are.
+        /// The planted bugs of this build.
         known: String,
     },
 }
@@ -58,7 +58,7 @@ pub enum RunError {
 pub struct RunReport {
     /// The plan's seed.
     pub seed: u64,
-    /// The planted bug that was armed.
+    /// The planted bug that was enabled.
     pub planted: Option<String>,
     /// The hash over everything that happened, 16 hex digits.
     pub trace_hash: String,
@@ -78,9 +78,9 @@ pub struct RunReport {
     pub plan: Plan,
     /// The rare states that were reached.
     pub reached: Vec<Visits>,
-    /// Differences between owners that were explained while faults ran.
+    /// Differences between owners that were explained during faults.
     pub explained: u64,
-    /// For each tombstone that a reclaim round removed from an owner, the milliseconds since its delete.
+    /// For each tombstone that a tombstone GC round removed from an owner, the milliseconds since its delete.
     pub reclaimed_ms: Vec<u64>,
 }
 
@@ -94,7 +94,7 @@ pub fn run(options: &RunOptions) -> Result<RunReport, RunError> {
     Ok(report(options, plan, verdict))
 }
 
-/// Plays a lifelike plan, and tells what was seen of it. The time of a violation counts from when the keys were loaded.
+/// Plays a timed plan and returns its measurements. A violation's time is relative to the end of key loading.
 pub fn watch(plan: Plan, planted: Option<&str>) -> Result<Record, RunError> {
     let plan = plan_of(&Source::Plan(Box::new(plan)), planted)?;
     let Verdict { mut record, violation, .. } = play(&plan, false)?;

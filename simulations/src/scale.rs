@@ -1,15 +1,14 @@
-//! What a cluster's size costs: the bytes that a node sends at rest, and the time and bytes of one change.
+//! Measures how costs grow with cluster size: a node's idle traffic, and the time and traffic of one layout change.
 //!
-//! Hundreds of nodes run in virtual time on a network that loses packets. Each has the production machines that talk, with production
-//! settings: membership, facts, and the engine on an empty store. Every message is encoded, counted with the headers and acknowledgements of its
-//! packets, and decoded. A run goes through these stages:
+//! Hundreds of nodes run in virtual time on a lossy network. Each runs gossip, cluster metadata and the engine on an empty store, with
+//! production code and settings. Every message is encoded, counted with its packet headers and acknowledgements, and decoded. The stages
+//! are:
 //!
-//! 1. The nodes find each other, and the news of that dies down.
-//! 2. The last node, which held nothing, is given its share. This is measured from the operator's commit until all nodes rest again.
-//! 3. After a pause, the rest is measured.
+//! 1. The nodes discover each other, and the gossip about that subsides.
+//! 2. The last node, which held no partitions, joins the layout. This is measured from the commit until all nodes are stable.
+//! 3. After a pause, idle traffic is measured.
 //!
-//! Not simulated: the time that processors take, records, large values, and QUIC itself. Its connections never break, and their keep-alives are
-//! reckoned, not played.
+//! Not simulated: CPU time, records, large values and QUIC itself. Connections never break, and keep-alive traffic is calculated.
 
 mod cluster;
 mod founding;
@@ -28,10 +27,10 @@ const NS_PER_MS: u64 = 1_000_000;
 /// How long nodes may take to find each other, or for a change.
 const PATIENCE_MS: u64 = 600_000;
 
-/// The pause before a stage: longer than the exchanges take that follow a start or an epoch.
+/// The pause before a stage: longer than the anti-entropy that follows a start or a new epoch.
 const PAUSE_MS: u64 = 10_000;
 
-/// What each node adds to the pause after the start. News of its coming is repeated a hundred times, in datagrams that are full.
+/// The pause after startup, per node. Each node's arrival is gossiped a hundred times, in full datagrams.
 const NEWS_MS: u64 = 400;
 
 /// Connections between two nodes: for requests, large values and membership.
@@ -42,74 +41,74 @@ const CONNECTIONS: u64 = 3;
 pub struct ScaleOptions {
     /// Members after the change: from 2 to [`limits::MAX_SCALE_NODES`].
     pub nodes: u16,
-    /// Packets of a hundred that are lost: at most [`limits::MAX_SCALE_LOSS_PERCENT`].
+    /// Packet loss: at most [`limits::MAX_SCALE_LOSS_PERCENT`].
     pub loss_percent: u8,
-    /// For how long the rest is measured, in seconds of virtual time; at least one.
+    /// How long idle traffic is measured, in virtual seconds; at least 1.
     pub rest_s: u32,
     /// Determines the whole run.
     pub seed: u64,
 }
 
-/// Why there are no figures.
+/// Why a scale run has no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ScaleError {
     /// See [`ScaleOptions`].
     #[error("an option is out of its range")]
     OutOfRange,
-    /// There was no moment at which all nodes took all others for alive.
+    /// The nodes never all considered each other alive at the same time.
     #[error("the nodes did not find each other within ten minutes")]
     NotFormed,
-    /// The cluster did not come to rest with its new layout.
+    /// The cluster did not become stable in its new layout.
     #[error("the change did not end within ten minutes")]
     NotChanged,
 }
 
-/// The figures of one run.
+/// The results of one run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct ScaleReport {
     /// Members after the change.
     pub nodes: u16,
-    /// While nothing happens.
+    /// Idle traffic.
     pub rest: Rest,
-    /// Of one node's joining.
+    /// The cost of one node joining.
     pub change: Change,
-    /// How often a node took a peer for dead. None was.
+    /// How often a node declared a peer down. All are false alarms.
     pub false_downs: u64,
 }
 
 /// Bytes that a node sends in a second, on average.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Rest {
-    /// All that is simulated.
+    /// All simulated traffic.
     pub bytes_per_s: u64,
-    /// Of these, for probes and their news.
+    /// The share of gossip probes and updates.
     pub membership: u64,
-    /// For comparing facts.
+    /// The share of cluster metadata.
     pub facts: u64,
-    /// For asking clocks.
+    /// The share of clock requests.
     pub clocks: u64,
-    /// For comparing hash trees.
+    /// The share of anti-entropy.
     pub exchanges: u64,
-    /// On top of all that, by reckoning: a keep-alive or its acknowledgement on each connection to each peer.
+    /// Additional, calculated traffic: a keep-alive or its acknowledgement on each connection to each peer.
     pub keep_alives: u64,
 }
 
-/// Times are milliseconds from the commit. Bytes are all that engines send until the end, but for clocks.
+/// The cost of a change. Times are from the commit. Bytes are all engine traffic until the end, except clock requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Change {
-    /// Until every node acts by the epoch that begins the change.
+    /// Until every node has adopted the epoch that begins the change.
     pub agreed_ms: u64,
-    /// Until every node acts by the one that ends it, two epochs later. Includes the new owner's walk through its empty partitions.
+    /// Until every node has adopted the final epoch, two later. Includes streaming the new owner's empty partitions.
     pub ended_ms: u64,
-    /// What a node sends on average.
+    /// The mean bytes sent by a node.
     pub bytes_per_node: u64,
-    /// That for each member.
+    /// That mean divided by the number of members.
     pub bytes_per_node_and_member: u64,
-    /// What the node sends that sends most.
+    /// The bytes sent by the busiest node.
     pub most_bytes: u64,
 }
 
-/// Runs one cluster. The same options give the same figures.
+/// Runs one cluster. The same options give the same results.
 ///
 /// # Errors
 /// [`ScaleError`].

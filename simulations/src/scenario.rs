@@ -1,11 +1,11 @@
-//! Scenarios: what users ask of the simulator and of `kv chaos`.
+//! Scenarios: failure experiments that users write for the simulator and for `kv chaos`.
 //!
-//! A scenario is a small TOML file: a cluster, a workload, and steps that happen to them. With a seed it becomes a [`Script`], which
-//! names every request and every incident with its time. The simulator plays a script as a plan, and `kv chaos` plays the same one on
-//! real processes. Both leave a [`Record`], from which the [`Figures`] are computed.
+//! A scenario is a small TOML file with a cluster, a workload and timed steps. A seed turns it into a [`Script`], which lists every request
+//! and incident with its time. The simulator plays the script as a plan; `kv chaos` plays it on real processes. Both produce a [`Record`],
+//! from which the results ([`Figures`]) are computed.
 //!
-//! - `file`: the text and its checks; `deed`: the words of a step; `script`: the draws; `plan`: the script for the simulator;
-//! - `record`: what a run leaves; `figures`: what follows from it.
+//! In that order: `file` and `action` parse, `script` draws, `plan` translates, `record` holds the measurements, and `results` sums them
+//! up.
 
 mod deed;
 mod figures;
@@ -48,9 +48,9 @@ pub const BUILT_IN: [(&str, &str); 16] = [
 /// A scenario whose settings have all been checked. Times are microseconds, and nodes are positions in `nodes`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Scenario {
-    /// What it is about, in a sentence.
+    /// A one-sentence description.
     pub about: String,
-    /// All nodes, the doors last.
+    /// All nodes, with gateway nodes last.
     pub nodes: Vec<Node>,
     /// Partitions of the cluster.
     pub partitions: u32,
@@ -62,13 +62,13 @@ pub struct Scenario {
     pub w: u8,
     /// Whether requests count owners alone.
     pub strict: bool,
-    /// How long clients work. All faults end then.
+    /// How long the workload runs. All faults end then.
     pub time_us: u64,
     /// What clients do.
     pub workload: Workload,
     /// How fast the machines are.
     pub machines: Machines,
-    /// What has to come out.
+    /// The bounds that the results must meet.
     pub expect: Expect,
     #[serde(skip)]
     steps: Vec<deed::Step>,
@@ -78,39 +78,39 @@ pub struct Scenario {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// What steps call it.
+    /// The name by which steps refer to it.
     pub name: String,
     /// Its failure zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// How much it carries.
+    /// Its relative share of the partitions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Whether it holds nothing until a step has it join.
+    /// Whether it is a gateway node, which holds no partitions until a step joins it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub door: bool,
 }
 
-/// What clients do: they begin requests at random moments, whatever became of earlier ones.
+/// An open-loop workload: requests begin at random times, even if earlier ones are pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Workload {
     /// What a key holds.
     pub kind: Kind,
     /// Requests a second.
     pub rate: u32,
-    /// Reads among a hundred requests.
+    /// The percentage of requests that are reads.
     pub read_percent: u8,
-    /// Keys. Each is written once before the time begins.
+    /// The number of keys. Each is written once before measuring begins.
     pub keys: u16,
     /// Bytes of a value.
     pub value_bytes: u32,
     /// The time to live of values, which is longer than the run.
     pub ttl_us: Option<u64>,
-    /// Every put of a large value is interrupted, and resumed after so long.
+    /// If set, every put of a large value is interrupted, and resumed after this delay.
     pub resume_us: Option<u64>,
     /// How long a request may take, retries included.
     pub timeout_us: u64,
-    /// From when on an answer counts as late.
+    /// The latency above which a response counts as late.
     pub late_us: u64,
 }
 
@@ -129,7 +129,7 @@ pub enum Kind {
     Large,
 }
 
-/// How fast the machines are, where a scenario says it.
+/// Hardware latencies, if the scenario sets them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Machines {
     /// The mean time of a message from one node to another.
@@ -140,7 +140,7 @@ pub struct Machines {
     pub cpu_us: Option<u64>,
 }
 
-/// Bounds on the figures of a run.
+/// Bounds on the results of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Expect {
     /// The most requests that may be refused, or end without a known outcome.
@@ -149,7 +149,7 @@ pub struct Expect {
     pub late: Option<u64>,
     /// The most reads that may be stale.
     pub stale: Option<u64>,
-    /// The most keys that may lose an acknowledged write with their disks.
+    /// The maximum number of keys that may lose an acknowledged write to destroyed disks.
     pub lost: u64,
     /// The longest gap in the writes of a key.
     pub gap_us: Option<u64>,

@@ -20,7 +20,7 @@ pub struct Fired<E> {
     pub event: E,
 }
 
-/// All scheduled events, and the present virtual time.
+/// All scheduled events, and the current virtual time.
 #[derive(Debug)]
 pub struct Schedule<E> {
     heap: BinaryHeap<Reverse<(u64, u64, u32)>>,

@@ -16,8 +16,8 @@ pub struct Shrunk {
     pub runs: u32,
 }
 
-/// Looks for the smallest plan that violates `property`, judging with `violates`. Spends at most
-/// so many `runs`; [`crate::limits::SHRINK_RUNS`] are enough for most.
+/// Searches for the smallest plan for which `violates` returns `property`, in at most `runs` runs. [`crate::limits::SHRINK_RUNS`] is
+/// usually enough.
 pub fn shrink_with(
     plan: &Plan,
     property: Property,

@@ -40,19 +40,19 @@ pub enum Purpose {
     Gossip = 13,
     /// Whether a message comes once more, and how late.
     LateMessage = 14,
-    /// How long a worker takes for a job about fragments.
+    /// How long a worker takes for a fragment job.
     FragmentLatency = 15,
-    /// The seed of a machine of large values, one for each run of a node.
+    /// The seed of a bulk machine, one for each run of a node.
     BulkSeed = 16,
-    /// What the operators of a seed's plan want, and its ambushes.
+    /// The operator steps and triggers of a seed's plan.
     Operators = 17,
     /// How long a node takes to write its epoch and its vote.
     KeepLatency = 18,
     /// How long an operator waits before the next try.
     OperatorPause = 19,
-    /// Whether a node that dies while it writes its epoch and its vote finds them again.
+    /// Whether an epoch file survives a crash during its write.
     KeepRemains = 20,
-    /// What wires lose in a lifelike plan, and how long its nodes and clients wait.
+    /// Packet loss and waiting times in a timed plan.
     Hardware = 21,
     /// The trials of the model of stale reads.
     Staleness = 22,

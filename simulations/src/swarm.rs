@@ -25,9 +25,9 @@ pub struct SwarmOptions {
     pub start_seed: u64,
     /// How many seeds; no limit if `None`.
     pub seeds: Option<u64>,
-    /// The planted bug to arm in every run, by name.
+    /// The planted bug to enable in every run, by name.
     pub planted: Option<String>,
-    /// Whether to go on after a violation.
+    /// Whether to continue after a violation.
     pub keep_going: bool,
 }
 
@@ -59,15 +59,15 @@ pub struct SwarmReport {
     pub violations: Vec<(u64, Violation)>,
     /// The report of the lowest such seed, played again with its text.
     pub first: Option<Box<RunReport>>,
-    /// Differences between owners, while faults ran, that were explained by what had happened.
+    /// Differences between replicas that were explained correctly during faults.
     pub explained: u64,
-    /// Tombstones that reclaim rounds removed from owners.
+    /// Tombstones that tombstone GC rounds removed from owners.
     pub reclaimed: u64,
     /// The rare states that were reached.
     pub reached: Vec<Visits>,
     /// The rare states that no seed reached, by name.
     pub never_reached: Vec<String>,
-    /// Those of them that so many seeds should have reached. This is a defect of the simulator.
+    /// The unreached states that this many seeds should have reached. Each is a defect of the simulator.
     pub missed: Vec<String>,
 }
 

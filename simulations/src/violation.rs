@@ -27,7 +27,7 @@ pub enum Property {
     P10,
     /// While owners change, a write has its copies among the old and the new ones, and no earlier epoch is served.
     P11,
-    /// Hash trees match the records, and exchanges come to rest.
+    /// Merkle trees match the records, and anti-entropy converges.
     P12,
     /// Reads return the bytes that were written.
     P13,
@@ -35,11 +35,11 @@ pub enum Property {
     P14,
     /// A read of a large value returns the bytes of one write, or an error.
     P15,
-    /// What is lost of a large value is computed anew.
+    /// Lost fragments are reconstructed.
     P16,
-    /// No fragment goes that is needed.
+    /// No needed fragment is removed.
     P17,
-    /// Tombstones are reclaimed, and fragments that nobody needs.
+    /// Tombstones and unreferenced fragments are garbage-collected.
     P18,
     /// Every operation ends, every queue drains.
     P19,
@@ -49,7 +49,7 @@ pub enum Property {
     P23,
     /// Every difference between owners has a reason, and the reason is true.
     P24,
-    /// A value expires when its write said, even if one clock is wrong.
+    /// A value expires at the requested time, even if one clock is wrong.
     P25,
     /// The code did not panic.
     Crash,
@@ -82,7 +82,7 @@ impl FailureClass {
 }
 
 impl Property {
-    /// A violation of it, unless a condition holds.
+    /// Returns a violation of this property unless `holds` is true.
     pub fn check(self, holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
         if holds { Ok(()) } else { Err(Violation::new(self, what())) }
     }

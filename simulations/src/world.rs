@@ -1,28 +1,14 @@
-//! The simulated cluster, and the loop that plays a plan on it.
+//! The simulated cluster and its event loop.
 //!
-//! `World` owns the schedule, the nodes with their disks, the network, the clients and the oracle. Its loop takes the
-//! next event and handles it. The other files, in the order of a run:
+//! `World` owns the schedule, the nodes with their disks, the network, the clients and the oracle. It handles one event at a time and stops
+//! at the first violation. Its methods are grouped by job:
 //!
-//! - `clients`: operations, their attempts, and sessions;
-//! - `node`: a node's start, inputs, effects, disk jobs and death;
-//! - `responses`: responses, judged when a node sends them and when a client receives them;
-//! - `judge`: store events, judged against the oracle; `sources`: copies and rebuilds, judged by what their sources held;
-//!   `rebuilds`: the order in which a rebuild reads them;
-//! - `replies`: what replicas report, and which reports a coordinator may count; `reclaims`: the steps of tombstone GC;
-//! - `expiries`: values that expire, and the clocks by which they do;
-//! - `transfers`: clients that store and read large values; `bulk`: the machine of a node that serves them; `fragments`: what disks do with them;
-//!   `redundancy`: what they have to survive;
-//! - `faults`: the faults of the plan; `detectors`: which peers a node considers up;
-//! - `epochs`: what each node keeps and acts by; `operators`: who changes the cluster; `ambushes`: what waits for a moment of a change;
-//!   `harm`: what a changing cluster has to bear; `transitions`: what is judged of it;
-//! - `explanations`: `why` requests while faults run, and whether the reasons in their responses are true;
-//! - `lifelike`: processors, wires and clients that take their time; `watch`: what such a plan shows;
-//! - `finish`: the phases after healing; `tending`: the last one of plans with large values.
+//! - `machines`: the servers, which run production code on a model of the runtime;
+//! - `actors`: the clients, operators and faults that act on the servers;
+//! - `checks`: the code that observes both, updates the oracle and calls the property checkers.
 //!
-//! The loop stops at the first violation.
-//!
-//! The trace hash covers time, node, input bytes and effect bytes. A message between nodes is hashed when it is sent;
-//! when it arrives, that hash stands for it.
+//! The trace hash covers time, node, input bytes and effect bytes. A peer message is hashed when it is sent, and that hash represents it
+//! when it arrives.
 
 mod actors;
 mod checks;
@@ -90,13 +76,13 @@ pub(crate) enum Happening {
     Plan(usize),
     /// A message reaches a node. `digest` is the hash of its bytes, taken when it was sent.
     Message { from: u16, to: u16, connection: u32, digest: u64, packet: Packet },
-    /// The same of a message about fragments.
+    /// Like `Message`, on the connection for fragments.
     Fragment { from: u16, to: u16, connection: u32, digest: u64, frame: Bytes },
-    /// A worker of a node has finished a job about fragments.
+    /// A disk worker has finished a fragment job.
     FragmentJob { node: u16, run: u32, job: u64 },
-    /// A deadline of a node's machine of large values has come.
+    /// A timer of a node's bulk machine fires.
     BulkTick { node: u16, run: u32 },
-    /// That machine hears of the epochs that it has missed.
+    /// A bulk machine receives the cluster view that was withheld from it.
     ShowView { node: u16 },
     /// An operator who replaces disks asks for the status.
     AskStatus(checks::redundancy::Replacement),
@@ -104,11 +90,11 @@ pub(crate) enum Happening {
     Ask { node: u16, request_id: u64, request: Request },
     /// An answer reaches the client of a transfer.
     Answer { slot: u32, request: u32, response: Response },
-    /// A client has waited for an answer for long enough.
+    /// A request of a transfer times out.
     Unanswered { slot: u32, request: u32 },
     /// A worker of a node has finished a job.
     Job { node: u16, run: u32, job: u64 },
-    /// A deadline of a node's engine or store has come.
+    /// A timer of a node's engine or store fires.
     Tick { node: u16, run: u32 },
     /// A client's request reaches a node.
     Request { node: u16, attempt: Attempt, request: Request },
@@ -116,9 +102,9 @@ pub(crate) enum Happening {
     Response { attempt: Attempt, response: Response },
     /// A client notices that the connection of its request is gone, or could not be made.
     Disconnected { attempt: Attempt, was_sent: bool },
-    /// A client's patience is over, and it may ask another node as well.
+    /// A client's hedge delay has passed, so it may also ask another node.
     Impatient { attempt: Attempt },
-    /// An operation's deadline and its grace have passed.
+    /// An operation's deadline and its grace period have passed.
     GiveUp { attempt: Attempt },
     /// A failure detector checks a peer again.
     CheckPeer { observer: u16, target: u16 },
@@ -128,43 +114,43 @@ pub(crate) enum Happening {
     Die { node: u16, run: u32, planned: PlannedDeath },
     /// A node starts.
     Start { node: u16 },
-    /// A node goes on after a pause.
+    /// A node resumes after a pause.
     Wake { node: u16 },
-    /// What a node keeps about epochs is on its disk.
+    /// A node's epoch file is durable.
     Kept { node: u16, run: u32 },
-    /// A node that is gone stops.
+    /// A node that was removed from the cluster stops.
     SwitchOff { node: u16 },
-    /// A machine that was dead for good is to run again.
+    /// A node that was declared lost tries to start again.
     Return { node: u16 },
-    /// The action of an ambush is due.
+    /// The action of a trigger is due.
     Sprung(Box<Action>),
     /// An operator's request reaches its node.
     Order { question: Question, request: Request },
-    /// An operator has waited for an answer for long enough.
+    /// An operator's request times out.
     Unheard { question: Question },
-    /// The last operator looks at the cluster, which has so many seconds left to settle.
+    /// The cleanup operator inspects the cluster, which has `seconds` left to become stable.
     Settle { seconds: u64 },
     /// A `why` request for a key is sent.
     Explain { key: u16 },
     /// All faults end.
     Heal,
-    /// A stretch of exchanges in the healed phase is over.
+    /// An anti-entropy interval of the final phases ends.
     Exchanged,
-    /// A stretch of reclaim rounds in the healed phase is over.
+    /// A tombstone GC interval of the final phases ends.
     Reclaimed,
-    /// Nodes have had some rounds to look after their fragments.
+    /// A fragment maintenance interval of the final phases ends.
     Tended,
     /// A membership datagram reaches a node.
     Datagram { from: u16, to: u16, connection: u32, datagram: Bytes },
-    /// A deadline of a node's membership machine has come.
+    /// A timer of a node's membership machine fires.
     DetectorTick { node: u16, run: u32 },
     /// The bound within which membership must notice a change has passed.
     Absence(Absence),
-    /// A node's processor has come to this.
+    /// An event has finished waiting for its node's CPU.
     Turn(Box<Happening>),
     /// A node's disk may have room again.
     Room { node: u16 },
-    /// The watch looks at the cluster.
+    /// A timed plan samples the cluster's state.
     Look,
 }
 
@@ -175,7 +161,7 @@ impl Happening {
     }
 }
 
-/// One attempt of one operation: the operation's place among the running ones, and the attempt's number from 0.
+/// One attempt of an operation: the operation's index in `World::running`, and the attempt's number from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Attempt {
     slot: u32,
@@ -183,7 +169,6 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    /// The number of its request.
     const fn request_id(self) -> u64 {
         (self.slot as u64) << 8 | self.number as u64
     }
@@ -192,11 +177,9 @@ impl Attempt {
 /// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Verdict {
-    /// The first violation, if there was one.
     pub violation: Option<Violation>,
     /// The hash over everything that happened.
     pub trace_hash: u64,
-    /// The number of events.
     pub events: u64,
     /// The virtual time at the end, in nanoseconds.
     pub end_ns: u64,
@@ -204,11 +187,11 @@ pub(crate) struct Verdict {
     pub reached: Reached,
     /// Differences between owners that were explained correctly.
     pub explained: u64,
-    /// For each tombstone that a reclaim round removed from an owner, the milliseconds since its delete.
+    /// For each tombstone that a tombstone GC round removed from an owner, the milliseconds since its delete.
     pub reclaimed_ms: Vec<u64>,
     /// The trace's text, if it was asked for.
     pub lines: Vec<TraceLine>,
-    /// What was seen of a lifelike plan.
+    /// The measurements of a timed plan.
     pub record: Record,
 }
 
@@ -227,11 +210,11 @@ pub(crate) struct World {
     vain_ticks: u64,
     phase: Phase,
     healed: bool,
-    /// Current milliseconds between two exchanges of owners; 0 for none.
+    /// The current anti-entropy interval; 0 disables anti-entropy.
     exchange_every_ms: u64,
-    /// Whether new reclaim rounds are paused.
+    /// Whether new tombstone GC rounds are paused.
     reclaims_paused: bool,
-    /// Whether nodes look after their fragments in rounds.
+    /// Whether nodes run fragment maintenance rounds.
     is_tending: bool,
     reclaimed_ms: Vec<u64>,
     /// Digests of the owners' live versions, by node and key, as last read.
@@ -239,40 +222,40 @@ pub(crate) struct World {
     network: Network,
     nodes: Vec<Node>,
     peer_views: PeerViews,
-    /// The cluster in the newest epoch that any node has acted by.
+    /// The cluster view of the newest epoch that any node has adopted.
     view: Arc<ClusterView>,
     epochs: Epochs,
     errands: Vec<Errand>,
-    /// Those that wait for their moment.
+    /// Triggers that have not fired yet.
     ambushes: Vec<Ambush>,
     harm: Harm,
     transitions: Transitions,
     bucket: BucketName,
     keys: Vec<Key>,
-    /// The owners of each key by the layout that serves in that view, without those that are gone.
+    /// The owners of each key in the serving layout of `view`, without removed nodes.
     owners: Vec<Vec<u16>>,
     clients: Vec<Client>,
     running: Vec<Running>,
-    /// How many of them have not ended.
+    /// The number of unfinished operations in `running`.
     serving: usize,
     /// The operation whose request a node is handling now.
     arriving: Option<u32>,
-    /// The best fetch reply that each machine has received of each replica: by node, token and replica.
+    /// The best fetch reply that each engine machine has received, by node, token and replica.
     replies: BTreeMap<(u16, u64, u16), Reply>,
     history: History,
     oracle: Vec<KeyOracle>,
     holders: Holders,
     transfers: Transfers,
     fragments: Fragments,
-    /// What each node found of each key at its last start, reported as durable before or not.
+    /// The versions that each node recovered at its last start, by node and key, even if they were never reported durable.
     recovered: BTreeMap<(u16, u16), Bits>,
     /// The parts of large values that owners held when their records were read last.
     live: Live,
-    /// For each key the versions that reached a node other than their minter.
+    /// For each key, the versions that reached a node other than their minter.
     spread: Vec<Bits>,
-    /// For each key the writes that a quorum of owners acknowledged.
+    /// For each key, the writes that a quorum of owners acknowledged.
     acked_by_owners: Vec<Bits>,
-    /// For each key the writes that strict reads returned.
+    /// For each key, the writes that strict reads returned.
     told: Vec<Told>,
     /// The latest reading of any wall clock before a jump.
     latest_ms: u64,
@@ -282,11 +265,11 @@ pub(crate) struct World {
     /// Records that nodes durably removed, by node and key.
     removed: BTreeSet<(u16, u16)>,
     explanations: Explanations,
-    /// For each refilling node, the versions that it must get back.
+    /// For each rebuilding node, the versions that it must get back.
     losses: BTreeMap<u16, Vec<Owed>>,
     /// For each node, the versions that it must copy in the latest change.
     copies: BTreeMap<u16, Vec<Owed>>,
-    /// Whether a record has rotted on its disk.
+    /// Whether a record was corrupted on its disk.
     has_rotted: bool,
     hardware: Hardware,
     watch: Watch,
@@ -423,7 +406,7 @@ impl World {
         }
     }
 
-    /// The events after which the run counts as endless.
+    /// The number of events after which the run counts as non-terminating.
     fn most_events(&self) -> u64 {
         let Plan { topology, events, heal_at_us, lifelike, .. } = &self.plan;
         let seconds = (heal_at_us + limits::COMPLETE_WITHIN_US) / 1_000_000;
@@ -431,12 +414,12 @@ impl World {
         limits::MAX_EVENTS + lifelike.as_ref().map_or(0, |_| steps * limits::EVENTS_PER_STEP)
     }
 
-    /// Counts ticks in a row after healing: background work that only waits for ever is a violation.
+    /// Counts consecutive ticks after healing. Background work that waits for ever is a violation.
     fn count_vain(&mut self, happening: &Happening) {
         self.vain_ticks = match happening {
-            // Reclaim rounds tick for ever. Their phase limits them.
+            // Tombstone GC rounds tick for ever. Their phase limits them.
             Happening::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
-            // A slow link may still deliver what they wait for.
+            // A slow link may still deliver the awaited message.
             Happening::Tick { .. } if self.network.free_ns() > self.schedule.now_ns() => {
                 self.vain_ticks
             }

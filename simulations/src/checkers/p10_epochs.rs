@@ -1,13 +1,12 @@
-//! P10: all nodes agree on who owns what, and records follow their owners.
+//! P10: all nodes agree on ownership, and records move to their owners.
 //!
-//! One epoch is chosen for each number. A node acts by an epoch only when that is on its disk, and the disk never goes back to an
-//! earlier one. Layouts never go back either, and none begins to serve that has lost most owners of a key. A former owner removes a record only when every owner has durably had all of it.
+//! One epoch is chosen for each number. A node adopts an epoch only once it is on disk, and never returns to an earlier one. Layout
+//! versions never decrease, and no layout starts serving without a majority of each key's owners. A former owner removes a record only
+//! after every owner has durably stored all its versions.
 //!
-//! A vote leaves a node only when it is on that node's disk, and an epoch counts as chosen only when a majority of the voters has durably
-//! accepted it under one ballot.
+//! A vote is durable before it is sent. An epoch is chosen only when a majority of the voters has durably accepted it under one ballot.
 //!
-//! After healing every change ends: all nodes rest in the same epoch, nobody is still leaving, and records lie on their owners and
-//! nowhere else.
+//! After healing, every change finishes: all nodes are stable in one epoch, none is still leaving, and only owners store records.
 
 use kvorum_node::epoch::Vote;
 
@@ -19,7 +18,7 @@ fn check(holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
     Property::P10.check(holds, what)
 }
 
-/// Judges an epoch that a node takes for chosen, by the first one that anybody took for chosen under its number.
+/// Checks that an epoch that a node considers chosen equals the first one chosen under that number.
 pub fn check_chosen<Epoch: PartialEq>(
     number: u64,
     first: &Epoch,
@@ -28,7 +27,7 @@ pub fn check_chosen<Epoch: PartialEq>(
     check(first == taken, || format!("two epochs were chosen under the number {number}"))
 }
 
-/// Judges a vote that is sent, by the vote on its sender's disk. `has_taken` claims that the promised ballot's proposal was accepted.
+/// Checks an outgoing vote against the vote on disk. `has_taken` claims that the promised ballot's proposal was accepted.
 pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Violation> {
     check(sent.promised <= on_disk.promised, || {
         "a promise is sent that is not on disk".to_owned()
@@ -41,7 +40,7 @@ pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Vi
     check(!is_hidden, || "a promise is sent without the proposal that was accepted".to_owned())
 }
 
-/// Judges a vote that is written over an earlier one of the same epoch. Nothing is taken back, and no proposal accepted below a promise.
+/// Checks a vote that overwrites another of the same epoch: it must retract nothing, and accept no proposal below a promise.
 pub fn check_next_vote(on_disk: &Vote, written: &Vote) -> Result<(), Violation> {
     let accepted = |vote: &Vote| vote.accepted.as_ref().map(|accepted| accepted.ballot);
     let is_allowed = written.accepted == on_disk.accepted || accepted(written) >= on_disk.promised;
@@ -49,7 +48,7 @@ pub fn check_next_vote(on_disk: &Vote, written: &Vote) -> Result<(), Violation> 
     check(is_allowed && is_promised, || "a voter breaks its promise, or forgets a vote".to_owned())
 }
 
-/// Judges a proposal: a majority of the voters must have promised, and the highest proposal that they report must be adopted.
+/// Checks a proposal: a majority of the voters must have promised, and the highest proposal that they report must be adopted.
 pub fn check_proposal(
     (promised, voters): (usize, usize),
     is_adopted: bool,
@@ -60,7 +59,7 @@ pub fn check_proposal(
     check(is_adopted, || "a proposal passes over one that a voter has accepted".to_owned())
 }
 
-/// Judges an epoch that ends copying or handing over, by a member that has never been done with that.
+/// Checks an epoch that ends streaming or handover. `busy` is a member that has not finished that phase.
 pub fn check_phase_ended(number: u64, busy: Option<u16>) -> Result<(), Violation> {
     let Some(node) = busy else { return Ok(()) };
     Err(Violation::new(
@@ -69,7 +68,7 @@ pub fn check_phase_ended(number: u64, busy: Option<u16>) -> Result<(), Violation
     ))
 }
 
-/// Judges an epoch that a node takes for chosen, by the most voters that have durably accepted it under one ballot.
+/// Checks that a majority of the voters has durably accepted a chosen epoch under one ballot.
 pub fn check_majority(number: u64, accepted: usize, voters: usize) -> Result<(), Violation> {
     check(2 * accepted > voters, || {
         format!(
@@ -78,32 +77,31 @@ pub fn check_majority(number: u64, accepted: usize, voters: usize) -> Result<(),
     })
 }
 
-/// Judges the number of the epoch that a node writes, by the one that is on its disk.
+/// Checks that a node does not overwrite its epoch with an earlier one.
 pub fn check_kept(on_disk: u64, written: u64) -> Result<(), Violation> {
     check(written >= on_disk, || format!("epoch {written} is written over epoch {on_disk}"))
 }
 
-/// Judges the number of the epoch with which a node starts, by the last one that it acted by with the same disk.
+/// Checks that a node does not restart in an earlier epoch than it had adopted with the same disk.
 pub fn check_resumed(acted_by: u64, resumed: u64) -> Result<(), Violation> {
     check(resumed >= acted_by, || {
         format!("a node had acted by epoch {acted_by}, and is back in epoch {resumed}")
     })
 }
 
-/// Judges the version of the layout that serves in an epoch, by that of the epoch before. A layout that has served alone has writes that
-/// no earlier one has.
+/// Checks that the serving layout's version does not decrease. A layout that has served alone has writes that earlier ones lack.
 pub fn check_version(before: u64, version: u64) -> Result<(), Violation> {
     check(version >= before, || format!("layout {version} serves again after layout {before}"))
 }
 
-/// Judges the switch to a layout by one of its rows: a majority of the `owners` must be `left`, or no write could succeed.
+/// Checks one replica set at a layout switch: a majority of its `owners` must be `left`, or no write could succeed.
 pub fn check_switch(owners: usize, left: usize) -> Result<(), Violation> {
     check(2 * left > owners, || {
         format!("a layout begins to serve alone, of whose {owners} owners {left} are left")
     })
 }
 
-/// Judges the removal of a former owner's record: `held` are the versions that it covers, `owners` the present owners, each with the
+/// Checks the removal of a former owner's record: `held` are the versions that it covers, `owners` the current owners, each with the
 /// versions that it ever held durably.
 pub fn check_released(
     oracle: &KeyOracle,
@@ -118,18 +116,18 @@ pub fn check_released(
     Err(Violation::new(Property::P10, what))
 }
 
-/// Where a node stands.
+/// A node's progress in layout changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// The node.
     pub node: u16,
     /// The number of its epoch.
     pub epoch: u64,
-    /// Whether no data moves in that epoch, and nobody is leaving.
+    /// Whether the epoch is stable: no data is moving and no node is leaving.
     pub rests: bool,
 }
 
-/// Judges where the nodes stand that are not gone, long after healing. `newest` is the highest number that anybody has acted by.
+/// Checks, long after healing, that all remaining nodes are stable in the `newest` adopted epoch.
 pub fn check_settled(newest: u64, nodes: &[Standing]) -> Result<(), Violation> {
     nodes.iter().try_for_each(|Standing { node, epoch, rests }| {
         check(*epoch == newest, || format!("node {node} stays in epoch {epoch} of {newest}"))?;
@@ -137,12 +135,12 @@ pub fn check_settled(newest: u64, nodes: &[Standing]) -> Result<(), Violation> {
     })
 }
 
-/// Judges at the end whether a node that does not own a key has a record of it.
+/// Checks that a non-owner has no record of a key at the end.
 pub fn check_stray(node: u16, has_record: bool) -> Result<(), Violation> {
     check(!has_record, || format!("node {node} keeps a record that it does not own"))
 }
 
-/// Judges a partition's owners: as many different nodes as copies are wanted, or all members.
+/// Checks that a partition has as many distinct owners as the replication factor, or all members if there are fewer.
 pub fn check_row(owners: &[u16], copies: usize, members: usize) -> Result<(), Violation> {
     let are_distinct = owners.iter().enumerate().all(|(at, node)| !owners[..at].contains(node));
     check(are_distinct && owners.len() == copies.min(members), || {

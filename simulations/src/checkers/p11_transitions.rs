@@ -1,19 +1,19 @@
-//! P11: while owners change, quorums hold in the old row and in the new one.
+//! P11: during a layout change, quorums hold in both the old and the new replica set.
 //!
-//! An acknowledged write has its w copies in each row of its coordinator's epoch, and one more for each owner by which the new row is longer.
-//! A fallback counts for one absent owner, in the rows that this owner belongs to. Owners of a layout that serves no more are not waited for.
-//! No node answers a question that was asked in an earlier epoch than its own.
+//! An acknowledged write has w copies in each replica set of its coordinator's epoch. A larger new set needs one more copy per extra owner.
+//! A fallback counts for one absent owner, in the sets that contain that owner. No write waits for owners of a retired layout, and no node
+//! serves a request from an earlier epoch than its own.
 //!
-//! A node that saves a bookmark of its copy, or that it is done, durably holds what its sources held of those partitions.
+//! A node that saves its streaming progress durably holds its sources' versions of the finished partitions.
 //!
-//! After the switch, a cancel or a wipe, no majority of the owners takes itself for whole without such a write. That holds whether or not
-//! a client happens to read; what one does read, and what is left at the end, is P1.
+//! After a switch, cancel or wipe, no majority of owners may lack an acknowledged write while reporting complete records. This is checked
+//! even if no client reads. P1 checks actual reads and the final state.
 
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, WriteId};
 use crate::violation::{Property, Violation};
 
-/// The owners of a key in one layout.
+/// A replica set: the owners of a key in one layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The owners.
@@ -22,8 +22,8 @@ pub struct Row {
     pub needed: usize,
 }
 
-/// Judges an acknowledged write by the one or two rows of an epoch. `owners` have had it durably as owners, and `fallbacks` other nodes
-/// as a hint.
+/// Checks an acknowledged write against the one or two replica sets of an epoch. `owners` have stored it durably, and `fallbacks` is the
+/// number of nodes that have stored it as a hint.
 pub fn check_acknowledged(
     write: WriteId,
     rows: &[Row],
@@ -35,7 +35,7 @@ pub fn check_acknowledged(
     };
     let stand_ins = match rows {
         [old, new] => {
-            // One who stands in for an owner of both rows counts in both.
+            // A fallback for an owner of both replica sets counts in both.
             let is_shared = |node: &&u16| new.owners.contains(node) && !owners.contains(node);
             let shared = old.owners.iter().filter(is_shared).count();
             lacking(old) + lacking(new) - shared.min(lacking(old)).min(lacking(new))
@@ -51,7 +51,7 @@ pub fn check_acknowledged(
     Err(Violation::new(Property::P11, what))
 }
 
-/// Judges a write that is refused for want of copies while one row serves: the nodes that it blames must leave too few owners.
+/// Checks a write refused for lack of copies while one replica set serves. If it blames non-owners, too few owners must remain as well.
 pub fn check_refused(write: WriteId, row: &Row, blamed: &[u16]) -> Result<(), Violation> {
     let waits_for_others = blamed.iter().any(|node| !row.owners.contains(node));
     let left = row.owners.iter().filter(|node| !blamed.contains(node)).count();
@@ -62,8 +62,8 @@ pub fn check_refused(write: WriteId, row: &Row, blamed: &[u16]) -> Result<(), Vi
     Err(Violation::new(Property::P11, what))
 }
 
-/// Judges the copies of a write that a majority of its owners has acknowledged, at any later moment: fewer than a majority of today's
-/// `owners` may be `denying` it, by lacking it and saying that they lack nothing. Otherwise a strict read of those would miss it.
+/// Checks that strict reads would still find a write that a majority acknowledged. `denying` are the current owners that lack it but report
+/// complete records. They must not be a majority of the `owners`.
 pub fn check_findable(write: WriteId, owners: usize, denying: &[u16]) -> Result<(), Violation> {
     if denying.len() <= owners / 2 {
         return Ok(());
@@ -74,7 +74,7 @@ pub fn check_findable(write: WriteId, owners: usize, denying: &[u16]) -> Result<
     Err(Violation::new(Property::P11, what))
 }
 
-/// Judges one key at a node that saves its progress: `owed` are the versions that it had to copy from `source`, `here` its durable ones.
+/// Checks one key at a node that saves its progress: `owed` are the versions that it had to copy from `source`, `here` its durable ones.
 pub fn check_copied(
     oracle: &KeyOracle,
     source: u16,
@@ -89,7 +89,7 @@ pub fn check_copied(
     Err(Violation::new(Property::P11, what))
 }
 
-/// Judges an answer by the epoch in which it was asked for, and the one that its sender acts by.
+/// Checks that a node in epoch `acts_by` does not serve a request from an earlier epoch.
 pub fn check_served(asked_in: u64, acts_by: u64) -> Result<(), Violation> {
     if asked_in >= acts_by {
         return Ok(());

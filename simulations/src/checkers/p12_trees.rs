@@ -1,12 +1,11 @@
-//! P12: an owner's hash tree matches its records, and exchanges between owners come to rest.
+//! P12: an owner's Merkle tree matches its records, and anti-entropy converges.
 //!
-//! With a wrong tree, two equal owners differ for ever, or two different ones look equal. The first leads to endless
-//! repairs, the second to records that never converge.
+//! A wrong tree makes equal replicas look different, which causes endless repairs, or different replicas look equal, so they never
+//! converge.
 
 use crate::violation::{Property, Violation};
 
-/// Judges an owner's tree of one partition: `kept` are its leaves, `None` if it does not know them, `counted` those of
-/// its records.
+/// Checks an owner's tree of one partition. `kept` are its stored leaves, if any; `counted` are computed from its records.
 pub fn check_tree<const N: usize>(
     kept: Option<[u128; N]>,
     counted: [u128; N],
@@ -23,7 +22,7 @@ pub fn check_tree<const N: usize>(
     Err(Violation::new(Property::P12, what))
 }
 
-/// Judges whether exchanges came to rest. `repaired` counts the repairs of the last stretch.
+/// Checks that anti-entropy has converged. `repaired` counts the repairs of the last interval.
 pub fn check_rest(rests: bool, repaired: u64, keys: u64) -> Result<(), Violation> {
     if rests {
         return Ok(());

@@ -1,6 +1,6 @@
-//! P13: a read returns the bytes that some write stored, and what that write said about them.
+//! P13: a read returns exactly the bytes and metadata that some write stored.
 //!
-//! Every value names its write and is filled with bytes that depend on it, so that a single wrong byte is found.
+//! Every value contains its write's number, followed by bytes derived from it, so a single wrong byte is detected.
 
 use kvorum_protocol::{About, Description};
 
@@ -23,7 +23,7 @@ pub fn write_of(value: &[u8]) -> Option<WriteId> {
     Some(WriteId::from_le_bytes(*value.first_chunk::<4>()?))
 }
 
-/// Judges a value that was read, and returns its write.
+/// Checks a value that was read, and returns its write.
 pub fn check(value: &[u8]) -> Result<WriteId, Violation> {
     match write_of(value) {
         Some(write) if value_of(write, value.len() as u32) == value => Ok(write),
@@ -34,14 +34,14 @@ pub fn check(value: &[u8]) -> Result<WriteId, Violation> {
     }
 }
 
-/// What a write says about its value. Every other one says nothing.
+/// The metadata that a write attaches to its value. Odd-numbered writes attach none.
 pub fn about_of(write: WriteId) -> About {
     let tag = ("write".to_owned(), write.to_string());
     let description = write.is_multiple_of(2).then(|| Description::of_tags([tag]).into());
     About { written_ms: None, description }
 }
 
-/// Judges what a read tells about the value of a write.
+/// Checks the metadata that a read returns with a value.
 pub fn check_about(write: WriteId, about: &About) -> Result<(), Violation> {
     if about.description == about_of(write).description && about.written_ms.is_some() {
         return Ok(());
@@ -50,7 +50,7 @@ pub fn check_about(write: WriteId, about: &About) -> Result<(), Violation> {
     Err(Violation::new(Property::P13, what))
 }
 
-/// Judges a scrub: whether it completed, how many damaged records it found, and how many are still in doubt.
+/// Checks a scrub: whether it completed, how many damaged records it found, and how many are still in doubt.
 pub fn check_scrubbed(
     is_over: bool,
     found: u64,

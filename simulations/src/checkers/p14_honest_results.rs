@@ -7,7 +7,7 @@ use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Judges a response that says that `write` is not applied.
+/// Checks a response that says that `write` is not applied.
 pub fn check_failure(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     match oracle.versions_of(write).first() {
         None => Ok(()),
@@ -21,7 +21,7 @@ pub fn check_failure(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation
     }
 }
 
-/// Judges a claim that all replicas replied. `silent` are the owners and fallbacks that did not.
+/// Checks a claim that all replicas replied. `silent` are the owners and fallbacks that did not.
 pub fn check_all_replied(silent: &[u16]) -> Result<(), Violation> {
     match silent.first() {
         None => Ok(()),
@@ -33,7 +33,7 @@ pub fn check_all_replied(silent: &[u16]) -> Result<(), Violation> {
     }
 }
 
-/// Judges a response by the number of owners that replied to its coordinator, and the number that it needs or claims.
+/// Checks that at least as many owners replied as a response claims or needs.
 pub fn check_replies(replies: usize, claimed: usize) -> Result<(), Violation> {
     if replies >= claimed {
         return Ok(());
@@ -42,7 +42,7 @@ pub fn check_replies(replies: usize, claimed: usize) -> Result<(), Violation> {
     Err(Violation::new(Property::P14, what))
 }
 
-/// Judges a success by the quorum that its request asked for. Fallbacks do not count in a strict request.
+/// Checks a success against the requested quorum. Fallbacks do not count in a strict request.
 pub fn check_quorum(
     (owners, fallbacks): (u8, u8),
     quorum: u8,
@@ -53,21 +53,20 @@ pub fn check_quorum(
     })
 }
 
-/// Judges a replica's reply: one that is being rebuilt has to say so.
+/// Checks a replica's reply: one that is being rebuilt has to say so.
 pub fn check_rebuild_reported(denies_rebuild: bool) -> Result<(), Violation> {
     let what = "a replica that is being rebuilt reports its record as complete";
     Property::P14.check(!denies_rebuild, || what.to_owned())
 }
 
-/// Judges a replica's reply that calls a record synced, by a write in it that is not.
+/// Checks a reply that reports a record as synced. `unsynced` is a write in it that is not.
 pub fn check_sync_reported(unsynced: Option<WriteId>) -> Result<(), Violation> {
     let Some(write) = unsynced else { return Ok(()) };
     let what = format!("a replica reports write {write} as synced before it is");
     Err(Violation::new(Property::P14, what))
 }
 
-/// Judges a "not found" that calls itself complete. `held` are the versions that nodes held from the request to the
-/// response.
+/// Checks a "not found" that claims to be complete. `held` are the versions that nodes held from the request until the response.
 pub fn check_complete(oracle: &KeyOracle, held: &[(u16, Bits)]) -> Result<(), Violation> {
     let is_there =
         |version: &usize| oracle.is_undeleted(*version) && !oracle.reclaimed().contains(*version);
@@ -83,7 +82,7 @@ pub fn check_complete(oracle: &KeyOracle, held: &[(u16, Bits)]) -> Result<(), Vi
     Ok(())
 }
 
-/// Judges a mint: its client must not have been told that the write failed.
+/// Checks a mint: its client must not have been told that the write failed.
 pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     if oracle.failed().contains(write as usize) {
         return Err(Violation::new(
@@ -94,7 +93,7 @@ pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges a stored or returned set.
+/// Checks that a stored or returned version set contains no failed write.
 pub fn check_seen(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     for dot in &seen.live {
         let Some(version) = oracle.version_of(*dot) else { continue };
@@ -109,9 +108,8 @@ pub fn check_seen(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges the stamp of a write in a bucket in which the last write wins, by the wall clocks of the key's owners and
-/// fallbacks when it was minted. It must be within `most_ms` of a majority of the owners' clocks, or of all these
-/// clocks. A stamp from the future would win against every other write until then.
+/// Checks the timestamp of a last-write-wins write against the wall clocks at its mint. It must be within `most_ms` of a majority of the
+/// owners, or of owners and fallbacks together. A timestamp in the future would beat every write until then.
 pub fn check_stamp(
     stamp_ms: u64,
     owners_ms: &[u64],

@@ -1,10 +1,10 @@
-//! P15: what a read shows of a large value is exactly the bytes of one write, or an error.
+//! P15: reading a large value returns exactly the bytes of one write, or an error.
 //!
-//! Never a prefix, and never a mixture of two values or of two attempts to send one. "Replaced" is said only of a value that was, and "damaged"
-//! only if more was destroyed than was promised, which no plan does.
+//! It never returns a prefix, or a mixture of two values or upload attempts. The error "replaced" requires that the value was replaced. The
+//! error "damaged" requires a loss beyond the guarantee, which no plan causes.
 //!
-//! An acknowledged value survives the loss of N / 2 nodes, and with three zones or more of any one zone. At full redundancy on six nodes or more
-//! it survives the loss of any two. These rules are written here a second time, from the manual.
+//! An acknowledged value survives the loss of N / 2 nodes or, with three or more zones, of any one zone. At full redundancy on six or more
+//! nodes it survives the loss of any two. These rules are implemented here from the manual, independently of the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,17 +19,17 @@ pub type Holdings = BTreeMap<u16, BTreeSet<u8>>;
 /// The zone of each member.
 pub type Zones = BTreeMap<u16, Zone>;
 
-/// What a part has to survive: the loss of any so many nodes, or else of any one zone.
+/// The redundancy guarantee of a part: it survives the loss of any `nodes` nodes, or of any one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Promise {
     /// How many nodes, up to 2.
     pub nodes: usize,
-    /// Whether a zone.
+    /// Whether the loss of a zone is covered.
     pub zone: bool,
 }
 
 impl Promise {
-    /// The full redundancy on these members, in a bucket with so many copies.
+    /// The guarantee at full redundancy on these members, with replication factor `copies`.
     pub fn of(members: &Zones, copies: usize) -> Self {
         let nodes = if members.len() >= 6 { 2 } else { copies / 2 };
         let zone = members.values().collect::<BTreeSet<_>>().len() >= 3;
@@ -55,7 +55,7 @@ impl Promise {
     }
 }
 
-/// Judges the fragments of a part of which `needed` give it back.
+/// Checks that `needed` fragments of a part remain after any loss that its guarantee covers.
 pub fn check_redundancy(
     part: u64,
     held: &Holdings,
@@ -70,7 +70,7 @@ pub fn check_redundancy(
     Err(Violation::new(Property::P15, what))
 }
 
-/// Judges a fragment of a part that holders are told to be durable on a node.
+/// Checks that a fragment confirmed as durable on a node was sealed there.
 pub fn check_confirmed(
     (part, index): (u64, u8),
     node: u16,
@@ -85,7 +85,7 @@ pub fn check_confirmed(
     Err(Violation::new(Property::P15, what))
 }
 
-/// Judges a value's length, as a read tells it before any of its bytes. `stored` is that of the write, if it stored a large value.
+/// Checks the size that a read reports. `stored` is the size written, if the write was a large value.
 pub fn check_size(stored: Option<u64>, size: u64) -> Result<(), Violation> {
     if stored == Some(size) {
         return Ok(());
@@ -94,7 +94,7 @@ pub fn check_size(stored: Option<u64>, size: u64) -> Result<(), Violation> {
     Err(Violation::new(Property::P15, what))
 }
 
-/// Judges the hash of what a node says that it has stored.
+/// Checks the hash that a node reports for the bytes that it stored.
 pub fn check_hash(sent: [u8; 16], stored: [u8; 16]) -> Result<(), Violation> {
     if sent == stored {
         return Ok(());
@@ -103,7 +103,7 @@ pub fn check_hash(sent: [u8; 16], stored: [u8; 16]) -> Result<(), Violation> {
     Err(Violation::new(Property::P15, what))
 }
 
-/// Judges the bytes of a range.
+/// Checks the bytes of a range.
 pub fn check_range(write: WriteId, stored: Option<&[u8]>, read: &[u8]) -> Result<(), Violation> {
     if stored == Some(read) {
         return Ok(());
@@ -112,7 +112,7 @@ pub fn check_range(write: WriteId, stored: Option<&[u8]>, read: &[u8]) -> Result
     Err(Violation::new(Property::P15, what))
 }
 
-/// Judges a reader that was told that its value had been replaced.
+/// Checks a reader that was told that its value had been replaced.
 pub fn check_replaced(write: WriteId, is_replaced: bool) -> Result<(), Violation> {
     if is_replaced {
         return Ok(());
@@ -121,7 +121,7 @@ pub fn check_replaced(write: WriteId, is_replaced: bool) -> Result<(), Violation
     Err(Violation::new(Property::P15, what))
 }
 
-/// A value whose fragments are gone although nothing replaced it.
+/// Reports a live value whose fragments are lost.
 pub fn check_lost(write: WriteId) -> Result<(), Violation> {
     let what = format!("the bytes of write {write} are lost");
     Err(Violation::new(Property::P15, what))

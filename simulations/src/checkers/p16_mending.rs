@@ -1,8 +1,8 @@
-//! P16: what was lost of a large value is reconstructed, and the value has its full redundancy again.
+//! P16: lost fragments are reconstructed, and each large value regains full redundancy.
 //!
-//! Some time after all faults have ended, every fragment of every part is there, on the nodes of its preference list in the last layout and on no
-//! others. It survives what the manual says. No fragment is stored twice without need, and unless zones or a large N ask for something else, each
-//! node has as many as the others or one more.
+//! Some time after healing, every fragment exists, and only on nodes of its part's preference list in the final layout. The part survives
+//! the losses that the manual guarantees. No fragment is duplicated needlessly. The nodes' fragment counts differ by at most one, unless
+//! zones or a large N require otherwise.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +16,15 @@ use crate::violation::{Property, Violation};
 pub struct Spread {
     /// How many there should be.
     pub fragments: u8,
-    /// How many give the part back.
+    /// How many are needed to decode the part.
     pub needed: usize,
-    /// What each node that should hold some has.
+    /// The fragments on each node of the preference list.
     pub held: Holdings,
     /// The other nodes that hold some.
     pub outside: Vec<u16>,
 }
 
-/// Judges one part of a value in a bucket with so many copies.
+/// Checks the placement of one part, with replication factor `copies`.
 pub fn check(part: u64, spread: &Spread, members: &Zones, copies: usize) -> Result<(), Violation> {
     let (promise, held) = (Promise::of(members, copies), &spread.held);
     let survives = |held: &Holdings| promise.breach(held, spread.needed, members).is_none();
@@ -52,7 +52,7 @@ pub fn check(part: u64, spread: &Spread, members: &Zones, copies: usize) -> Resu
     Err(Violation::new(Property::P16, what))
 }
 
-/// Judges what a node reports in the end.
+/// Checks what a node reports in the end.
 pub fn check_status(node: u16, status: LargeValueStatus) -> Result<(), Violation> {
     if status.is_safe() && status.lost.known == 0 {
         return Ok(());

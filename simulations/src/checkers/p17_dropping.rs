@@ -1,34 +1,34 @@
-//! P17: no fragment goes that a version needs which nothing replaced, or an upload that nobody aborted.
+//! P17: fragment GC never removes a fragment that a live value or an open upload needs.
 //!
-//! Every removal of a sealed fragment is judged when its file goes. Only what another node holds as well, what no end of the upload named, and
-//! what has rotted may go from a value that stands.
+//! Every removal of a sealed fragment is checked. A live value may lose only fragments that another node also holds, that are not in its
+//! manifest, or that are corrupt.
 //!
-//! A value that was replaced may lose its fragments once a majority of the key's owners know it durably, because the only one that has heard of
-//! the later write might lose it with its disk. That is judged when a node comes to know that its value was replaced. Where two layouts serve
-//! it takes a majority by each, and where fewer owners than that are not gone, all of them.
+//! A replaced value may lose its fragments once the replacing write is durable on a majority of the key's owners: a single owner could lose
+//! that write with its disk. This is checked when a node concludes that the value was replaced. During a layout change it takes a majority
+//! in each layout, or all remaining owners if fewer remain.
 //!
-//! That nobody knows an upload must not be found while an owner or fallback is down or being rebuilt. This is judged as a rule, not by a loss: within the
-//! fault budget another node knows what that owner has lost, and all are asked. Nor may it be found while the layout changes.
+//! No node may conclude that an upload is unknown during a layout change, or while an owner or fallback is down or rebuilding. The rule is
+//! checked directly, because breaking it loses no data within the fault budget: all nodes are asked, and another still knows the upload.
 
 use crate::fragments::Fragment;
 use crate::violation::{Property, Violation};
 
-/// What is true of a fragment that goes.
+/// Whether a removed fragment is still needed, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Its upload was aborted, or nobody was told that it had begun.
+    /// Its upload was aborted, or its start was never acknowledged.
     Nobody,
     /// Its upload is open.
     Upload,
-    /// It is part of a value that nothing replaced, and no other node holds the same.
+    /// It belongs to a live value, and no other node holds it.
     Value,
-    /// Another node holds the same.
+    /// Another node holds the same fragment.
     Spare,
     /// Its value was replaced.
     Replaced,
 }
 
-/// Judges the removal of a fragment.
+/// Checks the removal of a fragment.
 pub fn check(fragment: Fragment, need: Need) -> Result<(), Violation> {
     let why = match need {
         Need::Nobody | Need::Spare | Need::Replaced => return Ok(()),
@@ -40,8 +40,8 @@ pub fn check(fragment: Fragment, need: Need) -> Result<(), Violation> {
     Err(Violation::new(Property::P17, what))
 }
 
-/// Judges a node that has found out that a value was replaced: so many of the key's `owners` by one layout know it durably, and so
-/// many are `left`.
+/// Checks the conclusion that a value was replaced. Of the key's `owners` in one layout, `left` remain and `known_by` durably hold the
+/// replacement.
 pub fn check_replaced(
     upload: u64,
     known_by: usize,
@@ -56,14 +56,14 @@ pub fn check_replaced(
     Err(Violation::new(Property::P17, what))
 }
 
-/// A node has found out that an upload was replaced which never was a value. It may still become one.
+/// Reports a node that considers an unfinished upload replaced. The upload could still finish.
 pub fn check_was_value(upload: u64) -> Result<(), Violation> {
     let what =
         format!("upload {upload:x} is taken for a replaced value, and has never been a value");
     Err(Violation::new(Property::P17, what))
 }
 
-/// Judges a node that has found out that all nodes agree on an upload, or that none knows it. `unable` could not tell, all the while.
+/// Checks the conclusion that all nodes agree on an upload, or that none knows it. `unable` was down or rebuilding throughout.
 pub fn check_unanimous(upload: u64, unable: Option<u16>) -> Result<(), Violation> {
     let Some(node) = unable else { return Ok(()) };
     let what = format!(
@@ -72,7 +72,7 @@ pub fn check_unanimous(upload: u64, unable: Option<u16>) -> Result<(), Violation
     Err(Violation::new(Property::P17, what))
 }
 
-/// Judges the same node by its epoch.
+/// Checks that no such conclusion is drawn during a layout change.
 pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
     Property::P17.check(is_resting, || {
         format!(
@@ -81,20 +81,20 @@ pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
     })
 }
 
-/// Judges a node that offers a spare fragment. `absent` is in the part's preference list, and was down whenever the node can have planned that.
-/// A plan without it may leave too many fragments with the others.
+/// Checks an offer to give up a spare fragment. `absent` is a node of the preference list that was down while the offer was planned.
+/// Planning without it can leave too many fragments on the other nodes.
 pub fn check_offer(part: u64, absent: Option<u16>) -> Result<(), Violation> {
     let Some(node) = absent else { return Ok(()) };
     let what = format!("a spare fragment of part {part:x} is given up while node {node} is down");
     Err(Violation::new(Property::P17, what))
 }
 
-/// Judges a node's offers. It neither removes an abandoned one's fragment nor vouches for it, so a layout change may wait for ever.
+/// Checks that no offer is abandoned. Its fragment would be neither removed nor vouched for, which could block a layout change for ever.
 pub fn check_offers_end(is_abandoned: bool) -> Result<(), Violation> {
     Property::P17.check(!is_abandoned, || "a fragment stays offered".to_owned())
 }
 
-/// Judges a start: `lost` is a fragment that was durable and is not there.
+/// Checks a start: `lost` is a fragment that was durable and is not there.
 pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
     match lost {
         None => Ok(()),

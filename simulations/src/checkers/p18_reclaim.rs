@@ -1,13 +1,13 @@
-//! P18: what nobody needs goes.
+//! P18: garbage is collected.
 //!
-//! After faults and some time for reclaim rounds, no owner holds a tombstone, and no disk a fragment that no live version names: neither of a
-//! value that was replaced or deleted, nor of an upload that was aborted, nor of a part that was sent twice.
+//! Some time after healing, no owner holds a tombstone, and no disk holds a fragment that no live version refers to. That includes the
+//! fragments of replaced and deleted values, of aborted uploads, and of parts that were resent.
 
 use crate::fragments::Fragment;
 use crate::oracle::Seen;
 use crate::violation::{Property, Violation};
 
-/// Judges an owner's record after the reclaim rounds.
+/// Checks an owner's record after the tombstone GC rounds.
 pub fn check(node: u16, seen: &Seen) -> Result<(), Violation> {
     if !seen.live.is_empty() || seen.clock.is_empty() {
         return Ok(());
@@ -16,7 +16,7 @@ pub fn check(node: u16, seen: &Seen) -> Result<(), Violation> {
     Err(Violation::new(Property::P18, what))
 }
 
-/// Judges a node's disk: `left` is a fragment that no live version names.
+/// Checks a node's disk: `left` is a fragment that no live version names.
 pub fn check_left(node: u16, left: Option<Fragment>) -> Result<(), Violation> {
     match left {
         None => Ok(()),

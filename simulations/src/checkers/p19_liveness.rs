@@ -1,15 +1,15 @@
-//! P19: every operation ends in time, and no work goes on for ever.
+//! P19: every operation ends in time, and all background work terminates.
 //!
-//! While faults run, an operation must get a response only if its coordinator stayed up, awake and reachable for the
-//! client. After healing every operation must, and the cluster must come to rest within a bounded number of events.
+//! During faults, an operation must get a response only if its coordinator stayed up, unpaused and reachable. After healing, every
+//! operation must get one, and the cluster must become idle within a bounded number of events.
 //!
-//! Membership may be wrong about any peer while faults run. After healing, every node considers exactly those peers
-//! alive that are, within a bound. A node that lost sight of all others must find them again by itself.
+//! Failure detection may be wrong during faults. After healing, every node must know exactly which peers are alive within a bounded time. A
+//! node that lost contact with all peers must rejoin by itself.
 
 use crate::history::{Outcome, Row};
 use crate::violation::{Property, Violation};
 
-/// Judges an operation whose coordinator was up all the time, after its deadline and the response's delay.
+/// Checks an operation whose coordinator was up all the time, after its deadline and the response's delay.
 pub fn check_ended(row: &Row) -> Result<(), Violation> {
     if row.outcome == Outcome::Pending {
         return Err(Violation::new(
@@ -24,7 +24,7 @@ pub fn check_ended(row: &Row) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges an operation after healing: it must succeed.
+/// Checks an operation after healing: it must succeed.
 pub fn check_succeeded(row: &Row) -> Result<(), Violation> {
     check_ended(row)?;
     if row.outcome != Outcome::Ok {
@@ -40,7 +40,7 @@ pub fn check_succeeded(row: &Row) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges the number of events that a phase after healing took.
+/// Checks the number of events that a phase after healing took.
 pub fn check_rest(events: u64, allowed: u64) -> Result<(), Violation> {
     if events > allowed {
         return Err(Violation::new(
@@ -51,8 +51,7 @@ pub fn check_rest(events: u64, allowed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges the number of ticks in a row after healing without any other event. Background work may yield, but must
-/// complete.
+/// Checks the number of ticks in a row after healing without any other event. Background work may yield, but must complete.
 pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
     if ticks > allowed {
         let what = format!("something waits for ever: {ticks} deadlines came, and nothing else");
@@ -61,7 +60,7 @@ pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges whether a node is still refilling when all others have been up and connected for long enough.
+/// Checks whether a node is still rebuilding when all others have been up and connected for long enough.
 pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
     match is_refilling {
         true => Err(Violation::new(Property::P19, "refilling does not end".to_owned())),
@@ -69,7 +68,7 @@ pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
     }
 }
 
-/// Judges the number of steps between an engine and its store that one input caused.
+/// Checks the number of steps between an engine and its store that one input caused.
 pub fn check_turn(steps: u64, allowed: u64) -> Result<(), Violation> {
     if steps > allowed {
         let what = format!(
@@ -80,8 +79,8 @@ pub fn check_turn(steps: u64, allowed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges membership: `seen` are the peers that a node considers alive, `expected` those that are up and reachable,
-/// `within_ms` after the last change. Both ascend.
+/// Checks membership: `seen` are the peers that a node considers alive, `expected` those that are up and reachable, `within_ms` after the
+/// last change. Both ascend.
 pub fn check_members(seen: &[u16], expected: &[u16], within_ms: u64) -> Result<(), Violation> {
     if seen == expected {
         return Ok(());

@@ -1,23 +1,21 @@
 //! P1: no acknowledged write is lost.
 //!
-//! At the end, what all owners of a key hold together must account for every acknowledged write: it is live,
-//! superseded by a known version, deleted, or reclaimed after a delete. A write with an unknown outcome may be there
-//! or not.
+//! At the end, what all owners of a key hold together must account for every acknowledged write: it is live, superseded by a known version,
+//! deleted, or reclaimed after a delete. A write with an unknown outcome may be there or not.
 //!
-//! A strict read whose quorum overlaps the write's (`r + w > n`) must account for every write that was acknowledged
-//! before the read began.
+//! A strict read whose quorum overlaps the write's (`r + w > n`) must account for every write that was acknowledged before the read began.
 //!
-//! A listing asks one owner of each partition, which may lack recent writes. So a key must be listed only if all its
-//! owners durably held the same live version before the listing began, and nothing has deleted it since.
+//! A listing asks one owner of each partition, which may lack recent writes. So a key must be listed only if all its owners durably held
+//! the same live version before the listing began, and nothing has deleted it since.
 //!
-//! An owner that lost records must not answer "not found" until it is refilled. It then holds every version that
-//! another owner durably held when the loss was noticed, unless that owner has lost it too.
+//! An owner that lost records must not answer "not found" until it is rebuilt. It then holds every version that another owner durably held
+//! when the loss was noticed, unless that owner has lost it too.
 
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Judges what all owners together hold at the end. `owed` are the acknowledged writes that must be accounted for.
+/// Checks what all owners together hold at the end. `owed` are the acknowledged writes that must be accounted for.
 pub fn check_final(oracle: &KeyOracle, owed: &Bits, owners: &[Seen]) -> Result<(), Violation> {
     let mut known = oracle.reclaimed().clone();
     for seen in owners {
@@ -34,8 +32,8 @@ pub fn check_final(oracle: &KeyOracle, owed: &Bits, owners: &[Seen]) -> Result<(
     }
 }
 
-/// Judges a strict read. `owed` are the writes acknowledged before it began, `seen` is what it returned. If it found
-/// nothing, `seen` is empty, and only deletes can account for owed writes.
+/// Checks a strict read. `owed` are the writes acknowledged before it began, `seen` is what it returned. If it found nothing, `seen` is
+/// empty, and only deletes can account for owed writes.
 pub fn check_strict_read(oracle: &KeyOracle, owed: &Bits, seen: &Seen) -> Result<(), Violation> {
     let known = oracle.known(seen);
     let nothing_found = seen.clock.is_empty();
@@ -73,7 +71,7 @@ pub struct Page<'a> {
     pub next: Option<&'a [u8]>,
 }
 
-/// Judges the order, the beginning and the length of a page.
+/// Checks the order, the beginning and the length of a page.
 pub fn check_page(page: &Page<'_>) -> Result<(), Violation> {
     let ascending = page.keys.is_sorted_by(|left, right| left < right);
     let begins = page.keys.first().is_none_or(|first| Some(*first) > page.after);
@@ -84,7 +82,7 @@ pub fn check_page(page: &Page<'_>) -> Result<(), Violation> {
     Err(Violation::new(Property::P13, what))
 }
 
-/// Judges a page by the keys that are certainly live in the partitions that it covers.
+/// Checks that a page lists every key that is certainly live in the partitions that it covers.
 pub fn check_listed(page: &Page<'_>, certain: &[&[u8]]) -> Result<(), Violation> {
     let within =
         |key: &&&[u8]| Some(**key) > page.after && page.next.is_none_or(|next| **key <= next);
@@ -101,8 +99,8 @@ pub fn check_listed(page: &Page<'_>, certain: &[&[u8]]) -> Result<(), Violation>
     }
 }
 
-/// Judges one key at an owner that was refilled. `held` are the versions that another owner held when the loss was
-/// noticed and still holds, `here` those that the refilled one has.
+/// Checks one key at an owner that was rebuilt. `held` are the versions that another owner held when the loss was noticed and still holds,
+/// `here` those that the rebuilt one has.
 pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
     match held.first_missing_from(here) {
         None => Ok(()),
@@ -114,13 +112,13 @@ pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
     }
 }
 
-/// Judges a source's first page for a rebuild: the source must have synced the writes that it had minted when it was asked.
+/// Checks a source's first page for a rebuild: the source must have synced the writes that it had minted when it was asked.
 pub fn check_first_page(is_early: bool) -> Result<(), Violation> {
     let what = "a source first answers a rebuild before its own writes are synced";
     Property::P1.check(!is_early, || what.to_owned())
 }
 
-/// Judges the end of a rebuild by one source. `later` is another one that first answered after this one was last read.
+/// Checks one source of a finished rebuild. `later` is another source whose first answer came after this one was last read.
 pub fn check_read_again(source: u16, later: Option<u16>) -> Result<(), Violation> {
     let Some(later) = later else { return Ok(()) };
     let what =

@@ -4,7 +4,7 @@
 
 use crate::violation::{Property, Violation};
 
-/// Judges the trace hashes of two runs of one plan.
+/// Checks the trace hashes of two runs of one plan.
 pub fn check(first: u64, second: u64) -> Result<(), Violation> {
     if first == second {
         return Ok(());

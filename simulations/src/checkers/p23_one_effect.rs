@@ -1,10 +1,8 @@
-//! P23: an operation id has one effect, through whichever coordinators it was retried, and no acknowledged one is
-//! lost.
+//! P23: an operation takes effect once, even if it is retried through other coordinators.
 //!
-//! A counter is the sum of the operations that it includes, each once: all acknowledged ones, and any of those with
-//! an unknown outcome. The amounts are chosen so that the sum shows how many operations it includes and, if few are
-//! in doubt, which. A set contains every element whose add was acknowledged and which no operation may have removed,
-//! and none that was never added.
+//! A counter includes every acknowledged increment exactly once, and each increment with an unknown outcome at most once. The amounts are
+//! chosen so that the sum reveals how many increments it includes and, if few are in doubt, which ones. A set contains every acknowledged
+//! element that no operation may have removed, and no element that was never added.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +15,7 @@ pub const fn amount(write: WriteId) -> u64 {
     (1 << 32) + write as u64 * write as u64
 }
 
-/// Judges a counter: `must` are the writes that it must include, `may` all that it can include.
+/// Checks a counter: `must` are the writes that it must include, `may` all that it can include.
 pub fn check_counter(
     value: i128,
     must: &BTreeSet<WriteId>,
@@ -29,7 +27,7 @@ pub fn check_counter(
     let rest = value - sum(&mut must.iter().copied());
     let open: Vec<WriteId> = may.difference(must).copied().collect();
     let amounts = || open.iter().map(|write| i128::from(amount(*write)));
-    // The open writes ascend, and so do their amounts. These are the least and the most that one of them make, two, and so on.
+    // The amounts ascend, so this yields the smallest and largest sum of one open write, of two, and so on.
     let bounds = amounts().zip(amounts().rev()).scan((0, 0), |(least, most), (low, high)| {
         (*least, *most) = (*least + low, *most + high);
         Some(*least..=*most)
@@ -46,8 +44,8 @@ pub fn check_counter(
     Err(Violation::new(Property::P23, what))
 }
 
-/// Judges a retry that minted `version` and claims that no replica had an earlier attempt. `held` are the versions
-/// that nodes held from the request to the response.
+/// Checks a retry that minted `version` and claims that no replica had an earlier attempt. `held` are the versions that nodes held from the
+/// request to the response.
 pub fn check_repeated(
     oracle: &KeyOracle,
     version: usize,
@@ -70,7 +68,7 @@ pub fn check_repeated(
     }
 }
 
-/// Judges a set of write numbers: `must` are the adds that it must contain, `may` all that it can contain.
+/// Checks a set of write numbers: `must` are the adds that it must contain, `may` all that it can contain.
 pub fn check_set(
     elements: &BTreeSet<WriteId>,
     must: &BTreeSet<WriteId>,

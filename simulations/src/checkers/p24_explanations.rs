@@ -1,10 +1,9 @@
-//! P24: every difference between owners has a reason, and the reason is true.
+//! P24: `kv key why` explains every difference between replicas correctly.
 //!
-//! If an owner lacks an event that others know, the explanation must say so and why. The reason is compared with what
-//! the simulator saw: who minted the event and when, which acknowledgements and refusals reached the minter, when its
-//! detector reported the owner down, and which process started when. Ages are rounded to milliseconds, and a
-//! testimony is given at some moment between request and response, so a reason is false only if it is false at every
-//! such moment.
+//! If an owner lacks a dot that others have, the explanation must report that with a reason. The reason is compared with the simulator's
+//! record: who minted the dot and when, which acknowledgements and refusals reached the minter, when it considered the owner down, and when
+//! each process started. Ages are rounded to milliseconds, and a replica reports at some moment between request and response, so a reason
+//! is false only if it is false at every such moment.
 
 use crate::violation::{Property, Violation};
 
@@ -20,7 +19,7 @@ pub enum Claim {
         by: u16,
         /// Why.
         cause: Cause,
-        /// How long before the testimony it gave up, in nanoseconds.
+        /// How many nanoseconds before its report it gave up.
         ago_ns: u64,
     },
     /// The write is still under way.
@@ -32,7 +31,7 @@ pub enum Claim {
     Damaged,
     /// The owner lost records.
     Refilling,
-    /// A reclaim round removed the owner's record.
+    /// A tombstone GC round removed the owner's record.
     Reclaimed,
     /// The coordinator is unknown, and one of these.
     OneOf(Vec<Suspect>),
@@ -56,8 +55,7 @@ pub enum Cause {
 pub struct Suspect {
     /// The node.
     pub node: u16,
-    /// How far back it remembers, in nanoseconds before its testimony; none if it did not reply or has no memory of
-    /// the event.
+    /// How many nanoseconds before its report its event log begins; `None` if it did not reply or has no entry for the event.
     pub remembers_ns: Option<u64>,
     /// Whether it lacked the event when it replied.
     pub lacks: bool,
@@ -82,13 +80,13 @@ pub struct Truth {
     pub down: Vec<(u64, Option<u64>)>,
     /// Whether the owner's store found a damaged record.
     pub damaged: bool,
-    /// Whether the owner's store is refilling, or was.
+    /// Whether the owner's store is rebuilding, or was.
     pub refilling: bool,
-    /// Whether a reclaim round told the owner to remove its record.
+    /// Whether a tombstone GC round told the owner to remove its record.
     pub reclaimed: bool,
 }
 
-/// Judges one reason. The request was sent at `asked_ns`, the response at `told_ns`.
+/// Checks one reason. The request was sent at `asked_ns`, the response at `told_ns`.
 pub fn check(
     claim: &Claim,
     truth: &Truth,
@@ -113,7 +111,7 @@ pub fn check(
             judge(*by == truth.minter && is_told && is_caused, claim, truth)
         }
         Claim::UnderWay { by } => {
-            // A node that was paused begins late, and has the whole time from then on.
+            // A paused node starts the write late, and then has the full timeout.
             let may_be = asked_ns <= truth.deadline_ns.max(truth.minted_ns) + 2_000 * MS;
             judge(*by == truth.minter && may_be, claim, truth)
         }
@@ -126,7 +124,7 @@ pub fn check(
                     let is_before = truth.minted_ns <= told_ns.saturating_sub(remembers_ns);
                     is_before || suspect.lacks && truth.minted_ns >= asked_ns
                 });
-                // A store that applies a write after its engine gave it up leaves no entry in the engine's memory.
+                // A write that the store applies after the engine has given up leaves no entry in the engine's event log.
                 let was_given_up = truth.minted_ns > truth.deadline_ns;
                 suspect.node == truth.minter && (forgot || was_given_up)
             };
@@ -147,7 +145,7 @@ fn judge(is_true: bool, claim: &Claim, truth: &Truth) -> Result<(), Violation> {
     }
 }
 
-/// Judges that the findings name exactly what an owner lacks. Each list has actors with their highest known counters.
+/// Checks that the findings name exactly what an owner lacks. Each list has actors with their highest known counters.
 pub fn check_noticed(
     others: &[(u64, u64)],
     own: &[(u64, u64)],

@@ -1,15 +1,14 @@
-//! P25: a value expires when its write said, by the right time, even if the clock of one node is wrong.
+//! P25: a value expires at the requested time, even if one node's clock is wrong.
 //!
-//! All times are milliseconds. The right time is that of an exact clock.
+//! All times are in milliseconds, measured by an exact clock.
 
 use crate::violation::{Property, Violation};
 
-/// How far the time of nodes may be from the right one. A node trusts its own clock within a second of the others, a
-/// plan may set those wrong by another second, and a reply by which a clock is known is off by half its round trip, a
-/// second at most.
+/// The maximum error of a node's time. A node trusts its own clock within one second of its peers', a plan may skew those by another
+/// second, and a clock reading is off by half its round trip, at most one second.
 pub const BOUND_MS: u64 = 3_000;
 
-/// Judges the expiry of a value with a time to live that was written between two moments.
+/// Checks the expiry of a value with a time to live that was written between two moments.
 pub fn check_written(
     at_ms: u64,
     ttl_ms: u64,
@@ -25,7 +24,7 @@ pub fn check_written(
     Err(Violation::new(Property::P25, what))
 }
 
-/// Judges a read that began at `asked_ms` and returned a value that expires at `at_ms`.
+/// Checks a read that began at `asked_ms` and returned a value that expires at `at_ms`.
 pub fn check_shown(at_ms: u64, asked_ms: u64) -> Result<(), Violation> {
     if at_ms + BOUND_MS >= asked_ms {
         return Ok(());
@@ -34,7 +33,7 @@ pub fn check_shown(at_ms: u64, asked_ms: u64) -> Result<(), Violation> {
     Err(Violation::new(Property::P25, what))
 }
 
-/// Judges a read that ended at `answered_ms` and hid a value that expires at `at_ms` as expired.
+/// Checks a read that ended at `answered_ms` and hid a value that expires at `at_ms` as expired.
 pub fn check_hidden(at_ms: u64, answered_ms: u64) -> Result<(), Violation> {
     if at_ms <= answered_ms + BOUND_MS {
         return Ok(());

@@ -1,13 +1,12 @@
-//! P2: after faults and some time for exchanges, all owners of a key hold the same live versions, whether or not a
-//! client has read it.
+//! P2: eventual consistency. After healing and anti-entropy, all owners of a key hold the same live versions, even if no client reads it.
 //!
-//! Clocks may differ: an owner without a record is not given a tombstone, and a clock entry that no live version
-//! needs may be missing.
+//! Vector clocks may differ: an owner without a record is not sent a tombstone, and a clock entry that no live version needs may be
+//! missing.
 
 use crate::oracle::{Seen, ShadowDot};
 use crate::violation::{Property, Violation};
 
-/// Judges the owners of one key, each with its node number.
+/// Checks the owners of one key, each with its node number.
 pub fn check(owners: &[(u16, Seen)]) -> Result<(), Violation> {
     let Some(((first, expected), rest)) = owners.split_first() else { return Ok(()) };
     let expected = live(expected);

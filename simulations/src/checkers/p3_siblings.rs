@@ -8,7 +8,7 @@ use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen};
 use crate::violation::{Property, Violation};
 
-/// Judges one stored or returned set.
+/// Checks one stored or returned set.
 pub fn check(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     let mut live = Vec::with_capacity(seen.live.len());
     for dot in &seen.live {
@@ -56,7 +56,7 @@ fn check_size(oracle: &KeyOracle, seen: &Seen, siblings: usize) -> Result<(), Vi
     Ok(())
 }
 
-/// Judges a read of a bucket in which the last write wins: it returns one value at most.
+/// Checks a read of a last-write-wins bucket: it returns one value at most.
 pub fn check_winner(seen: &Seen) -> Result<(), Violation> {
     if seen.live.len() <= 1 {
         return Ok(());

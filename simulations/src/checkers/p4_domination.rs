@@ -7,9 +7,9 @@
 use crate::oracle::{KeyOracle, Seen};
 use crate::violation::{Property, Violation};
 
-/// Judges one stored set.
+/// Checks one stored set.
 pub fn check(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
-    // A reclaim round may have dropped the clock entries of what superseded a version.
+    // A tombstone GC round may have dropped the clock entries of what superseded a version.
     let known = oracle.with_reclaimed(oracle.recorded(seen));
     match oracle.covered(&seen.clock).first_missing_from(&known) {
         None => Ok(()),

@@ -5,7 +5,7 @@
 use crate::oracle::{KeyOracle, ShadowDot, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Judges a mint before it is registered.
+/// Checks a mint before it is registered.
 pub fn check_mint(oracle: &KeyOracle, write: WriteId, dot: ShadowDot) -> Result<(), Violation> {
     if let Some(version) = oracle.version_of(dot) {
         let other = oracle.versions()[version].write;

@@ -7,7 +7,7 @@
 use crate::oracle::{KeyOracle, Seen, covers};
 use crate::violation::{Property, Violation};
 
-/// Judges a reply: the clock of its context and the dots of the values that came with it.
+/// Checks a reply: the clock of its context and the dots of the values that came with it.
 pub fn check_reply(oracle: &KeyOracle, reply: &Seen) -> Result<(), Violation> {
     if let Some(dot) = reply.live.iter().find(|dot| !covers(&reply.clock, **dot)) {
         return Err(Violation::new(
@@ -41,7 +41,7 @@ pub fn check_reply(oracle: &KeyOracle, reply: &Seen) -> Result<(), Violation> {
     }
 }
 
-/// Judges a mint with a context: the stored clock must descend from the context's.
+/// Checks a mint with a context: the stored clock must descend from the context's.
 pub fn check_mint(context: &[(u64, u64)], stored: &[(u64, u64)]) -> Result<(), Violation> {
     let missing = context.iter().find(|(actor, counter)| {
         !stored.iter().any(|(known, reached)| known == actor && reached >= counter)
@@ -57,7 +57,7 @@ pub fn check_mint(context: &[(u64, u64)], stored: &[(u64, u64)]) -> Result<(), V
     }
 }
 
-/// Judges a write whose context was forged or belongs to another key: it must be refused.
+/// Checks a write whose context was forged or belongs to another key: it must be refused.
 pub fn check_bad_context(refused_as_such: bool, minted: bool) -> Result<(), Violation> {
     if minted {
         return Err(Violation::new(

@@ -1,18 +1,17 @@
-//! P7: a session reads what it wrote, and nothing older than what it has read.
+//! P7: sessions guarantee read-your-writes and monotonic reads.
 //!
-//! Every later read of a session, through any node, must account for what its earlier operations wrote or returned:
-//! as live, superseded by a known version, deleted, or reclaimed. What the context of a reply covers counts as
-//! returned; P6 checks that a context covers no more than that.
+//! Every read of a session, through any node, must account for the writes that the session has made or read: each is live, superseded by a
+//! known version, deleted, or garbage-collected. A version counts as read if the reply's context covers it; P6 checks that context.
 //!
-//! The strict reads of a key are judged like one session, whichever clients ask: each must account for what earlier
-//! ones returned, even for writes that were never acknowledged.
+//! All strict reads of a key are checked as one session, across clients. Each must account for the results of earlier ones, including
+//! writes that were never acknowledged.
 
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Judges a read of a session. `owed` are the writes that the session had seen when the read began. `clock` is that of
-/// the reply's context, empty if nothing was found.
+/// Checks a read of a session. `owed` are the writes that the session had seen when the read began. `clock` is that of the reply's context,
+/// empty if nothing was found.
 pub fn check_read(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Result<(), Violation> {
     match unaccounted(oracle, owed, clock) {
         None => Ok(()),
@@ -24,7 +23,7 @@ pub fn check_read(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Resu
     }
 }
 
-/// Judges a session's token. `owed` are the writes that it has seen and that a read could miss, `listed` the dots in the token.
+/// Checks a session's token. `owed` are the writes that it has seen and that a read could miss, `listed` the dots in the token.
 pub fn check_token(
     oracle: &KeyOracle,
     owed: &Bits,
@@ -52,8 +51,7 @@ pub fn seen(oracle: &KeyOracle, clock: &[(u64, u64)]) -> Bits {
     oracle.closure(oracle.covered(clock).iter())
 }
 
-/// Judges a strict read. `owed` are the writes that earlier strict reads returned, `clock` is that of the reply's
-/// context.
+/// Checks a strict read. `owed` are the writes that earlier strict reads returned, `clock` is that of the reply's context.
 pub fn check_strict_read(
     oracle: &KeyOracle,
     owed: &Bits,
@@ -70,8 +68,8 @@ pub fn check_strict_read(
     }
 }
 
-/// Judges a write that a strict read returns: `copies` owners durably hold it, and `needed` must, so that every later
-/// strict read meets one of them.
+/// Checks a write that a strict read returns: `copies` owners durably hold it, and `needed` must, so that every later strict read meets one
+/// of them.
 pub fn check_lasting(write: WriteId, copies: usize, needed: usize) -> Result<(), Violation> {
     if copies >= needed {
         return Ok(());
@@ -82,8 +80,8 @@ pub fn check_lasting(write: WriteId, copies: usize, needed: usize) -> Result<(),
     Err(Violation::new(Property::P7, what))
 }
 
-/// Judges a version that a session's read returns. It must be among the `synced` ones, which have reached some node's
-/// disk: otherwise a power cut could lose it, and the session's next read would go back.
+/// Checks a version that a session's read returns. It must be among the `synced` ones, which have reached some node's disk: otherwise a
+/// power cut could lose it, and the session's next read would go back.
 pub fn check_synced(oracle: &KeyOracle, version: usize, synced: &Bits) -> Result<(), Violation> {
     if synced.contains(version) || oracle.reclaimed().contains(version) {
         return Ok(());

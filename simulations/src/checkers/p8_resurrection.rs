@@ -1,17 +1,15 @@
-//! P8: what was deleted and reclaimed never comes back.
+//! P8: deleted values are never resurrected after tombstone GC.
 //!
-//! Without its tombstone nothing keeps a deleted version away. So once an owner has durably removed the tombstone, no
-//! node may come to hold a version that it covered: not from a hint, a late message, a repair, or an owner that was
-//! down. A removal must not take along a version that was never deleted.
+//! Only its tombstone suppresses a deleted version. So once an owner has durably removed the tombstone, no node may store a version that it
+//! covered, whether from a hint, a late message, a repair or an owner that was down. GC must never remove an undeleted version.
 //!
-//! In each store, a record that was durably removed must stay away after a power cut with damaged indexes, both as a
-//! value and as a tombstone.
+//! A durably removed record must not return, as a value or as a tombstone, after a power cut that damages the index.
 
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Judges what `node` holds of a key whose record it had durably removed.
+/// Checks what `node` holds of a key whose record it had durably removed.
 pub fn check_removed(node: u16, seen: &Seen) -> Result<(), Violation> {
     if seen.clock.is_empty() && seen.live.is_empty() {
         return Ok(());
@@ -23,7 +21,7 @@ pub fn check_removed(node: u16, seen: &Seen) -> Result<(), Violation> {
     ))
 }
 
-/// Judges a record: it must not contain a version that was reclaimed on any node.
+/// Checks a record: it must not contain a version that was reclaimed on any node.
 pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     let live = seen.live.iter().filter_map(|dot| oracle.version_of(*dot));
     match live.into_iter().find(|version| oracle.reclaimed().contains(*version)) {
@@ -36,7 +34,7 @@ pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation
     }
 }
 
-/// Judges a mint: a late attempt of an operation whose version was reclaimed must not be applied again.
+/// Checks a mint: a late attempt of an operation whose version was reclaimed must not be applied again.
 pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     if !oracle.write_is_in(write, oracle.reclaimed()) {
         return Ok(());
@@ -45,7 +43,7 @@ pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     Err(Violation::new(Property::P8, what))
 }
 
-/// Judges the removal of the clock entries of these versions: all of them must have been replaced or deleted.
+/// Checks the removal of the clock entries of these versions: all of them must have been replaced or deleted.
 pub fn check_spent(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation> {
     let is_left = |version: &usize| oracle.is_undeleted(*version) && !oracle.is_replaced(*version);
     match versions.iter().find(is_left) {
@@ -58,8 +56,8 @@ pub fn check_spent(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation>
     }
 }
 
-/// Judges the removal of a record that accounted for these versions: all of them must have been deleted. Those whose
-/// clock entries were removed earlier were judged then.
+/// Checks the removal of a record that accounted for these versions: all of them must have been deleted. Those whose clock entries were
+/// removed earlier were checked then.
 pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation> {
     let is_left =
         |version: &usize| oracle.is_undeleted(*version) && !oracle.reclaimed().contains(*version);
@@ -73,13 +71,13 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
     }
 }
 
-/// Judges a node that reports an undisturbed watch. The same process must have watched throughout, with no hint and no loss of records.
+/// Checks a node that reports an undisturbed watch. The same process must have watched throughout, with no hint and no loss of records.
 pub fn check_quiet(is_undisturbed: bool) -> Result<(), Violation> {
     let what = "a node reports an undisturbed watch to a reclaim round, though it has restarted, held a hint or lost records";
     Property::P8.check(is_undisturbed, || what.to_owned())
 }
 
-/// What the leader of a reclaim round has heard of one participant.
+/// One participant's answers to the leader of a tombstone GC round.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Answers {
     /// When it first reported that it watches.
@@ -90,7 +88,7 @@ pub struct Answers {
     pub is_quiet: bool,
 }
 
-/// Judges a leader that begins to fence, or that `drops` the tombstones, by the answers of one participant.
+/// Checks that one participant's answers allow the leader to fence or, if `drops` is set, to drop the tombstones.
 pub fn check_step(
     node: u16,
     answers: Answers,
@@ -103,7 +101,7 @@ pub fn check_step(
     })
 }
 
-/// Judges the removal of a tombstone by the age of its last delete.
+/// Checks that the grace period since the last delete has passed when a tombstone is removed.
 pub fn check_rested(deleted_ms: u64, rest_ms: u64) -> Result<(), Violation> {
     Property::P8.check(deleted_ms >= rest_ms, || {
         format!("a tombstone is removed after {deleted_ms} ms, and has to stay for {rest_ms}")

@@ -1,14 +1,13 @@
-//! P9: hints are bounded and lose nothing.
+//! P9: hinted handoff uses bounded space and loses no write.
 //!
-//! A fallback ends a hint only when its owner has durably had all of it. It drops one only when the write has its W
-//! copies without it. The size of its hints is limited, and none are left once all owners have been up for long
-//! enough.
+//! A fallback removes a hint as delivered only after the owner has durably stored all its versions. It drops an undelivered hint only if
+//! the write has W other copies. No hints remain once all owners have been up for long enough.
 
 use crate::bits::Bits;
 use crate::oracle::KeyOracle;
 use crate::violation::{Property, Violation};
 
-/// Judges the end of a hint: `held` are the versions that it covers, `given` those that its owner ever held durably.
+/// Checks the end of a hint: `held` are the versions that it covers, `given` those that its owner ever held durably.
 pub fn check_forgotten(
     oracle: &KeyOracle,
     held: &Bits,
@@ -27,8 +26,7 @@ pub fn check_forgotten(
     }
 }
 
-/// Judges a hint that its store drops: for each version that it covers, its other copies that count, and how many
-/// its write needed.
+/// Checks a dropped hint. `held` yields each version in it, its number of other copies, and the number that its write needed.
 pub fn check_dropped(
     oracle: &KeyOracle,
     held: impl IntoIterator<Item = (usize, usize, usize)>,
@@ -45,8 +43,8 @@ pub fn check_dropped(
     Ok(())
 }
 
-/// Judges a fallback's record of a key: `durable` are its durable versions, `is_listed` says whether the store lists
-/// it as a hint. Hints that cannot be read at the moment are listed as well.
+/// Checks a fallback's record of a key: `durable` are its durable versions, `is_listed` says whether the store lists it as a hint. Hints
+/// that cannot be read at the moment are listed as well.
 pub fn check_held(oracle: &KeyOracle, durable: &Bits, is_listed: bool) -> Result<(), Violation> {
     let version = durable.iter().next().filter(|_| !is_listed);
     match version.map(|version| oracle.versions()[version].write) {
@@ -58,7 +56,7 @@ pub fn check_held(oracle: &KeyOracle, durable: &Bits, is_listed: bool) -> Result
     }
 }
 
-/// Judges the size of a node's hints.
+/// Checks the size of a node's hints.
 pub fn check_bounded(bytes: usize, most: usize) -> Result<(), Violation> {
     if bytes <= most {
         return Ok(());
@@ -67,7 +65,7 @@ pub fn check_bounded(bytes: usize, most: usize) -> Result<(), Violation> {
     Err(Violation::new(Property::P9, what))
 }
 
-/// Judges the number of hinted keys after all owners have been up for long.
+/// Checks the number of hinted keys after all owners have been up for long.
 pub fn check_drained(keys: usize) -> Result<(), Violation> {
     if keys == 0 {
         return Ok(());

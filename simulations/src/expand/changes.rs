@@ -1,7 +1,7 @@
-//! Changes of the cluster: in some seeds operators add, remove, replace and weigh nodes while everything else goes on.
+//! Adds layout changes to some seeds: operators add, remove, replace and reweight nodes during the workload and the faults.
 //!
-//! The moments at which a change is delicate are short, and faults at random times seldom meet them. So such seeds also lay ambushes:
-//! when the moment comes at some node, that node is struck, and clients and other operators get busy.
+//! The critical moments of a change are short, so faults at random times seldom hit them. These seeds therefore add triggers: when a node
+//! reaches such a moment, a fault hits it, and clients and other operators send requests.
 
 mod episodes;
 
@@ -10,13 +10,13 @@ use crate::plan::{
 };
 use crate::streams::{Purpose, Stream};
 
-/// The least time of a plan for each change, in microseconds: about what one takes among faults.
+/// The minimum run time per change: about as long as a change takes during faults.
 const CHANGE_US: u64 = 1_200_000;
 
-/// Nodes of such a plan at most.
+/// The maximum number of nodes in a plan with changes.
 const MOST_NODES: u16 = 7;
 
-/// How often a patient operator tries again: enough to wait for the change before.
+/// Enough operator retries to outlast the previous change.
 const RETRIES: u8 = 12;
 
 /// Lets operators change the cluster in two plans of five. One in eight of those is an episode about epochs, and one in
@@ -87,7 +87,7 @@ fn add_spares(own: &mut Stream, plan: &mut Plan) {
     }
 }
 
-/// Makes a plan last at least so long, by pauses between runs of events. Events that were close to each other mostly stay so.
+/// Extends a plan to `least_us` by inserting pauses between groups of events. Neighbouring events mostly stay close.
 fn stretch(plan: &mut Plan, least_us: u64) {
     const RUN: usize = 4;
     let pauses = plan.events.len().div_ceil(RUN).max(1) as u64;
@@ -102,16 +102,16 @@ fn stretch(plan: &mut Plan, least_us: u64) {
     plan.heal_at_us = heal_at_us;
 }
 
-/// The operators' work so far, and the cluster as it would be if all of it had succeeded.
+/// Generates operator events, and tracks the membership that would result if all of them succeeded.
 struct Shift {
     own: Stream,
     nodes: u16,
     members: Vec<u16>,
     spares: Vec<u16>,
-    /// The operations of the plan, of which ambushes use copies.
+    /// The plan's operations, which triggers copy.
     operations: Vec<Operation>,
     next_id: u32,
-    /// When the present change is asked for.
+    /// When the current change is asked for.
     at_us: u64,
     events: Vec<PlanEvent>,
 }
@@ -152,7 +152,7 @@ impl Shift {
     }
 
     fn next_layout(&mut self) -> Move {
-        // Who joins and who leaves: one, several, or a whole row.
+        // How many nodes join and leave: up to a whole replica set.
         let counts = [(1, 0), (1, 0), (3, 0), (0, 1), (0, 2), (1, 1), (2, 2), (3, 3), (0, 0)];
         let (joining, leaving) = self.own.pick(&counts);
         let join: Vec<u16> = self.spares.drain(..self.spares.len().min(joining)).collect();
@@ -172,7 +172,7 @@ impl Shift {
         wanted
     }
 
-    /// Ambushes for the next change.
+    /// Adds triggers for the next change.
     fn lay_ambushes(&mut self) {
         let moments = [
             Moment::Promised,
@@ -204,7 +204,7 @@ impl Shift {
         }
     }
 
-    /// One of the plan's operations once more, under a number of its own.
+    /// A copy of a random operation of the plan, with a new id.
     fn operation(&mut self) -> Option<Action> {
         let like = self.operations.get(self.own.below(self.operations.len() as u64) as usize)?;
         let operation = Operation { id: self.next_id, ..like.clone() };
@@ -212,7 +212,7 @@ impl Shift {
         Some(Action::Operation(operation))
     }
 
-    /// What an ambush does to a node.
+    /// A random fault or operator step for a trigger.
     fn strike(&mut self) -> Action {
         let (node, for_us) = (self.any_node(), self.own.exponential(1_000, 300_000));
         Action::Fault(match self.own.below(12) {

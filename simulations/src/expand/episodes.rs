@@ -1,7 +1,7 @@
-//! Episodes: sequences of events that broke similar systems, with random nodes and times.
+//! Episodes: scripted sequences of events that broke similar systems, with randomised nodes and delays.
 //!
-//! Each event of such a sequence is a common fault, but chance would combine all of them in one of many thousand
-//! seeds. So some seeds play one of these sequences, with small variations, in a cluster without other faults.
+//! Each event is a common fault, but only one random seed in many thousands would combine them all. So some seeds play one of these
+//! sequences, with small variations, in a cluster without other faults.
 
 use crate::plan::{
     Action, ContextChoice, DetectorPlan, DiskPlan, Fault, IndexDamage, NetworkPlan, Operation,
@@ -9,7 +9,7 @@ use crate::plan::{
 };
 use crate::streams::{Purpose, Stream};
 
-/// Replaces the plan of one seed in ten by an episode, and says whether it did.
+/// Replaces the plan of one seed in ten by an episode, and returns whether it did.
 pub(super) fn relive(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 62);
     let rare = own.below(256);
@@ -51,7 +51,7 @@ pub(super) fn relive(plan: &mut Plan) -> bool {
     true
 }
 
-/// Episodes for few seeds: either most runs of them reach what they are for, or each takes as long as ten other runs.
+/// Episodes that get few seeds, because most runs reach their target state, or because one run costs as much as ten others.
 fn relive_rarely(plan: &mut Plan, own: Stream, rare: u64) {
     calm(plan);
     plan.topology.nodes = 4;
@@ -79,7 +79,7 @@ const MANY: u16 = 150;
 /// More keys than a page of hints lists.
 const HUNDREDS: u16 = 300;
 
-/// Damages after which most indexes are caught up and not rebuilt. A rebuilt index names every record.
+/// Kinds of damage after which most indexes catch up from the log. A full rebuild would index every record.
 const KEPT_INDEXES: [IndexDamage; 4] =
     [IndexDamage::Whole, IndexDamage::Whole, IndexDamage::Unflushed, IndexDamage::Stale];
 
@@ -132,7 +132,7 @@ impl Story {
         plan.heal_at_us = plan.events.last().map_or(0, |event| event.at_us) + 1_000_000;
     }
 
-    /// Adds an event about `ms` after the last one, a quarter more or less.
+    /// Adds an event `ms` after the last one, with up to 25% jitter.
     fn after(&mut self, ms: u64, action: Action) {
         let last_us = self.events.last().map_or(0, |event| event.at_us);
         let gap_us = self.own.between(750 * ms, 1_250 * ms);
@@ -194,8 +194,8 @@ impl Story {
         self.get(1_200, first, false);
     }
 
-    /// The newest copy rots after its index entry was written, the other one is out of reach, and the third owner has
-    /// an older version.
+    /// The newest copy is corrupted after its index entry was written, the other one is out of reach, and the third owner has an older
+    /// version.
     fn loses_the_newest_copy(&mut self) {
         let [writer, holder, behind] = self.three();
         self.put(10, writer, 0);
@@ -268,8 +268,8 @@ impl Story {
         }
     }
 
-    /// A coordinator does not reach an owner and sends a fallback a hint, after another node has deleted the key and
-    /// while a reclaim round for it runs.
+    /// A coordinator does not reach an owner and sends a fallback a hint, after another node has deleted the key and while a tombstone GC
+    /// round for it runs.
     fn deletes_what_a_fallback_is_still_given(&mut self) {
         for _ in 0..3 {
             let from = self.own.below(4) as u16;
@@ -283,8 +283,8 @@ impl Story {
         }
     }
 
-    /// Fallbacks hold hints of hundreds of keys, and may have to recover them. One node may lose its disk and be
-    /// refilled. All keys are listed at once.
+    /// Fallbacks hold hints of hundreds of keys, and may have to recover them. One node may lose its disk and be rebuilt. All keys are
+    /// listed at once.
     fn holds_hundreds_of_keys(&mut self) {
         let node = self.own.below(4) as u16;
         self.fault(5, Fault::OwnersAway { key: 0, owners: 2, down_us: 400_000 });

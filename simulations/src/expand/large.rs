@@ -1,7 +1,7 @@
-//! Large values: some seeds store them beside small ones.
+//! Adds large values to some seeds, beside the small ones.
 //!
-//! Pieces and parts of a few bytes, and rounds of a few milliseconds, let a short run meet every boundary. Such seeds have one or two keys, so that
-//! values meet, and reclaim tombstones, because nobody can tell before that an upload was aborted.
+//! Pieces and parts of a few bytes, and very short maintenance intervals, let a short run hit every boundary. These seeds use one or two
+//! keys, so that writes conflict. They enable tombstone GC, because holders cannot tell before it that an upload was aborted.
 
 mod episodes;
 
@@ -11,10 +11,10 @@ use crate::plan::{
 };
 use crate::streams::{Purpose, Stream};
 
-/// Operations of such a plan at most. Each upload takes some ten requests.
+/// The maximum number of operations in such a plan. Each upload takes about ten requests.
 const MOST: usize = 40;
 
-/// Lets one seed in six store large values. Says whether the plan has become an episode.
+/// Lets one seed in six store large values. Returns whether the plan has become an episode.
 pub(super) fn store(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 63);
     if own.below(6) > 0 {
@@ -125,7 +125,7 @@ fn add_faults(plan: &mut Plan, faults: Vec<(u64, Fault)>) {
     plan.events.sort_by_key(|event| event.at_us);
 }
 
-/// Lets none, half or all of the uploads and readings take the direct path.
+/// Sends none, half or all of the transfers over the direct path.
 fn go_directly(own: &mut Stream, plan: &mut Plan) {
     let halves = own.below(3);
     for event in &mut plan.events {
@@ -138,8 +138,8 @@ fn go_directly(own: &mut Stream, plan: &mut Plan) {
     }
 }
 
-/// In one direct upload of three a node fails at about the time of the first pieces. Random faults seldom come between the placing of a part
-/// and its sealing.
+/// In one direct upload of three a node fails at about the time of the first pieces. Random faults seldom come between the placing of a
+/// part and its sealing.
 fn disturb_holders(own: &mut Stream, plan: &mut Plan) {
     let begun_us = plan.disk.commit_us + 2 * (plan.network.minimum_us + plan.network.mean_us);
     let is_direct = |event: &&PlanEvent| match &event.action {
@@ -168,7 +168,7 @@ fn has_faults(plan: &Plan) -> bool {
     plan.events.iter().any(|event| matches!(event.action, Action::Fault(_)))
 }
 
-/// Turns most operations into uploads and readings of large values.
+/// Turns most operations into uploads and downloads of large values.
 fn enlarge(own: &mut Stream, operation: &mut Operation, large: LargePlan, keys: u16) {
     let drawn = own.below(8);
     let key = own.below(keys.into()) as u16;
@@ -197,7 +197,7 @@ fn enlarge(own: &mut Stream, operation: &mut Operation, large: LargePlan, keys: 
     };
 }
 
-/// A length at the boundary of a piece or part, or one byte beside it.
+/// A length within one byte of a piece or part boundary.
 fn size(own: &mut Stream, large: LargePlan) -> u32 {
     let (piece, part) = (large.piece_bytes, large.part_bytes());
     let boundary = own.pick(&[0, piece, part, part, 2 * part, 3 * part]);
@@ -214,7 +214,7 @@ fn end(own: &mut Stream) -> UploadEnd {
     }
 }
 
-/// Half of these seeds have fragments that rot and disks without room for them.
+/// Adds corrupted fragments and full disks to half of these seeds.
 fn damage_fragments(own: &mut Stream, plan: &mut Plan) {
     let last_us = plan.events.last().map_or(0, |event| event.at_us);
     if own.below(2) == 0 || !has_faults(plan) {

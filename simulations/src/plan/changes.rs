@@ -1,7 +1,7 @@
-//! The part of a plan that changes the cluster: operators, and ambushes that wait for a moment of a change.
+//! The part of a plan that changes the cluster: operators, and triggers that wait for a moment of a change.
 //!
-//! A step says what its operator wants, whatever the cluster is like by then: who is a member already does not join, and who is none
-//! does not leave. So every event of a plan can be removed without making nonsense of the others.
+//! A step states a goal and is valid in any cluster state: joining a member or removing a non-member does nothing. So any event can be
+//! removed from a plan without invalidating the others.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,36 +24,36 @@ pub struct Operator {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
 pub enum Step {
-    /// Another layout. It leaves out whoever is dead for good.
+    /// Moves to a new layout, which omits permanently failed nodes.
     Move(Move),
-    /// Back to the layout from which data is being copied.
+    /// Cancels the running change and returns to the previous layout.
     Cancel,
-    /// A table for buckets with another number of copies. No key of the plan is in it.
+    /// Adds a replication class. No key of the plan belongs to it.
     AddClass {
-        /// That number.
+        /// Its replication factor.
         copies: u8,
     },
-    /// A machine dies for good, and is named lost. Skipped if that is more harm than the cluster promises to bear.
+    /// A node fails permanently and is declared lost. Skipped if that exceeds the fault budget.
     Lose {
         /// The node.
         lost: u16,
-        /// Whether those who are left begin a new lineage, for which they need no majority.
+        /// Whether this is a forced recovery: the remaining nodes start a new generation, without needing a majority.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         anew: bool,
-        /// After how long the machine runs again with its old disk, though it was named lost.
+        /// After how long the machine runs again with its old disk, though it was declared lost.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         back_us: Option<u64>,
     },
 }
 
-/// How a layout differs from the present one.
+/// How a layout differs from the current one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Move {
     /// Nodes that get partitions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<u16>,
-    /// Nodes that give up theirs, and go.
+    /// Nodes that hand over their partitions and leave.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub leave: Vec<u16>,
     /// Nodes with their new weights.
@@ -64,7 +64,7 @@ pub struct Move {
     pub zones: Vec<(u16, u8)>,
 }
 
-/// An action that waits for a moment. It happens once at most, and never after healing.
+/// An action that waits for a moment of a layout change (`ambush` in JSON). It fires at most once, and never after healing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ambush {
     /// What it waits for.
@@ -75,28 +75,28 @@ pub struct Ambush {
     /// How long after the moment the action happens.
     #[serde(default)]
     pub delay_us: u64,
-    /// Whether the action is turned on the node at which the moment came. See [`Action::aim`].
+    /// Whether the action is redirected to the node that reached the moment. See [`Action::aim`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub aimed: bool,
     /// What happens.
     pub action: Box<Action>,
 }
 
-/// A moment in a node's part in a change.
+/// A point in one node's progress through a layout change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Moment {
     /// A voter's promise is on its disk.
     Promised,
-    /// What a voter has accepted is on its disk.
+    /// A voter's accepted proposal is on its disk.
     Accepted,
-    /// A node begins to act by two layouts.
+    /// A node adopts an epoch in which two layouts serve.
     Copying,
     /// A new owner of some key has copied everything.
     Copied,
-    /// A node begins to act by one layout again, after the switch or a cancel.
+    /// A node returns to one serving layout, after the switch or a cancel.
     Switched,
-    /// The same of a node that no longer owns some key, and has not handed it over yet.
+    /// Like `Switched`, at a former owner of some key that has not handed it over yet.
     Displaced,
     /// A node learns that the change is over.
     Rested,
@@ -120,7 +120,7 @@ impl Operator {
 }
 
 impl Action {
-    /// What happens in the end: the action itself, or that of an ambush.
+    /// The action itself, or the innermost action of a trigger.
     pub fn bare(&self) -> &Self {
         match self {
             Self::Ambush(ambush) => ambush.action.bare(),
@@ -128,7 +128,7 @@ impl Action {
         }
     }
 
-    /// The same, to be changed.
+    /// Like [`Self::bare`], but mutable.
     pub fn bare_mut(&mut self) -> &mut Self {
         match self {
             Self::Ambush(ambush) => ambush.action.bare_mut(),
@@ -136,7 +136,7 @@ impl Action {
         }
     }
 
-    /// Turns the action on a node: it is asked, or named lost, or the fault strikes it. Faults of links and groups stay as they are.
+    /// Redirects a request, node loss or single-node fault to `target`. Faults of links and groups are unchanged.
     pub fn aim(&mut self, target: u16) {
         match self.bare_mut() {
             Self::Operation(operation) => operation.node = target,

@@ -1,15 +1,15 @@
-//! The part of a plan that makes it lifelike.
+//! The settings of a timed plan (`lifelike` in JSON).
 //!
-//! The plans of seeds hunt bugs: their queues are tiny, their links do what no connection does, and their times mean nothing. A lifelike
-//! plan answers how long something takes. Its nodes have the settings of production, work costs processor time, links have a speed and
-//! send again what they lose, and clients choose their nodes as the client libraries do. The same checkers judge both.
+//! Plans from seeds search for bugs: their queues are tiny, their links are harsher than real ones, and their timings mean nothing. A timed
+//! plan measures how long things take. Its nodes use production settings, work costs CPU time, links have a bandwidth and retransmit lost
+//! packets, and clients choose nodes as the client libraries do. The same checkers apply to both.
 
 use kvorum_node::limits::{RECLAIM_EVERY_MS, RECLAIM_REST_MS};
 use serde::{Deserialize, Serialize};
 
 use super::{DetectorPlan, DiskPlan, NetworkPlan, PLAN_FORMAT, Plan, ReclaimPlan, Rule, Topology};
 
-/// See the page.
+/// The settings that make a plan model real timings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lifelike {
     /// The zone and weight of each node; the usual ones for those without an entry.
@@ -18,14 +18,14 @@ pub struct Lifelike {
     pub w: u8,
     /// The processor time for a message or a request. A record that is stored takes three times as much.
     pub cpu_us: u64,
-    /// When the keys are loaded, and the watch begins.
+    /// When loading the keys is finished and measuring begins.
     pub begins_at_us: u64,
     /// Present if the plan measures stale reads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<Probe>,
 }
 
-/// Where a node stands in a layout.
+/// A node's zone and weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placing {
     /// The number of its zone.
@@ -46,14 +46,14 @@ pub struct Probe {
 }
 
 impl ReclaimPlan {
-    /// The pace of real nodes.
+    /// The production settings.
     pub const fn of_production() -> Self {
         Self { every_ms: RECLAIM_EVERY_MS, rest_ms: RECLAIM_REST_MS }
     }
 }
 
 impl Plan {
-    /// A lifelike plan in which nothing happens yet. Messages and syncs take these times on average.
+    /// A timed plan without events, with these mean network and sync latencies.
     pub fn lifelike(
         seed: u64,
         topology: Topology,

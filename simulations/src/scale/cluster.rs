@@ -1,4 +1,4 @@
-//! The nodes and their network on one schedule.
+//! The event loop of a scale run.
 
 use bytes::Bytes;
 use kvorum_node::engine::{ClientId, Input, Now};
@@ -40,11 +40,10 @@ enum Event {
     Order,
 }
 
-/// See the module's page.
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     pub(super) network: Network,
-    /// How often a node has taken a peer for dead.
+    /// How often a node has declared a peer down.
     pub(super) downs: u64,
     schedule: Schedule<(usize, Event)>,
     /// When each node's next tick is scheduled.
@@ -75,12 +74,12 @@ impl Cluster {
         self.schedule.now_ns()
     }
 
-    /// All engines begin.
+    /// Starts all engines.
     pub(super) fn serve(&mut self) {
         self.spread_over_all(|| Event::Serve);
     }
 
-    /// Gives the move to a node that is not the first, which has enough to do in a change.
+    /// Submits the change to a node in the middle, because the first node is already busy during a change.
     pub(super) fn order(&mut self) {
         self.schedule.push(self.now_ns(), 0, ((self.nodes.len() - 1) / 2, Event::Order));
     }
@@ -92,7 +91,6 @@ impl Cluster {
         }
     }
 
-    /// Lets so many milliseconds pass.
     pub(super) fn run_for(&mut self, ms: u64) {
         let end_ns = self.now_ns() + ms * NS_PER_MS;
         while self.now_ns() < end_ns {
@@ -100,7 +98,7 @@ impl Cluster {
         }
     }
 
-    /// Runs until something holds of all nodes at once. False if it does not within so many milliseconds.
+    /// Runs until `holds` is true for all nodes at once. Returns false after `within_ms`.
     pub(super) fn run_until(&mut self, within_ms: u64, holds: impl Fn(&Node) -> bool) -> bool {
         let end_ns = self.now_ns() + within_ms * NS_PER_MS;
         let mut held: Vec<bool> = self.nodes.iter().map(&holds).collect();
@@ -114,7 +112,7 @@ impl Cluster {
         missing == 0
     }
 
-    /// Lets the next event happen, and says to which node.
+    /// Handles the next event and returns its node.
     fn step(&mut self) -> usize {
         let fired = self.schedule.pop().expect("membership always has a timer");
         let (at, event) = fired.event;
@@ -131,7 +129,7 @@ impl Cluster {
                 node.tick(now);
             }
             Event::Datagram { from, bytes } => {
-                // The runtime drops what is refused, too.
+                // The runtime also ignores rejected datagrams.
                 let _ = node.membership.datagram(now.mono_ns, id_of(from), &bytes);
             }
             Event::Frame { from, channel, bytes } => node.hear(now, id_of(from), channel, bytes),
@@ -148,7 +146,7 @@ impl Cluster {
         at
     }
 
-    /// Carries out what a node wants, and sets its alarm.
+    /// Executes a node's outputs and schedules its next tick.
     fn settle(&mut self, now: Now, from: usize) {
         let now_ns = now.mono_ns;
         while let Some(output) = self.nodes[from].poll(now) {

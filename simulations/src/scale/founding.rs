@@ -1,4 +1,4 @@
-//! The cluster as all of its nodes know it at the start: the last one is a member that holds nothing yet.
+//! The initial cluster state of a scale run, known to all nodes. The last node is a member without partitions.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,7 +17,6 @@ use kvorum_ring::{
 
 const BUCKET: &str = "default";
 
-/// See the module's page.
 pub(super) struct Founding {
     /// All members, ascending by id.
     pub(super) seeds: Vec<Seed>,
@@ -35,13 +34,13 @@ pub(super) fn node_of(id: NodeId) -> usize {
     (id.0 >> 64) as usize - 1
 }
 
-/// The number of a node's store: as long as a drawn one.
+/// A store id whose encoding is as long as that of a random one.
 pub(super) fn store_of(id: NodeId) -> u128 {
     !id.0
 }
 
 impl Founding {
-    /// So many nodes, at least two, with the default number of partitions.
+    /// A cluster of at least two nodes, with the default number of partitions.
     pub(super) fn new(nodes: usize) -> Founding {
         let address = |node| SocketAddr::from((Ipv4Addr::from(0x0a00_0001 + node as u32), 7_400));
         let seeds: Vec<Seed> =
@@ -95,7 +94,7 @@ fn member_view(member: MemberFact) -> MemberView {
     }
 }
 
-/// What each member has said of itself and of its store, and the bucket.
+/// The cluster metadata: each member, its store id, and the bucket.
 fn facts(seeds: &[Seed]) -> FactSet {
     let mut facts = FactSet::default();
     let bucket = BucketSettings::default().to_bytes();

@@ -1,7 +1,7 @@
-//! A local network that loses packets, and the count of what each node sends into it.
+//! A lossy local network that counts the bytes sent by each node.
 //!
-//! A datagram that is lost is gone. A stream delivers all of its frames in order, as QUIC does: a lost packet is sent again, and whatever is
-//! behind it waits. Every frame begins a packet of its own, so small frames cost somewhat more than they do on a busy connection.
+//! Datagrams are not retransmitted. A stream delivers all frames in order, as in QUIC: a lost packet is retransmitted and blocks later
+//! ones. Every frame starts a new packet, so small frames cost somewhat more than on a busy connection.
 
 use crate::streams::{Purpose, Stream};
 
@@ -14,7 +14,7 @@ const PAYLOAD_BYTES: u64 = 1_440;
 /// The length in front of a frame.
 const LENGTH_BYTES: u64 = 4;
 
-/// One way through the network.
+/// One-way latency.
 const LATENCY_NS: u64 = 500_000;
 
 /// Until a lost packet is sent again: QUIC's probe timeout with this latency and the nodes' delay of acknowledgements.
@@ -27,14 +27,14 @@ const WINDOW_PACKETS: u64 = 4;
 /// A node's line carries a gigabit a second, and its streams share it.
 const NS_PER_BYTE: u64 = 8;
 
-/// What bytes are sent for.
+/// The category under which traffic is counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Topic {
     Membership,
     Facts,
     Clocks,
     Exchanges,
-    /// Choosing and telling epochs, and the walks and handovers of a change.
+    /// Paxos, epoch announcements, streaming and handover.
     Changes,
 }
 
@@ -56,13 +56,12 @@ pub(super) enum Channel {
     Bulk,
 }
 
-/// See the module's page.
 pub(super) struct Network {
     loss_ppm: u32,
     losses: Stream,
     /// For each sender and receiver, when each stream has sent all that it was given.
     streams_free_ns: Vec<Vec<[u64; 3]>>,
-    /// The same of each node's line.
+    /// When each node's network interface will be idle.
     lines_free_ns: Vec<u64>,
     sent: Vec<Sent>,
 }

@@ -1,4 +1,4 @@
-//! One node: the production machines that talk, wired as the runtime wires them. Its store is real, empty, and takes no time.
+//! One node of a scale run: gossip, cluster metadata and the engine, wired as in the runtime. Its store is real, empty and instantaneous.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::founding::{Founding, store_of};
 use super::network::{Channel, Topic};
 use crate::streams::{Purpose, Stream};
 
-/// What a node wants of its surroundings, or has to tell them.
+/// An effect for the event loop to execute.
 pub(super) enum Output {
     Datagram {
         to: NodeId,
@@ -31,21 +31,20 @@ pub(super) enum Output {
         topic: Topic,
         bytes: Bytes,
     },
-    /// Its epoch is being written: [`Input::Kept`] is owed.
+    /// The epoch file must be written, followed by [`Input::Kept`].
     Keep,
-    /// It has taken a peer for dead.
+    /// The node has declared a peer down.
     Down,
     /// Its answer to the operator.
     Reply(Box<Response>),
 }
 
-/// See the module's page.
 pub(super) struct Node {
     pub(super) engine: Engine,
     pub(super) membership: Membership,
     facts: Facts,
     store: Opened<SimFiles, MemoryIndex>,
-    /// Until then it runs membership alone.
+    /// While false, only gossip runs.
     serves: bool,
 }
 
@@ -76,7 +75,7 @@ impl Node {
         }
     }
 
-    /// Its engine and its facts begin, with the peers that membership has found.
+    /// Starts the engine and metadata synchronisation with the peers that gossip has found.
     pub(super) fn serve(&mut self, now: Now) {
         self.serves = true;
         for node in self.membership.alive().keys() {
@@ -119,7 +118,7 @@ impl Node {
         serving.chain(self.membership.next_deadline()).min()
     }
 
-    /// Carries out what its machines want of each other, until one wants something of the surroundings or none wants anything.
+    /// Runs the node's state machines until one has an external effect or all are idle.
     pub(super) fn poll(&mut self, now: Now) -> Option<Output> {
         loop {
             let output = if let Some(output) = self.membership.poll_output() {

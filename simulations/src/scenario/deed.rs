@@ -1,6 +1,6 @@
-//! The words of a step: `kill n3`, `cut n1 to n2`, `replace n3 n6`.
+//! Parses the action of a step: `kill n3`, `cut n1 to n2`, `replace n3 n6`.
 //!
-//! A step names its nodes by words that may stand for others at each repetition (`any`, `each`). The script settles them.
+//! The selectors `any` and `each` can mean a different node at each repetition. The script resolves them.
 
 use kvorum_ring::{Weight, Zone};
 
@@ -8,7 +8,7 @@ use super::Node;
 use super::file::parse_time;
 use crate::limits;
 
-/// How each verb is written.
+/// The syntax of each action.
 const FORMS: [(&str, &str); 18] = [
     ("kill", "kill NODES"),
     ("restart", "restart NODES"),
@@ -30,19 +30,19 @@ const FORMS: [(&str, &str); 18] = [
     ("zone", "zone NODE ZONE"),
 ];
 
-/// Words that name no node or zone.
+/// Selectors, which cannot be node or zone names.
 pub(super) const RESERVED: [&str; 4] = ["any", "each", "all", "others"];
 
-/// What is done to some nodes.
+/// The action that a step applies to its nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// They die without a word, and start again.
+    /// They crash and restart.
     Kill,
-    /// They are stopped in good order, and started again.
+    /// They stop gracefully and restart.
     Restart,
-    /// The same, into a release that has to rebuild their indexes.
+    /// They restart gracefully into a release that rebuilds their indexes.
     Upgrade,
-    /// They stand still, and go on.
+    /// They pause and resume.
     Pause,
     /// They die, and start again with empty disks.
     Wipe,
@@ -50,32 +50,32 @@ pub enum Deed {
     ReplaceDisks,
     /// Nothing that they send reaches the incident's other nodes.
     Cut {
-        /// Nothing comes back, either.
+        /// Whether the reverse direction is cut too.
         both: bool,
     },
     /// Packets to them and from them are lost.
     Drop {
-        /// Of a million.
+        /// Lost packets per million.
         ppm: u32,
     },
     /// Packets to them and from them take longer.
     Delay {
-        /// By so much.
+        /// The added delay.
         us: u64,
     },
     /// Their syncs take longer.
     SlowDisk {
-        /// By so much.
+        /// The added delay.
         us: u64,
     },
     /// None of their files can grow.
     FillDisk,
     /// Their wall clocks are wrong.
     Clock {
-        /// Ahead by so much; behind if negative.
+        /// The offset: ahead if positive, behind if negative.
         ms: i64,
     },
-    /// Clients ask at another rate.
+    /// The request rate changes.
     Load {
         /// Requests a second.
         rate: u32,
@@ -84,14 +84,14 @@ pub enum Deed {
     Change(Change),
 }
 
-/// A change of the cluster, as the verbs of `kv cluster` make one.
+/// A layout change, as made by `kv cluster`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
-    /// Doors that get partitions.
+    /// Gateway nodes that get partitions.
     pub join: Vec<u16>,
-    /// Nodes that go.
+    /// Nodes that leave.
     pub leave: Vec<u16>,
-    /// Whether those are dead for good.
+    /// Whether the leaving nodes have failed permanently.
     pub lost: bool,
     /// A node with its new weight.
     pub weight: Option<(u16, u16)>,
@@ -100,18 +100,18 @@ pub struct Change {
 }
 
 impl Deed {
-    /// Whether the process is gone while it lasts.
+    /// Whether the process is stopped during the action.
     pub const fn ends_process(&self) -> bool {
         matches!(self, Self::Kill | Self::Restart | Self::Upgrade | Self::Wipe)
     }
 
-    /// Whether the process is gone or stands still while it lasts.
+    /// Whether the process is stopped or paused during the action.
     pub const fn halts(&self) -> bool {
         self.ends_process() || matches!(self, Self::Pause)
     }
 }
 
-/// The nodes that a word stands for.
+/// A node selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Who {
     Those(Vec<u16>),
@@ -123,7 +123,7 @@ pub(super) enum Who {
     Others,
 }
 
-/// A deed with its nodes and times.
+/// An action with its nodes and times.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) words: String,
@@ -131,12 +131,12 @@ pub(super) struct Step {
     pub(super) who: Who,
     /// The other end of a cut.
     pub(super) whom: Who,
-    /// When it begins, and begins again.
+    /// The start time of each repetition.
     pub(super) at_us: Vec<u64>,
     pub(super) for_us: Option<u64>,
 }
 
-/// The nodes of a scenario, while its steps are read in the order of their times.
+/// Tracks membership while the steps are parsed in time order.
 pub(super) struct Roster {
     pub(super) nodes: Vec<Node>,
     /// Those that hold partitions after the changes so far.
@@ -151,7 +151,7 @@ impl Roster {
         Self { members: members.collect(), nodes, gone: Vec::new(), n }
     }
 
-    /// The step that these words say, without its times.
+    /// Parses a step's action. The caller fills in the times.
     pub(super) fn read(&mut self, text: &str) -> Result<Step, String> {
         let text = text.split(',').map(str::trim).collect::<Vec<_>>().join(",");
         let words: Vec<&str> = text.split_whitespace().collect();
@@ -264,7 +264,8 @@ impl Roster {
         Ok(node)
     }
 
-    /// A new name makes a door. Unless it has them, an heir gets the zone and weight of the old node, and another the smallest zone.
+    /// Adds a member; an unknown name creates a gateway node first. A replacement defaults to the old node's zone and weight. Any other new
+    /// node goes into the smallest zone.
     fn comes(&mut self, name: &str, old: Option<u16>) -> Result<u16, String> {
         let node = self.position(name).unwrap_or(self.nodes.len() as u16);
         if self.members.contains(&node) || self.gone.contains(&node) {
@@ -297,7 +298,7 @@ pub(super) fn zones(nodes: &[Node]) -> Vec<&str> {
     zones
 }
 
-/// A name has to do for a directory, for a zone, and as a word of a step.
+/// A name must be valid as a directory, as a zone and as a word in a step.
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
     let is_good = name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
@@ -344,7 +345,7 @@ fn parse_rate(text: &str) -> Result<u32, String> {
     rate.ok_or(format!("a load is a number of requests a second, up to {}", limits::MAX_RATE))
 }
 
-/// How a verb is written, or which there are.
+/// The usage of an action, or the list of actions if it is unknown.
 fn form(verb: &str) -> String {
     match FORMS.iter().find(|(name, _)| *name == verb) {
         Some((_, form)) => format!("write {form}"),

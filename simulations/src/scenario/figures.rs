@@ -1,4 +1,4 @@
-//! The figures of a run: computed from its record alone, so that they mean the same in the simulator and on real processes.
+//! The results of a run. They depend only on its record, so they mean the same in the simulator and on real processes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::{Deed, Look, Record, Scenario, Script, Sighting, Work};
 use crate::history::Outcome;
 use crate::limits::{LOOK_EVERY_US, MOMENTS};
 
-/// See the page. The loading of the keys does not count.
+/// The results of a run, excluding the initial loading of the keys.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Figures {
     /// Requests that ended.
@@ -17,11 +17,11 @@ pub struct Figures {
     pub writes: u64,
     /// The reads that were answered.
     pub reads: u64,
-    /// Reads that failed, and writes that were not applied for certain.
+    /// Failed reads, and writes that were definitely not applied.
     pub refused: u64,
     /// Writes whose outcome is not known.
     pub unknown: u64,
-    /// Requests that succeeded, and took longer than the workload calls late.
+    /// Successful requests that exceeded the workload's `late` threshold.
     pub late: u64,
     /// Reads that lacked a write which was acknowledged before they began.
     pub stale: u64,
@@ -31,30 +31,31 @@ pub struct Figures {
     pub p50_us: u64,
     /// Their 99th percentile.
     pub p99_us: u64,
-    /// The longest time for which some key took no write: the wait of one write, or a row of writes that failed.
+    /// The longest time for which any key accepted no write: the latency of one write, or a series of failed writes.
     pub gap_us: u64,
     /// The fewest copies of a key on running nodes.
     pub copies: u8,
-    /// For how long it was so few.
+    /// How long the copy count stayed at that minimum.
     pub copies_for_us: u64,
     /// The largest share of keys that some owner lacked.
     pub most_behind: f64,
-    /// The most keys that were held for others at once.
+    /// The peak number of hinted keys.
     pub most_hints: u64,
-    /// From the end of the last incident, or from when the last change was asked for, until the cluster was complete for good; absent if it never was, or a property was violated.
+    /// The time from the end of the last incident, or the request of the last change, until the cluster had fully recovered. `None` if it
+    /// never did, or if a property was violated.
     pub complete_us: Option<u64>,
     /// For how long the cluster was changing; absent without a change.
     pub changing_us: Option<u64>,
-    /// Keys of which an acknowledged write went with destroyed disks.
+    /// Keys that lost an acknowledged write to destroyed disks.
     pub lost: u64,
-    /// What nodes did.
+    /// The nodes' background work.
     pub work: Work,
 }
 
-/// The requests that were due in a short time.
+/// Statistics of the requests in one short interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Moment {
-    /// Its middle.
+    /// The middle of the interval.
     pub at_us: u64,
     /// The median time that they took, with or without success.
     pub p50_us: u64,
@@ -75,7 +76,7 @@ fn percentile(sorted: &[u64], percent: usize) -> u64 {
 }
 
 impl Figures {
-    /// The figures of a run of this script.
+    /// The results of a run of this script.
     pub fn of(scenario: &Scenario, script: &Script, record: &Record) -> Self {
         let count = |is_one: &dyn Fn(&Sighting) -> bool| {
             measured(record).filter(|sighting| is_one(sighting)).count() as u64

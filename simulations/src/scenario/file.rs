@@ -1,4 +1,4 @@
-//! The text of a scenario, and its checks. An unknown key is an error: a misspelt fault that is passed over would prove nothing.
+//! Parses and validates a scenario file. Unknown keys are errors, because a run that ignored a misspelt fault would prove nothing.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +14,7 @@ use crate::limits;
 
 const SECOND_US: u64 = 1_000_000;
 
-/// Why a text is no scenario.
+/// Why a scenario is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
     /// It is not TOML, or has a key or a value that scenarios do not have.
@@ -25,15 +25,15 @@ pub enum ScenarioError {
     Setting {
         /// Its name.
         setting: &'static str,
-        /// What it may be.
+        /// The problem, with the allowed values.
         problem: String,
     },
-    /// A step makes no sense.
+    /// A step is invalid.
     #[error("line {line}: `{words}`: {problem}")]
     Step {
         /// The line of its `do`, from 1.
         line: usize,
-        /// What stands there.
+        /// The text of its `do`.
         words: String,
         /// What is wrong.
         problem: String,
@@ -129,10 +129,10 @@ fn us(time: Option<Time>) -> Option<u64> {
     time.map(|time| time.0)
 }
 
-/// The microseconds of a time such as `200us`, `1.5s` or `2h`.
+/// Parses a duration such as `200us`, `1.5s` or `2h` into microseconds.
 ///
 /// # Errors
-/// What to write instead.
+/// A message that shows the valid forms.
 pub fn parse_time(text: &str) -> Result<u64, String> {
     let digits = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
     let (number, unit) = text.split_at(digits.unwrap_or(text.len()));
@@ -247,7 +247,7 @@ impl Scenario {
         Ok(scenario)
     }
 
-    /// The simulator keeps every request and every value.
+    /// Limits the size of a run, because the simulator keeps every request and value in memory.
     fn check_size(&self) -> Result<(), ScenarioError> {
         let Workload { kind, rate, read_percent, keys, value_bytes, .. } = self.workload;
         let extra = self.steps.iter().map(|step| match step.deed {

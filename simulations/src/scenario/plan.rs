@@ -1,4 +1,4 @@
-//! A script as a plan of the simulator: a [lifelike](crate::plan::Lifelike) one, whose nodes have the settings of production.
+//! Translates a script into a [timed](crate::plan::Timing) plan, whose nodes use production settings.
 
 use kvorum_node::limits::{ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, HOLDER_AWAY_MS, ROUND_MS};
 use kvorum_node::runtime::limits::IDLE_TIMEOUT;
@@ -16,14 +16,14 @@ use crate::plan::{
 /// How long the nodes have to find each other, and later to store the last of the keys.
 const REST_US: u64 = 2_000_000;
 
-/// Messages and syncs that the last key may take beyond that, if it is a large value.
+/// Extra network and sync delays allowed for loading the last key, in case it is a large value.
 const ROUNDS_OF_LOADING: u64 = 20;
 
-/// How long after a node has died its replacement begins: `kv cluster` waits until the others miss it.
+/// The delay between a node's failure and its replacement: `kv cluster` waits until the peers consider it down.
 const AFTER_LOSS_US: u64 = IDLE_TIMEOUT.as_micros() as u64;
 
 impl Machines {
-    /// What the simulator takes for the network, the disk and the processor, in microseconds: one room, and SSDs.
+    /// The simulated network, disk and CPU times in microseconds. The defaults model a local network and SSDs.
     pub fn simulated(&self) -> [u64; 3] {
         [self.network_us.unwrap_or(200), self.disk_us.unwrap_or(1_000), self.cpu_us.unwrap_or(10)]
     }
@@ -34,7 +34,7 @@ impl Scenario {
     pub fn plan(&self, script: &Script) -> Plan {
         let workload = self.workload;
         let [network_us, disk_us, cpu_us] = self.machines.simulated();
-        // So slowly that no key is refused.
+        // Load the keys slowly enough that no write is shed.
         let apart_us = 40 * cpu_us + u64::from(workload.value_bytes) / 20 + disk_us / 100;
         let begins_at_us = 2 * REST_US
             + ROUNDS_OF_LOADING * (network_us + disk_us)
@@ -83,7 +83,7 @@ impl Scenario {
             heal_at_us: begins_at_us + self.time_us + 1,
             exchange_every_ms: EXCHANGE_EVERY_MS,
             ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
-            // Uploads that were broken off are given up in the end, which only a reclaim round makes known.
+            // Interrupted uploads are aborted at the end, and holders learn of that only after tombstone GC.
             reclaim: large.map(|_| ReclaimPlan::of_production()),
             over_budget: true,
             patience_us: limits::CLIENT_PATIENCE_US,

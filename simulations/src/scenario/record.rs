@@ -1,4 +1,4 @@
-//! What a run of a scenario leaves, simulated or real. Times are microseconds from when all keys have been written once.
+//! The raw measurements of a scenario run, simulated or real. Times are microseconds since all keys were first written.
 
 use serde::Serialize;
 
@@ -6,24 +6,24 @@ use crate::history::Outcome;
 use crate::oracle::WriteId;
 use crate::violation::Violation;
 
-/// See the page.
+/// The raw measurements of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
     /// Every request, those that load the keys included, in the order in which they were due.
     pub sightings: Vec<Sighting>,
-    /// The cluster, a few times a second, until it is complete.
+    /// Samples of the cluster, a few per second, until it has recovered.
     pub looks: Vec<Look>,
-    /// What nodes did to get there.
+    /// The background work that recovery took.
     pub work: Work,
-    /// Keys of which an acknowledged write went with the disks that the script destroyed.
+    /// Keys that lost an acknowledged write to destroyed disks.
     pub lost: u64,
-    /// Losses of disks that the simulator did not play, because its checkers could not judge what follows: when, and of which node.
+    /// The time and node of each disk loss that was skipped because the checkers could not check its consequences.
     pub left_out: Vec<(u64, u16)>,
-    /// What real nodes said when they refused a change for good, because the script had destroyed too many of them. The run ended there.
+    /// The error with which real nodes refused a change because too many of them were destroyed. The run ended there.
     pub refusal: Option<String>,
     /// The first violation.
     pub violation: Option<Violation>,
-    /// The last that is known of what nodes did before it.
+    /// The last known node events before the violation.
     pub last_events: Vec<String>,
 }
 
@@ -44,39 +44,40 @@ pub struct Sighting {
     pub outcome: Outcome,
     /// The node that answered, if that is known.
     pub node: Option<u16>,
-    /// Of a read: it lacks a write that was acknowledged before it began.
+    /// Whether a read missed a write that was acknowledged before it began.
     pub is_stale: bool,
-    /// Of a read of values: the writes that it showed. Several are siblings.
+    /// The writes whose values a read returned. More than one means siblings.
     pub shown: Vec<WriteId>,
 }
 
-/// The cluster at one moment. A key is judged by its latest write that was acknowledged [`SETTLED_US`](crate::limits::SETTLED_US) before.
+/// A sample of the cluster. Each key is represented by its latest write acknowledged at least [`SETTLED_US`](crate::limits::SETTLED_US)
+/// ago.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Look {
-    /// When.
+    /// The time of the sample.
     pub at_us: u64,
-    /// The fewest running nodes that hold a key, as owners or for them.
+    /// The fewest copies of any key on running nodes, including hints.
     pub copies: u8,
     /// The share of keys that some owner lacks, running or not.
     pub behind: f64,
-    /// Keys that running nodes hold for others.
+    /// Hinted keys on running nodes.
     pub hints: u64,
     /// Whether a change of the cluster was asked for and is not over.
     pub is_changing: bool,
-    /// Whether all nodes run and see each other, and nothing is behind, held for others, being refilled or changing.
+    /// Whether the cluster has fully recovered: all nodes are up and connected, with no stale replica, hint, rebuild or layout change.
     pub is_complete: bool,
 }
 
-/// What nodes did by themselves, in records.
+/// The nodes' background work, in records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Work {
-    /// Handed to owners that had been away.
+    /// Delivered by hinted handoff.
     pub hints_delivered: u64,
-    /// Repaired because a read found them stale.
+    /// Repaired by read repair.
     pub read_repairs: u64,
-    /// Repaired because hash trees differed.
+    /// Repaired by anti-entropy.
     pub exchanged: u64,
-    /// Given back to nodes that had lost their disks.
+    /// Restored by rebuilds after a lost disk.
     pub refilled: u64,
     /// Copied to new owners.
     pub copied: u64,
@@ -90,7 +91,7 @@ impl Work {
         self.hints_delivered + self.read_repairs + self.exchanged + self.refilled + self.copied
     }
 
-    /// Both put together, figure by figure.
+    /// Combines each pair of counters with `both`.
     #[must_use]
     pub fn with(self, other: Self, both: fn(u64, u64) -> u64) -> Self {
         Self {

@@ -5,23 +5,23 @@ use super::{Kind, Scenario};
 use crate::oracle::WriteId;
 use crate::streams::{Purpose, Stream};
 
-/// See the page. Times are microseconds from when all keys have been written once.
+/// The requests and incidents of one run. Times are microseconds since all keys were first written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Script {
     /// The seed that it was drawn from.
     pub seed: u64,
     /// The first write of each key.
     pub loading: Vec<Request>,
-    /// What clients ask afterwards, in the order of time.
+    /// The measured requests, in time order.
     pub requests: Vec<Request>,
-    /// What happens meanwhile, in the order of time.
+    /// The occurrences of the steps, in time order.
     pub incidents: Vec<Incident>,
 }
 
 /// One request of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Unique in the script. What a write stores names it.
+    /// Unique in the script. A written value contains it.
     pub id: WriteId,
     /// When it is due.
     pub at_us: u64,
@@ -33,18 +33,18 @@ pub struct Request {
     pub has_context: bool,
 }
 
-/// One happening of a step.
+/// One occurrence of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incident {
     /// When it begins.
     pub at_us: u64,
-    /// When it ends. For a change that is when it begins: the cluster says how long it takes.
+    /// When it ends. Equal to `at_us` for a layout change, whose duration depends on the cluster.
     pub until_us: u64,
     /// The words of its step, with names for `any` and `each`.
     pub words: String,
-    /// What is done.
+    /// The action.
     pub deed: Deed,
-    /// To whom.
+    /// The affected nodes.
     pub nodes: Vec<u16>,
     /// The other end of a cut.
     pub others: Vec<u16>,
@@ -56,7 +56,7 @@ impl Incident {
         self.at_us <= at_us && at_us < self.until_us
     }
 
-    /// The links that it disturbs among so many nodes, each from a sender to a receiver.
+    /// The links that it affects in a cluster of `nodes`, as sender and receiver.
     pub fn links(&self, nodes: u16) -> Vec<(u16, u16)> {
         let is_hit = |(from, to): &(u16, u16)| {
             let leads = |from, to| self.nodes.contains(from) && self.others.contains(to);
@@ -120,7 +120,7 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
             who => named(who),
         };
         let (mut nodes, others) = (settled(&step.who, &step.whom), settled(&step.whom, &step.who));
-        // Where nobody else is left, all are cut off from each other.
+        // If no other nodes remain, all are cut off from each other.
         let others =
             if others.is_empty() && step.whom == Who::Others { nodes.clone() } else { others };
         nodes.retain(|node| !step.deed.halts() || is_there(node));
@@ -142,7 +142,7 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
     incidents
 }
 
-/// Whether an incident keeps a node from being halted by another one: it is halted already, or dead for good.
+/// Whether an incident has already halted a node or failed it permanently, so that another cannot halt it.
 fn keeps(incident: &Incident, node: u16, at_us: u64) -> bool {
     match &incident.deed {
         Deed::Change(change) => change.lost && change.leave.contains(&node),
@@ -150,7 +150,7 @@ fn keeps(incident: &Incident, node: u16, at_us: u64) -> bool {
     }
 }
 
-/// Each request falls at a random moment of its own share of the time.
+/// Divides the time into equal slots, and places one request at a random point in each.
 fn requests(scenario: &Scenario, seed: u64, incidents: &[Incident]) -> Vec<Request> {
     let workload = scenario.workload;
     let loads = incidents.iter().filter_map(|incident| match incident.deed {

@@ -1,4 +1,7 @@
 //! Observes the cluster, updates the oracle, and calls the property checkers.
+//!
+//! The rules of the properties are in `crate::checkers`, which knows nothing of `World`. These modules collect the evidence and decide when
+//! a rule applies. Start with `store` (store events), `responses` (client responses) and `finish` (liveness after healing).
 
 pub(super) mod expiries;
 pub(super) mod explanations;

@@ -1,7 +1,7 @@
-//! Bugs that similar systems had when their members changed, as scripts.
+//! Scripted reproductions of bugs that similar systems had during membership changes.
 //!
-//! The numbers are those of the list of known bugs. Every script must pass without planted bugs. In a build that has the script's bug, it
-//! must violate the property that the script names. There is one partition, so in a layout of three members or fewer all are its owners.
+//! Every script must pass without planted bugs. With a bug that it names, it must violate the named property. There is one partition, so in
+//! a layout of three members or fewer, every member is an owner.
 
 use kvorum_simulations::plan::{
     Action, Ambush, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation,
@@ -15,7 +15,7 @@ use crate::plans::{operation, play, quiet};
 /// In a layout of the first four nodes, the one that owns nothing.
 const FALLBACK: u16 = 3;
 
-/// So many members and spares on quick disks, and these events at their milliseconds. Healing comes three seconds after the last.
+/// A plan with fast disks and these events, timed in milliseconds. Faults end three seconds after the last event.
 fn script(members: u16, spares: u16, events: impl IntoIterator<Item = (u64, Action)>) -> Plan {
     let event = |(at_ms, action): (u64, Action)| PlanEvent { at_us: at_ms * 1_000, action };
     let mut events: Vec<PlanEvent> = events.into_iter().map(event).collect();
@@ -41,7 +41,7 @@ fn reclaiming(plan: Plan) -> Plan {
     Plan { reclaim: Some(ReclaimPlan { every_ms: 50, rest_ms: 100 }), ..plan }
 }
 
-/// Plays a script without planted bugs, which must pass and reach these states, and with each of `bugs` that this build has.
+/// Plays a script, which must pass and reach `states`. With the feature `planted`, each of `bugs` must then violate its property.
 fn check(plan: &Plan, states: &[&str], bugs: &[(&str, Property)]) -> RunReport {
     let honest = play(plan, None, false);
     assert_eq!(honest.violation, None, "{}", honest.last_events.join("\n"));
@@ -67,7 +67,7 @@ fn write(node: u16, replaces: ContextChoice) -> Action {
     operation(0, 0, node, OperationKind::Put { key: 0, replaces, size: 64, ttl_ms: None })
 }
 
-/// A put that replaces nothing, so that no later one makes up for its loss.
+/// A put that replaces nothing, so that it cannot mask the loss of another write.
 fn put(node: u16) -> Action {
     write(node, ContextChoice::Nothing)
 }
@@ -115,7 +115,7 @@ fn wipe(node: u16) -> Action {
     Action::Fault(Fault::Wipe { node, down_us: 1_000 })
 }
 
-/// An action so many milliseconds after a moment has come at a node.
+/// An action that fires `delay_ms` after a node reaches `moment`.
 fn when(moment: Moment, node: u16, delay_ms: u64, action: Action) -> Action {
     let (at, delay_us, action) = (Some(node), delay_ms * 1_000, Box::new(action));
     Action::Ambush(Ambush { moment, at, delay_us, aimed: false, action })
@@ -326,14 +326,14 @@ fn bug_53_a_voter_that_has_forgotten_its_vote_does_not_give_another() {
 
 #[test]
 fn bug_54_a_fallback_counts_for_one_owner_of_a_move() {
-    // Of the old row 0, 1, 2 and the new row 0, 4, 5 only node 0 is there, and node 3 to stand in.
+    // Of the old owners 0, 1, 2 and the new owners 0, 4, 5, only node 0 is up. Node 3 is the fallback.
     let away = [1, 2, 4, 5].map(|node| (0, when(Moment::Copying, 0, 0, restart(node, 1_000))));
     let events = [(10, change(0, &[4, 5], &[1, 2, 3])), (0, when(Moment::Copying, 0, 100, put(0)))];
     let plan = script(4, 2, away.into_iter().chain(events));
     check(&plan, &["hint held", "node left"], &[("104-fallback-counts-twice", Property::P1)]);
 }
 
-/// The fallback holds a write for node 1, and sleeps. Both are to leave, and the key is deleted.
+/// The fallback holds a hint for node 1 and is paused. Both nodes leave, and the key is deleted.
 fn hint_on_a_node_that_leaves(for_ms: u64) -> Plan {
     let events = [
         (10, restart(1, 400)),
@@ -353,7 +353,7 @@ fn bug_57_a_hint_on_a_node_that_leaves_does_not_undo_a_delete() {
 
 #[test]
 fn bug_57_a_hint_for_a_node_that_leaves_goes_to_the_owners() {
-    // The fallback cannot reach the owners that it stands in for until one of them is none any more.
+    // The fallback cannot reach the targets of its hints until one of them has stopped being an owner.
     let cut = |to| Action::Fault(Fault::Cut { from: FALLBACK, to, both: true, for_us: 3_000_000 });
     let missed = Fault::Cut { from: 0, to: 4, both: false, for_us: 100_000 };
     let events = [

@@ -1,4 +1,4 @@
-//! Values that live for ten minutes, in a cluster of four in which one clock is an hour off.
+//! Expiry of values with a ten-minute TTL, in a cluster of four in which one clock is an hour off.
 
 use kvorum_simulations::plan::{
     ClockPlan, ContextChoice, DiskPlan, OperationKind, Plan, PlanEvent, Topology,
@@ -12,7 +12,7 @@ const NODES: u16 = 4;
 
 const VALUES: u16 = 200;
 
-/// Seeds for each wrong clock. The build with planted bugs is optimised and has time for more.
+/// Seeds for each wrong clock.
 const RUNS: u64 = if cfg!(feature = "planted") { 5 } else { 1 };
 
 const HOUR_MS: i64 = 3_600_000;
@@ -67,7 +67,7 @@ fn play(seed: u64, wrong_ms: i64, planted: Option<&str>) -> RunReport {
     plans::play(&Plan { seed, ..plan(wrong_ms) }, planted, true)
 }
 
-/// How many of the reads before, and of those after, the expiry of each value returned it.
+/// The number of reads that returned a value before its expiry, and after it.
 fn shown(report: &RunReport) -> (usize, usize) {
     let read = |line: &String| {
         let (_, told) = line.split_once("operation ")?;

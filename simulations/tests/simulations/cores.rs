@@ -1,4 +1,4 @@
-//! Work on all cores. The simulator itself starts no threads.
+//! Runs test work on all cores. The simulator itself starts no threads.
 
 use std::num::NonZero;
 use std::thread;

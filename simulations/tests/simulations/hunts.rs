@@ -1,4 +1,4 @@
-//! Every planted bug is found by plain seeds, soon, with a plan that a person can read or that shrinks to one.
+//! Random seeds find every planted bug within a budget, with a plan that is short enough to read or shrinks to one.
 
 use std::sync::Mutex;
 
@@ -11,8 +11,7 @@ use crate::cores;
 /// Seeds within which every planted bug must be found.
 const BUDGET: u64 = 2_000;
 
-/// Where the hunt begins for bugs that few seeds show. If such a seed no longer shows its bug, all seeds are looked through, and the test prints
-/// the one to write here.
+/// Known seeds for bugs that few seeds expose. If one stops working, the test searches all seeds and prints a replacement.
 const SEEDS: &[(&str, u64)] = &[
     ("2-actor-from-clock", 17),
     ("3-mark-from-merge", 68),
@@ -83,8 +82,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("153-restart-unnoticed", 57),
 ];
 
-/// Bugs that hardly one seed of the budget shows. Plans in `regress` show 91 and 154. Bug 112 needs a cluster of one member and a wipe
-/// within milliseconds, and has scripts in `changes.rs`.
+/// Bugs that random seeds hardly ever expose. Saved plans cover 91 and 154. Bug 112 needs a single-member cluster and a precisely timed
+/// wipe, and is scripted in `changes.rs`.
 const BY_HAND: &[&str] = &["91-old-row-drops", "112-refill-own-row", "154-asks-keeper-alone"];
 
 /// The most events of a readable plan.
@@ -93,8 +92,8 @@ const READABLE: usize = 30;
 /// Runs of one shrinking. Plans that are not small after two hundred rarely become so.
 const SHRINK_RUNS: u32 = 500;
 
-/// Finds a bug by the first seed whose plan shrinks so far that it can be read. Some seeds find one by a late consequence, to which
-/// everything before it leads.
+/// Searches for a seed that exposes a bug with a readable plan. Some plans do not shrink, because the violation depends on all their
+/// events.
 fn hunt(bug: &str) {
     let known = SEEDS.iter().find(|(name, _)| *name == bug).map(|(_, seed)| *seed);
     if known.is_some_and(|seed| seed < BUDGET && next_find(bug, seed, 1).is_some_and(|find| find.1))
@@ -121,7 +120,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
     let (seed, violation) = report.violations.first()?;
     let events = expand(*seed).events.len();
     if events <= READABLE {
-        // It can be read as it is. Plans of hundreds of keys take long to shrink.
+        // Already readable. Shrinking is slow for plans with hundreds of keys.
         println!("{bug}: seed {seed}, {violation:?}, {events} events as they are");
         return Some((*seed, true));
     }

@@ -1,7 +1,7 @@
-//! Bugs that similar systems had, as scripts with fixed events.
+//! Scripted reproductions of bugs that similar systems had.
 //!
-//! The numbers are those of the list of known bugs. Every script must pass without planted bugs. In a build that has
-//! the script's bug, it must violate the property that the script names.
+//! Every script must pass without planted bugs. With a bug that it names, it must violate the named property. A planted bug has the same
+//! number as its test.
 
 use kvorum_simulations::plan::{
     Action, ClockPlan, ContextChoice, DiskErrorKind, Fault, GossipPlan, IndexDamage, Operation,
@@ -36,7 +36,7 @@ fn get(id: u32, client: u16, node: u16) -> Action {
     operation(id, client, node, OperationKind::Get { key: 0 })
 }
 
-/// Plays a script without planted bugs, which must pass, and with each of `bugs` that this build has.
+/// Plays a script, which must pass. With the feature `planted`, each of `bugs` must then violate its property.
 fn check(plan: &Plan, bugs: &[(&str, Property)]) -> RunReport {
     let honest = play(plan, None, false);
     assert_eq!(honest.violation, None, "{}", honest.last_events.join("\n"));
@@ -90,7 +90,6 @@ fn cut(from: u16, to: u16, both: bool, for_ms: u64) -> Action {
     Action::Fault(Fault::Cut { from, to, both, for_us: for_ms * 1_000 })
 }
 
-/// A strict get.
 fn strict_get(id: u32, client: u16, node: u16) -> Action {
     let Action::Operation(get) = get(id, client, node) else { unreachable!("a get is one") };
     Action::Operation(Operation { strict: true, ..get })
@@ -423,7 +422,7 @@ fn bug_13_trees_that_were_saved_before_a_crash_are_not_taken_for_what_came_after
 #[test]
 fn bug_14_a_delete_leaves_the_tree_as_if_the_key_had_never_been() {
     let events = [(10, put(1, 0, 0, ContextChoice::Latest)), (500, delete(2, 0))];
-    // Exchanges make the tree include the put before the delete arrives.
+    // Anti-entropy makes the tree include the put before the delete arrives.
     let plan = Plan { exchange_every_ms: 100, ..quiet(1, 1) };
     check(&script(plan, events), &[("14-tree-keeps-deleted", Property::P12)]);
 }
@@ -479,7 +478,7 @@ fn bug_31_a_coordinator_that_dies_after_its_mint_leaves_no_definite_failure() {
     assert!(!reached(&report, "definite failure"));
 }
 
-/// The record of key 0 rots at a node, which then restarts, so that it must read the record from disk.
+/// The record of key 0 is corrupted at a node, which then restarts, so that it must read the record from disk.
 fn rots(node: u16, at_ms: u64) -> [(u64, Action); 2] {
     let (within_io, index) = (false, IndexDamage::Whole);
     [
@@ -504,8 +503,7 @@ fn bug_38_one_rotten_copy_of_three_is_healed_and_never_read() {
 
 #[test]
 fn bug_38_the_newest_copy_rots_and_an_older_one_does_not_win() {
-    // Node 2 misses the second write, and node 0's copy of it rots. Only node 1 still has it, and is paused for some
-    // time.
+    // Node 2 misses the second write, and node 0's copy of it is corrupted. Only node 1 still has it, and is paused for some time.
     let [rot, crash] = rots(0, 3_500);
     let pause = Action::Fault(Fault::Pause { node: 1, for_us: 700_000 });
     // Many other writes follow, so that the index contains it: a start reads only records that the index does not

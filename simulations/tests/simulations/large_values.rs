@@ -1,5 +1,4 @@
-//! Large values as scripts: stored, read and replaced at every boundary of their pieces and parts, through a node and on the direct path,
-//! and while the cluster changes.
+//! Scripted tests of large values: every piece and part boundary, the direct path and its fallback, and layout changes.
 
 use kvorum_simulations::plan::{
     Action, ContextChoice, Fault, LargePlan, Move, OperationKind, Operator, Plan, PlanEvent,
@@ -77,7 +76,7 @@ fn a_part_goes_through_a_node_when_a_holder_is_full_or_silent() {
     }
 }
 
-/// Values are stored and read at the node that stays, while an operator gives these orders, one every three seconds.
+/// Uploads and downloads through node 0, while an operator submits one of `steps` about every three seconds.
 fn changing(members: u16, spares: u16, steps: &[Step]) -> Plan {
     let kinds = (0..4 * steps.len() + 2).flat_map(|turn| {
         let direct = turn % 2 == 0;
@@ -110,7 +109,7 @@ fn values_are_read_throughout_while_a_cluster_grows_shrinks_and_replaces_a_node(
         let report = play(&changing(members, spares, &steps), None, false);
         assert_eq!(report.violation, None, "{steps:?}: {}", report.last_events.join("\n"));
         assert!(times(&report, "fragment mended") > 0, "{steps:?}");
-        // Each of 17 readings is of four pieces.
+        // 17 downloads of four pieces each.
         assert!(times(&report, "range read") >= 17 * 4, "{steps:?}: {:?}", report.reached);
     }
 }

@@ -1,4 +1,4 @@
-//! How long a tombstone lives in a healthy cluster, at the pace of real nodes, in virtual time.
+//! How long tombstone GC takes in a healthy cluster with production settings, in virtual time.
 
 use kvorum_node::engine::EngineOptions;
 use kvorum_node::limits::RECLAIM_EVERY_MS;

@@ -1,4 +1,4 @@
-//! A larger cluster costs each node little more, at rest and in a change. `kv sim scale` runs the large ones.
+//! The cost per node grows slowly with cluster size, both idle and during a change. `kv sim scale` runs larger clusters.
 
 use kvorum_simulations::scale::{ScaleError, ScaleOptions, ScaleReport, run};
 

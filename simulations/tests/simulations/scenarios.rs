@@ -1,4 +1,4 @@
-//! Scenarios: what their files may say, what their steps do to a simulated cluster, and how stale reads are.
+//! Scenario parsing, the effects of steps on a simulated cluster, and the staleness model.
 
 use std::sync::Mutex;
 
@@ -249,7 +249,7 @@ fn fuzz_scenarios() {
     let listed =
         "node = [{ name = \"a\", zone = \"x\", weight = 5 }, { name = \"b\", door = true }]";
     let samples = small.chain([text(listed, &[("join b", "1s", ""), ("zone a y", "2s", "")])]);
-    // What is accepted becomes a plan, with all of its requests.
+    // Every accepted scenario must yield a valid plan.
     fuzz::Target::new(samples).rounds(300).memory(256 << 20).run_on_text(|text| {
         let scenario = Scenario::parse(text).ok()?;
         let script = Script::of(&scenario, 1);

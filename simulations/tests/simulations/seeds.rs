@@ -1,7 +1,6 @@
-//! A small swarm: seeds violate nothing, repeat exactly, and reach the rare states.
+//! A small swarm: seeds violate no property, replay exactly, and reach the rare states.
 //!
-//! `kv sim run --seed S` plays one of these seeds again with its text; `kv sim swarm` plays as many as there is time
-//! for.
+//! `kv sim run --seed S` replays one seed; `kv sim swarm` runs as many as time allows.
 
 use kvorum_simulations::expand::expand;
 use kvorum_simulations::plan::{Plan, PlanEvent};
@@ -10,7 +9,7 @@ use kvorum_simulations::swarm::{Swarm, SwarmOptions};
 
 use crate::cores;
 
-/// The build with planted bugs is optimised, and plays many more seeds in the same time.
+/// The build with planted bugs runs the thorough suite; the default build stays quick.
 const SEEDS: u64 = if cfg!(feature = "planted") { 3_000 } else { 160 };
 
 fn options(source: Source) -> RunOptions {

@@ -1,4 +1,4 @@
-//! Episodes of a change: what takes three or four faults, each at its moment, with random nodes and times.
+//! Episodes for layout changes: scripted sequences of three or four precisely timed faults, with randomised nodes and delays.
 //!
 //! In a layout of three members or fewer, all members own every partition.
 
@@ -30,7 +30,8 @@ pub(super) fn relive(own: Stream, plan: &mut Plan) {
     story.end(plan);
 }
 
-/// Replaces a plan by an episode in which a slow copy of several keys is cancelled or interrupted, or in which a copy or rebuild loses a source.
+/// Replaces a plan by an episode in which a slow copy of several keys is cancelled or interrupted, or in which a copy or rebuild loses a
+/// source.
 pub(super) fn disturb_copy(own: Stream, plan: &mut Plan) {
     let shrink = plan.shrink;
     let mut story = Story::begin(own, plan);
@@ -122,7 +123,7 @@ impl Story {
         (plan.events, plan.heal_at_us) = (self.events, self.at_us + 2_000_000);
     }
 
-    /// About so many milliseconds, a quarter more or less, in microseconds.
+    /// `ms` with up to 25% jitter, in microseconds.
     fn about(&mut self, ms: u64) -> u64 {
         self.own.between(750 * ms, 1_250 * ms)
     }
@@ -165,7 +166,7 @@ impl Story {
         self.after(300, change(writer, &[], &[writer, third]));
     }
 
-    /// Two voters choose an epoch. One goes away, the other is wiped and meets the third.
+    /// Two voters choose an epoch. One is then isolated; the other is wiped and votes with the third.
     fn forgets_its_vote(&mut self) {
         let ([away, wiped, late], [one, ..]) = (self.old, self.new);
         for node in self.new.into_iter().chain([late]) {
@@ -200,7 +201,7 @@ impl Story {
         self.after(700, once(first, one));
     }
 
-    /// A member that was none in epoch 0 is wiped, and is asked together with one that has missed a write.
+    /// A member that joined after epoch 0 is wiped. A read then reaches only it and an owner that has missed a write.
     fn is_wiped_after_it_has_joined(&mut self) {
         let ([leaver, behind, writer], [joiner, ..]) = (self.old, self.new);
         self.after(20, change(writer, &[joiner], &[leaver]));

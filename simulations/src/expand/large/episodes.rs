@@ -1,4 +1,4 @@
-//! Episodes with large values: courses of events that random faults hardly ever take. A seed chooses who plays which part, and when.
+//! Episodes with large values: scripted sequences that random faults hardly ever produce. The seed chooses the nodes' roles and the delays.
 
 use crate::expand::episodes::calm;
 use crate::plan::{
@@ -26,12 +26,12 @@ const fn upload(end: UploadEnd, doubled: bool) -> OperationKind {
     OperationKind::Upload { key: KEY, replaces: LATEST, size: 40, end, resumes, doubled, direct }
 }
 
-/// All messages of a link are lost, and nobody notices.
+/// A link loses all messages without the failure detector noticing.
 const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
     Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
 }
 
-/// Replaces four in ten of the plans with large values by an episode, and says whether it did.
+/// Replaces four in ten of the plans with large values by an episode, and returns whether it did.
 pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
@@ -83,7 +83,7 @@ impl Story<'_> {
         self.after(ms, Action::Operation(operation));
     }
 
-    /// Makes it a cluster of so many nodes: the key's three owners in some order, then its fallbacks, then the others.
+    /// Resizes the cluster to `NODES`. Returns the key's three owners in random rotation, then its fallbacks, then the other nodes.
     fn cast<const NODES: usize>(&mut self) -> [u16; NODES] {
         self.plan.topology.nodes = NODES as u16;
         let mut nodes = nodes_by_preference(&self.plan.topology).expect("a calm plan has a layout");
@@ -91,8 +91,8 @@ impl Story<'_> {
         std::array::from_fn(|place| nodes[place])
     }
 
-    /// A node asks two owners whether a value was replaced. One of them has said so, and loses its disk before the other, whose links are slow,
-    /// has answered. The third has missed the later write.
+    /// A node asks two owners whether a value was replaced. One of them has said so, and loses its disk before the other, whose links are
+    /// slow, has answered. The third has missed the later write.
     fn loses_a_witness(&mut self) {
         self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
         let [misses, lost, slow] = self.cast();
@@ -109,7 +109,7 @@ impl Story<'_> {
         }
     }
 
-    /// Nodes join. Their holders hear of it late, so they hand back the fragments that the others hand over.
+    /// Nodes join, but their bulk machines learn of it late, so they send back the fragments that the others migrate to them.
     fn moves_by_two_layouts(&mut self) {
         let (founders, nodes) = (3, self.own.pick(&[5, 6]));
         (self.plan.topology.nodes, self.plan.spares) = (nodes, nodes - founders);
@@ -148,7 +148,8 @@ impl Story<'_> {
         self.ask(1_000, 0, READ);
     }
 
-    /// A value is put while only two nodes are up. Later, disks are lost while the answers of another node are slow, and somebody watches the status.
+    /// A value is put while only two nodes are up. Later, disks are lost while the answers of another node are slow, and somebody watches
+    /// the status.
     fn outlives_outages(&mut self) {
         self.plan.large = Some(LargePlan { round_ms: 200, away_ms: 100, ..LARGE });
         let [first, second, third, fallback] = self.cast();
@@ -164,8 +165,8 @@ impl Story<'_> {
         self.ask(1_000, first, READ);
     }
 
-    /// The end of an upload has found its parts, and waits for a node that has nothing to do with them. Meanwhile the upload is aborted, or
-    /// ended elsewhere and replaced, and its parts go.
+    /// A finish request has verified its parts, and waits for an unrelated node. Meanwhile the upload is aborted, or finished elsewhere and
+    /// replaced, and its fragments are removed.
     fn ends_too_late(&mut self) {
         let [waits, other, .., outsider] = self.cast::<7>();
         self.timeout_us = 4_000_000;
@@ -174,7 +175,7 @@ impl Story<'_> {
         if self.own.below(2) == 0 {
             self.ask(1, waits, upload(UploadEnd::Contested, false));
         } else {
-            // The key still knows of the first end when the second one comes.
+            // The record must still cover the first finish when the second arrives.
             self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
             self.ask(1, waits, upload(UploadEnd::Finished, true));
             self.ask(100, other, PUT);
@@ -182,8 +183,8 @@ impl Story<'_> {
         self.ask(1_600, other, READ);
     }
 
-    /// Only two fallbacks know of an upload. A third one has fragments of it and asks the owners. Before its question gets to the two, they
-    /// have handed the record over.
+    /// Only two fallbacks know of an upload. A third holds fragments of it and asks the owners. The two deliver their hints before its
+    /// request reaches them.
     fn hands_over_between_two_questions(&mut self) {
         let [owners @ .., first, second, asks] = self.cast::<6>();
         self.timeout_us = 4_000_000;
@@ -192,7 +193,7 @@ impl Story<'_> {
                 self.fault(0, Fault::Cut { from, to, both: true, for_us: 600_000 });
             }
         }
-        // The beginning does not get to the third, and takes so long that the fragments do.
+        // The third fallback misses the upload's record. The delay outlasts that message loss, so it does receive fragments.
         self.fault(300, lossy(first, asks, 10_000));
         self.fault(0, Fault::Clog { from: second, to: first, for_us: 10_000 });
         self.ask(0, first, upload(UploadEnd::Broken(SEALED), false));
@@ -212,7 +213,7 @@ impl Story<'_> {
         self.ask(2_000, asks, READ);
     }
 
-    /// The end of an upload does not get to one owner, and is given to a fallback when its time is up. The value was deleted long before.
+    /// One owner misses the finish of an upload, so a hint is sent after the timeout. The value was deleted long before.
     fn deletes_what_is_still_being_written(&mut self) {
         let [from, to, other, _fallback] = self.cast();
         self.timeout_us = 1_000_000;

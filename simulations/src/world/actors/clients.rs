@@ -1,13 +1,12 @@
-//! Clients: operations, their attempts, and sessions.
+//! Simulated clients: operations, retries and sessions.
 //!
-//! A client keeps the contexts that it was given, each with the versions that came with it. These are the shadow past
-//! of a write that uses the context. Operations begin at the times of the plan, whatever became of earlier ones. A
-//! client retries under the same operation id at the next node, as the real client does, until the deadline or its
-//! last attempt. It reaches every node that is up, or those that the plan lists; network faults affect links between
-//! nodes only.
+//! A client keeps each context that it receives, together with the versions returned with it. Those versions become the shadow past of a
+//! write that uses the context. The load is open-loop: operations begin at their planned times, even if earlier ones are pending. Like the
+//! real client, it retries at the next node under the same operation id until it runs out of time or attempts. It reaches every running
+//! node, unless the plan restricts it. Network faults affect only the links between nodes.
 //!
-//! In a session each operation carries the token that the one before returned. A session has one operation under way
-//! at a time. What its client asks meanwhile does not belong to it.
+//! In a session, each operation carries the token that the previous one returned. A session runs one operation at a time; operations that
+//! its client begins meanwhile are outside the session.
 
 use std::collections::VecDeque;
 
@@ -37,7 +36,7 @@ use crate::world::{Attempt, Happening, World};
 /// How long after its deadline a response may still reach the client.
 pub(crate) const GRACE_NS: u64 = 100_000_000;
 
-/// The least time between a client and a node, and the mean of what comes on top.
+/// The delay between a client and a node: its minimum, and the mean of the random part.
 pub(crate) const CLIENT_DELAY_NS: (u64, u64) = (50_000, 300_000);
 
 /// A context that a client was given.
@@ -53,7 +52,7 @@ pub(crate) struct Held {
 #[derive(Debug)]
 pub(crate) struct Client {
     choice: Stream,
-    /// For each key the contexts that it was given, the newest last.
+    /// For each key, the contexts that it was given, the newest last.
     held: Vec<VecDeque<Held>>,
     /// Its session. Unused in plans without sessions.
     pub(crate) thread: Thread,
@@ -68,7 +67,6 @@ impl Client {
         }
     }
 
-    /// Remembers a context.
     pub(crate) fn hold(&mut self, key: u16, held: Held) {
         let kept = &mut self.held[usize::from(key)];
         if kept.len() == limits::CONTEXTS_KEPT {
@@ -146,9 +144,9 @@ pub(crate) struct Running {
     pub(crate) arrivals: Vec<Arrival>,
     /// For a listing: the versions of each key that all its owners held when it was requested.
     pub(crate) held: Vec<Bits>,
-    /// Those of them that the new owners of a running copy held too.
+    /// The subset of `held` that the new owners of a running layout change also held.
     pub(crate) held_by_new_owners: Vec<Bits>,
-    /// The number of the newest epoch that a node acted by then.
+    /// The newest adopted epoch when the operation began.
     pub(crate) asked_in: u64,
 }
 
@@ -164,7 +162,7 @@ struct Choice {
 #[derive(Debug)]
 pub(crate) struct Thread {
     token: SessionToken,
-    /// For each key the writes that the session has written or read.
+    /// For each key, the writes that the session has written or read.
     seen: Vec<Bits>,
     /// Whether an operation of the session is under way.
     pub(crate) is_busy: bool,
@@ -269,7 +267,7 @@ impl World {
         }
     }
 
-    /// For each key the versions that a listing which begins now must account for.
+    /// For each key, the versions that a listing which begins now must account for.
     fn owed_by(&self, kind: &OperationKind) -> Vec<Bits> {
         match kind {
             OperationKind::List { quorum: true, .. } => self.held_by_most(),
@@ -280,7 +278,7 @@ impl World {
 
     /// The first node from `node` on that the client reaches.
     fn reachable_from(&mut self, client: u16, node: u16) -> u16 {
-        // Clients are told of members that are gone.
+        // Clients know which members were removed.
         let nodes = self.plan.topology.nodes;
         let is_known =
             |node: &u16| !self.epochs.off.contains(node) || !self.is_gone(&self.view.epoch, *node);
@@ -320,7 +318,7 @@ impl World {
         }
     }
 
-    /// The client's patience is over: it sends the operation to the next node as well, if it has attempts left.
+    /// Hedges a slow operation: sends it to the next node as well, if attempts remain.
     pub(crate) fn lose_patience(&mut self, attempt: Attempt) {
         let now_ns = self.schedule.now_ns();
         let running = &self.running[attempt.slot as usize];
@@ -340,10 +338,10 @@ impl World {
         self.retry_or_end(attempt.slot, 0);
     }
 
-    /// Where rows may be shorter than the copies that are wanted, a majority is left to the bucket.
+    /// A layout change can leave fewer owners than the replication factor. In such plans a majority quorum is left to the bucket's default.
     fn asked_quorum(&self, operation: &Operation) -> Option<u8> {
         let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
-        // The bucket's own quorum is a majority of three at most.
+        // The bucket's default quorum is a majority only for up to three replicas.
         let is_left = self.epochs.may_change && is_majority && self.copies() <= 3;
         Some(operation.quorum).filter(|_| !is_left)
     }
@@ -446,8 +444,8 @@ impl World {
         self.arriving = None;
     }
 
-    /// Whether tombstone GC has let a counter forget an increment's id. A real grace period outlasts the retry window. Where a plan shortens
-    /// the one, it has to shorten the other.
+    /// Whether tombstone GC has made a counter forget this increment's id. In production the grace period outlasts the retry window, so a
+    /// plan that shortens the grace period must also cut retries short.
     fn outlives_its_id(&self, attempt: Attempt) -> bool {
         let id = self.running[attempt.slot as usize].operation.id;
         let pace = self.plan.reclaim.filter(|_| self.plan.rule == Rule::Counter);
@@ -487,7 +485,7 @@ impl World {
         if self.is_current(attempt) {
             self.running[attempt.slot as usize].uncertain |= was_sent;
             self.avoid(attempt);
-            // A client that could not connect goes on at once, while there is another node to try.
+            // After a failed connect, the client tries the next node without backoff, as long as one is left.
             let pauses = was_sent || self.avoids_all();
             let pause_ns = if pauses { self.backoff_ns(attempt) } else { 0 };
             self.retry_or_end(attempt.slot, pause_ns);
@@ -514,7 +512,7 @@ impl World {
         self.end(slot, outcome);
     }
 
-    /// The deadline and its grace have passed. A coordinator that was up all the time should have responded.
+    /// The deadline and its grace period have passed. A coordinator that was up all the time should have responded.
     pub(crate) fn give_up(&mut self, attempt: Attempt) {
         let running = &self.running[attempt.slot as usize];
         if running.done {
@@ -569,7 +567,7 @@ impl World {
     /// ends.
     fn enter_session(&mut self, client: u16, kind: &OperationKind) -> bool {
         let thread = &mut self.clients[usize::from(client)].thread;
-        // Reads after healing go without the session, which could make them ask more owners than their r.
+        // Reads after healing use no session, because a session could make them ask more than r owners.
         let is_next = self.plan.sessions.is_some()
             && !self.healed
             && !thread.is_busy
@@ -587,7 +585,7 @@ impl World {
         Request::InSession { session, request: Box::new(request) }
     }
 
-    /// Takes the next token from a response, and judges the response by what the session had seen.
+    /// Stores the token of a response, and checks the response against the writes that the session has seen.
     pub(crate) fn receive_session(
         &mut self,
         attempt: Attempt,
@@ -629,7 +627,7 @@ impl World {
         }
     }
 
-    /// Judges whether a token makes later reads find what its session has seen of a key. Only siblings have an exact shadow past.
+    /// Checks that a token makes later reads find the writes that its session has seen. Only sibling buckets have an exact shadow past.
     fn judge_token(&self, client: u16, key: u16, token: &SessionToken) -> Result<(), Violation> {
         let oracle = &self.oracle[usize::from(key)];
         let is_exact = self.plan.rule == Rule::Siblings && !oracle.has_expiries();
@@ -670,7 +668,7 @@ impl World {
         }
     }
 
-    /// Judges a read of a session, and returns the writes that the session has seen with it.
+    /// Checks a read of a session, and returns the writes that the session has seen with it.
     fn judge_session(
         &self,
         client: u16,

@@ -1,13 +1,13 @@
-//! The harm that a cluster has to bear while it changes. A wipe, a loss or a rot that would be more is left out.
+//! Fault budget during a layout change. A wipe, node loss or corruption that would exceed it is skipped.
 //!
-//! - **Copies.** Every write keeps a durable copy that counts. New owners do not count while the old ones still serve, and what is to be
-//!   found by a strict read keeps a copy on an owner.
-//! - **Voters.** A majority of them keeps the stores that the epoch names, unless a new lineage begins. Where nobody is dead, half of
-//!   them do: then all can vote together. The same holds for the next layout once the switch no longer waits for the victim.
-//! - **One at a time.** A wiped node begins in epoch 0, and a lost one may come back in any. Two of them together could be a quorum of an
-//!   epoch that everybody else has left. So the next one's turn comes when the last has caught up, or was named lost and is off again.
+//! - **Copies.** Every write keeps a durable copy. Copies on new owners do not count while the old owners still serve. A write that strict
+//!   reads must find keeps a copy on an owner.
+//! - **Voters.** A majority of the voters keeps the stores that the epoch names, except in a forced recovery. If no voter is dead, half are
+//!   enough, because all can vote together. The same applies to the next layout once the switch no longer waits for the victim.
+//! - **One at a time.** A wiped node restarts in epoch 0, and a lost node may return in any epoch. Two such nodes could form a quorum in an
+//!   obsolete epoch. So the previous victim must have caught up, or have been declared lost and stopped.
 //!
-//! The only voter of epoch 0, or of one that it could still be told, is never wiped: it would choose the next one a second time, by itself.
+//! The sole voter of epoch 0, or of an epoch that some node is still in, is never wiped: it would choose the next epoch a second time.
 
 use std::collections::BTreeSet;
 
@@ -21,28 +21,27 @@ use crate::plan::Action;
 use crate::reached::Rare;
 use crate::world::{Happening, World};
 
-/// The harm that was done.
+/// The wipes and node losses that count against the budget.
 #[derive(Debug, Default)]
 pub(crate) struct Harm {
-    /// Machines that have died for good, and are to be named lost.
+    /// Nodes that have failed permanently and must be declared lost.
     pub(crate) doomed: BTreeSet<u16>,
-    /// Whether the last of them takes a new lineage.
+    /// Whether the latest loss is handled by forced recovery.
     pub(crate) is_anew: bool,
     /// The last node that was wiped, and the highest epoch then.
     wiped: Option<(u16, u64)>,
 }
 
-/// What happens to a node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Blow {
     Wipe,
     Loss,
-    /// A loss after which nobody needs a majority.
+    /// A loss followed by forced recovery, which needs no majority.
     LossAnew,
 }
 
 impl World {
-    /// Whether a node may be wiped in a plan with operators. If so, it is taken to be.
+    /// Whether a node may be wiped in a plan with operators. If so, records the wipe.
     pub(crate) fn allow_wipe(&mut self, number: u16) -> bool {
         let alone = BTreeSet::from([self.nodes[usize::from(number)].id]);
         let known = self.present().into_iter().map(|node| self.epoch_of(node).number);
@@ -62,7 +61,7 @@ impl World {
         true
     }
 
-    /// A machine dies for good, if the cluster has to bear that. It may run again after `back_us`, with its old disk.
+    /// Fails a node permanently, if the budget allows it. After `back_us` it may restart with its old disk.
     pub(crate) fn doom(&mut self, number: u16, anew: bool, back_us: Option<u64>) -> bool {
         let blow = if anew { Blow::LossAnew } else { Blow::Loss };
         let may_lose = self.may_lose_fragments(number)
@@ -83,7 +82,7 @@ impl World {
         true
     }
 
-    /// Nothing that a node holds counts any more.
+    /// Stops counting a node's records and fragments as copies.
     pub(crate) fn write_off(&mut self, number: u16) {
         self.holders.write_off(number);
         self.fragments.wipe(number);
@@ -91,7 +90,7 @@ impl World {
         self.excuse_lost(number);
     }
 
-    /// A dead machine runs again once it was named lost, unless it could be a quorum alone or with another that is behind.
+    /// Restarts a node after it was declared lost, unless it could form a quorum alone or with another outdated node.
     pub(crate) fn bring_back(&mut self, number: u16) {
         const AGAIN_NS: u64 = 50_000_000;
         let asks_one = |action: &Action| matches!(action, Action::Operation(it) if it.quorum < 2);
@@ -114,7 +113,7 @@ impl World {
         self.harm.wiped.is_some_and(is_behind) && !self.epochs.off.contains(&number)
     }
 
-    /// Whether the last harm is over, as far as epochs go.
+    /// Whether the last wiped node has caught up with its epoch, and all lost nodes are removed and stopped.
     fn is_calm(&self) -> bool {
         let is_over =
             |node: &u16| self.is_gone(&self.view.epoch, *node) && self.epochs.off.contains(node);
@@ -150,7 +149,7 @@ impl World {
             .filter(|it| !self.epochs.off.contains(it))
             .count();
         let has_dead = now.iter().any(|it| self.epochs.off.contains(it));
-        // The switch names the stores of its last survey, which a later wipe makes wrong.
+        // The switch records the store ids from its last survey. A later wipe invalidates such an id.
         let is_whole =
             |number: &&u16| self.harm.wiped.is_none_or(|it| it != (**number, epoch.number));
         let has_copied = node(victim).kept.as_ref().is_some_and(|it| it.done == Some(epoch.since));
@@ -166,7 +165,7 @@ impl World {
         }
     }
 
-    /// Whether every write to a key of which a node has a copy has another one that counts.
+    /// Whether every write to `key` that the victim holds has another copy that counts.
     pub(crate) fn keeps_copies(&self, victim: u16, key: u16) -> bool {
         let (oracle, epoch) = (&self.oracle[usize::from(key)], &self.view.epoch);
         let serving = std::iter::once(&epoch.layout).chain(epoch.former().filter(|it| {

@@ -1,9 +1,8 @@
-//! The faults of a plan. Each becomes a rule with an end on a link, a node, a disk, a clock or a detector.
+//! Fault injection. Each fault of a plan becomes a time-limited rule for a link, node, disk, clock or failure detector.
 //!
-//! No fault outlasts the moment of healing, whatever the plan says.
+//! Every fault ends at healing, even if the plan gives it a longer duration.
 //!
-//! A rotten record does not count as a copy until it is written anew, even while its node still serves it from
-//! memory.
+//! A corrupted record does not count as a copy until it is rewritten, even while its node still serves it from memory.
 
 use kvorum_protocol::Space;
 use kvorum_store::sim_files;
@@ -22,7 +21,6 @@ impl World {
         end_ns.min(self.plan.heal_at_us * 1_000)
     }
 
-    /// Begins a fault.
     pub(crate) fn begin_fault(&mut self, fault: &Fault) {
         if self.healed {
             return;
@@ -246,7 +244,7 @@ impl World {
         self.after(left_ns, Happening::CheckAllPeers);
     }
 
-    /// False if it is left out.
+    /// Wipes a node's disk. Returns false if the fault budget forbids it.
     pub(crate) fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
         let nodes = self.plan.topology.nodes;
         if !self.may_lose_fragments(node) {
@@ -255,7 +253,7 @@ impl World {
         }
         if !self.holders.may_lose(node, nodes, &self.oracle) {
             self.reached.mark(Rare::WipeOverBudget);
-            // A rotten record without another copy could never be healed.
+            // A corrupted record without another copy could never be repaired.
             if !self.plan.over_budget || self.has_rotted || self.epochs.may_change {
                 return false;
             }
@@ -318,7 +316,7 @@ impl World {
     fn rot(&mut self, number: u16, key: u16, bit: u32) {
         let nodes = self.plan.topology.nodes;
         let oracle = &self.oracle[usize::from(key)];
-        // A former owner's copy may be about to go, so an only owner has no other.
+        // A former owner's copy may be removed at any moment, so it does not back up a sole owner.
         let is_other = |owner: &u16| *owner != number && !self.harm.doomed.contains(owner);
         let is_borne = !self.epochs.may_change
             || self.owners[usize::from(key)].iter().any(is_other) && self.keeps_copies(number, key);
@@ -326,7 +324,7 @@ impl World {
         if !is_borne || is_last || !self.holders.may_rot(number, nodes, key, oracle) {
             return;
         }
-        // Owners remove a tombstone each by itself, so any copy may become the last one. That would stay damaged until the key is written.
+        // Owners remove a tombstone independently, so any copy may become the last. It would stay corrupt until the next write.
         let lives = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one));
         if self.plan.reclaim.is_some() && !lives {
             return;

@@ -1,10 +1,10 @@
-//! Operators: they change the cluster through the requests that `kv` sends.
+//! Simulated operators, who change the cluster with the same requests as `kv`.
 //!
-//! An operator asks a node about the cluster, plans by the answer, and gives the same node the order. After a refusal, or without an
-//! answer, all that is done again at the next node. Like clients, operators reach every node that is up.
+//! An operator fetches the cluster state from a node, plans a change, and submits it to the same node. After a refusal or a timeout, the
+//! operator starts over at the next node. Like clients, operators reach every running node.
 //!
-//! After healing one last operator looks at the cluster every second, and does what only a person can: names the dead lost, cancels a
-//! change whose new owners have died, and takes lost members out of the layout. Everything else has to end by itself.
+//! After healing, a cleanup operator inspects the cluster every second and takes the steps that need a person: declaring dead nodes lost,
+//! cancelling a change whose new owners have died, and removing lost members from the layout. All other work must finish by itself.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::world::{Happening, World};
 
-/// The client of all operators. No client of the plan has this id.
+/// The client id of all operators. No client of the plan uses it.
 pub(crate) const OPERATORS: ClientId = ClientId(1 << 16);
 
 /// The deadline of an operator's request, in milliseconds.
@@ -34,32 +34,31 @@ const PAUSE_NS: u64 = 150_000_000;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// An operator's step, with the state of its tries.
+/// An operator's step and its retry state.
 #[derive(Debug)]
 pub(crate) struct Errand {
     operator: Operator,
-    /// Whether it is the last operator's.
+    /// Whether the task belongs to the cleanup operator.
     is_last: bool,
-    /// Counts what was asked. Whatever comes of an earlier question is ignored.
+    /// The number of the latest request. Responses to earlier ones are ignored.
     question: u32,
     is_over: bool,
     pause: Stream,
 }
 
-/// One question of an errand.
+/// Identifies one request of an operator task.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Question {
     errand: u32,
     number: u32,
 }
 
-/// The zone of this number.
 pub(crate) fn zone(number: u8) -> Zone {
     Zone::try_from(format!("z{number}")).expect("the name is valid")
 }
 
 impl World {
-    /// Whether an operator is at work, or some node has yet to end a change.
+    /// Whether an operator task is unfinished, or a node is still in a layout change.
     pub(crate) fn is_changing(&self) -> bool {
         let rests = |node: &u16| {
             self.epoch_of(*node).is_resting() && self.epoch_of(*node).leaving.is_empty()
@@ -67,7 +66,7 @@ impl World {
         self.errands.iter().any(|errand| !errand.is_over) || !self.present().iter().all(rests)
     }
 
-    /// An operator of the plan begins. A machine that is to be named lost dies first.
+    /// Starts an operator task of the plan. A node that it will declare lost fails first.
     pub(crate) fn begin_errand(&mut self, operator: Operator) {
         if self.healed {
             return;
@@ -83,7 +82,7 @@ impl World {
 
     fn send_out(&mut self, operator: Operator, is_last: bool) {
         let errand = self.errands.len() as u32;
-        // By its time, so that the other errands of a plan can be removed.
+        // Keyed by time, so that removing another task from the plan does not change this stream.
         let pause = Stream::new(self.plan.seed, Purpose::OperatorPause, self.schedule.now_ns());
         self.errands.push(Errand { operator, is_last, question: 0, is_over: false, pause });
         self.ask_cluster(errand, 0);
@@ -113,7 +112,7 @@ impl World {
         !errand.is_over && errand.question == question.number
     }
 
-    /// An operator's request reaches its node, if that runs.
+    /// Delivers an operator's request, or retries elsewhere if the node is down or paused.
     pub(crate) fn arrive_order(&mut self, question: Question, request: Request) {
         let number = self.errands[question.errand as usize].operator.node;
         if !self.nodes[usize::from(number)].is_awake() {
@@ -128,7 +127,7 @@ impl World {
         self.after(patience_ns, Happening::Unheard { question });
     }
 
-    /// The question has failed, unless it was answered.
+    /// Retries a request at the next node, unless it has been answered.
     pub(crate) fn ask_elsewhere(&mut self, question: Question) {
         if !self.is_open(question) {
             return;
@@ -136,7 +135,7 @@ impl World {
         let errand = &mut self.errands[question.errand as usize];
         errand.is_over = errand.operator.retries == 0 || self.healed && !errand.is_last;
         if !errand.is_over {
-            // The operator of a scenario waits for as long as it takes.
+            // In a scenario, operators retry without limit.
             errand.operator.retries -= u8::from(self.plan.lifelike.is_none());
             errand.operator.node = (errand.operator.node + 1) % self.plan.topology.nodes;
             let pause_ns = errand.pause.exponential(0, PAUSE_NS);
@@ -169,7 +168,7 @@ impl World {
         }
     }
 
-    /// The order for an errand in this cluster; none if there is nothing to do.
+    /// The change to submit for a task; `None` if there is nothing to do.
     fn order_of(&self, errand: u32, cluster: &ClusterDone) -> Option<ChangeStep> {
         Some(match &self.errands[errand as usize].operator.step {
             Step::Move(wanted) => {
@@ -184,7 +183,7 @@ impl World {
         })
     }
 
-    /// The next layout, if it has other members than the present one, and any.
+    /// The next layout; `None` if its members would be unchanged or empty.
     fn plan_layout(&self, wanted: &Move, cluster: &ClusterDone) -> Option<Layout> {
         let present: Layout = rmp_serde::from_slice(&cluster.layout).expect("a layout was sent");
         let staying = cluster.members.iter().filter(|member| member.state == MemberState::Member);
@@ -212,7 +211,7 @@ impl World {
             classes: present.classes().collect(),
             members,
         };
-        // A replacement gives one member's places to its heir.
+        // A replacement node takes over the partitions of the member that it replaces.
         let id = |number: u16| self.nodes[usize::from(number)].id;
         let inherited = match (&wanted.leave[..], &wanted.join[..]) {
             ([member], [heir]) => present.with_heir(id(*member), id(*heir)),
@@ -221,7 +220,7 @@ impl World {
         Layout::plan(input, Some(inherited.as_ref().unwrap_or(&present))).ok()
     }
 
-    /// The last operator looks at the cluster, which has so many seconds left to settle.
+    /// Runs one round of the cleanup operator. The cluster has `seconds` left to become stable.
     pub(crate) fn settle(&mut self, seconds: u64) {
         let mut staying = self.present();
         staying.retain(|node| !self.harm.doomed.contains(node));
@@ -244,7 +243,7 @@ impl World {
         if seconds == 0 {
             return self.report(judgement, None, None);
         }
-        // A resting node that has missed an epoch learns it with the next message. A look at the status is one.
+        // An idle node learns of a missed epoch only with its next message. A status request causes one.
         let is_idle = standings.iter().all(|standing| standing.rests);
         let step = step.or(is_idle.then(|| Step::Move(Move::default())));
         if let Some(step) = step.filter(|_| !is_busy) {
@@ -255,7 +254,7 @@ impl World {
         self.after(SECOND_NS, Happening::Settle { seconds: seconds - 1 });
     }
 
-    /// What only an operator can do for a cluster in this epoch.
+    /// The manual step that a cluster in this epoch needs, if any.
     fn last_step(&self, epoch: &Epoch) -> Option<Step> {
         if let Some(lost) = self.harm.doomed.iter().find(|node| !self.is_gone(epoch, **node)) {
             return Some(Step::Lose { lost: *lost, anew: self.harm.is_anew, back_us: None });
@@ -267,7 +266,7 @@ impl World {
         (has_lost && epoch.is_resting()).then(|| Step::Move(Move::default()))
     }
 
-    /// The cluster rests in this epoch. Whoever is gone, and has not heard of it, is switched off.
+    /// The cluster is stable in this epoch. Stops the removed nodes that have not learned of their removal.
     fn end_settling(&mut self, epoch: &Arc<Epoch>) {
         self.follow(epoch);
         for node in &epoch.gone {

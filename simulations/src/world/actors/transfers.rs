@@ -1,11 +1,11 @@
-//! Clients that store and read large values.
+//! Simulated clients that upload and download large values.
 //!
-//! A transfer takes many requests, one after the other, as the real client sends them: an upload begins, each part is placed, sent in pieces and
-//! sealed, and the end names the parts. What a node does not answer in time goes to the next one. A part of which something failed is sent anew.
-//! A reader asks for the key and then for the bytes of each large value, and compares them.
+//! A transfer is a sequence of requests, as in the real client. An upload begins, each part is placed, sent in pieces and sealed, and a
+//! final request lists the parts. A request that times out is retried at the next node, and a failed part is resent from its start. A
+//! reader gets the key, fetches the bytes of each large value, and compares them with the bytes written.
 //!
-//! A plan has clients that send everything to two nodes, go away in the middle, end their upload without a value, have somebody else end it at
-//! the same time, or go on with what a broken upload has stored. Some ask the holders of fragments themselves (`direct`).
+//! A plan can make a client send every request to two nodes, disappear midway, abort its upload, race with another client's abort, or
+//! resume an interrupted upload. Some clients talk to the fragment holders directly (see `direct`).
 
 mod direct;
 
@@ -34,35 +34,35 @@ use crate::world::checks::store::{operation_of, shadow};
 use crate::world::{Happening, World};
 use direct::Route;
 
-/// The client as which all transfers ask.
+/// The client id of all transfers.
 pub(crate) const TRANSFERS: ClientId = ClientId(u64::MAX - 16);
 
-/// How often a step is tried again, beyond the operation's retries: a part is sent anew from its beginning.
+/// Retries in addition to the operation's own. A retry resends the current part from its start.
 const TRIES: u8 = 3;
 
 /// How long a client waits before it tries again.
 const REST_NS: u64 = 20_000_000;
 
-/// What a transfer has asked for.
+/// The request that a transfer is waiting for.
 #[derive(Clone, Debug)]
 enum Step {
     Begin,
-    /// What a broken upload has is to be taken over.
+    /// Takes over the parts of an interrupted upload.
     Take(Actor),
     Place,
     Piece(PartPlace, u32),
     Seal(PartPlace),
     Finish,
     Abort,
-    /// The key is read.
+    /// Reads the key.
     Look,
-    /// The holders of a range's part are asked for.
+    /// Looks up the holders of a range's part.
     Locate(Range),
     Range(Range),
     Over,
 }
 
-/// Bytes of a part of a value that was read.
+/// A byte range within one part of a value.
 #[derive(Clone, Copy, Debug)]
 struct Range {
     write: WriteId,
@@ -70,12 +70,11 @@ struct Range {
     part: Part,
     /// Where the part begins in the value.
     begin: u32,
-    /// In bytes of the part.
+    /// Relative to the start of the part.
     offset: u32,
     length: u32,
 }
 
-/// The state of a client's transfer.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(crate) operation: Operation,
@@ -91,10 +90,10 @@ pub(crate) struct Transfer {
     upload: Option<Actor>,
     /// The upload that this client was interrupted in, and its parts.
     interrupted: Option<(Actor, Vec<Part>)>,
-    /// What is stored.
+    /// The value to upload.
     value: Bytes,
     parts: Vec<Part>,
-    /// What is still to be read, the next one last.
+    /// The ranges still to read, in reverse order.
     ranges: Vec<Range>,
     route: Route,
 }
@@ -119,7 +118,7 @@ impl Transfer {
         }
     }
 
-    /// The options of the present step's request.
+    /// The options of the current step's request.
     fn options(&self) -> RequestOptions {
         let Operation { id, quorum, strict, timeout_us, .. } = self.operation;
         let is_write = matches!(self.step, Step::Finish);
@@ -137,7 +136,7 @@ impl Transfer {
         }
     }
 
-    /// How it ends if nothing more is asked.
+    /// The outcome if the transfer stops now.
     const fn outcome(&self) -> Outcome {
         if self.uncertain { Outcome::Indeterminate } else { Outcome::Failed }
     }
@@ -147,34 +146,34 @@ impl Transfer {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
     pub(crate) key: u16,
-    /// A client was told of it.
+    /// Whether its start was acknowledged to a client.
     pub(crate) is_acknowledged: bool,
-    /// Somebody asked to end it without a value.
+    /// Whether any client has asked to abort it.
     pub(crate) is_aborted: bool,
-    /// The parts of its value. An end that was repeated with other parts leaves those that are in both.
+    /// The parts of its value. If it was finished twice with different parts, their intersection.
     pub(crate) parts: Option<BTreeSet<PartId>>,
-    /// The nodes that durably hold its beginning.
+    /// The nodes that durably hold the record of the open upload.
     pub(crate) copies: BTreeSet<u16>,
 }
 
-/// Everything that clients know of large values.
+/// The client-side state of all transfers.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     all: Vec<Transfer>,
     /// The bytes of each write.
     pub(crate) values: BTreeMap<WriteId, Bytes>,
     pub(crate) known: BTreeMap<Actor, Known>,
-    /// For each key the upload that was broken off last, and its write.
+    /// For each key, the latest interrupted upload and its write.
     broken: BTreeMap<u16, (Actor, WriteId)>,
 }
 
-/// Parts of a value with these bytes: their places in it.
+/// Splits a value into parts.
 fn cut(value: &Bytes, plan: LargePlan) -> Vec<Bytes> {
     let bytes = plan.part_bytes() as usize;
     (0..value.len()).step_by(bytes).map(|at| value.slice(at..value.len().min(at + bytes))).collect()
 }
 
-/// The pieces of a part.
+/// Splits a part into pieces.
 fn pieces(part: &Bytes, plan: LargePlan) -> Vec<Bytes> {
     let bytes = plan.piece_bytes as usize;
     (0..part.len()).step_by(bytes).map(|at| part.slice(at..part.len().min(at + bytes))).collect()
@@ -187,7 +186,7 @@ fn hash_of(part: &Bytes, plan: LargePlan) -> ContentHash {
 }
 
 impl World {
-    /// Begins an upload, or the reading of a key's large values. Its row is in the history.
+    /// Begins an upload or download. The operation must already be in the history.
     pub(crate) fn begin_transfer(&mut self, operation: Operation, replaces: Replaces<Context>) {
         let (mut value, mut step) = (Bytes::new(), Step::Look);
         if let OperationKind::Upload { key, size, resumes, .. } = operation.kind {
@@ -201,7 +200,7 @@ impl World {
                 }
             };
             self.transfers.values.insert(operation.id, value.clone());
-            // A value without bytes is an ordinary put.
+            // An empty value is an ordinary put.
             step = if value.is_empty() { Step::Finish } else { Step::Begin };
         }
         let slot = self.transfers.all.len() as u32;
@@ -252,7 +251,7 @@ impl World {
         }
         self.send_step(slot, 0, wait_ns);
         if doubled {
-            // Its second copy may take effect whatever comes of the first.
+            // The duplicate may take effect even if the first request fails.
             self.transfer(slot).uncertain |= is_finish;
             self.send_step(slot, 1, wait_ns);
         }
@@ -263,7 +262,7 @@ impl World {
         }
     }
 
-    /// Sends the request of the present step to the client's node, or to one behind it. Only the first one's answer is waited for.
+    /// Sends the current step's request to the node `nodes_on` places after the client's. The response is awaited only if that is 0.
     fn send_step(&mut self, slot: u32, nodes_on: u16, wait_ns: u64) {
         let nodes = self.plan.topology.nodes;
         let transfer = self.transfer(slot);
@@ -278,7 +277,7 @@ impl World {
         }
         let request = self.request_of(slot);
         let transfer = self.transfer(slot);
-        // The answer to a second copy has a number that nobody waits for.
+        // A duplicate gets number 0, so that its response is ignored.
         let number = if nodes_on == 0 { transfer.request } else { 0 };
         let is_write = matches!(transfer.step, Step::Finish);
         let request_id = u64::from(slot) << 32 | u64::from(number) << 1 | u64::from(is_write);
@@ -372,7 +371,7 @@ impl World {
 
     /// A request of a transfer reaches its node.
     pub(crate) fn arrive_transfer(&mut self, node: u16, request_id: u64, request: Request) {
-        // The libraries go on to the next node at once when a connection is refused.
+        // The client libraries try the next node at once when a connection is refused.
         if self.plan.lifelike.is_some() && !self.nodes[usize::from(node)].is_up() {
             let (slot, request) = ((request_id >> 32) as u32, request_id as u32 >> 1);
             return self.after(1_000_000, Happening::Unanswered { slot, request });
@@ -404,7 +403,7 @@ impl World {
         self.after(delay_ns, Happening::Answer { slot, request, response });
     }
 
-    /// Nobody has answered a request in time.
+    /// Handles a request's timeout.
     pub(crate) fn miss_answer(&mut self, slot: u32, request: u32) {
         if self.transfer(slot).route.awaits(request) {
             return self.lose_leg(slot, request, None);
@@ -490,7 +489,7 @@ impl World {
         }
     }
 
-    /// A client that goes on with a broken upload sends only what that has not, or has other bytes of.
+    /// Resumes an interrupted upload from its first missing or different part.
     fn taken(&mut self, slot: u32, taken: &UploadedParts) {
         let (plan, transfer) = (self.large(), self.transfer(slot));
         if let OperationKind::Upload { end: UploadEnd::Resumed { careless: true, .. }, .. } =
@@ -511,7 +510,7 @@ impl World {
         self.next_part(slot);
     }
 
-    /// Goes on behind a piece that was stored.
+    /// Sends the piece after `piece`, or seals the part.
     fn next_piece(&mut self, slot: u32, place: PartPlace, piece: u32) {
         let pieces = self.pieces_of(&self.transfers.all[slot as usize]).len();
         let next = match piece as usize + 1 < pieces {
@@ -554,7 +553,7 @@ impl World {
         }
     }
 
-    /// Asks the next node, with the part from its beginning; or ends.
+    /// Retries at the next node from the start of the current part, or gives up.
     fn try_again(&mut self, slot: u32) {
         let (nodes, plan) = (self.plan.topology.nodes, self.large());
         let transfer = self.transfer(slot);
@@ -576,12 +575,12 @@ impl World {
         self.take_step(slot, step, REST_NS);
     }
 
-    /// Notes that a store has begun an upload, or ended one without a value.
+    /// Records that a store has begun or aborted an upload.
     pub(crate) fn note_upload(&mut self, key: u16, upload: Actor) {
         self.transfers.known.entry(upload).or_insert(Known { key, ..Known::default() });
     }
 
-    /// Notes the parts of the value with which a store has ended an upload.
+    /// Records the parts with which a store has finished an upload.
     pub(crate) fn note_manifest(&mut self, dot: Dot, manifest: &Manifest) {
         let Some(known) = self.transfers.known.get_mut(&dot.actor) else { return };
         let parts: BTreeSet<PartId> = manifest.parts.iter().map(|part| part.id).collect();
@@ -589,7 +588,7 @@ impl World {
         known.parts = Some(both.unwrap_or(parts));
     }
 
-    /// Ends an upload without a value, as somebody else than its client.
+    /// Aborts an upload from another client.
     pub(crate) fn abort_upload(&mut self, upload: Actor, key: u16) {
         let slot = self.transfers.all.len() as u32;
         let (replaces, end) = (ContextChoice::Nothing, UploadEnd::Aborted(0));
@@ -615,7 +614,7 @@ impl World {
 
 /// Reading.
 impl World {
-    /// The write that a value is of, judged by all but the bytes that have to be asked for.
+    /// Checks the dot and size of a large value, and returns its write. The bytes are checked when they are fetched.
     pub(crate) fn judge_large(
         &self,
         key: u16,
@@ -633,7 +632,7 @@ impl World {
         Ok(write)
     }
 
-    /// A reader begins to ask for the bytes of the large values that a key has.
+    /// Starts fetching the bytes of the large values in a get response.
     fn open_values(&mut self, slot: u32, done: &GetDone) {
         let OperationKind::Read { key, range, .. } = self.transfer(slot).operation.kind else {
             return;
@@ -650,7 +649,7 @@ impl World {
             for part in &manifest.parts {
                 let offset = from.max(begin) - begin;
                 let end = to.min(begin + part.length).saturating_sub(begin);
-                // A reader of the whole asks for each piece alone, another one for all at once.
+                // A full read fetches one piece per request; a range read sends one request per part.
                 let step = if range.is_none() { part.coding.piece_bytes } else { part.length };
                 for offset in (offset..end).step_by(step as usize) {
                     let length = step.min(end - offset);
@@ -681,7 +680,8 @@ impl World {
         self.report(p15_large_values::check_range(write, stored, bytes), None, None);
     }
 
-    /// A value may be called replaced only if it was, and damaged never: no plan destroys more than the code bears.
+    /// `Replaced` is valid only for a replaced value. `Damaged` is invalid after healing: no plan destroys more than erasure coding
+    /// tolerates.
     fn judge_refused_range(&mut self, key: u16, range: Range, error: &RequestError) {
         let oracle = &self.oracle[usize::from(key)];
         let version = oracle.versions_of(range.write).first().copied();

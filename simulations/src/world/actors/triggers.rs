@@ -1,10 +1,9 @@
-//! Ambushes: actions of the plan that wait for a moment of a change.
+//! Runs the actions of a plan, including triggers: actions that wait for a given moment of a layout change.
 
 use crate::plan::{Action, Moment};
 use crate::world::{Happening, World};
 
 impl World {
-    /// Does what an event of the plan says.
     pub(crate) fn act(&mut self, action: Action) {
         match action {
             Action::Operation(operation) => self.invoke(operation),
@@ -14,7 +13,7 @@ impl World {
         }
     }
 
-    /// A moment has come at a node. What has waited for it happens in events of its own, unless faults have ended by then.
+    /// Fires the triggers that wait for `moment` at this node. Each action becomes its own event, unless it would be due after healing.
     pub(crate) fn spring(&mut self, moment: Moment, number: u16) {
         let sprung = self.ambushes.extract_if(.., |ambush| {
             ambush.moment == moment && ambush.at.is_none_or(|node| node == number)

@@ -1,8 +1,7 @@
-//! Values that expire: whether they do when their write said, and what a read may hide for it.
+//! Checks expiry: values expire at the requested time, and reads hide only expired values.
 //!
-//! Nodes know the right time while at most one clock is wrong and each node knows the clocks of two others. Before
-//! that, and in plans with more wrong clocks, a value may be hidden early or returned late. Only what no clock allows
-//! is a violation then.
+//! Nodes know the correct time while at most one clock is wrong and each node knows two other clocks. Otherwise a value may be hidden early
+//! or returned late, and a result is a violation only if no node's clock justifies it.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +37,7 @@ pub(crate) struct Clocks {
 }
 
 impl World {
-    /// The expiry of a write that begins now: alternately a time by an exact clock, and a time to live.
+    /// The expiry of a write that begins now. Writes alternate between an absolute time and a time to live.
     pub(crate) fn expiry_of(&self, write: WriteId, kind: &OperationKind) -> Expiry {
         let OperationKind::Put { ttl_ms: Some(ttl_ms), .. } = kind else {
             return Expiry::default();
@@ -50,7 +49,7 @@ impl World {
         }
     }
 
-    /// Notes which versions of a key have expired by the clocks of all its owners in some epoch.
+    /// Records which versions of a key have expired by the clocks of all its owners in some epoch.
     pub(crate) fn note_lapses(&mut self, key: u16) {
         let now_ns = self.schedule.now_ns();
         if !self.oracle[usize::from(key)].has_expiries() {
@@ -62,7 +61,7 @@ impl World {
         self.oracle[usize::from(key)].lapse(earliest_ms.unwrap_or(0));
     }
 
-    /// Judges the expiry of a minted version, and notes it.
+    /// Checks the expiry of a minted version, and records it.
     pub(crate) fn judge_minted_expiry(
         &mut self,
         key: u16,
@@ -99,8 +98,7 @@ impl World {
         if is_right { Ok(()) } else { Err(Violation::new(Property::P13, what())) }
     }
 
-    /// Judges the expiries of the values that a read returned: each must be as written, and not have passed by the
-    /// clocks of all nodes.
+    /// Checks the expiries of the values that a read returned: each must be as written, and not have passed by the clocks of all nodes.
     pub(crate) fn judge_expiry(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
         let Some(row) = self.history.row(read) else { return Ok(()) };
         let oracle = &self.oracle[usize::from(row.key)];
@@ -140,7 +138,7 @@ impl World {
             .filter(|(_, at_ms)| *at_ms <= latest_ms)
             .collect();
         for (version, at_ms) in &hidden {
-            // A version that another hidden one had replaced is not missing because of its expiry.
+            // A version that another hidden version replaced is absent for that reason, not because it expired.
             let is_replaced =
                 |(later, _): &(usize, u64)| oracle.versions()[*later].past.contains(*version);
             if !hidden.iter().any(is_replaced) {
@@ -154,14 +152,14 @@ impl World {
         Ok(seen)
     }
 
-    /// Notes a clock that is wrong, at the start or after a jump.
+    /// Records a clock that is wrong, at the start or after a jump.
     pub(crate) fn note_clock(&mut self, node: u16) {
         if self.nodes[usize::from(node)].clock.offset_ms.unsigned_abs() > RIGHT_WITHIN_MS {
             self.clocks.wrong.insert(node);
         }
     }
 
-    /// Notes whether a node that is about to handle an input knows too few clocks.
+    /// Records whether a node that is about to handle an input knows too few clocks.
     pub(crate) fn note_known_clocks(&mut self, node: u16) {
         let life = self.nodes[usize::from(node)].life.as_ref();
         if life.is_some_and(|life| life.engine.known_clocks() < 2) {
@@ -180,7 +178,7 @@ impl World {
         if self.plan.ask_clock_every_ms > 0 { limits::CLOCK_SKEW_MS } else { 0 }
     }
 
-    /// The latest time that a node may have gone by. What it knows of a clock that has jumped back runs on until it asks again.
+    /// The latest time that any node may have used. After a clock jumps back, peers extrapolate its old reading until they ask again.
     pub(crate) fn latest_time_ms(&self) -> u64 {
         let since_jump_ms = (self.schedule.now_ns() - self.jumped_ns) / 1_000_000;
         let run_on_ms = if self.plan.ask_clock_every_ms > 0 { since_jump_ms } else { 0 };
@@ -192,7 +190,7 @@ impl World {
         self.jumped_ns >= since_ns || (self.plan.ask_clock_every_ms > 0 && self.jumped_ns > 0)
     }
 
-    /// Judges the expiry of a value that was minted now with a time to live.
+    /// Checks the expiry of a value that was minted now with a time to live.
     fn judge_written(&self, write: WriteId, at_ms: u64, ttl_ms: u64) -> Result<(), Violation> {
         let Some(row) = self.history.row(write) else { return Ok(()) };
         match self.is_time_known(row.invoked_ns) {
@@ -204,7 +202,7 @@ impl World {
         }
     }
 
-    /// Judges a value that a read returned.
+    /// Checks a value that a read returned.
     fn judge_shown(&self, read: WriteId, at_ms: u64) -> Result<(), Violation> {
         let invoked_ns = self.history.row(read).map_or(0, |row| row.invoked_ns);
         match self.is_time_known(invoked_ns) {
@@ -213,7 +211,7 @@ impl World {
         }
     }
 
-    /// Judges a value that a read may have hidden as expired.
+    /// Checks a value that a read may have hidden as expired.
     fn judge_hidden(&self, read: WriteId, at_ms: u64) -> Result<(), Violation> {
         let invoked_ns = self.history.row(read).map_or(0, |row| row.invoked_ns);
         match self.is_time_known(invoked_ns) {

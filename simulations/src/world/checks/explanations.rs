@@ -1,8 +1,8 @@
-//! `why` requests while faults run: every difference between owners must have a reason, and the reason must be true.
+//! Checks `why` requests during faults: every difference between replicas must have a correct explanation.
 //!
-//! At the moments that a plan names, and when its faults end, a node is asked about every key, over the network as it
-//! is. The production code derives the reasons from the response. Each is compared with what the simulator noted
-//! itself: mints, acknowledgements and refusals that reached their coordinators, and reports that a peer is down.
+//! At the times that the plan lists, a node is asked about every key, over the faulty network. Production code derives the reasons from the
+//! response. Each reason is compared with the simulator's own record of mints, of acknowledgements and refusals that reached the
+//! coordinator, and of peers reported down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,6 @@ const MS: u64 = 1_000_000;
 /// Spans of virtual nanoseconds; an open one has no end.
 type Spans = Vec<(u64, Option<u64>)>;
 
-/// A mint.
 #[derive(Clone, Copy, Debug)]
 struct Mint {
     node: u16,
@@ -58,18 +57,18 @@ struct Question {
     asked_ns: u64,
 }
 
-/// What the simulator saw happen, and the requests so far.
+/// The ground truth for explanations, and the `why` requests sent so far.
 #[derive(Debug, Default)]
 pub(crate) struct Explanations {
     mints: BTreeMap<(u16, ShadowDot), Mint>,
     /// When an owner's acknowledgement first reached a minter: minter, token, owner.
     acks: BTreeMap<(u16, u64, u16), u64>,
-    /// When an owner last refused a minter something.
+    /// The time of the last refusal, by minter and owner.
     refusals: BTreeMap<(u16, u16), u64>,
     /// Spans within which a node's detector reported another node down.
     down: BTreeMap<(u16, u16), Spans>,
     damaged: BTreeSet<u16>,
-    /// Owners that a reclaim round told to remove their record of a key.
+    /// Owners that a tombstone GC round told to remove their record of a key.
     reclaiming: BTreeSet<(u16, u16)>,
     refilling: BTreeSet<u16>,
     questions: Vec<Question>,
@@ -138,7 +137,6 @@ impl World {
         self.feed(number, Input::Client { client: EXPLAINER, request_id, request });
     }
 
-    /// Notes a mint.
     pub(crate) fn note_mint(
         &mut self,
         number: u16,
@@ -155,7 +153,7 @@ impl World {
         self.explanations.mints.insert((key, shadow(dot)), mint);
     }
 
-    /// Notes what an engine learns from its peers.
+    /// Records what an engine learns from its peers.
     pub(crate) fn note_input(&mut self, number: u16, input: &Input) {
         let now_ns = self.schedule.now_ns();
         if let Input::Peer { from, frame } = input {
@@ -187,7 +185,7 @@ impl World {
             } => {
                 let of = (number, *token, self.number_of(*from));
                 match outcome {
-                    // A hint is no owner's record, though its holder may have become an owner.
+                    // A hint does not count as an owner's record, even if its holder has become an owner.
                     ReplicateOutcome::Durable if *held_for > 0 => {}
                     ReplicateOutcome::Durable => {
                         self.explanations.acks.entry(of).or_insert(now_ns);
@@ -212,7 +210,7 @@ impl World {
         }
     }
 
-    /// Judges the response to a `why` request.
+    /// Checks the response to a `why` request.
     pub(crate) fn judge_why(&mut self, number: u16, request_id: u64, response: &Response) {
         let Some(question) = self.explanations.questions.get(request_id as usize).copied() else {
             return;
@@ -261,12 +259,12 @@ impl World {
             if matches!(lack.reason, Reason::OwnersChanged | Reason::WriterUnknown { .. })
                 && self.has_moved(of.0, owner, mint)
             {
-                // That is true, and a minter that is no owner any more is not asked.
+                // The owners did change, and a minter that has left the preference list is not asked.
                 continue;
             }
             let truth = self.truth_of(owner, question.key, mint);
             let is_true = |claim| p24_explanations::check(&claim, &truth, span).is_ok();
-            // Across a change, no testimony tells these two from a coordinator that did not know the owner.
+            // Across a layout change, replica reports cannot distinguish these cases from a coordinator that did not know the owner.
             if lack.reason == Reason::OwnersChanged
                 && self.epochs.may_change
                 && (is_true(Claim::Reclaimed) || is_true(Claim::UnderWay { by: mint.node }))
@@ -287,8 +285,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether in some epoch since a mint the owner was none, or the minter was not in the key's row.
-    /// The write may have begun in the epoch before its mint.
+    /// Whether, in any epoch since the mint, `owner` did not own the key or the minter was outside its preference list. Includes the epoch
+    /// before the mint, in which the write may have begun.
     fn has_moved(&self, key: u16, owner: u16, mint: Mint) -> bool {
         self.epochs_since(mint.epoch.saturating_sub(1)).any(|epoch| {
             let owners = self.owners_in(epoch, key);
@@ -348,7 +346,7 @@ impl World {
         }
     }
 
-    /// Judges that the findings name exactly what owners lack by their clocks.
+    /// Checks that the findings list exactly the dots that are missing from each owner's clock.
     fn judge_noticed(&self, done: &WhyDone, findings: &[Finding]) -> Result<(), Violation> {
         let mut others: BTreeMap<u64, u64> = BTreeMap::new();
         let mut owners: Vec<(NodeId, Vec<(u64, u64)>)> = Vec::new();

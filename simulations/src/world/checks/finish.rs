@@ -1,16 +1,16 @@
-//! The phases after healing, in their order.
+//! The final phases of a run, which check liveness and convergence.
 //!
-//! Safety is checked while faults run, liveness after all of them have ended at one moment:
+//! Safety is checked throughout a run. These phases begin at healing, when all faults end at once:
 //!
-//! 1. All operations end, and every change of the cluster (see `operators`). Hints are delivered, scrubs and refills complete.
-//! 2. In plans with membership machines, a node goes and returns (see `detectors`).
-//! 3. Owners exchange until nothing is left to repair. All owners of a key must then hold the same live versions, and
-//!    each hash tree must match its owner's records.
-//! 4. Each key is read once from all its owners under `strict`, and all records are judged.
-//! 5. In plans that reclaim, rounds remove all tombstones.
-//! 6. In half of the plans the simulator removes the tombstones on which all owners agree, may damage the open
-//!    indexes and force compaction, and cuts all power. What was durable must still be there, and what was removed
-//!    must not.
+//! 1. All operations and layout changes finish (see `actors::operators`), as do hinted handoff, scrubs and rebuilds.
+//! 2. In plans with gossip, a node fails and returns (see `machines::detectors`).
+//! 3. Anti-entropy runs until nothing is left to repair. All owners of a key must then hold the same live versions, and each Merkle tree
+//!    must match its owner's records.
+//! 4. Each key gets a strict read from all its owners, and all records are checked.
+//! 5. In plans with tombstone GC, all tombstones must be removed.
+//! 6. In plans with large values, redundancy must be restored (see `fragment_upkeep`).
+//! 7. In half of the plans, the simulator removes the tombstones on which all owners agree, may damage the open indexes and force
+//!    compaction, and cuts all power. Durable records must survive, and removed records must not return.
 
 use bytes::Bytes;
 use kvorum_antientropy::{Digest, LEAVES, LeafKey, Sum, Tree};
@@ -41,23 +41,22 @@ use crate::world::{Happening, World};
 /// The deadline of a read after healing: far longer than the slowest links and disks of any plan need.
 const HEALED_TIMEOUT_US: u64 = 10_000_000;
 
-/// Rounds of reads within which the owners of every key must hold the same.
+/// The maximum number of read rounds until the owners of every key agree.
 const MAX_READ_ROUNDS: u8 = 4;
 
-/// Milliseconds between two exchanges of equal owners after healing.
+/// The anti-entropy interval after healing.
 const EVERY_MS: u64 = 200;
 
-/// The length of a stretch of exchanges: enough for a round of every pair on the slowest links.
+/// The time between two progress checks: enough for every pair of owners to run anti-entropy on the slowest links.
 const STRETCH_NS: u64 = 4_000_000_000;
 
-/// Stretches within which exchanges, and later reclaim rounds, must have nothing left to do. What a small queue
-/// refused is tried again in each.
+/// Anti-entropy, and later tombstone GC, must finish within this many intervals. Each interval retries the work that a small queue refused.
 const STRETCHES: u32 = 40;
 
-/// The place among a key's owners that stands for all other nodes.
+/// The owner index that marks a read from a non-owner.
 const STRAY: usize = 0xff;
 
-/// Tokens of requests for leaves, plus the partition.
+/// The base token of requests for Merkle leaves; the partition is added to it.
 const LEAVES_TOKENS: u64 = OWN_TOKENS + (1 << 30);
 
 /// Writes to each store before the last power cut. They fill some segments of a simulated store with obsolete records,
@@ -67,7 +66,7 @@ const CHURN_WRITES: u32 = 60;
 /// Bytes of each of these writes.
 const CHURN_BYTES: usize = 2_000;
 
-/// The draw of a node's disk stream that decides what its open index loses. Deaths use the lower ones.
+/// The draw of a node's disk stream that selects the index entries to lose. Crashes use lower draws.
 const LOSS_DRAW: u64 = 1 << 32;
 
 /// Tokens of the writes that force compaction.
@@ -84,29 +83,34 @@ pub(crate) const CHURNED: &[u8] = b"churn";
 pub(crate) enum Phase {
     /// Operations and faults, healing, and the end of all requests and background work under way.
     Faults,
-    /// Uploads that were left open are ended without a value, one after the other.
+    /// Open uploads are aborted one at a time.
     EndingUploads(Vec<(Actor, u16)>),
-    /// A node goes and returns, and all membership machines must notice both.
+    /// A node fails and returns, and gossip must detect both.
     Absence,
-    /// Owners exchange what they lack.
+    /// Anti-entropy runs until the owners agree.
     Exchanging(Exchanging),
-    /// The hash trees of all owners are compared with their records.
+    /// The Merkle trees of all owners are compared with their records.
     Comparing(Comparison),
     /// Keys are read, one at a time.
     Reading(Reading),
     /// The owners' records are read from their stores, one key at a time. `left` ends with the next key.
-    Looking { found: Records, look: Look, left: Vec<u16> },
-    /// Reclaim rounds remove the remaining tombstones.
+    Looking {
+        found: Records,
+        look: Look,
+        left: Vec<u16>,
+    },
+    /// Tombstone GC rounds remove the remaining tombstones.
     Reclaiming(Reclaiming),
-    /// Large values are looked after until only live ones are left, and whole.
+    /// Fragment maintenance runs until only live values remain, at full redundancy.
     Tending(Tending),
     /// The simulator removes tombstones from the stores.
     Removing,
     /// Indexes have lost entries, and writes force compaction.
-    Churning { left: u32 },
+    Churning {
+        left: u32,
+    },
     /// All power was cut, and the nodes start again.
     Restarting,
-    /// Nothing is left to do.
     Over,
 }
 
@@ -126,7 +130,7 @@ pub(crate) struct Reading {
 /// When the records are read from the stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Look {
-    /// After exchanges, before any read.
+    /// After anti-entropy, before any read.
     BeforeReads,
     /// After this number of rounds of reads.
     AfterReads(u8),
@@ -136,41 +140,40 @@ pub(crate) enum Look {
     AfterCut,
 }
 
-/// What owners hold, by key and place among its owners; `None` before their stores have answered.
+/// The owners' records, by key and owner index; `None` until the store has answered.
 pub(crate) type Records = Vec<Vec<Option<Seen>>>;
 
-/// The progress of exchanges after healing.
+/// The progress of anti-entropy after healing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Exchanging {
-    /// Stretches so far.
     stretches: u32,
-    /// The number of last stretches without a repair.
+    /// Consecutive intervals without a repair.
     quiet: u32,
-    /// Repairs and completed exchanges at the end of the last stretch.
+    /// Repairs and completed exchanges at the end of the last interval.
     repairs: u64,
     exchanges: u64,
-    /// Whether exchanges are switched off.
+    /// Whether anti-entropy has been switched off.
     ended: bool,
 }
 
 /// When trees are compared with records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// After exchanges. Every tree must be known.
+    /// After anti-entropy. Every tree must be known.
     Exchanged,
-    /// After the last power cut. A store that does not know a tree begins to count it.
+    /// After the last power cut. A store that lacks a tree starts to recompute it.
     Started,
-    /// After the count. Every tree must be known.
+    /// After the recomputation. Every tree must be known.
     Counted,
 }
 
-/// The progress of reclaim rounds after healing.
+/// The progress of tombstone GC rounds after healing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reclaiming {
     stretches: u32,
-    /// The number of last stretches in which nothing was reclaimed, and at whose end no node knew of a tombstone.
+    /// Consecutive intervals that removed nothing and ended with no known tombstone.
     quiet: u32,
-    /// What all nodes had reclaimed at the end of the last stretch.
+    /// The total of removed tombstones at the end of the last interval.
     reclaimed: u64,
 }
 
@@ -194,7 +197,7 @@ impl World {
         }
         self.check_all_peers();
         self.scrub_all();
-        // Exchanges and reclaim rounds never end by themselves. They get phases of their own.
+        // Anti-entropy and tombstone GC never stop by themselves, so they run in separate phases.
         self.mark_exchanges();
         self.exchange_every(0);
         self.pause_reclaims(true);
@@ -250,7 +253,7 @@ impl World {
         }
     }
 
-    /// Whether gossip, for which no phase waits by itself, has yet to tell a node of a peer. Hints and rebuilds wait for that.
+    /// Whether gossip has yet to report some peer as up. Hints and rebuilds depend on that, but gossip events do not keep a phase open.
     fn awaits_membership(&mut self) -> bool {
         let (present, heal_ns) = (self.present(), self.plan.heal_at_us * 1_000);
         self.plan.gossip.is_some()
@@ -281,7 +284,6 @@ impl World {
         self.epochs.may_change || self.plan.planted.as_ref().is_none_or(is_seen)
     }
 
-    /// Scrubs every store.
     fn scrub_all(&mut self) {
         for number in 0..self.plan.topology.nodes {
             let scrubs = self.scrubs();
@@ -292,7 +294,6 @@ impl World {
         }
     }
 
-    /// Judges the scrubs.
     fn check_scrubbed(&mut self) {
         for number in 0..self.plan.topology.nodes {
             let Some(life) = self.nodes[usize::from(number)].life.as_ref() else { continue };
@@ -306,7 +307,7 @@ impl World {
         }
     }
 
-    /// Judges whether all stores that lost records are refilled.
+    /// Checks whether all stores that lost records are rebuilt.
     pub(crate) fn check_refilled(&mut self) {
         for number in 0..self.plan.topology.nodes {
             let judgement = p19_liveness::check_refilled(self.is_refilling(number));
@@ -314,7 +315,7 @@ impl World {
         }
     }
 
-    /// Sets the milliseconds between two exchanges of all engines; 0 switches exchanges off.
+    /// Sets the anti-entropy interval of all engines; 0 disables anti-entropy.
     fn exchange_every(&mut self, every_ms: u64) {
         self.exchange_every_ms = every_ms;
         for number in 0..self.plan.topology.nodes {
@@ -324,7 +325,7 @@ impl World {
         }
     }
 
-    /// The sum of a figure over all engines.
+    /// The sum of a counter over all engines.
     fn sum_of(&self, figure: fn(&EngineStats) -> u64) -> u64 {
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
         lives.map(|life| figure(&life.engine.stats())).sum()
@@ -334,7 +335,7 @@ impl World {
         self.sum_of(|stats| stats.exchange_given + stats.exchange_taken)
     }
 
-    /// Marks whether exchanges repaired something while faults ran.
+    /// Marks whether anti-entropy repaired something during faults.
     fn mark_exchanges(&mut self) {
         if self.repairs() > 0 {
             self.reached.mark(Rare::ExchangedAmidFaults);
@@ -352,14 +353,14 @@ impl World {
         true
     }
 
-    /// Ends a stretch, and begins another one if there is still work.
+    /// Ends an anti-entropy interval, and starts another if work remains.
     pub(crate) fn go_on_exchanging(&mut self) {
         let (repairs, exchanges) = (self.repairs(), self.sum_of(|stats| stats.exchanges));
         let pairs = self.pairs();
         let Phase::Exchanging(state) = &mut self.phase else { return };
         let (repaired, compared) = (repairs - state.repairs, exchanges - state.exchanges);
         state.stretches += 1;
-        // Every pair completes several exchanges in a stretch unless something delays it.
+        // Every pair completes several exchanges per interval unless it is delayed.
         state.quiet = if repaired == 0 && compared >= 3 * pairs { state.quiet + 1 } else { 0 };
         (state.repairs, state.exchanges) = (repairs, exchanges);
         state.ended = state.quiet >= 2 || state.stretches >= STRETCHES;
@@ -395,7 +396,7 @@ impl World {
         self.view.buckets[&self.bucket].class
     }
 
-    /// Judges that exchanges alone made the owners of every key equal.
+    /// Checks that anti-entropy alone made the owners of every key converge.
     fn judge_exchanged(&mut self, found: &Records) {
         for (key, records) in (0..).zip(found) {
             let held = self.held(key, records);
@@ -403,7 +404,7 @@ impl World {
         }
     }
 
-    /// Asks all that do not own a key whether they have a record of it.
+    /// Reads a key from every non-owner, to find records that were not handed over.
     fn look_for_strays(&mut self, key: u16) {
         for number in self.present() {
             if !self.owners[usize::from(key)].contains(&number) {
@@ -435,9 +436,9 @@ impl World {
         true
     }
 
-    /// Judges the leaves that an owner keeps of a partition by those of its records.
+    /// Compares an owner's Merkle leaves of a partition with the leaves computed from its records.
     fn judge_leaves(&mut self, number: u16, asked: u64, leaves: Option<&[Sum; LEAVES]>) {
-        // A tree is counted when it is first asked for, and an only owner has nobody who would have asked.
+        // A tree is computed on first use, and a sole owner has no peer that would have requested it.
         let is_first_look = match self.phase {
             Phase::Comparing(Comparison::Exchanged) => self.pairs() == 0,
             Phase::Comparing(Comparison::Started) => true,
@@ -464,7 +465,7 @@ impl World {
         self.report(judgement, Some(number), None);
     }
 
-    /// Reads the next key from all its owners except those that are refilling.
+    /// Reads the next key from all its owners except those that are rebuilding.
     fn read_next(&mut self, mut reading: Reading) -> bool {
         let last = self.history.rows().last().filter(|_| reading.owed);
         let judgement = last.map_or(Ok(()), p19_liveness::check_succeeded);
@@ -518,8 +519,8 @@ impl World {
         true
     }
 
-    /// Judges the records. Keys whose owners still differ are read a few times more: a full queue may have refused a
-    /// repair, and a read repairs no more than it returned.
+    /// Checks the records. Keys whose owners still differ are read a few times more: a full queue may have refused a repair, and a read
+    /// repairs no more than it returned.
     fn end_look(&mut self, found: &Records, look: Look) -> bool {
         if let Look::AfterReads(round) = look
             && round < MAX_READ_ROUNDS
@@ -555,7 +556,7 @@ impl World {
         }
     }
 
-    /// Begins what ends in the last power cut. False if the plan has none.
+    /// Begins the phases that lead to the final power cut. Returns false if the plan has none.
     fn begin_last_cut(&mut self, found: &Records) -> bool {
         self.plan.final_cut.is_some() && self.remove_tombstones(found)
     }
@@ -593,7 +594,7 @@ impl World {
         Ok(())
     }
 
-    /// Judges that a node still has what was durable there, and nothing that it removed.
+    /// Checks that a node still has its durable versions, and no record that it removed.
     pub(crate) fn judge_kept(
         &self,
         place: (u16, u16, Shelf),
@@ -616,7 +617,7 @@ impl World {
         self.nodes[usize::from(number)].life.as_ref().is_some_and(|life| life.shard.is_refilling())
     }
 
-    /// Pauses or resumes the reclaim rounds of all engines.
+    /// Pauses or resumes the tombstone GC rounds of all engines.
     pub(crate) fn pause_reclaims(&mut self, is_paused: bool) {
         self.reclaims_paused = is_paused;
         if self.plan.reclaim.is_none() {
@@ -630,7 +631,7 @@ impl World {
         }
     }
 
-    /// Begins the phase of reclaim rounds. False if the plan has none.
+    /// Begins the phase of tombstone GC rounds. False if the plan has none.
     fn begin_reclaiming(&mut self) -> bool {
         if self.plan.reclaim.is_none() {
             return false;
@@ -642,20 +643,20 @@ impl World {
         true
     }
 
-    /// Nanoseconds of a stretch: enough to search every partition for tombstones, and for a round.
+    /// The time between two progress checks: enough to scan every partition for tombstones and run one GC round.
     fn reclaim_stretch_ns(&self) -> u64 {
         let pace = self.plan.reclaim.unwrap_or_default();
         (2 * pace.every_ms + pace.rest_ms + 500) * 1_000_000
     }
 
-    /// Ends a stretch, and begins another one if there is still work.
+    /// Ends a tombstone GC interval, and starts another if work remains.
     pub(crate) fn go_on_reclaiming(&mut self) {
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
         let waiting: usize = lives.map(|life| life.engine.stats().tombstones).sum();
         let reclaimed = self.sum_of(|stats| stats.reclaimed);
         let Phase::Reclaiming(state) = &mut self.phase else { return };
         state.stretches += 1;
-        // What one round has just dropped, another one that confirms it may bring back, and nobody knows until the next search.
+        // A concurrent round can write back a tombstone that another has just dropped. Only the next scan finds it.
         let is_quiet = waiting == 0 && reclaimed == state.reclaimed;
         state.quiet = if is_quiet { state.quiet + 1 } else { 0 };
         state.reclaimed = reclaimed;
@@ -665,7 +666,7 @@ impl World {
         self.after(self.reclaim_stretch_ns(), Happening::Reclaimed);
     }
 
-    /// Judges the owners' records after the reclaim rounds, and notes removed ones, which must not come back.
+    /// Checks the owners' records after the tombstone GC rounds, and records removed ones, which must not come back.
     fn judge_reclaims(&mut self, key: u16, held: &[(u16, Seen)]) {
         for (owner, seen) in held {
             self.report(p18_reclaim::check(*owner, seen), Some(*owner), Some(key));
@@ -676,8 +677,8 @@ impl World {
         }
     }
 
-    /// Removes the tombstones on which all owners agree, as the end of a reclaim round does. No older version is under
-    /// way any more, which a round has to make sure of.
+    /// Removes the tombstones on which all owners agree, like the last step of tombstone GC. The earlier steps are unnecessary here,
+    /// because no older version is still in flight.
     fn remove_tombstones(&mut self, found: &Records) -> bool {
         self.phase = Phase::Removing;
         for (key, place) in self.places() {
@@ -750,7 +751,6 @@ impl World {
         self.submit_own(self.owners[key][place], ask(token, record));
     }
 
-    /// The record of a key.
     pub(crate) fn record_of(&self, key: Key) -> RecordKey {
         let class = self.view.buckets[&self.bucket].class;
         RecordKey::new(class, self.view.layout().partitions(), self.bucket.clone(), key)
@@ -771,7 +771,7 @@ impl World {
             return self.judge_leaves(number, asked, leaves.as_deref());
         }
         if asked & (OWED_TOKENS - OWN_TOKENS) != 0 {
-            // A read for a refill; `judge_refill` has judged it.
+            // `check_rebuild` issued this read and has checked it.
             return;
         }
         let (key, place) = ((asked >> 8) as usize, (asked & 0xff) as usize);

@@ -1,7 +1,6 @@
-//! The last phase of plans with large values: everything that is live must be whole and spread again, and nothing else be left on any disk.
+//! The final phase for large values: live values must regain full redundancy, and all other fragments must be removed.
 //!
-//! Before it, whatever was not ended is ended without a value, as an operator would, and tombstones are reclaimed. Then the machines' own rounds
-//! have some time.
+//! Earlier phases abort the open uploads, as an operator would, and remove tombstones. This phase lets the nodes' maintenance rounds run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +14,10 @@ use crate::violation::Violation;
 use crate::world::machines::bulk::HEALED_ROUND_MS;
 use crate::world::{Happening, World};
 
-/// Nanoseconds after which a look is taken: some rounds of every node.
+/// The base time between two checks: several maintenance rounds of every node.
 const STRETCH_NS: u64 = 4 * HEALED_ROUND_MS * 1_000_000;
 
-/// Looks until which everything must be as it should.
+/// The number of checks within which maintenance must finish.
 const LOOKS: u32 = 15;
 
 /// Parts of live versions, by upload and part.
@@ -42,7 +41,7 @@ pub(crate) fn parts_of(set: &VersionSet) -> impl Iterator<Item = ((Actor, PartId
 }
 
 impl World {
-    /// Ends the next upload without a value; one that has a value keeps it. One after the other, because queues may be small.
+    /// Aborts the next upload, which has no effect if it is finished. Aborts run one at a time because queues may be small.
     pub(crate) fn end_next_upload(&mut self, mut left: Vec<(Actor, u16)>) -> bool {
         let Some((upload, key)) = left.pop() else { return false };
         self.phase = Phase::EndingUploads(left);
@@ -50,7 +49,8 @@ impl World {
         true
     }
 
-    /// The uploads that any store has begun, with their keys. A crash may have lost an end that nobody was told of.
+    /// All uploads that any store has begun, with their keys. Finished ones are included, because a crash may have lost an unacknowledged
+    /// finish.
     pub(crate) fn known_uploads(&self) -> Vec<(Actor, u16)> {
         self.transfers.known.iter().map(|(upload, known)| (*upload, known.key)).collect()
     }
@@ -63,15 +63,15 @@ impl World {
         true
     }
 
-    /// Looks at all disks, and again after some rounds if something is not as it should be.
+    /// Checks all disks, and schedules another check if maintenance is not finished.
     pub(crate) fn go_on_tending(&mut self) {
         let judgement = self.judge_fragments();
         let Phase::Tending(state) = &mut self.phase else { return };
         state.looks += 1;
         if judgement.is_err() && state.looks < LOOKS {
-            // After a round on slow links a node rests for long.
+            // A node pauses for a long time after a round on slow links, so the intervals grow.
             let stretches = u64::from(state.looks);
-            // Holders of an aborted upload wait for a reclaim round, which they can ask for only now.
+            // Holders of an aborted upload need a tombstone GC round, which they can request only in this phase.
             if state.looks == LOOKS / 3 {
                 self.pause_reclaims(false);
             }

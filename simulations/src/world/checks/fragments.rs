@@ -1,10 +1,10 @@
-//! What disks do with fragments of large values, judged against the oracle.
+//! Checks the storage and removal of fragments against the oracle.
 //!
-//! What is sealed is noted with its holder, which must keep it over every start. A file that goes must be one that nobody needs. A plan may
-//! destroy a disk, or let a file rot, if each part has to survive that (`redundancy.rs`) or has enough other fragments, and every open upload's
-//! record has other copies.
+//! A sealed fragment must survive every restart of its holder, and may be removed only when it is no longer needed. A plan may wipe a disk
+//! or corrupt a file if each affected part is guaranteed to survive that (see `redundancy`) or has enough other fragments. The record of
+//! every open upload must also keep a copy.
 //!
-//! What a node takes with it when it leaves is judged like a file that goes. What one holds that is dead for good or gone counts for nothing.
+//! The fragments of a leaving node are checked as removals. Fragments on lost or removed nodes do not count.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,10 @@ use crate::reached::Rare;
 use crate::world::World;
 use crate::world::machines::bulk::fragments_of;
 
-/// The event of an upload's actor that ends it with a value.
+/// The counter of the dot that finishes an upload.
 pub(crate) const FINISHED: u64 = 2;
 
-/// Nodes that cannot tell what they hold: they are down after a run of their process, or being refilled in a run of their store.
+/// Nodes that cannot report their records because they are down or rebuilding: node, process run and, if rebuilding, store run.
 pub(crate) type Unable = BTreeSet<(u16, u32, Option<Run>)>;
 
 /// A fragment's name in plain numbers.
@@ -30,7 +30,7 @@ pub(crate) const fn plain(name: &FragmentName) -> Fragment {
 }
 
 impl World {
-    /// Judges the fragments that a node finds at its start.
+    /// Checks the fragments that a node finds at its start.
     pub(crate) fn judge_start(&mut self, number: u16, found: &[FragmentName]) {
         if self.is_written_off(number) {
             return;
@@ -44,14 +44,14 @@ impl World {
         self.harm.doomed.contains(&number) || self.is_gone(&self.view.epoch, number)
     }
 
-    /// Judges the fragments of a node that is gone from now on.
+    /// Checks each fragment of a node that has just left the cluster as a removal.
     pub(crate) fn judge_leave(&mut self, number: u16) {
         for fragment in self.fragments.of(number).collect::<Vec<_>>() {
             self.judge_removal(number, fragment);
         }
     }
 
-    /// Notes what a job was asked for.
+    /// Observes a fragment job before it runs.
     pub(crate) fn note_fragment_job(&mut self, number: u16, job: &FragmentJob) {
         match job {
             FragmentJob::Read { name, .. }
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// Notes what came of a job.
+    /// Records the result of a fragment job.
     pub(crate) fn note_fragments(&mut self, number: u16, done: &FragmentDone) {
         if let FragmentDone::Sealed(fragment) = done {
             self.fragments.note_seal(number, plain(&fragment.head.name()));
@@ -99,7 +99,7 @@ impl World {
 
     fn judge_removal(&mut self, number: u16, fragment: Fragment) {
         if !self.fragments.drop(number, fragment) {
-            // It was not sealed, or has rotted.
+            // It was not sealed, or was corrupted.
             return;
         }
         let need = self.need_of(fragment);
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// Who needs a fragment that one node does not hold any more.
+    /// Why a fragment that one node has just removed is still needed, if it is.
     fn need_of(&self, fragment: Fragment) -> Need {
         if self.fragments.is_held(fragment) {
             Need::Spare
@@ -130,7 +130,7 @@ impl World {
         }
     }
 
-    /// Who needs a part.
+    /// Why a part is still needed, if it is.
     pub(crate) fn need_of_part(&self, (upload, part): PartName) -> Need {
         let Some(known) = self.transfers.known.get(&Actor(upload)) else { return Need::Nobody };
         let Some((key, version)) = self.value_of_upload(upload) else {
@@ -148,7 +148,7 @@ impl World {
         let nodes = self.plan.topology.nodes;
         let is_acknowledged = oracle.acknowledged().contains(write as usize);
         if !is_acknowledged && self.holders.copies(key, oracle, write, nodes, None) == 0 {
-            // A crash has erased the end, and the upload is open again, or aborted.
+            // A crash lost the finish, so the upload is open again or aborted.
             return if known.is_aborted { Need::Nobody } else { Need::Upload };
         }
         match oracle.is_replaced(version) || !oracle.is_undeleted(version) {
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Judges a node that has found out that a value was replaced.
+    /// Checks a node's conclusion that a value was replaced.
     pub(crate) fn judge_replaced(&mut self, number: u16, upload: u64) {
         let Some((key, version)) = self.value_of_upload(upload) else {
             return self.report(p17_dropping::check_was_value(upload), Some(number), None);
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    /// The owners and fallbacks of an upload's key by a node's epoch that cannot tell what they hold.
+    /// The owners and fallbacks of an upload's key, in this node's epoch, that are down or rebuilding.
     pub(crate) fn unable(&self, number: u16, upload: Actor) -> Unable {
         let known = self.transfers.known.get(&upload).into_iter();
         let unable = |other: u16| {
@@ -187,7 +187,8 @@ impl World {
         known.flat_map(|known| self.known_by(number, known.key)).filter_map(unable).collect()
     }
 
-    /// Judges a node that has found out that all nodes agree on an upload, or that none knows it. `then` is of the moment when it asked.
+    /// Checks a node's conclusion that all nodes agree on an upload, or that none knows it. `then` lists the unavailable nodes when it
+    /// asked.
     pub(crate) fn judge_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
         let judgement = p17_dropping::check_resting(upload.0, self.epoch_of(number).is_resting());
         self.report(judgement, Some(number), None);
@@ -195,8 +196,8 @@ impl World {
         self.report(p17_dropping::check_unanimous(upload.0, throughout), Some(number), None);
     }
 
-    /// Whether an owner durably holds something that replaced a version. What it held before its connection to `observer` broke, or
-    /// before an epoch that `observer` has not heard of, counts until that can know; and so does what has rotted since.
+    /// Whether an owner durably holds a write that replaced `version`. Writes that the owner has lost still count if they were corrupted,
+    /// or while `observer` has yet to notice a broken connection or a new epoch.
     fn has_heard(&self, observer: u16, owner: u16, key: u16, version: usize) -> bool {
         let oracle = &self.oracle[usize::from(key)];
         let is_behind = self.epoch_of(observer).number < self.view.epoch.number
@@ -211,7 +212,7 @@ impl World {
             || !oracle.is_undeleted(version) && held.contains(version)
     }
 
-    /// Notes that a node durably holds a record with these open uploads.
+    /// Records that a node durably holds a record with these open uploads.
     pub(crate) fn hold_uploads(&mut self, number: u16, uploads: &[Actor]) {
         for upload in uploads {
             if let Some(known) = self.transfers.known.get_mut(upload) {
@@ -220,7 +221,7 @@ impl World {
         }
     }
 
-    /// Notes that a node has let go of a key's record, or of all records.
+    /// Records that a node no longer holds a key's record, or any record if `key` is `None`.
     pub(crate) fn lose_uploads(&mut self, number: u16, key: Option<u16>) {
         let lost = self.transfers.known.values_mut();
         for known in lost.filter(|known| key.is_none_or(|key| known.key == key)) {

@@ -1,8 +1,8 @@
-//! The order in which a rebuild reads its sources.
+//! Checks the order in which a rebuild reads its sources.
 //!
-//! The rebuilt node may have acknowledged a write that is still on its way to another owner, and that its coordinator may lose in a crash. So a source
-//! syncs before its first answer, and every source is read after the first answers of all. The fault budget allows no wipe at such a moment, so
-//! the rule is judged instead of the loss.
+//! The rebuilding node may have acknowledged a write that is still in flight to another owner, and that its coordinator may lose in a
+//! crash. So a source must sync before its first answer, and every source must be read after all have first answered. The fault budget
+//! allows no wipe at such a moment, so the simulator checks this rule instead of waiting for a lost write.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use kvorum_store::Token;
 use crate::checkers::p1_acknowledged_writes;
 use crate::world::World;
 
-/// What a node has asked and heard since it last lost records.
+/// A node's page requests and answers since it last lost records.
 #[derive(Debug, Default)]
 pub(crate) struct Rebuild {
     sources: BTreeMap<u16, Source>,
@@ -25,7 +25,7 @@ struct Source {
     asked_ns: u64,
     /// When its first page arrived.
     answered_ns: Option<u64>,
-    /// The last question before that, by token and number.
+    /// The last request before the first page, by token and number.
     question: Option<(u64, u32)>,
     /// The source's run and its unsynced writes when that question first arrived.
     unsynced: Option<(u32, Vec<Token>)>,
@@ -43,7 +43,7 @@ impl World {
         (node.run, pending.filter(|one| one.minted.is_some()).map(|one| one.token).collect())
     }
 
-    /// Judges a message that is sent, if it asks for a page or brings one.
+    /// Checks an outgoing page request or page.
     pub(crate) fn judge_rebuild_message(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         let now_ns = self.schedule.now_ns();
         match &frame.message {
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// Notes such a message that arrives.
+    /// Records an incoming page request or page.
     pub(crate) fn note_rebuild_message(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         let now_ns = self.schedule.now_ns();
         match &frame.message {
@@ -93,7 +93,7 @@ impl World {
         }
     }
 
-    /// A rebuild ends. Where owners change, its sources do too.
+    /// Checks the read order of a finished rebuild. Skipped in plans with layout changes, where the sources change too.
     pub(crate) fn end_rebuild(&mut self, number: u16) {
         let rebuild = self.life(number).and_then(|life| life.rebuild.take());
         let Some(Rebuild { sources }) = rebuild.filter(|_| !self.epochs.may_change) else { return };

@@ -1,8 +1,8 @@
-//! What was promised of each large value, the faults that it therefore has to survive, and the operator who relies on the status.
+//! Checks the redundancy guarantee of large values, and simulates an operator who relies on the reported status.
 //!
-//! A part has its promise from the moment that a node lets its upload end. The promise is checked then, at the acknowledgement, whenever a spare
-//! fragment is removed, and whenever the status says "healthy". It also sets the fault budget: a disk is wiped if the promise covers that,
-//! whatever is stored.
+//! A part gets its guarantee (`Promise`) when a node allows its upload to finish. The guarantee is checked then, at the acknowledgement,
+//! whenever a spare fragment is removed, and whenever the status is "healthy". It also sets the fault budget: a disk may be wiped if the
+//! guarantee covers that loss, regardless of the fragments actually stored.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::fragments::{Count, Fragment, PartName};
 use crate::reached::Rare;
 use crate::world::{Happening, World};
 
-/// Nanoseconds between two times that the operator asks for the status.
+/// The interval at which the operator polls the status.
 const ASK_EVERY_NS: u64 = 15_000_000;
 
 /// An operator who watches the status, and replaces disks, each as soon as it says "healthy".
@@ -36,7 +36,7 @@ impl World {
         members.map(|member| (self.number_of(member.id), member.zone.clone())).collect()
     }
 
-    /// What the manual promises at the acknowledgement, in every layout so far. Zones count only where nobody changes them.
+    /// The documented guarantee at acknowledgement that holds in every layout so far. Zones count only in plans without operators.
     fn minimum(&self) -> Promise {
         let epochs = self.epochs.chosen.values();
         let members = epochs.flat_map(|epoch| {
@@ -49,7 +49,7 @@ impl World {
         Promise { nodes, zone: full.zone && !self.epochs.may_change }
     }
 
-    /// The promise of a part that somebody still needs.
+    /// The guarantee of a part, if the part is still needed.
     fn promise_of(&self, part: PartName) -> Option<Promise> {
         let promise = self.fragments.promise(part)?;
         let is_needed = matches!(self.need_of_part(part), Need::Value | Need::Upload);
@@ -65,7 +65,8 @@ impl World {
         self.report(judgement, None, None);
     }
 
-    /// A node lets an upload end. It has known since the request came that these nodes are `gone`.
+    /// Records and checks the guarantee when a node allows an upload to finish. `gone` are the removed nodes that it knew when the request
+    /// arrived.
     pub(crate) fn promise(&mut self, number: u16, finish: &FinishUpload, gone: &BTreeSet<NodeId>) {
         let zones = self.zones_in(self.view.layout());
         for part in finish.parts.iter().map(|part| (finish.upload.0, part.id.0)) {
@@ -77,7 +78,7 @@ impl World {
             if self.promise_of(part).is_none() {
                 continue;
             }
-            // A disk that was lost a moment ago is the failure that the value has to survive. But a node knows of its own.
+            // A disk lost just now counts as the failure that the value must survive, unless it is this node's own, which it knows about.
             let mut held = self.fragments.holdings(part, Count::Ever(Some(number)));
             held.retain(|node, _| !gone.contains(&self.nodes[usize::from(*node)].id));
             let (promise, when) = ((self.minimum(), &zones), "when its upload ends");
@@ -87,7 +88,7 @@ impl World {
         }
     }
 
-    /// A node tells the holders of a part who has sealed which fragment.
+    /// Checks that every fragment listed in a confirmation was sealed by the listed node.
     pub(crate) fn judge_confirmation(&mut self, number: u16, of: PartName, told: &[(u8, NodeId)]) {
         for (index, node) in
             told.iter().map(|(index, node)| (*index, self.number_of(*node))).collect::<Vec<_>>()
@@ -99,7 +100,7 @@ impl World {
         }
     }
 
-    /// A node has taken a new epoch, and still calls its values safe. If the epoch asks for more redundancy, they must have it.
+    /// Checks a node that still reports its values as safe in a new epoch. If the epoch requires more redundancy, the values must have it.
     pub(crate) fn judge_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
         let [(before, _), (promise, zones)] = [earlier, epoch].map(|epoch| {
             let mut zones = self.zones_in(&epoch.layout);
@@ -123,7 +124,7 @@ impl World {
         }
     }
 
-    /// A client is told that its upload is a value.
+    /// Checks a value's redundancy when its upload is acknowledged.
     pub(crate) fn judge_acknowledged_value(&mut self, upload: Actor) {
         let parts = self.transfers.known.get(&upload).and_then(|known| known.parts.clone());
         for part in parts.into_iter().flatten().map(|part| (upload.0, part.0)) {
@@ -138,7 +139,7 @@ impl World {
         }
     }
 
-    /// A node has removed a spare fragment of a part.
+    /// Checks a part's redundancy after a spare fragment was removed.
     pub(crate) fn judge_spare(&mut self, part: PartName) {
         if let Some(promise) =
             self.promise_of(part).filter(|_| self.fragments.struck(part).is_empty())
@@ -152,7 +153,7 @@ impl World {
         }
     }
 
-    /// Whether a part has to survive the loss of what a node holds of it.
+    /// Whether a part's guarantee covers the loss of this node's fragments.
     pub(crate) fn is_covered(&self, part: PartName, number: u16) -> bool {
         let mut struck: BTreeSet<u16> = self.fragments.struck(part);
         struck.insert(number);
@@ -160,7 +161,7 @@ impl World {
         self.promise_of(part).is_some_and(|promise| promise.covers(&struck, &zones))
     }
 
-    /// A fault within the budget has destroyed fragments: every value can still be read.
+    /// Checks that every value is still readable after a fault within the budget.
     pub(crate) fn judge_survival(&mut self) {
         for part in self.fragments.promised() {
             if self.need_of_part(part) == Need::Value {
@@ -196,7 +197,7 @@ impl World {
             })
     }
 
-    /// Judges all values by their promises.
+    /// Checks all values against their guarantees.
     fn judge_values(&mut self, when: &str) {
         for part in self.fragments.promised() {
             let is_value = self.need_of_part(part) == Need::Value;
@@ -206,7 +207,7 @@ impl World {
         }
     }
 
-    /// Judges all values when a node's report has turned safe, and with it the status.
+    /// Checks all values if this node's report has just made the cluster status healthy.
     pub(crate) fn judge_status(&mut self, number: u16) {
         let Some(bulk) = self.life(number).and_then(|life| life.bulk.as_mut()) else { return };
         let is_safe = bulk.is_safe();

@@ -1,4 +1,4 @@
-//! What replicas report about their records: whether it is true, and which reports a coordinator may count.
+//! Checks that replicas' fetch replies are true, and tracks which of them a coordinator may count.
 
 use kvorum_node::peer_message::{FetchOutcome, PeerFrame, PeerMessage};
 use kvorum_ring::NodeId;
@@ -7,10 +7,10 @@ use super::store::shadow;
 use crate::checkers::p14_honest_results;
 use crate::world::World;
 
-/// What a reply to a fetch is good for. Each is good for what the earlier ones are.
+/// The strength of a fetch reply, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reply {
-    /// The replica has answered, perhaps that it cannot tell.
+    /// The replica answered, possibly without a usable record.
     Given,
     /// It counts for an ordinary read, though the replica may have lost writes.
     Usable,
@@ -19,7 +19,7 @@ pub(crate) enum Reply {
 }
 
 impl World {
-    /// Notes a replica's reply to a fetch.
+    /// Records a replica's reply to a fetch.
     pub(crate) fn note_reply(&mut self, number: u16, from: NodeId, frame: &PeerFrame) {
         let PeerMessage::Fetched { outcome, refilling, .. } = &frame.message else { return };
         let reply = match (outcome, refilling) {
@@ -32,21 +32,21 @@ impl World {
         *best = reply.max(*best);
     }
 
-    /// Those of `nodes` that have sent a machine no reply as good as `needed`. The machine reads its own node's copy itself.
+    /// The `nodes` that have not sent `machine` a reply of at least the `needed` strength. Its own node is read locally and needs no reply.
     pub(crate) fn silent(&self, machine: (u16, u64), nodes: &[u16], needed: Reply) -> Vec<u16> {
         let has_replied =
             |node: u16| self.replies.get(&(machine.0, machine.1, node)) >= Some(&needed);
         nodes.iter().copied().filter(|node| *node != machine.0 && !has_replied(*node)).collect()
     }
 
-    /// Judges a machine that declares a corrupt record repaired. Any other owner may hold its only other copy of a write.
+    /// Checks that a corruption repair had replies from all other owners. Any of them may hold the only other copy of a write.
     pub(crate) fn judge_repair(&mut self, number: u16, token: u64, key: u16) {
         let owners = self.owners_in(self.epoch_of(number), key);
         let silent = self.silent((number, token), &owners, Reply::Given);
         self.report(p14_honest_results::check_all_replied(&silent), Some(number), Some(key));
     }
 
-    /// Judges a message that is sent, if it is a reply to a fetch.
+    /// Checks an outgoing fetch reply.
     pub(crate) fn judge_fetched(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Fetched { outcome, refilling, synced, .. } = &frame.message else {
             return;

@@ -1,19 +1,15 @@
-//! Responses: judged when a node sends them, and again when their client receives them.
+//! Checks client responses, once when a node sends them and again when the client receives them.
 //!
-//! An acknowledgement counts from its sending: the copies that it names must exist even if a crash prevents its
-//! arrival.
+//! An acknowledgement counts as soon as it is sent: the copies that it claims must exist even if it never arrives.
 //!
-//! A "not found" may call itself complete, and the response to a retried write may say that earlier attempts were
-//! checked. Both are true only if every owner and fallback has replied to the machine that responds. They are false
-//! if one of them durably held a contradicting version when the request arrived and still holds it when the response
-//! is sent.
+//! A "not found" can claim to be complete, and a retried write can claim that earlier attempts were looked up. Both claims require a reply
+//! from every owner and fallback. They are false if one of those nodes durably held a contradicting version from the arrival of the request
+//! until the response.
 //!
-//! A strict read responds once so many owners durably hold what it returns that any later strict read of the same r
-//! meets one of them. So each strict read of a key must account for what earlier ones returned, whichever client
-//! asked.
+//! A strict read responds only when its result is durable on enough owners to overlap any later strict read with the same r. So each strict
+//! read must account for the results of all earlier ones, from any client.
 //!
-//! In buckets of counters and sets, an operation's number determines what it adds, so a value shows which operations
-//! it includes.
+//! In counter and set buckets, an operation's number determines what it adds, so a value reveals which operations it includes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +45,7 @@ use crate::world::actors::operators::OPERATORS;
 use crate::world::actors::transfers::TRANSFERS;
 use crate::world::{Attempt, Happening, World};
 
-/// In buckets of sets, a delete removes the elements of so many operations before it.
+/// In set buckets, a delete removes the elements of this many preceding operations.
 const REMOVED: u32 = 4;
 
 /// What was durable when an attempt reached its coordinator.
@@ -62,7 +58,7 @@ pub(crate) struct Arrival {
     held: Vec<Vec<(u16, Bits)>>,
     /// The coordinator's machines that began to read, by key and token.
     machines: Vec<(u16, u64)>,
-    /// The keys that it left to another node. What it read of them meanwhile was for something else.
+    /// The keys that the coordinator forwarded. Its local reads of them belong to other work.
     forwarded: Vec<u16>,
 }
 
@@ -149,7 +145,7 @@ impl World {
         if fallbacks > 0 {
             self.reached.mark(Rare::FallbackCounted);
         }
-        // A late retry may be answered when what replaced its write no longer names it.
+        // A late retry may be answered after the clock entry of its write was pruned.
         let is_reclaimed = oracle.write_is_in(write, oracle.reclaimed());
         let judgement = if bad_context {
             p6_contexts::check_bad_context(false, false)
@@ -172,7 +168,7 @@ impl World {
         self.report(self.judge_quorum(write, (owners, fallbacks)), Some(number), Some(key));
     }
 
-    /// Judges the owners and fallbacks that a success names. While owners change, `judge_rows` does.
+    /// Checks the owner and fallback counts of a success. In plans with layout changes, `check_replica_sets` checks writes instead.
     fn judge_quorum(&self, operation: WriteId, named: (u8, u8)) -> Result<(), Violation> {
         let row = self.history.row(operation).filter(|_| !self.epochs.may_change);
         row.map_or(Ok(()), |row| p14_honest_results::check_quorum(named, row.quorum, row.strict))
@@ -222,7 +218,7 @@ impl World {
         self.end(attempt.slot, Outcome::Ok);
     }
 
-    /// A response that does not fit its request.
+    /// Reports a response that does not match its request.
     pub(crate) fn receive_unasked(&mut self, id: WriteId, answer: &impl std::fmt::Debug) {
         let what = format!("operation {id} was answered with {answer:?}");
         self.report(Err(Violation::new(Property::P19, what)), None, None);
@@ -293,7 +289,7 @@ impl World {
         self.end_row(write, Outcome::Ok);
     }
 
-    /// Judges the response to a write, and returns the context that came with it.
+    /// Checks the response to a write, and returns the context that came with it.
     fn judge_write(&mut self, write: WriteId, done: &PutDone) -> Result<Option<Held>, Violation> {
         let Some(row) = self.history.row(write) else { return Ok(None) };
         let oracle = &self.oracle[usize::from(row.key)];
@@ -337,7 +333,7 @@ impl World {
         self.end_row(read, Outcome::Ok);
     }
 
-    /// Judges the response to a read, and returns the context that came with it.
+    /// Checks the response to a read, and returns the context that came with it.
     fn judge_read(&mut self, read: WriteId, done: &GetDone) -> Result<Option<Held>, Violation> {
         let Some(row) = self.history.row(read) else { return Ok(None) };
         let (key, strict, quorum) = (row.key, row.strict, row.quorum);
@@ -412,7 +408,7 @@ impl World {
         row.owed.iter().filter(meets).collect()
     }
 
-    /// Notes what replicas durably hold when a request reaches its coordinator.
+    /// Records what replicas durably hold when a request reaches its coordinator.
     pub(crate) fn note_arrival(&mut self, number: u16, attempt: Attempt) {
         let keys = self.running[attempt.slot as usize].operation.keys().to_vec();
         let held = keys.into_iter().map(|key| {
@@ -433,12 +429,12 @@ impl World {
         [self.owners_in(epoch, key), self.others_in(epoch, key)].concat()
     }
 
-    /// Whether a node has adopted an epoch since an attempt arrived. Another machine answers then, of which nothing was noted.
+    /// Whether the node has adopted an epoch since the attempt arrived. The request then restarts in a new machine, which is not tracked.
     fn is_begun_again(&self, number: u16, attempt: Attempt) -> bool {
         self.arrival(attempt).is_some_and(|arrival| arrival.epoch != self.epoch_of(number).number)
     }
 
-    /// Notes the coordinator's machine for a key: the first read that its node makes while it handles the request.
+    /// Records the coordinator's machine for a key: the first read that its node makes while it handles the request.
     pub(crate) fn note_machine(&mut self, request: &StoreRequest) {
         let (Some(slot), StoreRequest::Read { token, key }) = (self.arriving, request) else {
             return;
@@ -450,7 +446,7 @@ impl World {
         }
     }
 
-    /// Notes a key that a node forwards while it handles the request.
+    /// Records a key that a node forwards while it handles the request.
     pub(crate) fn note_forward(&mut self, frame: &PeerFrame) {
         let (Some(slot), PeerMessage::Forward { request, .. }) = (self.arriving, &frame.message)
         else {
@@ -462,7 +458,7 @@ impl World {
         }
     }
 
-    /// Judges what a response claims about its keys.
+    /// Checks what a response claims about its keys.
     fn judge_claims(&mut self, number: u16, attempt: Attempt, response: &Response) {
         let mut claims = Vec::new();
         match response {
@@ -547,7 +543,7 @@ impl World {
         let silent = self.silent((number, *token), &self.known_by(number, key), needed);
         let owners = self.owners_in(self.epoch_of(number), key);
         let replies = owners.iter().filter(|owner| !silent.contains(owner)).count();
-        // While owners change, a response counts them as if each row were as long as the old one.
+        // During a layout change, a response scales its owner count to the size of the old replica set.
         if self.epoch_of(number).target().is_none() {
             p14_honest_results::check_replies(replies, done.owners.into())?;
         }
@@ -567,7 +563,7 @@ impl World {
         self.judge_complete(attempt, index)
     }
 
-    /// Judges a "not found" that calls itself complete.
+    /// Checks a "not found" that claims to be complete.
     fn judge_complete(&self, attempt: Attempt, index: usize) -> Result<(), Violation> {
         let key = self.running[attempt.slot as usize].operation.keys()[index];
         let oracle = &self.oracle[usize::from(key)];
@@ -613,7 +609,7 @@ impl World {
         owed
     }
 
-    /// Judges whether enough owners durably hold what a strict read returns.
+    /// Checks whether enough owners durably hold what a strict read returns.
     fn judge_lasting(
         &self,
         attempt: Attempt,
@@ -642,7 +638,7 @@ impl World {
         Ok(())
     }
 
-    /// Judges whether some node has synced each version that a session's read returns.
+    /// Checks whether some node has synced each version that a session's read returns.
     fn judge_synced(&self, attempt: Attempt, key: u16, done: &GetDone) -> Result<(), Violation> {
         if !self.running[attempt.slot as usize].in_session {
             return Ok(());
@@ -653,7 +649,7 @@ impl World {
         versions.try_for_each(|version| p7_sessions::check_synced(oracle, version, &synced))
     }
 
-    /// Judges a strict read by the clock of its context, and notes for later ones what it returned.
+    /// Checks a strict read by the clock of its context, and records its result for later strict reads.
     fn judge_strict_read(&mut self, read: WriteId, clock: &[(u64, u64)]) -> Result<(), Violation> {
         let Some(row) = self.history.row(read).filter(|row| row.strict) else { return Ok(()) };
         let key = row.key;
@@ -738,7 +734,7 @@ impl World {
         self.end_row(read, Outcome::Ok);
     }
 
-    /// Judges a counter or set that was returned: it must include the writes in `must`.
+    /// Checks a counter or set that was returned: it must include the writes in `must`.
     fn judge_value(
         &self,
         key: u16,
@@ -779,7 +775,7 @@ impl World {
         })
     }
 
-    /// For each key the versions that all its owners hold durably, in every epoch that some node acts by.
+    /// For each key, the versions that all its owners hold durably, in every epoch still in use.
     pub(crate) fn held_everywhere(&self) -> Vec<Bits> {
         let oldest = self.present().into_iter().map(|node| self.epoch_of(node).number).min();
         let held = |key| {
@@ -791,7 +787,7 @@ impl World {
         (0..self.plan.topology.keys).map(held).collect()
     }
 
-    /// For each key those of its `versions` that all new owners of a running copy hold durably.
+    /// For each key, the subset of `versions` that is also durable on all new owners of a running layout change.
     pub(crate) fn held_by_new_owners(&self, versions: &[Bits]) -> Vec<Bits> {
         let epoch = &self.view.epoch;
         let held = |(versions, key): (&Bits, u16)| {
@@ -802,7 +798,7 @@ impl World {
         versions.iter().zip(0..).map(held).collect()
     }
 
-    /// For each key the versions that most of its owners hold durably.
+    /// For each key, the versions that most of its owners hold durably.
     pub(crate) fn held_by_most(&self) -> Vec<Bits> {
         let held = |key| self.holders.held_by_most(&self.row(self.view.layout(), key).0, key);
         (0..self.plan.topology.keys).map(held).collect()
@@ -816,8 +812,7 @@ impl World {
         !oracle.has_expiries() && held.iter().any(is_live)
     }
 
-    /// Judges a listing: keys in order, within the limit, all of them written, and none missing that is certainly
-    /// live.
+    /// Checks a listing: keys in order, within the limit, all of them written, and none missing that is certainly live.
     fn receive_list(&mut self, attempt: Attempt, done: &ListDone) {
         let running = &self.running[attempt.slot as usize];
         let OperationKind::List { limit, after, rolls_up, quorum, .. } = running.operation.kind
@@ -850,7 +845,7 @@ impl World {
             let first = rows.next().unwrap_or_default();
             rows.flatten().any(|owner| !first.contains(&owner))
         };
-        // The page accounts for the keys of its prefixes, and of the one that it begins behind.
+        // A rolled-up key is covered by a prefix on the page, or by the prefix after which the page begins.
         let is_rolled_up = |key: &[u8]| {
             let end = key.iter().position(|byte| rolls_up && *byte == b'1');
             let mut prefixes = done.prefixes.iter().chain(after);
@@ -886,8 +881,8 @@ impl World {
     }
 }
 
-/// How many owners must durably hold what a strict read of `r` owners returns: enough for any later one to meet one of
-/// them. In a session a majority is enough, whatever `r` is.
+/// How many owners must durably hold the result of a strict read with quorum `r`, so that any later one overlaps them. In a session a
+/// majority is enough for any `r`.
 fn lasting(owners: usize, r: u8) -> usize {
     (owners + 1).saturating_sub(r.into()).min(owners / 2 + 1)
 }

@@ -1,10 +1,10 @@
-//! Copies and rebuilds, judged by what their sources held.
+//! Checks that streaming to a new owner (a copy) and rebuilds fetch every version that their sources held.
 //!
-//! When a copy or a rebuild begins, the durable versions of each source are noted. The reader must hold them durably when it is done, and
-//! those of the partitions that a bookmark counts when it saves that bookmark.
+//! The sources' durable versions are recorded at the start. The reader must hold them durably when it finishes. When it saves a bookmark,
+//! it must hold those of the bookmarked partitions.
 //!
-//! A version stays owed when its source is wiped or lost, as long as another source holds it then. It is excused only when it corrupts
-//! at its source, or when no source has it any more.
+//! If a source is wiped or lost, a version stays required as long as another source holds it. A version is excused only if it is corrupted
+//! at its source, or if no source has it any more.
 
 use std::collections::BTreeSet;
 
@@ -21,17 +21,17 @@ use crate::reached::Rare;
 use crate::world::World;
 use crate::world::machines::node::OWN_TOKENS;
 
-/// Tokens of reads for what a refilled store seems to lack, plus the key.
+/// The base token for reading keys that a rebuilt store seems to lack; the key is added to it.
 pub(crate) const OWED_TOKENS: u64 = OWN_TOKENS + (1 << 28);
 
-/// What a reader must get from one source of one key.
+/// The versions of one key that a reader must get from one source.
 #[derive(Debug)]
 pub(crate) struct Owed {
     key: u16,
     other: u16,
     /// What the source durably held when the copy or rebuild began.
     held: Bits,
-    /// What it held when another source lost it.
+    /// The versions that this source held when another source lost them.
     inherited: Bits,
     /// The newest epoch at the beginning.
     epoch: u64,
@@ -64,7 +64,7 @@ fn copy_sources(
 }
 
 impl World {
-    /// Notes what each node has to copy, if a change begins with this epoch.
+    /// Records what each node has to copy, if a change begins with this epoch.
     pub(crate) fn begin_copies(&mut self, epoch: &Epoch) {
         if epoch.since != epoch.number {
             return;
@@ -89,10 +89,10 @@ impl World {
         (record.class, record.partition)
     }
 
-    /// Judges the progress of a copy that a node begins to save: a bookmark, or that it is done.
+    /// Checks the streaming progress that a node is about to save: a bookmark, or completion.
     pub(crate) fn judge_copy(&mut self, number: u16, kept: &Kept) {
         if self.harm.doomed.contains(&number) {
-            // Nobody listens to a lost node that runs again, and its copies are not tracked.
+            // Peers ignore a lost node that has restarted, and its copies are not tracked.
             return;
         }
         let is_claimed = |owed: &&Owed| owed.epoch == kept.epoch.since;
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// Whether tombstone GC has removed a node's record, and that is not durable yet. P8 judges the removal when it is.
+    /// Whether a tombstone removal is pending at this node. P8 checks the removal once it is durable.
     fn is_removing_tombstone(&self, number: u16, key: u16) -> bool {
         let pending = self.nodes[usize::from(number)].life.iter().flat_map(|life| &life.pending);
         let mut of_record = pending.filter(|one| (one.key, one.shelf) == (key, Shelf::Owned));
@@ -143,8 +143,7 @@ impl World {
         counted.any(|partition| *partition == self.partition_of(owed.key))
     }
 
-    /// Judges a refill: when a store reports lost records, what the other owners hold is noted; when it reports that
-    /// it is refilled, it must hold all that.
+    /// Records the other owners' versions when a store starts rebuilding, and checks that it holds them all when it finishes.
     pub(crate) fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
         match event {
             StoreEvent::Refilling { .. } => {
@@ -155,7 +154,7 @@ impl World {
                     life.rebuild = Some(Rebuild::default());
                 }
                 let owed = self.owed_to(number);
-                // Where the simulator has removed a tombstone here but not at every owner, the refill rightly brings it back.
+                // Where the simulator has removed a tombstone here but not at every owner, the rebuild rightly brings it back.
                 for owed in owed.iter().filter(|owed| owed.held.iter().next().is_some()) {
                     self.removed.remove(&(number, owed.key));
                 }
@@ -168,7 +167,7 @@ impl World {
                 let mut owed = self.losses.remove(&number).unwrap_or_default();
                 owed.retain(|owed| {
                     let here = self.holders.now(number, owed.key);
-                    // A node that has not heard of a change refills again when it does.
+                    // A node that has missed a layout change rebuilds again when it learns of it.
                     let epoch = self.epoch_of(number);
                     let serves = self.left_of(epoch, &epoch.layout, owed.key).contains(&number);
                     serves
@@ -196,8 +195,7 @@ impl World {
         }
     }
 
-    /// Reads what a refilled store seems to lack: it may hold versions that were never reported durable, left by a
-    /// power cut.
+    /// Reads what a rebuilt store seems to lack: it may hold versions that were never reported durable, left by a power cut.
     fn ask_for_owed(&mut self, number: u16, key: u16) {
         let (token, record) = (
             Token(OWED_TOKENS + u64::from(key)),
@@ -238,8 +236,8 @@ impl World {
         Owed { key, other, held, inherited: Bits::new(), epoch }
     }
 
-    /// A node's record is about to corrupt. The node need not get again the versions that it had already, because corruption repair brings
-    /// those back. It is no source of that key any more.
+    /// Adjusts the required versions before a record is corrupted. The node stops being a source of the key. It need not fetch the versions
+    /// that it already had, because corruption repair restores those.
     pub(crate) fn excuse_rotted(&mut self, number: u16, key: u16) {
         let had = self.holders.at_most(number, key).unwrap_or_default();
         for (reader, owed) in self.losses.iter_mut().chain(&mut self.copies) {
@@ -250,7 +248,7 @@ impl World {
         }
     }
 
-    /// A node has lost its disk. What it owed as a source is owed by the other sources that hold it now.
+    /// Moves the versions required from a lost disk to the other sources that hold them now.
     pub(crate) fn excuse_lost(&mut self, number: u16) {
         for all in self.losses.values_mut().chain(self.copies.values_mut()) {
             let mut lost = Vec::new();

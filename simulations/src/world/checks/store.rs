@@ -1,9 +1,8 @@
-//! Store events, judged against the oracle.
+//! Checks store events against the oracle.
 //!
-//! A mint must have a new dot and is registered with its shadow past. Every record that a store then holds is checked
-//! for false domination, false concurrency and failed writes. Durable versions are noted with their holder. From then
-//! on the holder must keep them, except where a hint is delivered, a tombstone reclaimed, or the plan destroys the
-//! disk.
+//! Each mint must have a new dot, and is registered with its shadow past. Every resulting record is checked for false domination, false
+//! concurrency and failed writes. Once a version is durable on a node, the node must keep it until the hint is delivered, the record is
+//! handed over, tombstone GC removes it, or the plan destroys the disk.
 
 use kvorum_protocol::{
     Change, Dot, EncodedSet, OperationId, RecordKey, Space, Version, VersionSet, limits,
@@ -29,17 +28,16 @@ use crate::violation::{Property, Violation};
 use crate::world::World;
 use crate::world::machines::node::{OWN_TOKENS, Pending};
 
-/// Tombstones that rest for so many milliseconds outlast every attempt and forwarded write of a plan that reclaims.
+/// A tombstone grace period of this length outlasts every retry and forwarded write of a plan with tombstone GC.
 const LONG_REST_MS: u64 = 1_500;
 
-/// How far a stamp may be from a clock beyond the limit on clock skew: the reply by which a clock is known may take as
-/// long as that limit, and clocks drift.
+/// The timestamp error allowed on top of the clock skew limit: a clock reply may take as long as that limit, and clocks drift.
 const SLACK_MS: u64 = limits::CLOCK_SKEW_MS + 100;
 
 type Store = Opened<SimFiles, MemoryIndex>;
 
 impl World {
-    /// Notes a request to a store, so that its events can be assigned to a key and a write.
+    /// Records a request to a store, so that its events can be assigned to a key and a write.
     pub(crate) fn note_request(&mut self, number: u16, request: &StoreRequest) {
         self.digest_request(number, request);
         self.note_machine(request);
@@ -52,7 +50,7 @@ impl World {
             _ => return,
         };
         if key.key.as_bytes() == CHURNED {
-            // Refills copy this key too. It is not judged.
+            // Rebuilds copy this key too. It is not checked.
             return;
         }
         let record = key;
@@ -100,7 +98,7 @@ impl World {
         }
     }
 
-    /// Judges a request about a key, if it ends a hint or a repair.
+    /// Checks a request about a key, if it ends a hint or a repair.
     fn judge_request(&mut self, number: u16, key: u16, request: &StoreRequest) {
         match request {
             StoreRequest::EndHint { target, set, .. } => {
@@ -117,7 +115,7 @@ impl World {
         }
     }
 
-    /// The write that a store is to mint, if it is to, with its stamp judged.
+    /// The write that this request mints, if any. Also checks its timestamp.
     fn note_update(&mut self, number: u16, key: u16, update: &StoreWrite) -> Option<WriteId> {
         let StoreWrite::Update { operation, change, .. } = update else { return None };
         let write = write_of(*operation);
@@ -128,7 +126,7 @@ impl World {
         Some(write)
     }
 
-    /// Judges an event of a node's store.
+    /// Checks an event of a node's store.
     pub(crate) fn judge_event(&mut self, number: u16, event: &StoreEvent) {
         self.digest_event(number, event);
         match event {
@@ -190,7 +188,7 @@ impl World {
         }
     }
 
-    /// Judges a change that a store has applied.
+    /// Checks a change that a store has applied.
     fn note_applied(
         &mut self,
         number: u16,
@@ -240,7 +238,7 @@ impl World {
         self.log(Some(number), None, || format!("its store notices damage: {notice:?}"));
     }
 
-    /// Judges a change that was applied, and returns the versions that the record's clock covers.
+    /// Checks a change that was applied, and returns the versions that the record's clock covers.
     fn judge_applied(
         &mut self,
         number: u16,
@@ -278,7 +276,7 @@ impl World {
         Ok(covered)
     }
 
-    /// Judges a mint and registers it with its shadow past.
+    /// Checks a mint and registers it with its shadow past.
     fn judge_mint(
         &mut self,
         number: u16,
@@ -302,12 +300,12 @@ impl World {
                 format!("write {write} was minted, and nobody asked for it"),
             ));
         };
-        // With a shorter rest, a late attempt may outlive the tombstone.
+        // With a shorter grace period, a late attempt may outlive the tombstone.
         if self.plan.reclaim.is_some_and(|pace| pace.rest_ms >= LONG_REST_MS) {
             p8_resurrection::check_mint(oracle, write)?;
         }
         p14_honest_results::check_mint(oracle, write)?;
-        // The end of an upload has one dot, wherever it is minted.
+        // Finishing an upload mints the same dot on every node.
         let earlier = oracle.version_of(dot).filter(|version| {
             self.transfers.known.contains_key(&minted.dot.actor)
                 && oracle.versions()[*version].write == write
@@ -354,7 +352,7 @@ impl World {
         Ok(())
     }
 
-    /// Judges the stamp of a write in a bucket in which the last write wins.
+    /// Checks the timestamp of a write in a last-write-wins bucket.
     fn judge_stamp(
         &self,
         (number, key): (u16, u16),
@@ -379,14 +377,14 @@ impl World {
         judgements.reduce(Result::or).unwrap_or(Ok(()))
     }
 
-    /// Judges what a store recovered. Repair would hide a loss from later checks, so a copy of the store is read at
-    /// once. A store that reports lost records is refilled and not judged here.
+    /// Checks what a store recovered. Repair would hide a loss from later checks, so a copy of the store is read at once. A store that
+    /// reports lost records is rebuilt and not checked here.
     pub(crate) fn judge_opened(&mut self, number: u16, opened: &Store) {
         let node = &self.nodes[usize::from(number)];
         let mut keys: Vec<u16> = (0..self.plan.topology.keys).collect();
         let is_large = self.plan.large.is_some();
         keys.retain(|key| is_large || !self.holders.now(number, *key).is_empty());
-        // Until its record was read, it may have kept whatever it had applied.
+        // Until the record has been read, assume that any applied version may have survived.
         for key in keys.iter().filter(|_| !opened.report.created) {
             let perhaps = self.holders.perhaps(number, *key);
             self.recovered.entry((number, *key)).or_default().union_with(&perhaps);
@@ -402,7 +400,7 @@ impl World {
             for space in [Space::Owned, Space::Hinted] {
                 let record = self.record_of(self.keys[usize::from(key)].clone()).in_space(space);
                 let place = (number, key, shelf_of(&record));
-                // Unreadable records are judged when they are read.
+                // Unreadable records are checked when they are read.
                 let Some(held) = read(&mut copy, now, record) else {
                     is_read = false;
                     continue;
@@ -420,7 +418,7 @@ impl World {
         }
     }
 
-    /// A node is about to end a hint: its owner must have had all of it durably.
+    /// Checks that the owner has durably stored all versions of a hint before the fallback removes it.
     fn judge_release(&mut self, number: u16, key: u16, target: NodeId, held: &Seen) {
         let owner = self.number_of(target);
         let oracle = &self.oracle[usize::from(key)];
@@ -430,14 +428,14 @@ impl World {
         self.report(judgement, Some(number), Some(key));
     }
 
-    /// A node has durably ended a hint. The record counts as gone unless the node holds it for another owner or again.
+    /// Records a durable removal. A hint still counts as a copy if it is kept for another owner and no write to it is pending.
     fn let_go(&mut self, number: u16, key: u16, record: &RecordKey) {
         let Some(life) = &self.nodes[usize::from(number)].life else { return };
         let shelf = shelf_of(record);
         let is_again =
             |one: &Pending| (one.key, one.shelf) == (key, shelf) && one.released.is_none();
         if !life.shard.holds_hint(record) || life.pending.iter().any(is_again) {
-            // A remaining copy that is uncertain does not count.
+            // With a write pending, the remaining copy is uncertain and does not count.
             self.holders.let_go(number, key, shelf);
             self.lose_uploads(number, Some(key));
             self.log(Some(number), Some(key), || "has let go of it".to_owned());
@@ -464,12 +462,12 @@ impl World {
         }
     }
 
-    /// A store dropped a hint by itself, for its age or for room.
+    /// Checks a hint that a store dropped because of its age or for lack of space.
     fn judge_drop(&mut self, number: u16, record: &RecordKey) {
         self.reached.mark(Rare::HintDropped);
         let Ok(key) = Self::number_of_key(&record.key) else { return };
         let oracle = &self.oracle[usize::from(key)];
-        // Whoever has had it as an owner: former ones have handed it over.
+        // Former owners count too, because they have handed the record over.
         let as_owner = |node| self.holders.ever_on(node, key, Shelf::Owned);
         let ever: Vec<_> = (0..self.plan.topology.nodes).map(as_owner).collect();
         let held = self.holders.ever_on(number, key, Shelf::Hinted);
@@ -514,7 +512,7 @@ impl World {
     pub(crate) fn look_for_hints(&mut self, number: u16) {
         let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
         if life.shard.is_rebuilding() {
-            // It lists none yet, and says nothing about them. All are looked for afterwards.
+            // Hints are not listed during an index rebuild. Check all of them afterwards.
             life.hinted = usize::MAX;
             return;
         }
@@ -538,7 +536,7 @@ impl World {
         }
     }
 
-    /// Judges the bytes of a node's hints.
+    /// Checks the size limit of a node's hints.
     fn judge_hoard(&mut self, number: u16) {
         let Some(life) = &self.nodes[usize::from(number)].life else { return };
         let stats = life.shard.hint_stats();
@@ -548,7 +546,7 @@ impl World {
         self.report(judgement, Some(number), None);
     }
 
-    /// A reclaim round has durably removed a tombstone from a node.
+    /// A tombstone GC round has durably removed a tombstone from a node.
     fn note_reclaimed(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
         let covered = self.holders.now_on(number, key, Shelf::Owned);
@@ -582,7 +580,7 @@ impl World {
         }
     }
 
-    /// Entries of a key's clock are to be dropped: every version that they count must have been replaced or deleted.
+    /// Checks the pruning of clock entries: every version that they cover must have been replaced or deleted.
     fn note_spent(&mut self, key: u16, spent: &[Dot]) {
         let clock: Vec<(u64, u64)> =
             spent.iter().map(|event| (event.actor.0, event.counter)).collect();
@@ -612,7 +610,6 @@ fn shelf_of(record: &RecordKey) -> Shelf {
     if record.space == Space::Owned { Shelf::Owned } else { Shelf::Hinted }
 }
 
-/// Whether a write begins an upload, or ends one without a value.
 const fn begins_or_aborts(write: &StoreWrite) -> bool {
     matches!(write, StoreWrite::Update { change: Change::Begin { .. } | Change::Abort { .. }, .. })
 }
@@ -632,7 +629,7 @@ pub(crate) const fn shadow(dot: Dot) -> ShadowDot {
     ShadowDot { actor: dot.actor.0, counter: dot.counter }
 }
 
-/// A version set in the oracle's type. An open upload is no value.
+/// A version set in the oracle's type, without open uploads.
 pub(crate) fn seen(set: &VersionSet) -> Seen {
     let live = set.versions().iter().filter(|(_, version)| !version.is_open());
     Seen {

@@ -1,6 +1,6 @@
-//! The steps of tombstone GC: what a participant may report, and when the leader may take the next step.
+//! Checks the tombstone GC protocol: the participants' reports, and when the leader takes each step.
 //!
-//! A leader's own part is no message, so only that of the other participants is judged.
+//! The leader sends no messages to itself, so only the other participants are checked.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,24 @@ use crate::checkers::p8_resurrection::{self, Answers};
 use crate::holders::Shelf;
 use crate::world::World;
 
-/// What one process has heard of reclaim rounds.
+/// One process's view of tombstone GC rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
     /// By leader and token: the partition that it was asked to watch, and whether it has stored a hint or lost records since.
     watches: BTreeMap<(u16, u64), (Option<PartitionId>, bool)>,
-    /// Of the rounds that it leads, by token and participant.
+    /// The answers to the rounds that it leads, by token and participant.
     answers: BTreeMap<(u64, u16), Answers>,
 }
 
 impl World {
-    /// Notes a message that arrives, if it begins a watch or answers a step.
+    /// Records an incoming message that begins a watch or answers a step.
     pub(crate) fn note_round(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         let (now_ns, epoch) = (self.schedule.now_ns(), self.epoch_of(number).number);
         let Some(rounds) = self.life(number).map(|life| &mut life.rounds) else { return };
         match &frame.message {
             PeerMessage::Reclaim { step } => {
                 if let ReclaimStep::Watch { class, partition, .. } = **step {
-                    // A message of a later epoch waits for it. Other classes have no keys.
+                    // A message from a later epoch is deferred until the node adopts it. Other classes have no keys.
                     let begins = frame.epoch == epoch && class == ClassId::default();
                     rounds
                         .watches
@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    /// A node is given a hint of one partition, or has lost records of any.
+    /// Marks watches as disturbed: those of one partition after a hint, or all after a loss of records.
     pub(crate) fn disturb_watches(&mut self, number: u16, of: Option<PartitionId>) {
         let watches = self.life(number).into_iter().flat_map(|it| it.rounds.watches.values_mut());
         for (partition, is_disturbed) in watches {
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// Judges a message that is sent, if it reports an undisturbed watch or begins one of the last two steps.
+    /// Checks an outgoing message that reports an undisturbed watch, or begins the fence or drop step.
     pub(crate) fn judge_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         match &frame.message {
             PeerMessage::Reclaimed { answer } => {

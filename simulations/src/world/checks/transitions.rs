@@ -1,5 +1,4 @@
-//! What is judged only where owners change: the rows in which a write has its copies, the epoch in which a question is answered, and
-//! the removal of what was handed over.
+//! Checks for layout changes: write quorums in the old and new replica sets, the epoch of each reply, and removals after a handover.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +15,18 @@ use crate::plan::Rule;
 use crate::reached::Rare;
 use crate::world::World;
 
-/// The epochs in which things were asked and done.
+/// The epochs of peer requests and mints.
 #[derive(Debug, Default)]
 pub(crate) struct Transitions {
-    /// The latest epoch in which a machine has asked a node anything: by the node, the asker, and the machine's token.
+    /// The latest epoch of a peer request, by receiver, sender and token.
     asked_in: BTreeMap<(u16, u16, u64), u64>,
     /// The earliest epoch in which each write was minted.
     minted_in: BTreeMap<WriteId, u64>,
-    /// Writes that a node has minted in an epoch which it had left before it was wiped.
+    /// Writes that a wiped node minted before it caught up with its previous epoch.
     fallen_back: Bits,
 }
 
-/// Whether a message answers a question about records.
+/// Whether a message is a reply about records.
 const fn serves(message: &PeerMessage) -> bool {
     matches!(
         message,
@@ -41,7 +40,7 @@ const fn serves(message: &PeerMessage) -> bool {
 }
 
 impl World {
-    /// Notes the epoch of a message that arrives.
+    /// Records the epoch of a message that arrives.
     pub(crate) fn note_asked(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         if !self.epochs.may_change || serves(&frame.message) || !frame.message.is_of_epoch() {
             return;
@@ -53,7 +52,7 @@ impl World {
         *asked_in = frame.epoch.max(*asked_in);
     }
 
-    /// Judges a message that is sent.
+    /// Checks that an outgoing reply does not serve a request from an earlier epoch.
     pub(crate) fn judge_served(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         let asked_in = self.transitions.asked_in.get(&(number, to, frame.token));
         if let Some(asked_in) = asked_in.filter(|_| serves(&frame.message)) {
@@ -62,7 +61,7 @@ impl World {
         }
     }
 
-    /// Notes the epoch of a mint.
+    /// Records the epoch of a mint.
     pub(crate) fn note_minted_in(&mut self, number: u16, write: WriteId) {
         let epoch = self.epoch_of(number).number;
         let earliest = self.transitions.minted_in.entry(write).or_insert(epoch);
@@ -72,20 +71,20 @@ impl World {
         }
     }
 
-    /// The rows of a key in an epoch, for a request with this quorum.
+    /// The one or two replica sets of a key in an epoch, each with the copies that this quorum needs there.
     pub(crate) fn rows_in(&self, epoch: &Epoch, key: u16, quorum: u8) -> Vec<Row> {
         let old = self.row(&epoch.layout, key).0;
         let needed = usize::from(quorum).min(old.len());
         let Some(target) = epoch.target() else { return vec![Row { owners: old, needed }] };
         let new = self.row(target, key).0;
-        // The quorum has to meet those that a longer row will ask for once it serves alone.
+        // The quorum must overlap those of the larger replica set after the switch.
         let of_new = needed + new.len().saturating_sub(old.len());
-        // Old owners that are gone are done without, while new ones take their place.
+        // Removed owners are not required while new ones replace them.
         let rows = [(self.left_of(epoch, &epoch.layout, key), needed), (new, of_new)];
         rows.map(|(owners, needed)| Row { needed: needed.min(owners.len()), owners }).into()
     }
 
-    /// The epochs from this one on that some node has acted by: a request that began in it is answered by one of them.
+    /// The adopted epochs from `number` on. A request that began in that epoch is answered in one of them.
     pub(crate) fn epochs_since(&self, number: u64) -> impl Iterator<Item = &Epoch> {
         let newest = self.view.epoch.number.max(number);
         self.epochs.chosen.range(number..=newest).map(|(_, epoch)| &**epoch)
@@ -98,15 +97,15 @@ impl World {
         quorum: u8,
         (owners, fallbacks): (u8, u8),
     ) -> bool {
-        // A write with one copy bears no wipe, not even one just before it.
+        // A write with a single copy tolerates no wipe, even one just before it.
         let is_astray = quorum == 1 && self.transitions.fallen_back.contains(write as usize);
-        // The owners of two rows are told as one number, though a fallback may have been needed in one of them.
+        // The response has one owner count for both replica sets, although one of them may have needed a fallback.
         let minted_in = self.transitions.minted_in.get(&write).copied().unwrap_or(0);
         let has_one_row = self.epochs_since(minted_in).all(|epoch| epoch.target().is_none());
         !is_astray && (fallbacks == 0 || has_one_row && owners >= quorum)
     }
 
-    /// Judges the copies of a write that is acknowledged.
+    /// Checks the copies of a write that is acknowledged.
     pub(crate) fn judge_rows(&mut self, number: u16, write: WriteId) {
         let minted_in = self.transitions.minted_in.get(&write).filter(|_| self.epochs.may_change);
         let (Some(row), Some(minted_in)) = (self.history.row(write), minted_in) else { return };
@@ -132,7 +131,7 @@ impl World {
         }
     }
 
-    /// Judges a write that began in an epoch and fails for want of copies, by the nodes that its error blames.
+    /// Checks a write that failed for lack of copies against the nodes that its error blames.
     pub(crate) fn judge_refusal(&mut self, write: WriteId, began_in: u64, error: &RequestError) {
         let (RequestError::Unavailable { causes, .. } | RequestError::AppliedBelowW { causes, .. }) =
             error.of_attempt()
@@ -140,7 +139,7 @@ impl World {
             return;
         };
         let Some(row) = self.history.row(write).filter(|row| row.write) else { return };
-        // A `lossy-lww` write may be refused before it is stamped, because too few owners and fallbacks tell their clocks.
+        // A `lossy-lww` write can be refused before it gets a timestamp, if too few owners and fallbacks report their clocks.
         let is_unstamped = self.plan.rule == Rule::LossyLww
             && matches!(error.of_attempt(), RequestError::Unavailable { .. });
         let lacks_clocks = |epoch: &Epoch, blamed: &[u16]| {
@@ -165,7 +164,7 @@ impl World {
         self.report(judgement, None, Some(key));
     }
 
-    /// Judges whether a strict read of a key would find all that a majority of its owners has acknowledged.
+    /// Checks that a strict read of a key would find every write that a majority of its owners acknowledged.
     pub(crate) fn judge_findable(&mut self, key: u16) {
         if !self.epochs.may_change {
             return;
@@ -190,7 +189,7 @@ impl World {
         self.report(judgement, None, Some(key));
     }
 
-    /// The most that a node could answer about a key; none if its answer would not count in the newest epoch.
+    /// An upper bound on the versions that a node could return; `None` if its reply would not count in the newest epoch.
     fn vouched_by(&self, number: u16, key: u16) -> Option<Bits> {
         let life = self.nodes[usize::from(number)].life.as_ref()?;
         let hint = self.record_of(self.keys[usize::from(key)].clone()).in_space(Space::Hinted);
@@ -205,7 +204,7 @@ impl World {
         Some(held)
     }
 
-    /// A node has durably removed what it had handed over to these owners.
+    /// Checks the durable removal of a record or hint that was handed over to `owners`.
     pub(crate) fn judge_handed(&mut self, (number, key, shelf): (u16, u16, Shelf), owners: &[u16]) {
         let (oracle, held) =
             (&self.oracle[usize::from(key)], self.holders.now_on(number, key, shelf));

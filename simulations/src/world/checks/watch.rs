@@ -1,6 +1,6 @@
-//! The watch over a [lifelike](crate::plan::Lifelike) plan: what clients see, and how many copies each key has, a few times a second.
+//! Measures a [timed](crate::plan::Timing) plan: records the clients' results, and samples the copies of each key a few times a second.
 //!
-//! It judges nothing. But the checks after healing hurry the nodes, so healing waits until the watch has seen the cluster complete.
+//! Nothing here reports a violation. The final phases speed up repair, so healing is delayed until the cluster has recovered by itself.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,20 @@ use crate::plan::{Action, Operation, OperationKind};
 use crate::scenario::{Look, Record, Sighting, Work};
 use crate::world::{Happening, World};
 
-/// A read is held against so many of the last writes of its key. Earlier ones are in their past, or were missed with them.
+/// A read is compared with this many of its key's latest writes. Earlier writes are in their past, or were missed with them.
 const WRITES_COMPARED: usize = 8;
 
-/// See the page.
+/// The measurements so far.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     record: Record,
-    /// For each key the acknowledged writes, with the times at which their clients heard of it.
+    /// For each key, the acknowledged writes and when their clients received the acknowledgement.
     acknowledged: BTreeMap<u16, Vec<(u64, WriteId)>>,
-    /// What is known of operations beyond their rows.
+    /// Details of operations that the history does not record.
     notes: BTreeMap<WriteId, Note>,
     /// The work of processes that have ended, and the bytes that were sent.
     past: Work,
-    /// The work before the watch began.
+    /// The work before the measurement began.
     before: Option<Work>,
 }
 
@@ -40,12 +40,11 @@ struct Note {
 }
 
 impl Watch {
-    /// A node sends so many bytes to another one.
     pub(crate) const fn sent(&mut self, bytes: u64) {
         self.past.peer_bytes += bytes;
     }
 
-    /// A process ends.
+    /// Adds the counters of a process that has ended.
     pub(crate) fn ended(&mut self, stats: &EngineStats) {
         self.past = self.past.with(work_of(stats), u64::saturating_add);
     }
@@ -78,7 +77,7 @@ impl World {
         Some(self.watch.notes.entry(id).or_default())
     }
 
-    /// Schedules the first look, in a plan that is watched.
+    /// Schedules the first sample, if the plan is measured.
     pub(crate) fn begin_watch(&mut self) {
         if let Some(lifelike) = self.plan.lifelike.as_ref().filter(|it| it.probe.is_none()) {
             self.schedule.push(lifelike.begins_at_us * 1_000, 0, Happening::Look);
@@ -90,13 +89,13 @@ impl World {
         self.note(id).into_iter().for_each(|note| note.node = Some(number));
     }
 
-    /// A transfer has ended, which is after its row if it reads.
+    /// Records the end of a transfer. A download ends later than its history entry, which covers only the get.
     pub(crate) fn watch_transfer(&mut self, id: WriteId) {
         let now_ns = self.schedule.now_ns();
         self.note(id).into_iter().for_each(|note| note.ended_ns = now_ns);
     }
 
-    /// A client hears that its write is done.
+    /// Records an acknowledged write, and schedules the staleness probe if there is one.
     pub(crate) fn watch_write(&mut self, id: WriteId, key: u16) {
         let Some(lifelike) = &self.plan.lifelike else { return };
         self.watch.acknowledged.entry(key).or_default().push((self.schedule.now_ns(), id));
@@ -110,7 +109,7 @@ impl World {
         }
     }
 
-    /// A client reads this.
+    /// Records a read's result, and whether it is stale.
     pub(crate) fn watch_read(&mut self, id: WriteId, seen: &Seen) {
         let Some(row) = self.history.row(id).filter(|_| self.plan.lifelike.is_some()) else {
             return;
@@ -126,7 +125,7 @@ impl World {
         }
     }
 
-    /// The loss of a node's disk is not played.
+    /// Records that the loss of a node's disk was skipped.
     pub(crate) fn watch_left_out(&mut self, number: u16) {
         if let Some(begins_at_ns) = self.begins_at_ns() {
             let at_us = self.schedule.now_ns().saturating_sub(begins_at_ns) / 1_000;
@@ -134,7 +133,7 @@ impl World {
         }
     }
 
-    /// Whether healing has to wait for the watch.
+    /// Whether healing has to wait for the measurement.
     pub(crate) fn is_watching(&self) -> bool {
         let Some(look) = self.watch.record.looks.last() else { return false };
         let waited_us = (self.schedule.now_ns() / 1_000).saturating_sub(self.plan.heal_at_us);
@@ -143,7 +142,7 @@ impl World {
             && !(is_fresh && look.is_complete && self.serving == 0)
     }
 
-    /// Looks at the cluster, and again soon.
+    /// Samples the cluster and schedules the next sample.
     pub(crate) fn look(&mut self) {
         let Some(begins_at_ns) = self.begins_at_ns().filter(|_| !self.healed) else { return };
         let keys = self.plan.topology.keys;
@@ -194,7 +193,7 @@ impl World {
         (0..self.plan.topology.nodes).filter(holds).collect()
     }
 
-    /// Ends the watch, at healing or at a violation.
+    /// Ends the measurement, at healing or at a violation.
     pub(crate) fn end_watch(&mut self) {
         let Some(begins_at_ns) = self.begins_at_ns().filter(|_| !self.healed) else { return };
         let is_lost = |key: &u16| {
@@ -223,7 +222,6 @@ impl World {
         self.watch.record.sightings = self.history.rows().iter().map(sighting).collect();
     }
 
-    /// What the watch has seen.
     pub(crate) fn take_record(&mut self) -> Record {
         self.end_watch();
         std::mem::take(&mut self.watch.record)

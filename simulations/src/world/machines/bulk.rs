@@ -1,10 +1,10 @@
-//! A node's machine of large values, with its disk workers and its frames.
+//! Drives a node's bulk machine, which serves large values, with its disk workers and peer frames.
 //!
-//! It runs beside the engine as in production: client requests for parts and ranges go to it, it asks the engine like a client, and its frames
-//! travel on links of their own. Its fragments lie in a directory of the node's one disk, so what befalls the disk befalls them.
+//! As in production, it runs beside the engine: it receives client requests for parts and ranges, sends requests to the engine like a
+//! client, and has its own links. Fragments are stored in a directory of the node's only disk, so disk faults affect them too.
 //!
-//! Its rounds never end, and each keeps the engine busy for a while. So after healing the machines begin anew without rounds, until a phase of
-//! their own.
+//! Maintenance rounds never stop, and they keep the engine busy. So at healing the bulk machines restart without maintenance, which later
+//! runs in its own phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,13 +34,13 @@ use crate::world::{Happening, World};
 /// The directory of the fragments on a node's disk.
 const DIRECTORY: &str = "fragments";
 
-/// Free bytes that fragments leave to the log. A plan's full disk has less.
+/// Free space reserved for the log. A `FullDisk` fault leaves less than this.
 pub(crate) const KEPT_FREE_BYTES: u64 = 4 << 20;
 
 /// The state of a running machine.
 pub(crate) struct BulkLife {
     pub(crate) machine: Bulk,
-    /// The first writes and seals, the second does all else.
+    /// The first worker writes, seals and removes; the second runs all other jobs.
     workers: [FragmentWorker<SimFiles>; 2],
     /// Jobs that were given to workers, by the machine's numbers.
     jobs: BTreeMap<u64, FragmentJob>,
@@ -48,15 +48,15 @@ pub(crate) struct BulkLife {
     free_ns: [u64; 2],
     /// When the next tick is scheduled.
     tick_ns: Option<u64>,
-    /// The uploads that tasks have asked the engine about, each with the nodes that could not tell then.
+    /// By task: the upload that it asked the engine about, and the nodes that were unavailable at that time.
     asked: BTreeMap<u64, (Actor, Unable)>,
-    /// The machine hears of no new epoch.
+    /// Whether new epochs are withheld from the machine.
     is_stale: bool,
-    /// What [`BulkLife::is_safe`] said last.
+    /// The previous result of [`BulkProcess::is_safe`].
     pub(crate) was_safe: bool,
     /// The last view that it was given.
     view: Arc<ClusterView>,
-    /// The view by which it began to end an upload, by the id of the request.
+    /// The view at the arrival of each `FinishUpload`, by request id.
     ending: BTreeMap<u64, Arc<ClusterView>>,
     /// The peers that it was told are up.
     up: BTreeSet<NodeId>,
@@ -67,25 +67,25 @@ pub(crate) struct BulkLife {
 }
 
 impl BulkLife {
-    /// Whether the node reports that another one may be taken away.
+    /// Whether the node reports that its values can survive the loss of another node.
     pub(crate) fn is_safe(&self) -> bool {
         self.machine.status().is_safe() && !self.is_stale
     }
 
-    /// Whether the removal of a fragment is queued. If that is sealed meanwhile, nobody may count on it.
+    /// Whether the removal of a fragment is queued. Such a fragment does not count, even if it is sealed meanwhile.
     fn removes(&self, name: &FragmentName) -> bool {
         let mut jobs = self.jobs.values();
         jobs.any(|job| matches!(job, FragmentJob::Remove { names } if names.contains(name)))
     }
 
-    /// A peer in a part's preference list that was down all the while since the machine first asked about its upload. Judged in the first layout only.
+    /// A peer in a part's preference list that has been down since the machine first asked about the upload. Always `None` after epoch 0.
     fn absent(&self, me: NodeId, name: &FragmentName) -> Option<NodeId> {
         let seen = self.seen.get(&name.upload).filter(|_| self.view.epoch.number == 0)?;
         let row = self.view.layout().preference(ClassId(0), *self.partitions.get(&name.part)?)?;
         row.nodes().find(|node| *node != me && !seen.contains(node))
     }
 
-    /// Runs the next job up to one of its disk operations, which does not complete. The job, if there was one.
+    /// Crashes the next job in the middle of a disk operation, and returns that job.
     pub(crate) fn interrupt(&mut self, files: &SimFiles, seed: u64) -> Option<FragmentJob> {
         let (_, job) = self.jobs.pop_first()?;
         files.fail_nth(seed % 4, sim_files::Fault::Death);
@@ -108,13 +108,13 @@ const fn worker_of(job: &FragmentJob) -> usize {
     }
 }
 
-/// Milliseconds between two rounds after healing. More of them would find nothing more.
+/// The maintenance interval after healing. A shorter one would find nothing more.
 pub(crate) const HEALED_ROUND_MS: u64 = 1_000;
 
-/// So long that it is never over.
+/// An interval that never elapses.
 const NEVER_MS: u64 = u64::MAX / 4_000_000;
 
-/// Short rounds and little patience, so that a short run meets what takes real nodes hours.
+/// Short intervals and timeouts, so that a short run reaches states that take real nodes hours.
 fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool)) -> BulkOptions {
     let rounds = |ms| if is_tending { ms } else { NEVER_MS };
     let planted = plan.planted.as_deref().and_then(Planted::named);
@@ -146,7 +146,7 @@ impl World {
         self.judge_start(number, &held);
         let node = &self.nodes[usize::from(number)];
         let (seed, view) = (node.draw(Purpose::BulkSeed), self.view_of(number));
-        // Begun anew within one run, a machine must not use the same numbers.
+        // A machine that restarts within one process run must not repeat its random numbers.
         let seed = seed ^ self.schedule.now_ns();
         let kept = FragmentOptions {
             kept_free_bytes: KEPT_FREE_BYTES,
@@ -177,7 +177,7 @@ impl World {
         })))
     }
 
-    /// Begins all machines anew, with or without rounds.
+    /// Restarts all bulk machines, with or without maintenance rounds.
     pub(crate) fn restart_bulk(&mut self, is_tending: bool) {
         self.is_tending = is_tending;
         for number in 0..self.plan.topology.nodes {
@@ -199,7 +199,7 @@ impl World {
         self.nodes[usize::from(number)].life.as_mut()?.bulk.as_deref_mut()
     }
 
-    /// Gives a machine one input and carries out what follows.
+    /// Gives a bulk machine one input and executes the effects.
     pub(crate) fn feed_bulk(&mut self, number: u16, input: BulkInput) {
         if self.bulk(number).is_some() {
             self.hand_bulk(number, input);
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// Gives a machine one input. What follows is carried out by the turn under way.
+    /// Gives a bulk machine one input, and leaves the effects to the caller's `pump`.
     pub(crate) fn hand_bulk(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         let Some(bulk) = self.bulk(number) else { return };
@@ -239,7 +239,7 @@ impl World {
         self.report(offers, Some(number), None);
     }
 
-    /// A machine hears of no new epoch for a while, as when its thread lags behind the engine's.
+    /// Withholds new epochs from a bulk machine until `until_ns`, as if its thread lagged behind the engine's.
     pub(crate) fn withhold_views(&mut self, number: u16, until_ns: u64) {
         let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
         if let Some(bulk) = self.bulk(number).filter(|bulk| !bulk.is_stale) {
@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// That while is over.
+    /// Ends `withhold_views`.
     pub(crate) fn show_view(&mut self, number: u16) {
         let run = self.nodes[usize::from(number)].run;
         if !self.is_deferred(number, run, Happening::ShowView { node: number })
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// An engine has found out what became of an upload.
+    /// Checks the engine's verdict on an upload and passes it to the bulk machine.
     pub(crate) fn hear_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
         self.log(Some(number), None, || format!("task {task:x} hears {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
@@ -272,7 +272,7 @@ impl World {
         self.hand_bulk(number, BulkInput::Judged { task, verdict });
     }
 
-    /// Gives a client's request to the machine that it is for, as the runtime does.
+    /// Routes a client request to the bulk machine or the engine, as the runtime does.
     pub(crate) fn ask_node(
         &mut self,
         number: u16,
@@ -286,7 +286,7 @@ impl World {
         }
     }
 
-    /// Carries out the next thing that a machine wants. False if there is nothing.
+    /// Executes the bulk machine's next effect. Returns false if there is none.
     pub(crate) fn carry_bulk(&mut self, number: u16) -> bool {
         let Some(effect) = self.bulk(number).and_then(|bulk| bulk.machine.poll_effect()) else {
             return false;

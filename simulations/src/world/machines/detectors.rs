@@ -1,13 +1,12 @@
 //! Failure detection: which peers each node considers up.
 //!
-//! Most plans model only the effect of a detector: some time after a peer went or returned, each node learns of it,
-//! and sometimes a healthy peer is suspected. A connection that broke is reported as down and up again even if the
-//! peer is back by then, as in the production runtime, because requests under way on it are lost.
+//! Most plans model only the effect of a detector. Each node learns after a delay that a peer has failed or returned, and sometimes
+//! suspects a healthy peer. As in production, a broken connection is reported as down and then up, even if the peer is already back,
+//! because the requests in flight on it are lost.
 //!
-//! Plans with `gossip` run the production membership machines, whose datagrams travel on the same faulty links. A
-//! peer then counts as up while it is reachable and the machine says that it is alive. After healing, one node dies
-//! or is cut off and returns, and all others must notice both within a bound. Then the machines stop, because they
-//! would gossip for ever.
+//! Plans with `gossip` run the production membership protocol over the same faulty links. A peer is then up while it is reachable and
+//! gossip considers it alive. After healing, one node crashes or is cut off and then returns, and all others must detect both in bounded
+//! time. Gossip is then stopped, so that the run can end.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -84,7 +83,7 @@ impl PeerViews {
         }
     }
 
-    /// Whether a node takes a connection for open that has broken.
+    /// Whether `observer` has yet to notice that its connection to `target` broke.
     pub(crate) fn is_behind(&self, network: &Network, observer: u16, target: u16) -> bool {
         let pair = usize::from(observer) * usize::from(self.nodes) + usize::from(target);
         let view = &self.peer_views[pair];
@@ -103,10 +102,10 @@ pub(crate) struct Detector {
     tick_ns: Option<u64>,
 }
 
-/// The steps of the phase in which a node goes and returns.
+/// The steps of the phase in which a node fails and returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Absence {
-    /// All nodes must see all others; then the node goes.
+    /// All nodes must see each other; then the node fails.
     Before,
     /// The others must have noticed; then it returns.
     Gone,
@@ -124,7 +123,7 @@ impl World {
         }
     }
 
-    /// `node` went, returned, paused or woke: its own detector and those of its peers check after a delay.
+    /// Schedules detector checks between `node` and all its peers after it has stopped, started, paused or resumed.
     pub(crate) fn notice(&mut self, node: u16) {
         for other in (0..self.plan.topology.nodes).filter(|other| *other != node) {
             self.notice_pair(node, other);
@@ -289,7 +288,7 @@ impl World {
         self.pump_detector(number);
     }
 
-    /// Carries out a machine's outputs and schedules a tick at its next deadline.
+    /// Executes a machine's outputs and schedules a tick at its next deadline.
     pub(crate) fn pump_detector(&mut self, number: u16) {
         while let Some(output) = self.detector_mut(number).and_then(|one| one.machine.poll_output())
         {
@@ -339,10 +338,10 @@ impl World {
         }
     }
 
-    /// Begins the phase in which a node goes and returns. False without machines.
+    /// Begins the phase in which a node fails and returns. Returns false in plans without gossip.
     pub(crate) fn begin_absence(&mut self) -> bool {
         if let Some(gossip) = self.plan.gossip.filter(|it| self.epochs.off.contains(&it.node)) {
-            // That one has gone for good, so it is another's turn.
+            // The planned node has stopped permanently, so use another.
             let node = self.present()[0];
             self.plan.gossip = Some(GossipPlan { node, ..gossip });
         }
@@ -354,7 +353,7 @@ impl World {
         watched
     }
 
-    /// The bound has passed: judges which peers all machines consider alive, and takes the next step.
+    /// The bound has passed: checks which peers all machines consider alive, and takes the next step.
     pub(crate) fn go_on_absence(&mut self, absence: Absence) {
         let Some(GossipPlan { node, dies }) = self.plan.gossip else { return };
         let bound_ns = limits::NOTICE_WITHIN_MS * 1_000_000;
@@ -383,7 +382,7 @@ impl World {
         }
     }
 
-    /// Judges which peers every machine considers alive, while `gone` is dead or cut off.
+    /// Checks which peers every machine considers alive, while `gone` is dead or cut off.
     fn judge_views(&mut self, gone: Option<u16>) {
         for observer in 0..self.plan.topology.nodes {
             if !self.nodes[usize::from(observer)].is_up() {

@@ -1,10 +1,10 @@
-//! Epochs: what each node keeps and acts by, and what the world knows to have been chosen.
+//! Epochs: each node's epoch file and current epoch, and the simulator's record of the epochs that Paxos has chosen.
 //!
-//! What a node keeps is one small file, replaced as a whole. A death while it is written leaves the old one or the new one, and a wipe
-//! neither: the node then starts in epoch 0, with another store.
+//! The epoch file (`Kept`) is replaced atomically, so a crash during a write leaves the old or the new file. After a wipe there is none,
+//! and the node starts in epoch 0 with a new store id.
 //!
-//! The world's own `view` and `owners` follow the newest epoch that any node has acted by. Whatever is judged of one node is judged by
-//! that node's epoch. A node that learns that it is gone stops, and does not start again with that disk.
+//! `World::view` and `World::owners` follow the newest epoch that any node has adopted. Checks of a single node use that node's epoch. A
+//! node that learns of its own removal stops, and never restarts with that disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,14 +26,14 @@ use crate::world::{Happening, World};
 /// By voter, the proposal that it had accepted.
 type Promises = BTreeMap<u16, Option<Accepted>>;
 
-/// See the module's page.
+/// The global record of epochs and Paxos votes.
 #[derive(Debug)]
 pub(crate) struct Epochs {
-    /// Every epoch that some node has taken for chosen. Epoch 0 names the stores of those who have had only one.
+    /// Every epoch that any node considers chosen. Epoch 0 lists the store ids of the nodes that were never wiped.
     pub(crate) chosen: BTreeMap<u64, Arc<Epoch>>,
     /// Whether the plan has operators.
     pub(crate) may_change: bool,
-    /// Nodes that are switched off for good.
+    /// Nodes that are switched off permanently.
     pub(crate) off: BTreeSet<u16>,
     /// Every proposal that has been on a voter's disk, with those voters.
     accepted: Vec<(Accepted, BTreeSet<u16>)>,
@@ -55,7 +55,7 @@ impl Epochs {
         }
     }
 
-    /// Notes a vote that is on a node's disk.
+    /// Records a vote that is on a node's disk.
     fn note_vote(&mut self, node: u16, vote: &Vote) {
         let Some(accepted) = &vote.accepted else { return };
         match self.accepted.iter_mut().find(|(known, _)| known == accepted) {
@@ -64,12 +64,12 @@ impl Epochs {
         }
     }
 
-    /// The highest epoch that was chosen, though nobody may act by it yet.
+    /// The highest chosen epoch, even if no node has adopted it yet.
     pub(crate) fn highest(&self) -> &Arc<Epoch> {
         self.chosen.values().next_back().expect("there is epoch 0")
     }
 
-    /// Says in epoch 0 which store a node has, or that it has had several.
+    /// Sets a node's store id in epoch 0; `None` after a wipe.
     pub(crate) fn name_store(&mut self, node: kvorum_ring::NodeId, store: Option<u128>) {
         let Some(first) = self.chosen.get_mut(&0).map(Arc::make_mut) else { return };
         match store {
@@ -80,7 +80,7 @@ impl Epochs {
 }
 
 impl World {
-    /// The epoch that a node acts by, or would if it started now.
+    /// A node's current epoch, or the one in which it would start.
     pub(crate) fn epoch_of(&self, number: u16) -> &Arc<Epoch> {
         &self.epochs.chosen[&self.nodes[usize::from(number)].acts_by]
     }
@@ -90,17 +90,17 @@ impl World {
         Arc::new(self.view.with_epoch(self.epoch_of(number).clone()))
     }
 
-    /// The nodes that are not switched off for good.
+    /// The nodes that are not switched off permanently.
     pub(crate) fn present(&self) -> Vec<u16> {
         (0..self.plan.topology.nodes).filter(|node| !self.epochs.off.contains(node)).collect()
     }
 
-    /// Whether a node is gone by an epoch.
+    /// Whether `epoch` lists the node as removed.
     pub(crate) fn is_gone(&self, epoch: &Epoch, number: u16) -> bool {
         epoch.gone.contains(&self.nodes[usize::from(number)].id)
     }
 
-    /// The owners of a key by a layout, gone or not, and its fallbacks.
+    /// The owners and the fallbacks of a key in a layout, including removed nodes.
     pub(crate) fn row(&self, layout: &Layout, key: u16) -> (Vec<u16>, Vec<u16>) {
         let partition = self.record_of(self.keys[usize::from(key)].clone()).partition;
         let Some(row) = layout.preference(ClassId::default(), partition) else {
@@ -110,14 +110,14 @@ impl World {
         (row.owners().map(number).collect(), row.fallbacks().map(number).collect())
     }
 
-    /// The owners of a key by a layout of an epoch that are not gone.
+    /// The owners of a key in `layout`, without the nodes that `epoch` lists as removed.
     pub(crate) fn left_of(&self, epoch: &Epoch, layout: &Layout, key: u16) -> Vec<u16> {
         let (mut owners, _) = self.row(layout, key);
         owners.retain(|node| !self.is_gone(epoch, *node));
         owners
     }
 
-    /// The owners of a key by the layouts that serve in an epoch, the new ones behind the old ones, without those that are gone.
+    /// The owners of a key in the serving layouts of an epoch, old before new, without removed nodes.
     pub(crate) fn owners_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
         let mut owners = self.left_of(epoch, &epoch.layout, key);
         let new = epoch.target().map(|target| self.left_of(epoch, target, key));
@@ -126,7 +126,7 @@ impl World {
         owners
     }
 
-    /// The others in the key's rows of both layouts of an epoch: fallbacks, and former owners.
+    /// The fallbacks and former owners of a key in both layouts of an epoch.
     pub(crate) fn others_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
         let rows = std::iter::once(&epoch.layout).chain(epoch.other()).map(|it| self.row(it, key));
         let all: BTreeSet<u16> = rows.flat_map(|row| row.0.into_iter().chain(row.1)).collect();
@@ -134,7 +134,7 @@ impl World {
         all.into_iter().filter(|it| !owners.contains(it) && !self.is_gone(epoch, *it)).collect()
     }
 
-    /// Tells all nodes each other's stores, as their facts would have in a cluster that has formed.
+    /// Gives all nodes each other's store ids, as cluster metadata does in a real cluster.
     pub(crate) fn introduce_stores(&mut self) {
         for node in &self.nodes {
             self.epochs.name_store(node.id, node.life.as_ref().map(|life| life.shard.store_id()));
@@ -144,7 +144,7 @@ impl World {
         }
     }
 
-    /// Takes up what a node that starts has kept. False if that says that it is gone.
+    /// Loads the epoch file of a starting node. Returns false if the node has been removed.
     pub(crate) fn resume_epoch(&mut self, number: u16) -> bool {
         let node = &mut self.nodes[usize::from(number)];
         let kept = node.kept.as_ref().map(|kept| kept.epoch.clone());
@@ -162,7 +162,7 @@ impl World {
         !self.epochs.off.contains(&number)
     }
 
-    /// A node begins to write what it keeps.
+    /// Starts writing a node's epoch file.
     pub(crate) fn begin_keeping(&mut self, number: u16, kept: Arc<Kept>) {
         self.digest_place(number, 38);
         self.digest_wire(&*kept);
@@ -182,7 +182,7 @@ impl World {
         self.after(took_ns, Happening::Kept { node: number, run });
     }
 
-    /// What a node keeps is on its disk.
+    /// Completes the write of a node's epoch file.
     pub(crate) fn end_keeping(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Happening::Kept { node: number, run }) {
             return;
@@ -202,7 +202,7 @@ impl World {
         (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
     }
 
-    /// Judges a message that is sent, if it is a vote. A later epoch on the disk replaces all votes.
+    /// Checks an outgoing vote against the disk. A later epoch on disk supersedes all votes.
     pub(crate) fn judge_vote(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Voted { vote, has_taken, .. } = &frame.message else { return };
         let kept = self.nodes[usize::from(number)].kept.as_ref();
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// Notes a message that arrives, if it is a promise.
+    /// Records an incoming Paxos promise.
     pub(crate) fn note_promise(&mut self, from: u16, frame: &PeerFrame) {
         if let PeerMessage::Voted { vote, has_taken: false, .. } = &frame.message
             && let Some(ballot) = vote.promised
@@ -224,12 +224,12 @@ impl World {
         }
     }
 
-    /// Judges a message that is sent, if it is the first with a ballot's proposal. A proposer's own promise is no message, and is assumed.
+    /// Checks the first outgoing proposal of a ballot. The proposer sends no promise to itself, so that one is assumed.
     pub(crate) fn judge_proposal(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Propose { ballot, epoch: Some(proposed) } = &frame.message else { return };
         let promises = self.epochs.promises.insert((frame.epoch, **ballot), None);
         let present = self.epoch_of(number);
-        // A new lineage has other voters, and passes over what was accepted.
+        // A forced recovery has different voters and ignores accepted proposals.
         let is_anew = proposed.lineage() > present.lineage();
         let Some(promises) = promises.unwrap_or(Some(Promises::new())).filter(|_| !is_anew) else {
             return;
@@ -247,7 +247,7 @@ impl World {
         self.report(judgement, Some(number), None);
     }
 
-    /// Judges a node that would now report its part of a change as done.
+    /// Checks a node that would now report its part of a change as done.
     pub(crate) fn judge_duty(&mut self, number: u16) {
         if !self.epochs.may_change {
             return;
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Says which moments have come with what a node has kept.
+    /// Fires the triggers that wait for this change to the epoch file.
     fn note_kept(&mut self, number: u16, before: Option<&Kept>, kept: &Kept) {
         let vote = before.map(|before| before.vote.clone()).unwrap_or_default();
         if kept.vote.accepted.is_some() && kept.vote.accepted != vote.accepted {
@@ -284,7 +284,7 @@ impl World {
         (0..self.plan.topology.keys).any(|key| owns(one, key) && !owns(other, key))
     }
 
-    /// A node has died while it wrote what it keeps.
+    /// Decides whether an epoch file survives a crash during its write.
     pub(crate) fn interrupt_keeping(&mut self, number: u16, kept: Arc<Kept>) {
         let node = &mut self.nodes[usize::from(number)];
         match node.draw(Purpose::KeepRemains) % 4 {
@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    /// A node acts by an epoch from now on.
+    /// Handles a node's adoption of an epoch.
     pub(crate) fn adopt(&mut self, number: u16, epoch: &Arc<Epoch>) {
         self.digest_place(number, 39);
         self.note_chosen(number, epoch);
@@ -318,7 +318,7 @@ impl World {
         }
     }
 
-    /// Tells an engine beside which no machine of large values runs that there are no fragments.
+    /// In plans without bulk machines, tells the engine that there are no fragments to move.
     pub(crate) fn report_fragments(&mut self, number: u16) {
         let epoch = self.epoch_of(number);
         if self.plan.large.is_none() && epoch.number > 0 {
@@ -326,16 +326,16 @@ impl World {
         }
     }
 
-    /// Stops a node for good.
+    /// Stops a node permanently.
     pub(crate) fn switch_off(&mut self, number: u16) {
         self.epochs.off.insert(number);
         self.end_life(number, Death { within_io: false, index: IndexDamage::Whole, power: true });
     }
 
-    /// A node takes an epoch for chosen.
+    /// Records and checks an epoch that a node considers chosen.
     fn note_chosen(&mut self, number: u16, epoch: &Arc<Epoch>) {
         if epoch.number == 0 {
-            // It is not chosen, and each node names the stores that it has heard of.
+            // Epoch 0 is not chosen by Paxos: each node fills in the store ids that it knows.
             return;
         }
         if let Some(first) = self.epochs.chosen.get(&epoch.number) {
@@ -350,7 +350,7 @@ impl World {
         }
         self.mark_epoch(&before, epoch);
         self.begin_copies(epoch);
-        // A new lineage passes over what the lost may have chosen.
+        // A forced recovery skips the epochs that the lost nodes may have chosen.
         if before.number + 1 == epoch.number {
             self.report(self.judge_successor(&before, epoch), Some(number), None);
         }
@@ -375,7 +375,7 @@ impl World {
         Ok(())
     }
 
-    /// Some node acts by an epoch.
+    /// Advances the world to an epoch when the first node adopts it.
     fn note_in_force(&mut self, epoch: &Arc<Epoch>) {
         if epoch.number <= self.view.epoch.number {
             return;
@@ -387,14 +387,14 @@ impl World {
         }
     }
 
-    /// Has the world's view and owners go by an epoch.
+    /// Sets `view` and `owners` from an epoch.
     pub(crate) fn follow(&mut self, epoch: &Arc<Epoch>) {
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
         let keys = 0..self.plan.topology.keys;
         self.owners = keys.map(|key| self.left_of(epoch, &epoch.layout, key)).collect();
     }
 
-    /// The copies that the bucket wants of each key.
+    /// The bucket's replication factor.
     pub(crate) fn copies(&self) -> usize {
         usize::from(self.plan.topology.replicas).min(self.plan.topology.nodes.into())
     }

@@ -1,13 +1,11 @@
-//! A node's life: start, inputs, effects, disk jobs and death.
+//! A simulated node: startup, inputs, effects, disk jobs and crashes.
 //!
-//! A node that is down consists of its disk, what it keeps about epochs, and its index image. A start opens the production store on them, which
-//! recovers, and creates a new engine. Death discards everything else: engine, memory table, queues, and jobs under
-//! way.
+//! A stopped node consists of its disk, its epoch file and its index image. Starting it recovers the production store from them and creates
+//! a new engine. A crash discards everything else: the engine, the memory table, queues and running jobs.
 //!
-//! After every input the engine's effects are carried out in order, the store's events are given to the engine, and
-//! the store's jobs to their workers, until there are no more. The production runtime does the same with threads and
-//! channels. A job's file operations happen at its end, so a death before that leaves no trace of it on the disk,
-//! unless the plan has the node die within a disk operation.
+//! After each input, the simulator executes the engine's effects in order, passes store events to the engine and store jobs to their
+//! workers, until none are left. The production runtime does the same with threads and channels. A job's file operations happen when it
+//! completes, so an earlier crash leaves no trace of it, unless the plan crashes the node in the middle of a disk operation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -48,7 +46,7 @@ use crate::world::{Happening, Packet, World};
 /// Wall-clock time at the start of every run, in milliseconds since 1970.
 pub(crate) const WALL_START_MS: i64 = 1_750_000_000_000;
 
-/// Stores with room for more unindexed records than this get a quarter of it in every other run of the node.
+/// A limit on unindexed records above this is divided by four on every other start.
 const MANY_KEYS: usize = 100;
 
 /// Tokens from here on belong to the simulator's own requests to a store.
@@ -61,7 +59,7 @@ pub(crate) struct Pending {
     pub(crate) key: u16,
     /// The write of an update; none for a merge.
     pub(crate) write: Option<WriteId>,
-    /// Whether it begins an upload, or ends one without a value.
+    /// Whether it begins or aborts an upload.
     pub(crate) is_of_upload: bool,
     /// Whether it repairs a corrupt record.
     pub(crate) heals: bool,
@@ -95,10 +93,10 @@ pub(crate) struct Life {
     /// When the next tick is scheduled.
     pub(crate) tick_ns: Option<u64>,
     pub(crate) pending: VecDeque<Pending>,
-    /// What is being written about epochs.
+    /// The epoch file that is being written.
     pub(crate) keeping: Option<Arc<Kept>>,
     pub(crate) rounds: Rounds,
-    /// Its rebuild, from when its store has reported the loss until that reports the end.
+    /// Present from the store's report of lost records until the end of the rebuild.
     pub(crate) rebuild: Option<Rebuild>,
     /// The change phase whose work it has last reported as done, by the epoch that began it.
     pub(crate) done: u64,
@@ -161,19 +159,19 @@ pub(crate) struct Node {
     seed: u64,
     pub(crate) files: SimFiles,
     pub(crate) index: MemoryDisk,
-    /// What its disk holds about epochs.
+    /// Its durable epoch file.
     pub(crate) kept: Option<Arc<Kept>>,
     /// The number of its store; none before its first start with this disk.
     pub(crate) store: Option<u128>,
-    /// The number of the last epoch that it has acted by with this disk.
+    /// The last epoch that it adopted with this disk.
     pub(crate) acts_by: u64,
     pub(crate) keep_latency: Stream,
     shard_options: ShardOptions,
     engine_options: EngineOptions,
     pub(crate) life: Option<Life>,
-    /// The number of the present or last run, from 1.
+    /// The number of the current or last run, from 1.
     pub(crate) run: u32,
-    /// Runs since the disk was last wiped: the renewal with which membership begins.
+    /// Starts since the last wipe: its initial gossip incarnation.
     pub(crate) starts: u64,
     pub(crate) paused: bool,
     /// Events that arrived while the node was paused.
@@ -189,7 +187,7 @@ pub(crate) struct Node {
     pub(crate) stopped_for_ns: u64,
     /// The last moment at which it was down or paused.
     pub(crate) disturbed_ns: u64,
-    /// For each key the actor of its last mint.
+    /// For each key, the actor of its last mint.
     pub(crate) actors: Vec<Option<u64>>,
     pub(crate) latency: [Stream; 4],
     pub(crate) fragment_latency: Stream,
@@ -260,7 +258,7 @@ impl Node {
         Now { mono_ns: at_ns, wall_ms: wall_ms.max(0) as u64 }
     }
 
-    /// How long a disk operation takes that begins now. It ends as usual once the disk is no longer slow at `until_ns`.
+    /// The duration of a disk operation that begins now. Any slowdown ends at `until_ns`.
     pub(crate) fn slowed(&self, usual_ns: u64, now_ns: u64, until_ns: u64) -> u64 {
         let factor = if now_ns < self.slow_disk.1 { self.slow_disk.0 } else { 1 };
         (usual_ns * factor).min(until_ns.saturating_sub(now_ns) + usual_ns)
@@ -273,13 +271,13 @@ impl Node {
         (self.starts, self.kept, self.store, self.acts_by) = (0, None, None, 0);
     }
 
-    /// A random number for the present run.
+    /// A random number for the current run.
     pub(crate) fn draw(&self, purpose: Purpose) -> u64 {
         Stream::at(self.seed, purpose, self.number.into(), self.run.into())
     }
 }
 
-/// A death that follows a number of mints.
+/// A crash that follows a number of mints.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedDeath {
     /// Mints until then.
@@ -331,7 +329,7 @@ impl World {
         let had_fault = node.files.fault_is_pending();
         let is_full = self.hardware.is_full(number, self.schedule.now_ns());
         if is_full {
-            // A real node gives up a part of its reserve for a start.
+            // A real node releases part of its reserved space in order to start.
             node.files.set_capacity(None);
         }
         let opened =
@@ -449,7 +447,7 @@ impl World {
         self.notice(number);
     }
 
-    /// A death that follows a mint is due.
+    /// A crash that follows a mint is due.
     pub(crate) fn die_after_mint(&mut self, number: u16, run: u32, planned: PlannedDeath) {
         if self.nodes[usize::from(number)].run == run && !self.healed {
             let PlannedDeath { within_io, down_ns, .. } = planned;
@@ -457,7 +455,7 @@ impl World {
         }
     }
 
-    /// Counts a mint towards a planned death.
+    /// Counts a mint towards a planned crash.
     pub(crate) fn count_mint(&mut self, number: u16) {
         let node = &mut self.nodes[usize::from(number)];
         let Some(planned) = node.planned else { return };
@@ -521,13 +519,13 @@ impl World {
         }
     }
 
-    /// Gives an engine one input and carries out what follows.
+    /// Gives an engine one input and executes the effects.
     pub(crate) fn feed(&mut self, number: u16, input: Input) {
         self.hand(number, input);
         self.pump(number);
     }
 
-    /// Gives an engine one input. What follows is carried out by the turn under way.
+    /// Gives an engine one input, and leaves the effects to the caller's `pump`.
     pub(crate) fn hand(&mut self, number: u16, input: Input) {
         self.digest_input(number, &input);
         self.note_input(number, &input);
@@ -539,8 +537,8 @@ impl World {
         life.engine.handle(now, input);
     }
 
-    /// Carries out all effects, store events and new jobs of a node. The steps are limited: a real node would hang if
-    /// its engine and store answered each other for ever.
+    /// Executes all effects, store events and new jobs of a node. The steps are limited: a real node would hang if its engine and store
+    /// answered each other for ever.
     pub(crate) fn pump(&mut self, number: u16) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         for step in 0.. {
@@ -575,7 +573,7 @@ impl World {
 
     fn carry_out(&mut self, number: u16, effect: Effect) {
         match effect {
-            // `why` requests have the same client, and low numbers.
+            // `why` requests share this client id, and have low request ids.
             Effect::Reply { client: ClientId::BULK, request_id: task, response }
                 if !self.explanations.has_asked(task) =>
             {
@@ -614,7 +612,7 @@ impl World {
         }
     }
 
-    /// Judges a store event and passes it to the engine. False if the node died of it.
+    /// Checks a store event and passes it to the engine. False if the node died of it.
     fn receive_store(&mut self, number: u16, mut event: StoreEvent) -> bool {
         if let StoreEvent::Records { result: Ok(page), .. } = &mut event {
             cut_page(page, Shrink(self.plan.shrink).size(kvorum_store::limits::RECORDS_KEYS));
@@ -630,7 +628,7 @@ impl World {
             life.engine.handle(now, Input::Store(event));
         }
         if poisoned {
-            // The runtime carries out the remaining effects and stops the process.
+            // The runtime executes the remaining effects and stops the process.
             while let Some(effect) = self.life(number).and_then(|life| life.engine.poll_effect()) {
                 self.carry_out(number, effect);
             }
@@ -729,7 +727,6 @@ impl World {
         node.paused
     }
 
-    /// Sends a message.
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
         self.judge_served(from, to, &frame);
         self.judge_vote(from, &frame);
@@ -835,7 +832,7 @@ fn shard_options(plan: &Plan) -> ShardOptions {
     options
 }
 
-/// The settings of a shard that is small, and the smaller the higher the plan's `buggify` is.
+/// Options for a small shard. A higher `buggify` makes it smaller.
 fn small_shard(plan: &Plan) -> ShardOptions {
     let mut options = ShardOptions::small();
     let divide = |value: usize| (value >> plan.buggify.min(3)).max(1);
@@ -852,7 +849,7 @@ fn small_shard(plan: &Plan) -> ShardOptions {
         options.spare_ms = 300;
     }
     if plan.buggify >= 2 && plan.planted.is_none() {
-        // What such a start has recovered cannot be judged at once, and repair would hide a planted loss.
+        // An index rebuilt in the background cannot be checked at startup, and repair would then hide a planted loss.
         options.rebuilt_first_bytes = 0;
     }
     if plan.buggify >= 2 {
@@ -894,7 +891,7 @@ fn engine_options(plan: &Plan) -> EngineOptions {
     }
     if let Some(pace) = plan.reclaim {
         (options.reclaim_every_ms, options.reclaim_rest_ms) = (pace.every_ms, pace.rest_ms);
-        // With few keys, only small pages lead to two reclaim rounds of one partition at a time.
+        // With few keys, only small pages lead to two tombstone GC rounds of one partition at a time.
         options.reclaim_page = if plan.buggify > 0 { 1 } else { options.reclaim_page };
         if plan.lifelike.is_none() {
             options.stamp_ms = options.stamp_ms.min(pace.rest_ms.clamp(100, 400));

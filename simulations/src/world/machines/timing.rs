@@ -1,6 +1,6 @@
-//! What takes time in a [lifelike](crate::plan::Lifelike) plan: processors, wires, the noticing of failures, and the ways of clients.
+//! Performance models for [timed](crate::plan::Timing) plans: CPU, links, failure detection and client behaviour.
 //!
-//! These are models of the runtime and the client library, which the simulator does not run. In other plans each does nothing.
+//! They stand in for the runtime and the client library, which the simulator does not run. They have no effect in other plans.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +19,19 @@ use crate::world::{Attempt, Happening, World};
 /// Bytes of a message in one packet.
 const PACKET_BYTES: u64 = 1_400;
 
-/// What a byte takes on a link of 1 Gbit/s.
+/// The transmission time of a byte at 1 Gbit/s.
 const BYTE_NS: u64 = 8;
 
 /// How long a connection waits for an acknowledgement, beyond a round trip, before it sends a last packet again.
 const PROBE_TIMEOUT_NS: u64 = 10_000_000;
 
-/// A write passes through a node's queue about so often. The gate admits what is answered in time.
+/// About how often a write passes through a node's queue. Admission control accepts only requests that can finish in time.
 const TURNS_OF_A_WRITE: u64 = 4;
 
-/// A refusal at the gate takes one part in so many of the time of a message.
+/// Shedding a request costs the CPU time of a message divided by this.
 const REFUSAL_SHARE: u64 = 4;
 
-/// A figure that holds until some time, and is 0 then.
+/// A value that drops to 0 at `until_ns`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Passing {
     figure: u64,
@@ -49,31 +49,31 @@ impl Passing {
 struct Wire {
     loss_ppm: Passing,
     delay_ns: Passing,
-    /// When all will have been sent that waits, on the connection for requests and on that for fragments.
+    /// When the send queue will be empty, for the request connection and the fragment connection.
     free_ns: [u64; 2],
 }
 
 /// One node's machine.
 #[derive(Clone, Debug, Default)]
 struct Host {
-    /// When its processor will have done all that waits.
+    /// When its CPU will be idle.
     free_ns: u64,
     sync_ns: Passing,
     /// Until when none of its files can grow.
     full_until_ns: u64,
-    /// Until when clients pass it over.
+    /// Until when clients avoid it.
     avoided_ns: u64,
     /// When it last answered a client.
     answered_ns: u64,
 }
 
-/// See the page.
+/// The state of the performance models.
 #[derive(Debug)]
 pub(crate) struct Hardware {
     hosts: Vec<Host>,
     wires: BTreeMap<(u16, u16), Wire>,
     stream: Stream,
-    /// Hundredths of a hedge that clients may still spend.
+    /// The clients' remaining hedge budget, in hundredths of a request.
     hedges: u32,
 }
 
@@ -134,20 +134,20 @@ impl World {
         }
     }
 
-    /// Keeps a node's files from growing, or lets them again.
+    /// Applies or lifts a node's full-disk limit.
     pub(crate) fn limit_disk(&mut self, number: u16) {
         let files = &self.nodes[usize::from(number)].files;
         let is_full = self.hardware.is_full(number, self.schedule.now_ns());
         files.set_capacity(is_full.then(|| files.used()));
     }
 
-    /// A node is stopped in good order: its peers hear of it at once.
+    /// Stops a node gracefully, so that its peers notice at once.
     pub(crate) fn stop(&mut self, number: u16, death: Death, down_ns: u64) {
         self.die(number, death, down_ns);
         (0..self.plan.topology.nodes).for_each(|observer| self.check_peer(observer, number));
     }
 
-    /// After how long a node finds out how its connection to a peer stands: a silent one times out, and a new one is dialled.
+    /// The delay until a node detects a change in reachability: the idle timeout, or the time to reconnect.
     pub(crate) fn notice_ns(&mut self, observer: u16, target: u16) -> Option<u64> {
         self.plan.lifelike.as_ref()?;
         let ns = |time: std::time::Duration| time.as_nanos() as u64;
@@ -164,19 +164,19 @@ impl World {
         self.plan.lifelike.as_ref().map_or(0, |lifelike| lifelike.cpu_us * 1_000)
     }
 
-    /// Has a node's processor spend time after all that waits, and says in how long that is over.
+    /// Queues CPU work on a node, and returns the time until it completes.
     fn spend(&mut self, number: u16, cost_ns: u64) -> u64 {
         let (now_ns, host) = (self.schedule.now_ns(), self.hardware.host(number));
         host.free_ns = host.free_ns.max(now_ns) + cost_ns;
         host.free_ns - now_ns
     }
 
-    /// A node stores a record.
+    /// Charges the CPU time for storing a record.
     pub(crate) fn spend_on_record(&mut self, number: u16) {
         self.spend(number, 3 * self.cpu_ns());
     }
 
-    /// What happens now, unless it has to wait for a processor, or is refused at the gate.
+    /// Returns the event if it can run now. Otherwise queues it for the CPU, or sheds it as admission control would.
     pub(crate) fn take_turn(&mut self, happening: Happening) -> Option<Happening> {
         let cpu_ns = self.cpu_ns();
         let (number, cost_ns) = match happening {
@@ -206,7 +206,7 @@ impl World {
 
 /// Wires.
 impl World {
-    /// When a message has left for good, with all packets that had to be sent again. The link's usual delay comes on top.
+    /// When a message is fully sent, including retransmissions. The link's usual delay is added later.
     pub(crate) fn sent_ns(&mut self, (from, to): (u16, u16), bytes: usize, is_bulk: bool) -> u64 {
         let (now_ns, bytes) = (self.schedule.now_ns(), bytes as u64);
         let Some(lifelike) = &self.plan.lifelike else { return now_ns };
@@ -231,7 +231,7 @@ impl World {
         *free_ns + again_ns + delay_ns
     }
 
-    /// The same of a datagram, which is not sent again; none if it is lost.
+    /// Like `sent_ns` for a datagram, which is never retransmitted; `None` if it is lost.
     pub(crate) fn datagram_sent_ns(&mut self, from: u16, to: u16) -> Option<u64> {
         let now_ns = self.schedule.now_ns();
         let Some(wire) = self.hardware.wires.get(&(from, to)) else { return Some(now_ns) };
@@ -258,7 +258,7 @@ impl World {
         order.get(usize::from(attempt) % order.len().max(1)).copied()
     }
 
-    /// The node of an attempt is down or silent. It is tried again soon; if it stands still, when it goes on.
+    /// Makes clients avoid the node of a failed or slow attempt briefly, or until it resumes if it is paused.
     pub(crate) fn avoid(&mut self, attempt: Attempt) {
         let number = self.running[attempt.slot as usize].node;
         let rested_ns = self.schedule.now_ns() + limits::CLIENT_REST_US * 1_000;
@@ -274,8 +274,7 @@ impl World {
             .all(|node| self.hardware.hosts[usize::from(*node)].avoided_ns > now_ns)
     }
 
-    /// Whether a client whose patience is over asks another node as well: always if this one has been silent, else for a few requests of
-    /// a hundred.
+    /// Whether a client hedges a slow request: always if the node has been silent, otherwise within the hedge budget.
     pub(crate) fn may_hedge(&mut self, attempt: Attempt) -> bool {
         let number = self.running[attempt.slot as usize].node;
         let silent_ns = self.schedule.now_ns() - self.hardware.host(number).answered_ns;
@@ -286,7 +285,7 @@ impl World {
         self.hardware.hedges.checked_sub(100).map(|left| self.hardware.hedges = left).is_some()
     }
 
-    /// The pause after the attempt of this number has failed: up to twice as long as the one before.
+    /// Exponential backoff with full jitter after a failed attempt.
     pub(crate) fn backoff_ns(&mut self, attempt: Attempt) -> u64 {
         let bound_us = (limits::CLIENT_BACKOFF_US << attempt.number.min(6)).min(1_000_000);
         self.plan.lifelike.as_ref().map_or(0, |_| self.hardware.stream.below(bound_us * 1_000))

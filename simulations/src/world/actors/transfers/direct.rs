@@ -1,10 +1,10 @@
-//! The direct path of a transfer: its client cuts pieces itself, and asks their holders side by side.
+//! The direct path of a transfer: the client erasure-codes the pieces and talks to the fragment holders in parallel.
 //!
-//! As in the real client, each of these requests goes to another node when its holder is down or silent. A piece of which any fragment is not
-//! taken is given whole to a node, and so is the rest of its part; the other fragments may still be on their way then. A reader asks once for
-//! each part who holds it, and reads through a node what has no holder.
+//! As in the real client, a request goes to another node if its holder is down or silent. If any fragment of a piece is refused, that piece
+//! and the rest of its part are sent whole through one node, while other fragments may still be in flight. A reader looks up the holders
+//! once per part, and reads through a node where a holder is missing.
 //!
-//! Unlike the real client it has one piece under way at a time.
+//! Unlike the real client, it has only one piece in flight at a time.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ use crate::plan::{Operation, OperationKind};
 use crate::reached::Rare;
 use crate::world::{Happening, World};
 
-/// What the requests for one part share.
+/// The direct-path state of one part.
 #[derive(Debug, Default)]
 pub(super) struct Route {
-    /// A holder has taken a fragment.
+    /// Whether a holder has accepted a fragment.
     has_stored: bool,
-    /// A fragment was not taken, so the rest goes through a node.
+    /// Whether a fragment failed, so that the rest of the part goes through a node.
     has_failed: bool,
     /// The part that is read, and the holder of each of its fragments.
     located: Option<(PartId, Vec<Option<NodeId>>)>,
@@ -31,7 +31,7 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Whether the request of this number is one of those to holders.
+    /// Whether this request number belongs to a pending direct request.
     pub(super) fn awaits(&self, number: u32) -> bool {
         self.awaited.contains_key(&number)
     }
@@ -50,10 +50,10 @@ impl Route {
 #[derive(Debug)]
 pub(super) struct Leg {
     request: Request,
-    /// What it reads, unless it writes.
+    /// The range to read; `None` for a write.
     range: Option<Range>,
     holder: u16,
-    /// Who is asked.
+    /// The node that receives the request.
     node: u16,
     /// How often it may still be sent to another node.
     retries: u8,
@@ -67,7 +67,7 @@ const fn is_direct(operation: &Operation) -> bool {
 }
 
 impl World {
-    /// The step with which the reading of a range begins.
+    /// The first step of reading a range.
     pub(super) fn step_for(&self, slot: u32, range: Range) -> Step {
         let transfer = &self.transfers.all[slot as usize];
         let asks =
@@ -75,13 +75,13 @@ impl World {
         if asks { Step::Locate(range) } else { Step::Range(range) }
     }
 
-    /// A reader was told who holds a part, or was not and knows of nobody.
+    /// Reads a range after its holders were looked up. `holders` is empty if the lookup failed.
     pub(super) fn located(&mut self, slot: u32, range: Range, holders: Vec<Option<NodeId>>) {
         self.transfer(slot).route.located = Some((range.part.id, holders));
         self.take_step(slot, Step::Range(range), 0);
     }
 
-    /// The requests to holders that the present step takes; `None` if it goes through a node.
+    /// The direct requests of the current step; `None` if it goes through a node.
     pub(super) fn legs_of(&self, slot: u32) -> Option<Vec<Leg>> {
         let transfer = &self.transfers.all[slot as usize];
         if !is_direct(&transfer.operation) || transfer.route.has_failed {
@@ -114,13 +114,13 @@ impl World {
         }
     }
 
-    /// Sends a request to its node, or to the next one that is up: no connection can be made to the others.
+    /// Sends a request to its node, or to the next running one, since a stopped node refuses the connection.
     pub(super) fn send_leg(&mut self, slot: u32, mut leg: Leg, wait_ns: u64) {
         let nodes = self.plan.topology.nodes;
         let mut order = (leg.node..leg.node + nodes).map(|node| node % nodes);
         leg.node = order.find(|node| self.nodes[usize::from(*node)].is_up()).unwrap_or(leg.node);
         let transfer = self.transfer(slot);
-        // The latest number stays unused, or a late answer to this request would be taken for that of the whole step.
+        // Skips a number, so that a late response to this request is not mistaken for the response to the whole step.
         let number = transfer.request + 1;
         transfer.request += 2;
         let Operation { timeout_us, ref kind, .. } = transfer.operation;
@@ -136,7 +136,7 @@ impl World {
         self.transfer(slot).route.awaited.insert(number, leg);
     }
 
-    /// The answer to a request that is awaited reaches its client.
+    /// Handles the response to a direct request.
     pub(super) fn receive_leg(&mut self, slot: u32, number: u32, response: &Response) {
         if let Response::Error { error } = response {
             return self.lose_leg(slot, number, Some(error.of_attempt()));
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// A request that is awaited was refused, or not answered in time.
+    /// Handles the refusal or timeout of a direct request.
     pub(super) fn lose_leg(&mut self, slot: u32, number: u32, error: Option<&RequestError>) {
         let (nodes, key) = (self.plan.topology.nodes, self.transfer(slot).operation.keys()[0]);
         let Some(leg) = self.transfer(slot).route.awaited.remove(&number) else { return };
