@@ -38,7 +38,7 @@ pub enum LatencyError {
     )]
     Line(usize),
     /// The list is empty.
-    #[error("there is no round trip in it")]
+    #[error("it contains no round-trip times")]
     Empty,
 }
 

@@ -299,7 +299,7 @@ impl Holders {
             Some(version) => Err(Violation::new(
                 Property::P1,
                 format!(
-                    "node {node} called write {} durable and lost it",
+                    "node {node} reported write {} as durable, but lost it",
                     oracle.versions()[version].write
                 ),
             )),

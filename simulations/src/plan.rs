@@ -533,11 +533,11 @@ pub enum PlanError {
     #[error("not a plan: {0}")]
     Syntax(serde_json::Error),
     /// A format that this version does not know.
-    #[error("plan format {0} is not known here")]
+    #[error("this version does not support plan format {0}")]
     Format(u32),
     /// The topology cannot be built.
     #[error(
-        "the plan's topology needs nodes that are no spares, keys, clients, replicas and a power of two of partitions"
+        "invalid topology: a plan needs at least one non-spare node, key, client and replica, and a partition count that is a power of two"
     )]
     Topology,
     /// An event names a node, key or client that does not exist.

@@ -53,7 +53,7 @@ pub struct ScaleOptions {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ScaleError {
     /// See [`ScaleOptions`].
-    #[error("an option is out of its range")]
+    #[error("an option is out of range")]
     OutOfRange,
     /// The nodes never all considered each other alive at the same time.
     #[error("the nodes did not find each other within ten minutes")]

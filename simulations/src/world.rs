@@ -529,7 +529,7 @@ impl World {
         let name = format!("{message:?}");
         let name: String = name.chars().take(60).collect();
         self.log(Some(from), key, || {
-            format!("{} node {to}: {name}", if sent { "tells" } else { "fails to tell" })
+            format!("{} node {to}: {name}", if sent { "sends to" } else { "fails to send to" })
         });
     }
 

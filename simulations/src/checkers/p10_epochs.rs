@@ -30,11 +30,13 @@ pub fn check_chosen<Epoch: PartialEq>(
 /// Checks an outgoing vote against the vote on disk. `has_taken` claims that the promised ballot's proposal was accepted.
 pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Violation> {
     check(sent.promised <= on_disk.promised, || {
-        "a promise is sent that is not on disk".to_owned()
+        "a promise is sent before it is on disk".to_owned()
     })?;
     let accepted = |vote: &Vote| vote.accepted.as_ref().map(|accepted| accepted.ballot);
     let claimed = if has_taken { sent.promised } else { accepted(sent) };
-    check(claimed <= accepted(on_disk), || "an acceptance is sent that is not on disk".to_owned())?;
+    check(claimed <= accepted(on_disk), || {
+        "an acceptance is sent before it is on disk".to_owned()
+    })?;
     // The disk may be ahead of the message, but only by proposals from the promised ballot on.
     let is_hidden = claimed < accepted(on_disk) && accepted(on_disk) < sent.promised;
     check(!is_hidden, || "a promise is sent without the proposal that was accepted".to_owned())
@@ -54,9 +56,9 @@ pub fn check_proposal(
     is_adopted: bool,
 ) -> Result<(), Violation> {
     check(2 * promised > voters, || {
-        format!("a proposal has promises of {promised} of {voters} voters")
+        format!("a proposal has promises from only {promised} of {voters} voters")
     })?;
-    check(is_adopted, || "a proposal passes over one that a voter has accepted".to_owned())
+    check(is_adopted, || "a proposal ignores one that a voter has accepted".to_owned())
 }
 
 /// Checks an epoch that ends streaming or handover. `busy` is a member that has not finished that phase.
@@ -72,7 +74,7 @@ pub fn check_phase_ended(number: u64, busy: Option<u16>) -> Result<(), Violation
 pub fn check_majority(number: u64, accepted: usize, voters: usize) -> Result<(), Violation> {
     check(2 * accepted > voters, || {
         format!(
-            "epoch {number} counts as chosen, and {accepted} of {voters} voters have it on disk"
+            "epoch {number} counts as chosen, but only {accepted} of {voters} voters have it on disk"
         )
     })
 }
@@ -85,7 +87,7 @@ pub fn check_kept(on_disk: u64, written: u64) -> Result<(), Violation> {
 /// Checks that a node does not restart in an earlier epoch than it had adopted with the same disk.
 pub fn check_resumed(acted_by: u64, resumed: u64) -> Result<(), Violation> {
     check(resumed >= acted_by, || {
-        format!("a node had acted by epoch {acted_by}, and is back in epoch {resumed}")
+        format!("a node had adopted epoch {acted_by}, but restarts in epoch {resumed}")
     })
 }
 
@@ -97,7 +99,7 @@ pub fn check_version(before: u64, version: u64) -> Result<(), Violation> {
 /// Checks one replica set at a layout switch: a majority of its `owners` must be `left`, or no write could succeed.
 pub fn check_switch(owners: usize, left: usize) -> Result<(), Violation> {
     check(2 * left > owners, || {
-        format!("a layout begins to serve alone, of whose {owners} owners {left} are left")
+        format!("a layout takes over with only {left} of a key's {owners} owners")
     })
 }
 
@@ -130,8 +132,8 @@ pub struct Standing {
 /// Checks, long after healing, that all remaining nodes are stable in the `newest` adopted epoch.
 pub fn check_settled(newest: u64, nodes: &[Standing]) -> Result<(), Violation> {
     nodes.iter().try_for_each(|Standing { node, epoch, rests }| {
-        check(*epoch == newest, || format!("node {node} stays in epoch {epoch} of {newest}"))?;
-        check(*rests, || format!("the change does not end: it stays in epoch {epoch}"))
+        check(*epoch == newest, || format!("node {node} is stuck in epoch {epoch} of {newest}"))?;
+        check(*rests, || format!("the layout change is stuck in epoch {epoch}"))
     })
 }
 

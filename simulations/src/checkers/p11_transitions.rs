@@ -46,7 +46,7 @@ pub fn check_acknowledged(
         return Ok(());
     }
     let what = format!(
-        "write {write} is acknowledged with copies on the owners {owners:?} and on {fallbacks} fallbacks, and needs {rows:?}"
+        "write {write} is acknowledged with copies on owners {owners:?} and {fallbacks} fallbacks, but needs {rows:?}"
     );
     Err(Violation::new(Property::P11, what))
 }
@@ -58,7 +58,8 @@ pub fn check_refused(write: WriteId, row: &Row, blamed: &[u16]) -> Result<(), Vi
     if !waits_for_others || left < row.needed {
         return Ok(());
     }
-    let what = format!("write {write} is refused for the nodes {blamed:?}, and needs only {row:?}");
+    let what =
+        format!("write {write} is refused because of nodes {blamed:?}, but needs only {row:?}");
     Err(Violation::new(Property::P11, what))
 }
 
@@ -69,7 +70,7 @@ pub fn check_findable(write: WriteId, owners: usize, denying: &[u16]) -> Result<
         return Ok(());
     }
     let what = format!(
-        "write {write} was acknowledged, and a strict read of the nodes {denying:?} would miss it"
+        "write {write} was acknowledged, but a strict read of nodes {denying:?} would miss it"
     );
     Err(Violation::new(Property::P11, what))
 }
@@ -85,7 +86,7 @@ pub fn check_copied(
     let Some(version) = owed.first_missing_from(here) else { return Ok(()) };
     let write = oracle.versions()[version].write;
     let claim = if is_done { "is done" } else { "has bookmarked the partition" };
-    let what = format!("a copy {claim} without write {write}, which node {source} holds");
+    let what = format!("streaming {claim} without write {write}, which node {source} holds");
     Err(Violation::new(Property::P11, what))
 }
 
@@ -94,7 +95,7 @@ pub fn check_served(asked_in: u64, acts_by: u64) -> Result<(), Violation> {
     if asked_in >= acts_by {
         return Ok(());
     }
-    let what = format!("a node in epoch {acts_by} serves what was asked in epoch {asked_in}");
+    let what = format!("a node in epoch {acts_by} serves a request from epoch {asked_in}");
     Err(Violation::new(Property::P11, what))
 }
 

@@ -11,14 +11,14 @@ pub fn check_tree<const N: usize>(
     counted: [u128; N],
 ) -> Result<(), Violation> {
     let Some(kept) = kept else {
-        let what = "a hash tree is not known after exchanges".to_owned();
+        let what = "a Merkle tree is missing after anti-entropy".to_owned();
         return Err(Violation::new(Property::P12, what));
     };
     let off: Vec<usize> = (0..N).filter(|leaf| kept[*leaf] != counted[*leaf]).collect();
     if off.is_empty() {
         return Ok(());
     }
-    let what = format!("a hash tree is not that of the records: leaves {off:?} are off");
+    let what = format!("a Merkle tree does not match the records in leaves {off:?}");
     Err(Violation::new(Property::P12, what))
 }
 
@@ -28,7 +28,7 @@ pub fn check_rest(rests: bool, repaired: u64, keys: u64) -> Result<(), Violation
         return Ok(());
     }
     let what = format!(
-        "exchanges of {keys} keys do not come to rest: {repaired} repairs in the last stretch"
+        "anti-entropy over {keys} keys does not converge: {repaired} repairs in the last interval"
     );
     Err(Violation::new(Property::P12, what))
 }

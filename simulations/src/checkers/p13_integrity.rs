@@ -29,7 +29,7 @@ pub fn check(value: &[u8]) -> Result<WriteId, Violation> {
         Some(write) if value_of(write, value.len() as u32) == value => Ok(write),
         _ => Err(Violation::new(
             Property::P13,
-            format!("a read returned {} bytes that no write put in", value.len()),
+            format!("a read returned {} bytes that no write stored", value.len()),
         )),
     }
 }
@@ -46,7 +46,7 @@ pub fn check_about(write: WriteId, about: &About) -> Result<(), Violation> {
     if about.description == about_of(write).description && about.written_ms.is_some() {
         return Ok(());
     }
-    let what = format!("the value of write {write} came with what it never said: {about:?}");
+    let what = format!("the value of write {write} was returned with wrong metadata: {about:?}");
     Err(Violation::new(Property::P13, what))
 }
 
@@ -58,11 +58,11 @@ pub fn check_scrubbed(
     has_rotted: bool,
 ) -> Result<(), Violation> {
     let what = match (is_over, has_rotted) {
-        (false, _) => "a scrub does not come to its end".to_owned(),
+        (false, _) => "a scrub does not finish".to_owned(),
         (true, false) if found > 0 => {
-            format!("a scrub found {found} damages where nothing is damaged")
+            format!("a scrub reported {found} corrupt records, but none was corrupted")
         }
-        (true, _) if in_doubt > 0 => format!("{in_doubt} damaged records were not healed"),
+        (true, _) if in_doubt > 0 => format!("{in_doubt} corrupt records were not repaired"),
         (true, _) => return Ok(()),
     };
     Err(Violation::new(Property::P13, what))

@@ -14,7 +14,7 @@ pub fn check_failure(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation
         Some(version) => Err(Violation::new(
             Property::P14,
             format!(
-                "write {write} was answered as not applied, and {:?} is its dot",
+                "write {write} was reported as not applied, but was minted as {:?}",
                 oracle.versions()[*version].dot
             ),
         )),
@@ -27,7 +27,7 @@ pub fn check_all_replied(silent: &[u16]) -> Result<(), Violation> {
         None => Ok(()),
         Some(node) => {
             let what =
-                format!("a coordinator claims replies of all replicas, and node {node} sent none");
+                format!("a coordinator claims that all replicas replied, but node {node} did not");
             Err(Violation::new(Property::P14, what))
         }
     }
@@ -38,7 +38,7 @@ pub fn check_replies(replies: usize, claimed: usize) -> Result<(), Violation> {
     if replies >= claimed {
         return Ok(());
     }
-    let what = format!("a response claims replies of {claimed} owners, and {replies} replied");
+    let what = format!("a response claims replies from {claimed} owners, but {replies} replied");
     Err(Violation::new(Property::P14, what))
 }
 
@@ -49,7 +49,7 @@ pub fn check_quorum(
     strict: bool,
 ) -> Result<(), Violation> {
     Property::P14.check(owners + if strict { 0 } else { fallbacks } >= quorum, || {
-        format!("a request for {quorum} succeeds with {owners} owners and {fallbacks} fallbacks")
+        format!("a quorum of {quorum} succeeds with {owners} owners and {fallbacks} fallbacks")
     })
 }
 
@@ -74,7 +74,7 @@ pub fn check_complete(oracle: &KeyOracle, held: &[(u16, Bits)]) -> Result<(), Vi
         if let Some(version) = versions.iter().find(is_there) {
             let write = oracle.versions()[version].write;
             let what = format!(
-                "nobody has anything, says a read that asked everybody, and node {node} holds write {write}"
+                "a read claims that no replica has the key, but node {node} holds write {write}"
             );
             return Err(Violation::new(Property::P14, what));
         }
@@ -87,7 +87,7 @@ pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     if oracle.failed().contains(write as usize) {
         return Err(Violation::new(
             Property::P14,
-            format!("write {write} was minted after it was answered as failed"),
+            format!("write {write} was minted after it was reported as failed"),
         ));
     }
     Ok(())
@@ -101,7 +101,7 @@ pub fn check_seen(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
         if oracle.failed().contains(write as usize) {
             return Err(Violation::new(
                 Property::P14,
-                format!("write {write} is visible, and was answered as failed"),
+                format!("write {write} is visible, but was reported as failed"),
             ));
         }
     }
@@ -125,7 +125,7 @@ pub fn check_stamp(
         return Ok(());
     }
     let what = format!(
-        "a write was stamped at {stamp_ms}, and the owners' clocks say {owners_ms:?}, those of fallbacks {fallbacks_ms:?}"
+        "a write has timestamp {stamp_ms}, but the owners' clocks read {owners_ms:?} and the fallbacks' {fallbacks_ms:?}"
     );
     Err(Violation::new(Property::P14, what))
 }

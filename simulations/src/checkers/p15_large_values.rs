@@ -79,9 +79,8 @@ pub fn check_confirmed(
     if was_sealed {
         return Ok(());
     }
-    let what = format!(
-        "fragment {index} of part {part:x} is confirmed, and node {node} has never sealed it"
-    );
+    let what =
+        format!("fragment {index} of part {part:x} is confirmed, but node {node} never sealed it");
     Err(Violation::new(Property::P15, what))
 }
 
@@ -90,7 +89,7 @@ pub fn check_size(stored: Option<u64>, size: u64) -> Result<(), Violation> {
     if stored == Some(size) {
         return Ok(());
     }
-    let what = format!("a read shows a large value of {size} bytes, and {stored:?} were stored");
+    let what = format!("a read reports a large value of {size} bytes, but {stored:?} were stored");
     Err(Violation::new(Property::P15, what))
 }
 
@@ -99,7 +98,7 @@ pub fn check_hash(sent: [u8; 16], stored: [u8; 16]) -> Result<(), Violation> {
     if sent == stored {
         return Ok(());
     }
-    let what = "a node has stored other bytes than it was sent".to_owned();
+    let what = "a node stored different bytes than it was sent".to_owned();
     Err(Violation::new(Property::P15, what))
 }
 
@@ -108,7 +107,7 @@ pub fn check_range(write: WriteId, stored: Option<&[u8]>, read: &[u8]) -> Result
     if stored == Some(read) {
         return Ok(());
     }
-    let what = format!("a range of write {write} came back as {} other bytes", read.len());
+    let what = format!("a range read of write {write} returned {} bytes that differ", read.len());
     Err(Violation::new(Property::P15, what))
 }
 
@@ -117,7 +116,7 @@ pub fn check_replaced(write: WriteId, is_replaced: bool) -> Result<(), Violation
     if is_replaced {
         return Ok(());
     }
-    let what = format!("a reader of write {write} was told that it was replaced, and it was not");
+    let what = format!("a read reported write {write} as replaced, but it was not");
     Err(Violation::new(Property::P15, what))
 }
 

@@ -48,7 +48,7 @@ pub fn check(part: u64, spread: &Spread, members: &Zones, copies: usize) -> Resu
     {
         return Ok(());
     }
-    let what = format!("part {part:x} is not spread as it should be: {spread:?}");
+    let what = format!("the fragments of part {part:x} are missing or misplaced: {spread:?}");
     Err(Violation::new(Property::P16, what))
 }
 

@@ -33,10 +33,10 @@ pub fn check(fragment: Fragment, need: Need) -> Result<(), Violation> {
     let why = match need {
         Need::Nobody | Need::Spare | Need::Replaced => return Ok(()),
         Need::Upload => "is still being uploaded",
-        Need::Value => "nothing replaced",
+        Need::Value => "is still live",
     };
     let Fragment { upload, part, index } = fragment;
-    let what = format!("fragment {index} of part {part:x} goes, whose value {upload:x} {why}");
+    let what = format!("fragment {index} of part {part:x} is removed, but value {upload:x} {why}");
     Err(Violation::new(Property::P17, what))
 }
 
@@ -51,15 +51,14 @@ pub fn check_replaced(
         return Ok(());
     }
     let what = format!(
-        "value {upload:x} is taken for replaced, which {known_by} of {owners} owners know durably"
+        "value {upload:x} is considered replaced, but that is durable on only {known_by} of {owners} owners"
     );
     Err(Violation::new(Property::P17, what))
 }
 
 /// Reports a node that considers an unfinished upload replaced. The upload could still finish.
 pub fn check_was_value(upload: u64) -> Result<(), Violation> {
-    let what =
-        format!("upload {upload:x} is taken for a replaced value, and has never been a value");
+    let what = format!("upload {upload:x} is considered replaced, but was never finished");
     Err(Violation::new(Property::P17, what))
 }
 
@@ -91,7 +90,7 @@ pub fn check_offer(part: u64, absent: Option<u16>) -> Result<(), Violation> {
 
 /// Checks that no offer is abandoned. Its fragment would be neither removed nor vouched for, which could block a layout change for ever.
 pub fn check_offers_end(is_abandoned: bool) -> Result<(), Violation> {
-    Property::P17.check(!is_abandoned, || "a fragment stays offered".to_owned())
+    Property::P17.check(!is_abandoned, || "a fragment offer was never withdrawn".to_owned())
 }
 
 /// Checks a start: `lost` is a fragment that was durable and is not there.

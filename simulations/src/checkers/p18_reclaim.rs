@@ -12,7 +12,7 @@ pub fn check(node: u16, seen: &Seen) -> Result<(), Violation> {
     if !seen.live.is_empty() || seen.clock.is_empty() {
         return Ok(());
     }
-    let what = format!("node {node} still holds a tombstone, and nothing holds it up");
+    let what = format!("node {node} still holds a tombstone, although nothing blocks its removal");
     Err(Violation::new(Property::P18, what))
 }
 
@@ -22,7 +22,7 @@ pub fn check_left(node: u16, left: Option<Fragment>) -> Result<(), Violation> {
         None => Ok(()),
         Some(Fragment { upload, part, index }) => {
             let what = format!(
-                "node {node} keeps fragment {index} of part {part:x} of upload {upload:x}, which nobody needs"
+                "node {node} keeps the unreferenced fragment {index} of part {part:x} of upload {upload:x}"
             );
             Err(Violation::new(Property::P18, what))
         }

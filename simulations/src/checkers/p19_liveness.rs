@@ -15,7 +15,7 @@ pub fn check_ended(row: &Row) -> Result<(), Violation> {
         return Err(Violation::new(
             Property::P19,
             format!(
-                "operation {} had no answer at its deadline from node {}",
+                "operation {} got no response from node {} by its deadline",
                 row.operation, row.coordinator
             ),
         )
@@ -45,7 +45,7 @@ pub fn check_rest(events: u64, allowed: u64) -> Result<(), Violation> {
     if events > allowed {
         return Err(Violation::new(
             Property::P19,
-            format!("no rest within {allowed} events after healing"),
+            format!("the cluster is still busy after {allowed} events"),
         ));
     }
     Ok(())
@@ -54,7 +54,7 @@ pub fn check_rest(events: u64, allowed: u64) -> Result<(), Violation> {
 /// Checks the number of ticks in a row after healing without any other event. Background work may yield, but must complete.
 pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
     if ticks > allowed {
-        let what = format!("something waits for ever: {ticks} deadlines came, and nothing else");
+        let what = format!("background work is stuck: {ticks} timers fired with no other event");
         return Err(Violation::new(Property::P19, what));
     }
     Ok(())
@@ -63,7 +63,7 @@ pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
 /// Checks whether a node is still rebuilding when all others have been up and connected for long enough.
 pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
     match is_refilling {
-        true => Err(Violation::new(Property::P19, "refilling does not end".to_owned())),
+        true => Err(Violation::new(Property::P19, "a rebuild does not finish".to_owned())),
         false => Ok(()),
     }
 }
@@ -71,9 +71,7 @@ pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
 /// Checks the number of steps between an engine and its store that one input caused.
 pub fn check_turn(steps: u64, allowed: u64) -> Result<(), Violation> {
     if steps > allowed {
-        let what = format!(
-            "engine and store answered each other {allowed} times for one input, and went on"
-        );
+        let what = format!("one input caused more than {allowed} steps between engine and store");
         return Err(Violation::new(Property::P19, what));
     }
     Ok(())
@@ -86,7 +84,7 @@ pub fn check_members(seen: &[u16], expected: &[u16], within_ms: u64) -> Result<(
         return Ok(());
     }
     let what = format!(
-        "{within_ms} ms after the last change it thinks that nodes {seen:?} are alive, and {expected:?} are"
+        "{within_ms} ms after the last change, gossip reports nodes {seen:?} as alive instead of {expected:?}"
     );
     Err(Violation::new(Property::P19, what))
 }

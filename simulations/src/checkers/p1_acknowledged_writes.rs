@@ -26,7 +26,7 @@ pub fn check_final(oracle: &KeyOracle, owed: &Bits, owners: &[Seen]) -> Result<(
         Some(write) => Err(Violation::new(
             Property::P1,
             format!(
-                "write {write} was acknowledged, and at the end no owner holds it or anything that superseded it"
+                "write {write} was acknowledged, but at the end no owner holds it or a write that superseded it"
             ),
         )),
     }
@@ -48,7 +48,7 @@ pub fn check_strict_read(oracle: &KeyOracle, owed: &Bits, seen: &Seen) -> Result
         Some(write) => Err(Violation::new(
             Property::P1,
             format!(
-                "a strict read missed write {write}, which was acknowledged before the read was asked"
+                "a strict read missed write {write}, which was acknowledged before the read began"
             ),
         )),
     }
@@ -92,7 +92,7 @@ pub fn check_listed(page: &Page<'_>, certain: &[&[u8]]) -> Result<(), Violation>
         Some(key) => Err(Violation::new(
             Property::P1,
             format!(
-                "a listing leaves out {}, which enough owners held when it was asked for",
+                "a listing omits {}, which enough owners held when the listing began",
                 String::from_utf8_lossy(key)
             ),
         )),
@@ -106,7 +106,7 @@ pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
         None => Ok(()),
         Some(version) => {
             let what =
-                format!("refilling ended, and version {version} of another owner is lacking");
+                format!("a rebuild finished without version {version}, which another owner holds");
             Err(Violation::new(Property::P1, what))
         }
     }
@@ -121,8 +121,9 @@ pub fn check_first_page(is_early: bool) -> Result<(), Violation> {
 /// Checks one source of a finished rebuild. `later` is another source whose first answer came after this one was last read.
 pub fn check_read_again(source: u16, later: Option<u16>) -> Result<(), Violation> {
     let Some(later) = later else { return Ok(()) };
-    let what =
-        format!("a rebuild ends that has not read node {source} since node {later} first answered");
+    let what = format!(
+        "a rebuild finished without rereading node {source} after node {later} first answered"
+    );
     Err(Violation::new(Property::P1, what))
 }
 

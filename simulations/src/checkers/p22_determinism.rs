@@ -11,7 +11,7 @@ pub fn check(first: u64, second: u64) -> Result<(), Violation> {
     }
     Err(Violation::new(
         Property::P22,
-        format!("two runs of one plan took two courses: {first:016x} and {second:016x}"),
+        format!("two runs of one plan have different traces: {first:016x} and {second:016x}"),
     ))
 }
 

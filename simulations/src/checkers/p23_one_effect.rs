@@ -61,7 +61,7 @@ pub fn check_repeated(
         None => Ok(()),
         Some((node, _)) => {
             let what = format!(
-                "write {write} was minted again, and nobody had it, says its coordinator, but node {node} did"
+                "write {write} was minted again with the claim that no replica had it, but node {node} did"
             );
             Err(Violation::new(Property::P23, what))
         }
@@ -75,7 +75,7 @@ pub fn check_set(
     may: &BTreeSet<WriteId>,
 ) -> Result<(), Violation> {
     if let Some(lost) = must.difference(elements).next() {
-        let what = format!("the add of write {lost} was acknowledged, and is not in the set");
+        let what = format!("the element of write {lost} was acknowledged, but is not in the set");
         return Err(Violation::new(Property::P1, what));
     }
     match elements.difference(may).next() {

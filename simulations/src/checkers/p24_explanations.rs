@@ -139,7 +139,7 @@ fn judge(is_true: bool, claim: &Claim, truth: &Truth) -> Result<(), Violation> {
         true => Ok(()),
         false => {
             let what =
-                format!("a difference is explained by {claim:?}, and the truth is {truth:?}");
+                format!("a difference is explained as {claim:?}, but the simulator saw {truth:?}");
             Err(Violation::new(Property::P24, what))
         }
     }
@@ -156,13 +156,13 @@ pub fn check_noticed(
     };
     for (actor, counter) in others.iter().filter(|(actor, counter)| known(own, *actor) < *counter) {
         if !told.contains(&(*actor, *counter)) {
-            let what = format!("nobody says that an owner lacks {actor:x}:{counter}");
+            let what = format!("the explanation omits that an owner lacks {actor:x}:{counter}");
             return Err(Violation::new(Property::P24, what));
         }
     }
     for (actor, counter) in told {
         if known(own, *actor) >= *counter || known(others, *actor) < *counter {
-            let what = format!("an owner is said to lack {actor:x}:{counter}, and does not");
+            let what = format!("an owner is wrongly reported to lack {actor:x}:{counter}");
             return Err(Violation::new(Property::P24, what));
         }
     }

@@ -19,7 +19,7 @@ pub fn check_written(
         return Ok(());
     }
     let what = format!(
-        "a value that lives for {ttl_ms} ms is to expire at {at_ms}, and was written from {from_ms} to {to_ms}"
+        "a value with a TTL of {ttl_ms} ms expires at {at_ms}, but was written between {from_ms} and {to_ms}"
     );
     Err(Violation::new(Property::P25, what))
 }
@@ -38,7 +38,7 @@ pub fn check_hidden(at_ms: u64, answered_ms: u64) -> Result<(), Violation> {
     if at_ms <= answered_ms + BOUND_MS {
         return Ok(());
     }
-    let what = format!("a read at {answered_ms} took a value for expired that expires at {at_ms}");
+    let what = format!("a read at {answered_ms} hid a value that does not expire until {at_ms}");
     Err(Violation::new(Property::P25, what))
 }
 

@@ -14,7 +14,7 @@ pub fn check(owners: &[(u16, Seen)]) -> Result<(), Violation> {
         let held = live(seen);
         if held != expected {
             let what = format!(
-                "after healing and exchanges, node {node} holds {held:?} live, and node {first} {expected:?}"
+                "after anti-entropy, node {node} has the live versions {held:?}, but node {first} has {expected:?}"
             );
             return Err(Violation::new(Property::P2, what));
         }

@@ -17,7 +17,7 @@ pub fn check(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
             None => {
                 return Err(Violation::new(
                     Property::P3,
-                    format!("a live value has {dot:?}, which nobody minted"),
+                    format!("a live value has {dot:?}, which was never minted"),
                 ));
             }
         }
@@ -29,7 +29,7 @@ pub fn check(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
                 return Err(Violation::new(
                     Property::P3,
                     format!(
-                        "write {} lives beside write {}, which superseded it",
+                        "write {} is a sibling of write {}, which superseded it",
                         old.write, new.write
                     ),
                 ));
@@ -61,7 +61,7 @@ pub fn check_winner(seen: &Seen) -> Result<(), Violation> {
     if seen.live.len() <= 1 {
         return Ok(());
     }
-    let what = format!("a read returned {} values where one wins", seen.live.len());
+    let what = format!("a last-write-wins read returned {} values", seen.live.len());
     Err(Violation::new(Property::P3, what))
 }
 
@@ -86,7 +86,9 @@ mod tests {
         assert_eq!(check(&key, &honest), Ok(()));
         let explosion =
             Seen { clock: vec![(10, 2), (20, 1)], live: vec![dot(10, 1), dot(10, 2), dot(20, 1)] };
-        assert!(check(&key, &explosion).unwrap_err().what.contains("write 1 lives beside write 3"));
+        assert!(
+            check(&key, &explosion).unwrap_err().what.contains("write 1 is a sibling of write 3")
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ pub fn check_mint(oracle: &KeyOracle, write: WriteId, dot: ShadowDot) -> Result<
         let other = oracle.versions()[version].write;
         return Err(Violation::new(
             Property::P5,
-            format!("write {write} was given {dot:?}, which write {other} has"),
+            format!("write {write} reuses {dot:?} of write {other}"),
         ));
     }
     match oracle.highest_counter(dot.actor) {

@@ -34,7 +34,7 @@ pub fn check_reply(oracle: &KeyOracle, reply: &Seen) -> Result<(), Violation> {
         Some(version) => Err(Violation::new(
             Property::P6,
             format!(
-                "a context leaves out write {}, which came before what was shown",
+                "a context omits write {}, which a returned version superseded",
                 oracle.versions()[version].write
             ),
         )),
@@ -66,9 +66,7 @@ pub fn check_bad_context(refused_as_such: bool, minted: bool) -> Result<(), Viol
         ));
     }
     if !refused_as_such {
-        let what =
-            "a write with a forged or foreign context was answered otherwise than with a refusal"
-                .to_owned();
+        let what = "a write with a forged or foreign context was not refused".to_owned();
         return Err(Violation::new(Property::P6, what));
     }
     Ok(())

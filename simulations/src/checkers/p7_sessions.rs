@@ -16,8 +16,7 @@ pub fn check_read(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Resu
     match unaccounted(oracle, owed, clock) {
         None => Ok(()),
         Some(write) => {
-            let what =
-                format!("a session had seen write {write}, and then read what came before it");
+            let what = format!("a session had seen write {write}, but then read an older state");
             Err(Violation::new(Property::P7, what))
         }
     }
@@ -61,7 +60,7 @@ pub fn check_strict_read(
         None => Ok(()),
         Some(write) => {
             let what = format!(
-                "a strict read missed write {write}, which an earlier strict read had told"
+                "a strict read missed write {write}, which an earlier strict read had returned"
             );
             Err(Violation::new(Property::P7, what))
         }
@@ -75,7 +74,7 @@ pub fn check_lasting(write: WriteId, copies: usize, needed: usize) -> Result<(),
         return Ok(());
     }
     let what = format!(
-        "a strict read tells write {write}, which {copies} owners hold durably and not {needed}"
+        "a strict read returns write {write}, which is durable on {copies} owners instead of {needed}"
     );
     Err(Violation::new(Property::P7, what))
 }

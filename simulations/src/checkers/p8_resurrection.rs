@@ -28,7 +28,7 @@ pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation
         None => Ok(()),
         Some(version) => {
             let write = oracle.versions()[version].write;
-            let what = format!("write {write} is back, whose tombstone was reclaimed");
+            let what = format!("write {write} was resurrected after its tombstone was removed");
             Err(Violation::new(Property::P8, what))
         }
     }
@@ -50,7 +50,7 @@ pub fn check_spent(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation>
         None => Ok(()),
         Some(version) => {
             let write = oracle.versions()[version].write;
-            let what = format!("the clock entry of write {write} goes, which nobody had replaced");
+            let what = format!("the clock entry of write {write} is pruned, but the write is live");
             Err(Violation::new(Property::P8, what))
         }
     }
@@ -65,7 +65,7 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
         None => Ok(()),
         Some(version) => {
             let write = oracle.versions()[version].write;
-            let what = format!("a removal took write {write} with it, which nobody had deleted");
+            let what = format!("tombstone GC removed write {write}, which was never deleted");
             Err(Violation::new(Property::P8, what))
         }
     }
@@ -73,7 +73,7 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
 
 /// Checks a node that reports an undisturbed watch. The same process must have watched throughout, with no hint and no loss of records.
 pub fn check_quiet(is_undisturbed: bool) -> Result<(), Violation> {
-    let what = "a node reports an undisturbed watch to a reclaim round, though it has restarted, held a hint or lost records";
+    let what = "a node reports an undisturbed watch to tombstone GC, although it has restarted, held a hint or lost records";
     Property::P8.check(is_undisturbed, || what.to_owned())
 }
 
@@ -97,14 +97,16 @@ pub fn check_step(
 ) -> Result<(), Violation> {
     let has_rested = answers.watching_ns.is_some_and(|since_ns| now_ns - since_ns >= rest_ns);
     Property::P8.check(has_rested && answers.is_settled && (answers.is_quiet || !drops), || {
-        format!("a reclaim round takes a step too early for node {node}: {answers:?}")
+        format!("tombstone GC takes a step before node {node} is ready: {answers:?}")
     })
 }
 
 /// Checks that the grace period since the last delete has passed when a tombstone is removed.
 pub fn check_rested(deleted_ms: u64, rest_ms: u64) -> Result<(), Violation> {
     Property::P8.check(deleted_ms >= rest_ms, || {
-        format!("a tombstone is removed after {deleted_ms} ms, and has to stay for {rest_ms}")
+        format!(
+            "a tombstone is removed after {deleted_ms} ms, within its grace period of {rest_ms} ms"
+        )
     })
 }
 

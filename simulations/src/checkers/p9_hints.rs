@@ -19,7 +19,7 @@ pub fn check_forgotten(
         Some(version) => Err(Violation::new(
             Property::P9,
             format!(
-                "write {} is forgotten as delivered to node {owner}, which never had it durably",
+                "the hint of write {} is removed as delivered, but node {owner} never stored it durably",
                 oracle.versions()[version].write
             ),
         )),
@@ -36,7 +36,9 @@ pub fn check_dropped(
             let write = oracle.versions()[version].write;
             return Err(Violation::new(
                 Property::P9,
-                format!("write {write} was dropped, which needs {needed} copies and has {copies}"),
+                format!(
+                    "the hint of write {write} was dropped, leaving {copies} of {needed} copies"
+                ),
             ));
         }
     }
@@ -51,7 +53,7 @@ pub fn check_held(oracle: &KeyOracle, durable: &Bits, is_listed: bool) -> Result
         None => Ok(()),
         Some(write) => Err(Violation::new(
             Property::P9,
-            format!("write {write} is not held any more, and nobody was given it or said so"),
+            format!("the hint of write {write} vanished without delivery or a report"),
         )),
     }
 }
@@ -61,7 +63,7 @@ pub fn check_bounded(bytes: usize, most: usize) -> Result<(), Violation> {
     if bytes <= most {
         return Ok(());
     }
-    let what = format!("{bytes} bytes are held for others where {most} are allowed");
+    let what = format!("hints take {bytes} bytes, above the limit of {most}");
     Err(Violation::new(Property::P9, what))
 }
 
@@ -70,7 +72,7 @@ pub fn check_drained(keys: usize) -> Result<(), Violation> {
     if keys == 0 {
         return Ok(());
     }
-    let what = format!("{keys} keys are still held for others when all faults are long over");
+    let what = format!("hints for {keys} keys are undelivered long after all faults ended");
     Err(Violation::new(Property::P19, what))
 }
 

@@ -170,13 +170,13 @@ impl Roster {
         };
         let is_named = |who: &Who| !matches!(who, Who::Others) && *who != nobody();
         if matches!(who, Who::Others) && !is_named(&whom) {
-            return Err("`others` is one end of a cut: cut others to n1".to_owned());
+            return Err("`others` is only valid in a cut, such as: cut others to n1".to_owned());
         }
         if who == whom && matches!(&who, Who::Those(nodes) if nodes.len() == 1) {
             return Err("a node cannot be cut from itself".to_owned());
         }
         if matches!(whom, Who::Any | Who::Each) && !matches!(who, Who::Others) {
-            return Err("`any` and `each` stand alone, or with `others`".to_owned());
+            return Err("put `any` or `each` first in a cut, or pair it with `others`".to_owned());
         }
         Ok(Step { words: words.join(" "), deed, who, whom, at_us: Vec::new(), for_us: None })
     }
@@ -223,7 +223,7 @@ impl Roster {
                 change.lost = words.len() == 4;
                 if change.lost && self.members.len() < 3 {
                     return Err(
-                        "only a majority can name a node lost: that takes three nodes".to_owned()
+                        "--lost needs at least three nodes: a majority must remain".to_owned()
                     );
                 }
             }
@@ -250,11 +250,11 @@ impl Roster {
 
     fn member(&self, name: &str) -> Result<u16, String> {
         let node = self.position(name).ok_or_else(|| match RESERVED.contains(&name) {
-            true => format!("a change names one node, not `{name}`"),
+            true => format!("a layout change needs a node name, not `{name}`"),
             false => self.unknown(name),
         })?;
         let is_member = self.members.contains(&node);
-        is_member.then_some(node).ok_or_else(|| format!("{name} holds no partitions by then"))
+        is_member.then_some(node).ok_or_else(|| format!("{name} holds no partitions at that time"))
     }
 
     fn goes(&mut self, name: &str) -> Result<u16, String> {
@@ -306,14 +306,16 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
         && name.parse::<Zone>().is_ok()
         && !RESERVED.contains(&name);
     is_good.then_some(()).ok_or_else(|| {
-        format!("`{name}` cannot be a name: take letters, digits and dashes, such as n6 or rack-2")
+        format!(
+            "`{name}` is not a valid name: use letters, digits and dashes, such as n6 or rack-2"
+        )
     })
 }
 
 fn fault(verb: &str, amount: &[&str]) -> Result<Deed, String> {
     let short = |text: &str| match parse_time(text)? {
         us @ 1..=limits::MAX_DELAY_US => Ok(us),
-        _ => Err("a delay is from 1us to 10s".to_owned()),
+        _ => Err("a delay must be from 1us to 10s".to_owned()),
     };
     Ok(match (verb, amount) {
         ("kill", []) => Deed::Kill,
@@ -329,7 +331,8 @@ fn fault(verb: &str, amount: &[&str]) -> Result<Deed, String> {
             let percent = share.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
             let most = limits::MAX_LOSS_PERCENT;
             let percent = percent.filter(|percent| *percent > 0.0 && *percent <= most.into());
-            let percent = percent.ok_or(format!("up to {most}% are dropped; more is a `cut`"))?;
+            let percent = percent
+                .ok_or(format!("loss must be above 0% and at most {most}%; for more, use `cut`"))?;
             Deed::Drop { ppm: (percent * 1e4) as u32 }
         }
         ("clock", [time]) if time.starts_with(['+', '-']) => {
@@ -342,7 +345,7 @@ fn fault(verb: &str, amount: &[&str]) -> Result<Deed, String> {
 
 fn parse_rate(text: &str) -> Result<u32, String> {
     let rate = text.parse().ok().filter(|rate| *rate <= limits::MAX_RATE);
-    rate.ok_or(format!("a load is a number of requests a second, up to {}", limits::MAX_RATE))
+    rate.ok_or(format!("load must be a number of requests per second, up to {}", limits::MAX_RATE))
 }
 
 /// The usage of an action, or the list of actions if it is unknown.
@@ -351,7 +354,7 @@ fn form(verb: &str) -> String {
         Some((_, form)) => format!("write {form}"),
         None => {
             let verbs = FORMS.map(|(name, _)| name).join(", ");
-            format!("`{verb}` is no verb of a step; there are {verbs}")
+            format!("unknown action `{verb}`; use one of {verbs}")
         }
     }
 }

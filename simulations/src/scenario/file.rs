@@ -176,7 +176,7 @@ fn at_most(
 ) -> Result<Option<u64>, ScenarioError> {
     match us(time) {
         Some(us) if us == 0 || us > most_us => {
-            wrong(setting, format!("must be above 0, and {}s at most", most_us as f64 / 1e6))
+            wrong(setting, format!("must be above 0 and at most {}s", most_us as f64 / 1e6))
         }
         us => Ok(us),
     }
@@ -193,7 +193,7 @@ impl Scenario {
         let founders = nodes.iter().filter(|node| !node.door).count().min(5) as u8;
         let n = within("n", file.n.unwrap_or(founders.min(3).into()), 1..=5_u8)?;
         if n > founders {
-            return wrong("n", format!("{n} copies need as many nodes, and there are {founders}"));
+            return wrong("n", format!("{n} replicas need {n} nodes, but there are {founders}"));
         }
         let quorum = |name, quorum: Option<i64>| match quorum.map_or(Ok(n / 2 + 1), u8::try_from) {
             Ok(quorum) if (1..=n).contains(&quorum) => Ok(quorum),
@@ -218,7 +218,10 @@ impl Scenario {
             incidents += step.at_us.len();
             if incidents > limits::MAX_INCIDENTS {
                 let most = limits::MAX_INCIDENTS;
-                return wrong("step", format!("all steps together happen {most} times at most"));
+                return wrong(
+                    "step",
+                    format!("at most {most} steps are allowed, counting repeats"),
+                );
             }
             steps.push(step);
         }
@@ -264,7 +267,7 @@ impl Scenario {
         };
         if requests > most {
             let problem = format!(
-                "that makes {requests} requests, and this workload can have {most}: lower the rate, the load or the time"
+                "the scenario makes {requests} requests, but this workload allows {most}: lower the rate, the load or the time"
             );
             return wrong("workload.rate", problem);
         }
@@ -272,7 +275,7 @@ impl Scenario {
         let (mib, most) = ((writes * u64::from(value_bytes)) >> 20, limits::MAX_WRITTEN_MIB);
         if mib > most {
             let problem = format!(
-                "that writes {mib} MiB, and a run can have {most}: take smaller values, fewer keys or a lower rate"
+                "the scenario writes {mib} MiB, but the limit is {most}: use smaller values, fewer keys or a lower rate"
             );
             return wrong("workload.value_bytes", problem);
         }
@@ -300,7 +303,7 @@ fn nodes(file: &mut ScenarioText) -> Result<Vec<Node>, ScenarioError> {
     within("node", nodes.len() as i64, 1..=limits::MAX_NODES)?;
     nodes.sort_by_key(|node| node.door);
     if nodes[0].door {
-        return wrong("node", "not all can be doors");
+        return wrong("node", "at least one node must not be a gateway");
     }
     let mut names = zones(&nodes);
     for node in &nodes {
@@ -327,13 +330,13 @@ impl WorkloadText {
             return wrong("workload.kind", "large values need n = 3 or more, and as many nodes");
         }
         if self.value_bytes.is_some() && matches!(self.kind, Kind::Set | Kind::Counter) {
-            return wrong("workload.value_bytes", "sets and counters have none");
+            return wrong("workload.value_bytes", "does not apply to sets and counters");
         }
         let outlives = |ttl_us| self.kind == Kind::Register && ttl_us >= time_us + 600 * SECOND_US;
         if !us(self.ttl).is_none_or(outlives) {
             return wrong(
                 "workload.ttl",
-                "only registers have one, and it must exceed `time` by 10m or more",
+                "applies only to registers, and must exceed `time` by at least 10m",
             );
         }
         if self.resume.is_some() && self.kind != Kind::Large {
@@ -367,7 +370,7 @@ impl StepText {
         let (every_us, seconds) = (us(self.every), |us: u64| us as f64 / 1e6);
         if matches!(step.deed, Deed::Change(_)) && self.lasts.or(self.every).is_some() {
             return Err(
-                "a change has no `for` and no `every`: it takes as long as it takes".to_owned()
+                "a layout change runs once, until done: remove `for` and `every`".to_owned()
             );
         }
         let is_brief = matches!(step.deed, Deed::Restart | Deed::Upgrade | Deed::Wipe);
@@ -390,13 +393,13 @@ impl StepText {
             }
         }?;
         if times > limits::MAX_REPETITIONS {
-            return Err(format!("a step happens {} times at most", limits::MAX_REPETITIONS));
+            return Err(format!("a step can repeat at most {} times", limits::MAX_REPETITIONS));
         }
         let at_us: Vec<u64> =
             (0..times).map(|number| self.at.0 + number * every_us.unwrap_or(0)).collect();
         if let Some(last_us) = at_us.last().filter(|last_us| **last_us >= time_us) {
             let (last, time) = (seconds(*last_us), seconds(time_us));
-            return Err(format!("it would begin at {last}s, and `time` is over at {time}s"));
+            return Err(format!("the step would begin at {last}s, but `time` ends at {time}s"));
         }
         Ok(Step { at_us, for_us, ..step })
     }

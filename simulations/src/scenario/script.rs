@@ -135,7 +135,7 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
             _ if is_vain => at_us,
             _ => at_us.saturating_add(step.for_us.unwrap_or(u64::MAX)).min(scenario.time_us),
         };
-        let words = words.chain(is_vain.then_some("(in vain: down already)"));
+        let words = words.chain(is_vain.then_some("(skipped: already down)"));
         let (words, deed) = (words.collect::<Vec<&str>>().join(" "), step.deed.clone());
         incidents.push(Incident { at_us, until_us, words, deed, nodes, others });
     }

@@ -4,7 +4,7 @@ use std::num::NonZero;
 use std::thread;
 
 /// Does the same work on every core until all are done.
-#[expect(clippy::disallowed_methods, reason = "see the module's page")]
+#[expect(clippy::disallowed_methods, reason = "each run stays on one thread")]
 pub(crate) fn on_all(work: impl Fn() + Sync) {
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {

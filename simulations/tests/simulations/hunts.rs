@@ -107,7 +107,7 @@ fn hunt(bug: &str) {
         }
         start_seed = seed + 1;
     }
-    panic!("{bug} was not found, or not by a plan that can be read, within {BUDGET} seeds");
+    panic!("no readable plan exposed {bug} within {BUDGET} seeds");
 }
 
 /// The first of these seeds that shows the bug, and whether its plan can be read, as it is or shrunk.

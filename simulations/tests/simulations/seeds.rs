@@ -26,7 +26,7 @@ fn seeds_violate_nothing_and_reach_the_rare_states() {
         panic!("{:?}\n{}\n{}", first.violation, first.last_events.join("\n"), first.replay);
     }
     assert_eq!(report.seeds, SEEDS);
-    assert!(report.missed.is_empty(), "{:?} were missed by so many seeds", report.missed);
+    assert!(report.missed.is_empty(), "the seeds never reached {:?}", report.missed);
 }
 
 #[test]

@@ -70,7 +70,7 @@ impl World {
             self.reached.mark(Rare::HarmOverBudget);
             return false;
         }
-        self.log(Some(number), None, || "is dead for good".to_owned());
+        self.log(Some(number), None, || "fails permanently".to_owned());
         self.switch_off(number);
         self.write_off(number);
         self.harm.doomed.insert(number);

@@ -305,7 +305,7 @@ impl World {
         if !waiting.is_empty() {
             self.reached.mark(Rare::WokeLate);
         }
-        self.log(Some(node), None, || format!("goes on; {} inputs waited", waiting.len()));
+        self.log(Some(node), None, || format!("resumes with {} deferred inputs", waiting.len()));
         for happening in waiting {
             self.after(0, happening);
         }
@@ -330,7 +330,7 @@ impl World {
             return;
         }
         let record = self.record_of(self.keys[usize::from(key)].clone());
-        assert!(record.space == Space::Owned, "what an owner holds");
+        assert!(record.space == Space::Owned, "only owned records are corrupted");
         let node = &self.nodes[usize::from(number)];
         // The manifest proves that records before a checkpoint were synced, so damage there cannot be taken for a torn
         // tail.
@@ -353,7 +353,7 @@ impl World {
             self.lose_uploads(number, Some(key));
             self.has_rotted = true;
             self.reached.mark(Rare::Rotted);
-            self.log(Some(number), Some(key), || format!("rots at {place:?}"));
+            self.log(Some(number), Some(key), || format!("record is corrupted at {place:?}"));
         }
     }
 }

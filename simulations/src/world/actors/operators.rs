@@ -155,7 +155,7 @@ impl World {
                 if matches!(error, RequestError::ChangeRefused { .. }) {
                     self.reached.mark(Rare::ChangeRefused);
                 }
-                self.log(Some(number), None, || format!("tells an operator: {error}"));
+                self.log(Some(number), None, || format!("refuses an operator's request: {error}"));
                 return self.ask_elsewhere(question);
             }
             _ => None,
@@ -248,7 +248,7 @@ impl World {
         let step = step.or(is_idle.then(|| Step::Move(Move::default())));
         if let Some(step) = step.filter(|_| !is_busy) {
             let node = staying[seconds as usize % staying.len()];
-            self.log(None, None, || format!("the last operator: {step:?}"));
+            self.log(None, None, || format!("cleanup operator: {step:?}"));
             self.send_out(Operator { node, step, retries: 0 }, true);
         }
         self.after(SECOND_NS, Happening::Settle { seconds: seconds - 1 });

@@ -529,7 +529,7 @@ impl World {
 
     fn receive_transfer_error(&mut self, slot: u32, error: &RequestError) {
         let key = self.transfer(slot).operation.keys()[0];
-        self.log(None, Some(key), || format!("a transfer's client hears: {error:?}"));
+        self.log(None, Some(key), || format!("a transfer's client receives {error:?}"));
         let transfer = self.transfer(slot);
         match (&transfer.step, error) {
             (Step::Finish, RequestError::PartsMissing { numbers }) => {
@@ -623,7 +623,7 @@ impl World {
     ) -> Result<WriteId, Violation> {
         let oracle = &self.oracle[usize::from(key)];
         let Some(version) = oracle.version_of(shadow(dot)) else {
-            let what = format!("a read returned {dot}, which nobody minted");
+            let what = format!("a read returned {dot}, which was never minted");
             return Err(Violation::new(Property::P15, what));
         };
         let write = oracle.versions()[version].write;

@@ -132,7 +132,7 @@ impl World {
         let operation = OperationId(u128::MAX - u128::from(request_id));
         let options = RequestOptions { deadline_ms: DEADLINE_MS, ..RequestOptions::new(operation) };
         let (bucket, name) = (self.bucket.clone(), self.keys[usize::from(key)].clone());
-        self.log(Some(number), Some(key), || "is asked why".to_owned());
+        self.log(Some(number), Some(key), || "receives a why request".to_owned());
         let request = Request::Why(Why { bucket, key: name, options });
         self.feed(number, Input::Client { client: EXPLAINER, request_id, request });
     }
@@ -252,7 +252,8 @@ impl World {
         for lack in &behind.lacks {
             let of = (question.key, shadow(lack.dot));
             let Some(mint) = self.explanations.mints.get(&of).copied() else {
-                let what = format!("nobody minted {}, which an owner is said to lack", lack.dot);
+                let what =
+                    format!("an owner is reported to lack {}, which was never minted", lack.dot);
                 return Err(Violation::new(Property::P24, what));
             };
             let claim = self.claim_of(&lack.reason);

@@ -271,7 +271,7 @@ impl World {
             self.fragments.rot(number, fragment);
             self.judge_survival();
             self.reached.mark(Rare::FragmentRotted);
-            self.log(Some(number), None, || format!("{name} rots"));
+            self.log(Some(number), None, || format!("{name} is corrupted"));
         }
     }
 }

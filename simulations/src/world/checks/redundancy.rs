@@ -117,7 +117,8 @@ impl World {
         {
             let (held, needed) =
                 (self.fragments.holdings(part, Count::Believed), self.fragments.needed(part.1));
-            let (promise, when) = ((promise, &zones), "while a new layout is called safe");
+            let (promise, when) =
+                ((promise, &zones), "while the status is safe under a new layout");
             let judgement =
                 p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
             self.report(judgement, Some(number), None);

@@ -156,7 +156,7 @@ impl World {
             let claimed = usize::from(owners) + usize::from(fallbacks);
             if copies < claimed {
                 let what = format!(
-                    "write {write} is acknowledged for {claimed} durable copies, and {copies} exist"
+                    "write {write} is acknowledged with {claimed} durable copies, but only {copies} exist"
                 );
                 Err(Violation::new(Property::P1, what))
             } else {
@@ -239,7 +239,7 @@ impl World {
         running.uncertain |= !error.is_not_applied();
         let uncertain = running.uncertain;
         let key = running.operation.keys().first().copied();
-        self.log(None, key, || format!("the client hears: {error}: {error:?}"));
+        self.log(None, key, || format!("the client receives an error: {error}: {error:?}"));
         match error.retry() {
             Retry::After { ms } => {
                 let pause_ns = u64::from(ms) * 1_000_000 + self.backoff_ns(attempt);
@@ -272,7 +272,7 @@ impl World {
             Ok(clock) => Ok(clock.iter().map(|(actor, counter)| (actor.0, counter)).collect()),
             Err(error) => Err(Violation::new(
                 Property::P6,
-                format!("a node gave a context that is none: {error}"),
+                format!("a node returned an invalid context: {error}"),
             )),
         }
     }
@@ -297,7 +297,7 @@ impl World {
         let Some(version) = oracle.version_of(dot) else {
             return Err(Violation::new(
                 Property::P5,
-                format!("write {write} was answered with {dot:?}, never minted"),
+                format!("write {write} was answered with {dot:?}, which was never minted"),
             ));
         };
         if oracle.versions()[version].write != write {
@@ -351,10 +351,8 @@ impl World {
             p13_integrity::check_about(write, &value.about)?;
             let version = oracle.version_of(shadow(value.dot));
             if version.is_none_or(|version| oracle.versions()[version].write != write) {
-                let what = format!(
-                    "{} came with the value of write {write}, which is another's",
-                    value.dot
-                );
+                let what =
+                    format!("{} was returned with the value of another write, {write}", value.dot);
                 return Err(Violation::new(Property::P13, what));
             }
         }
@@ -695,7 +693,8 @@ impl World {
     ) -> Result<(), Violation> {
         let oracle = &self.oracle[usize::from(key)];
         let Some(version) = oracle.version_of(shadow(done.dot)) else {
-            let what = format!("write {write} was answered with {:?}, never minted", done.dot);
+            let what =
+                format!("write {write} was answered with {:?}, which was never minted", done.dot);
             return Err(Violation::new(Property::P5, what));
         };
         if oracle.versions()[version].write != write {
@@ -755,7 +754,9 @@ impl World {
                 p23_one_effect::check_set(&elements, &must.copied().collect(), &adds)
             }
             other => {
-                let what = format!("a bucket of another rule shows {other:?}");
+                let what = format!(
+                    "a read returned {other:?}, which does not fit the bucket's merge rule"
+                );
                 Err(Violation::new(Property::P13, what))
             }
         }
@@ -867,7 +868,7 @@ impl World {
                 .is_ok_and(|key| !self.oracle[usize::from(key)].versions().is_empty())
         };
         if let Some(item) = done.items.iter().find(|item| !was_written(&item.key)) {
-            let what = format!("a listing names {}, never written", item.key);
+            let what = format!("a listing contains {}, which was never written", item.key);
             judgement = Err(Violation::new(Property::P13, what));
         }
         let (owed, partial) = (!certain.is_empty(), !done.uncovered.is_empty());
@@ -894,7 +895,7 @@ fn element(id: WriteId) -> Bytes {
 fn number(element: &Bytes) -> Result<WriteId, Violation> {
     let bytes = <[u8; 4]>::try_from(&element[..]);
     bytes.map(WriteId::from_be_bytes).map_err(|_| {
-        Violation::new(Property::P13, format!("a set has {element:?}, which nobody added"))
+        Violation::new(Property::P13, format!("a set contains {element:?}, which was never added"))
     })
 }
 

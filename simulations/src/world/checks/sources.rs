@@ -147,7 +147,7 @@ impl World {
     pub(crate) fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
         match event {
             StoreEvent::Refilling { .. } => {
-                self.log(Some(number), None, || "its store is refilling".to_owned());
+                self.log(Some(number), None, || "its store starts rebuilding".to_owned());
                 self.explanations.note_refilling(number);
                 self.disturb_watches(number, None);
                 if let Some(life) = self.life(number) {
@@ -161,7 +161,7 @@ impl World {
                 self.losses.insert(number, owed);
             }
             StoreEvent::Refilled { is_over: true, .. } => {
-                self.log(Some(number), None, || "its store has everything again".to_owned());
+                self.log(Some(number), None, || "its store is rebuilt".to_owned());
                 self.reached.mark(Rare::Refilled);
                 self.end_rebuild(number);
                 let mut owed = self.losses.remove(&number).unwrap_or_default();

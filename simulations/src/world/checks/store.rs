@@ -71,7 +71,9 @@ impl World {
             change.filter(|_| !is_of_upload).and_then(|it| self.note_update(number, key, it));
         self.log(Some(number), Some(key), || match write {
             Some(write) => format!("asks its store to mint write {write}"),
-            None if change.is_none() => "asks its store to let go of it".to_owned(),
+            None if change.is_none() => {
+                "asks its store to remove the record or prune its clock".to_owned()
+            }
             None => "asks its store to merge".to_owned(),
         });
         let covered = change.is_none().then(Bits::new);
@@ -165,7 +167,7 @@ impl World {
                 }
                 self.holders.hold(number, key, shelf, &covered.unwrap_or_default());
                 self.hold_uploads(number, &uploads);
-                self.log(Some(number), Some(key), || "what it applied is durable".to_owned());
+                self.log(Some(number), Some(key), || "its change is durable".to_owned());
             }
             StoreEvent::HintDropped { key } => self.judge_drop(number, key),
             StoreEvent::HintReadable { .. } => self.reached.mark(Rare::HintReadable),
@@ -297,7 +299,7 @@ impl World {
         let Some(row) = self.history.row(write) else {
             return Err(Violation::new(
                 Property::P5,
-                format!("write {write} was minted, and nobody asked for it"),
+                format!("write {write} was minted, but no client sent it"),
             ));
         };
         // With a shorter grace period, a late attempt may outlive the tombstone.
@@ -438,7 +440,7 @@ impl World {
             // With a write pending, the remaining copy is uncertain and does not count.
             self.holders.let_go(number, key, shelf);
             self.lose_uploads(number, Some(key));
-            self.log(Some(number), Some(key), || "has let go of it".to_owned());
+            self.log(Some(number), Some(key), || "has removed its copy".to_owned());
         }
     }
 
@@ -505,7 +507,7 @@ impl World {
                 .filter_map(|one| one.covered.as_mut())
                 .for_each(|covered| *covered = Bits::new());
         }
-        self.log(Some(number), Some(key), || "drops what it held for others".to_owned());
+        self.log(Some(number), Some(key), || "drops its hint".to_owned());
     }
 
     /// Checks that a node still lists its durable hints. Only needed when their number fell.

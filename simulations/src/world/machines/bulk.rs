@@ -260,7 +260,7 @@ impl World {
 
     /// Checks the engine's verdict on an upload and passes it to the bulk machine.
     pub(crate) fn hear_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
-        self.log(Some(number), None, || format!("task {task:x} hears {verdict:?}"));
+        self.log(Some(number), None, || format!("task {task:x} receives {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
         match (asked, &verdict) {
             (Some((upload, _)), Verdict::Replaced) => self.judge_replaced(number, upload.0),
@@ -330,7 +330,7 @@ impl World {
                 }
                 let to = self.number_of(to);
                 self.log(Some(number), None, || {
-                    format!("tells node {to}: {:.200}", format!("{:?}", frame.message))
+                    format!("sends to node {to}: {:.200}", format!("{:?}", frame.message))
                 });
                 self.send_fragment(number, to, &frame);
             }
@@ -376,7 +376,7 @@ impl World {
         match decode::<BulkFrame>(frame) {
             Ok(frame) => self.feed_bulk(to, BulkInput::Peer { from, frame }),
             Err(error) => {
-                let what = format!("a message about fragments does not decode: {error}");
+                let what = format!("cannot decode a fragment message: {error}");
                 self.report(Err(Violation::new(Property::P13, what)), Some(to), None);
             }
         }
@@ -422,7 +422,7 @@ impl World {
             self.note_fragments(number, &done);
         }
         if let FragmentDone::Failed(error) = &done {
-            self.log(Some(number), None, || format!("a job about fragments fails: {error}"));
+            self.log(Some(number), None, || format!("a fragment job fails: {error}"));
         }
         self.feed_bulk(number, BulkInput::Disk { job, done });
     }

@@ -217,7 +217,10 @@ impl World {
             renewal: node.starts,
             seeds: (0..self.plan.topology.nodes).map(seed).collect(),
         };
-        #[cfg_attr(not(feature = "planted"), expect(unused_mut, reason = "nothing can be armed"))]
+        #[cfg_attr(
+            not(feature = "planted"),
+            expect(unused_mut, reason = "only mutated to plant a bug")
+        )]
         let mut machine = Membership::new(options, node.draw(Purpose::Gossip));
         #[cfg(feature = "planted")]
         if let Some(planted) = self.plan.planted.as_deref().and_then(kvorum_gossip::Planted::named)
@@ -321,7 +324,7 @@ impl World {
             }
             MembershipOutput::Up(seed) => {
                 let target = self.number_of(seed.node);
-                self.log(Some(number), None, || format!("hears that node {target} is alive"));
+                self.log(Some(number), None, || format!("learns that node {target} is alive"));
                 self.check_peer(number, target);
             }
             MembershipOutput::Down(node) => {

@@ -177,7 +177,7 @@ impl World {
         let usual_ns = node.keep_latency.exponential(5_000, mean_ns);
         let (took_ns, run) = (node.slowed(usual_ns, now_ns, node.slow_disk.1), node.run);
         let earlier = node.life.as_mut().and_then(|life| life.keeping.replace(kept));
-        assert!(earlier.is_none(), "an engine has one thing kept at a time");
+        assert!(earlier.is_none(), "an engine writes one epoch file at a time");
         self.report(judgement, Some(number), None);
         self.after(took_ns, Happening::Kept { node: number, run });
     }
@@ -195,7 +195,7 @@ impl World {
             let Kept { epoch, vote, done, lacks, .. } = &*kept;
             let promised = vote.promised.map(|ballot| (ballot.round, ballot.node.0 >> 64));
             let (epoch, accepted) = (epoch.number, vote.accepted.is_some());
-            format!("has kept epoch {epoch}, promised {promised:?}, accepted {accepted}, done {done:?}, lacks {lacks}")
+            format!("has saved epoch {epoch}, promised {promised:?}, accepted {accepted}, done {done:?}, lacks {lacks}")
         });
         self.feed(number, Input::Kept);
         self.note_kept(number, before.as_deref(), &kept);
@@ -299,7 +299,7 @@ impl World {
         self.note_chosen(number, epoch);
         let before = self.epoch_of(number).clone();
         self.nodes[usize::from(number)].acts_by = epoch.number;
-        self.log(Some(number), None, || format!("acts by epoch {}", epoch.number));
+        self.log(Some(number), None, || format!("adopts epoch {}", epoch.number));
         self.note_in_force(epoch);
         self.report_fragments(number);
         self.hand_bulk(number, BulkInput::View(self.view_of(number)));

@@ -378,7 +378,7 @@ impl World {
     fn fail_to_start(&mut self, number: u16, had_fault: bool, error: &str) {
         let node = &mut self.nodes[usize::from(number)];
         if !had_fault || node.files.fault_is_pending() {
-            let what = format!("the store of node {number} does not open: {error}");
+            let what = format!("cannot open the store of node {number}: {error}");
             return self.report(Err(Violation::new(Property::P19, what)), Some(number), None);
         }
         let (down_ns, seed) = (node.stopped_for_ns, node.draw(Purpose::ShardSeed));
@@ -789,7 +789,7 @@ impl World {
             Packet::Encoded(bytes) => match decode(bytes) {
                 Ok(frame) => frame,
                 Err(error) => {
-                    let what = format!("a peer message does not decode: {error}");
+                    let what = format!("cannot decode a peer message: {error}");
                     self.report(Err(Violation::new(Property::P13, what)), Some(to), None);
                     return;
                 }
@@ -817,7 +817,10 @@ fn cut_page(page: &mut RecordsPage, most: usize) {
 }
 
 fn shard_options(plan: &Plan) -> ShardOptions {
-    #[cfg_attr(not(feature = "planted"), expect(unused_mut, reason = "nothing can be armed"))]
+    #[cfg_attr(
+        not(feature = "planted"),
+        expect(unused_mut, reason = "only mutated to plant a bug")
+    )]
     let mut options = match plan.lifelike {
         Some(_) => {
             let segment_bytes = limits::SEGMENT_MIB << 20;
