@@ -9,8 +9,8 @@ pub mod p12_trees;
 pub mod p13_integrity;
 pub mod p14_honest_results;
 pub mod p15_large_values;
-pub mod p16_mending;
-pub mod p17_dropping;
+pub mod p16_reconstruction;
+pub mod p17_fragment_gc;
 pub mod p18_reclaim;
 pub mod p19_liveness;
 pub mod p1_acknowledged_writes;
@@ -26,3 +26,7 @@ pub mod p6_contexts;
 pub mod p7_sessions;
 pub mod p8_resurrection;
 pub mod p9_hints;
+
+// Released names.
+#[doc(hidden)]
+pub use self::{p16_reconstruction as p16_mending, p17_fragment_gc as p17_dropping};

@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::history::Outcome;
 use crate::limits;
 use crate::plan::{
-    Action, ContextChoice, Lifelike, Operation, OperationKind, Plan, PlanEvent, Probe, Topology,
+    Action, ContextChoice, Operation, OperationKind, Plan, PlanEvent, Probe, Timing, Topology,
 };
 use crate::run::{RunError, watch};
 use crate::scenario::{Record, parse_time};
@@ -199,8 +199,8 @@ impl Question<'_> {
             clients: 1,
         };
         let probe = Some(Probe { after_us, r: self.r, delays_us: self.latencies.0.clone() });
-        let lifelike = Lifelike { probe, ..Lifelike::default() };
+        let timing = Timing { probe, ..Timing::default() };
         let heal_at_us = (events.len() as u64 + 1) * apart_us;
-        Plan { heal_at_us, events, ..Plan::lifelike(seed, topology, (0, self.disk_us), lifelike) }
+        Plan { heal_at_us, events, ..Plan::lifelike(seed, topology, (0, self.disk_us), timing) }
     }
 }

@@ -135,7 +135,7 @@ pub fn expand(seed: u64) -> Plan {
 
 /// Some seeds play an episode, some store large values, some change the cluster, and some do the last two at once.
 fn specialise(plan: &mut Plan) {
-    let is_episode = episodes::relive(plan);
+    let is_episode = episodes::replace_plan(plan);
     let is_large_episode = large::store(plan);
     if !is_episode && !is_large_episode {
         changes::operate(plan);

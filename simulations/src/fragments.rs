@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checkers::p15_large_values::{Holdings, Promise};
-use crate::checkers::p17_dropping;
+use crate::checkers::p17_fragment_gc;
 use crate::violation::Violation;
 
 /// A fragment of a part of an upload, in plain numbers.
@@ -197,6 +197,6 @@ impl Fragments {
         // Extra fragments are allowed: removals are not synced, so a power cut can undo them.
         let held = self.held.insert(node, found.clone()).unwrap_or_default();
         let lost = held.difference(&found).next().copied();
-        p17_dropping::check_kept(node, lost)
+        p17_fragment_gc::check_kept(node, lost)
     }
 }

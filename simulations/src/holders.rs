@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotten_copy_counts_for_nothing_until_it_is_written_anew() {
+    fn a_corrupted_copy_does_not_count_until_it_is_rewritten() {
         let mut key = KeyOracle::default();
         let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, false, Bits::new());
         let copy: Bits = [version].into_iter().collect();

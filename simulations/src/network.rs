@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_connection_loses_a_suffix_and_a_dead_process_hears_nothing() {
+    fn a_broken_connection_loses_a_suffix_and_a_dead_process_receives_nothing() {
         let mut network = network(0, 0, 0);
         let Some(Arrival { connection, .. }) = network.send(0, 0, 1)[0] else {
             panic!("lost on a sound link")

@@ -6,13 +6,16 @@
 //! every bit of the run.
 
 mod changes;
-mod lifelike;
+mod timing;
 
 use kvorum_protocol::limits::SESSION_VERSIONS;
 use serde::{Deserialize, Serialize};
 
-pub use changes::{Ambush, Moment, Move, Operator, Step};
-pub use lifelike::{Lifelike, Placing, Probe};
+pub use changes::{Moment, Move, Operator, Step, Trigger};
+pub use timing::{Placement, Probe, Timing};
+// Released names.
+#[doc(hidden)]
+pub use self::{Placement as Placing, Timing as Lifelike, Trigger as Ambush};
 
 use crate::violation::Property;
 
@@ -103,7 +106,7 @@ pub struct Plan {
     pub large: Option<LargePlan>,
     /// Present in a timed plan, which measures how long things take.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lifelike: Option<Lifelike>,
+    pub lifelike: Option<Timing>,
     /// Operations and faults in the order of their times.
     pub events: Vec<PlanEvent>,
 }
@@ -256,7 +259,7 @@ pub enum Action {
     /// An operator asks for a change of the cluster.
     Operator(Operator),
     /// Sets a trigger: an action that waits for a moment of a layout change.
-    Ambush(Ambush),
+    Ambush(Trigger),
 }
 
 /// An operation of a client.
@@ -488,7 +491,7 @@ impl Plan {
         if self.format != PLAN_FORMAT {
             return Err(PlanError::Format(self.format));
         }
-        let probe = self.lifelike.as_ref().and_then(|lifelike| lifelike.probe.as_ref());
+        let probe = self.lifelike.as_ref().and_then(|timing| timing.probe.as_ref());
         let sound = topology.nodes > self.spares
             && topology.nodes <= crate::limits::MAX_NODES
             && topology.keys > 0

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_reached_is_named_and_blamed_once_the_seeds_were_enough() {
+    fn an_unreached_state_counts_as_missed_only_after_enough_seeds() {
         for state in Rare::ALL {
             let sum = all_but(state);
             let enough = state.one_in() * limits::MISSED_AFTER;

@@ -100,7 +100,7 @@ pub fn watch(plan: Plan, planted: Option<&str>) -> Result<Record, RunError> {
     let Verdict { mut record, violation, .. } = play(&plan, false)?;
     if let Some(mut violation) = violation {
         record.last_events = last_lines(&play(&plan, true)?.lines, violation.key);
-        let begins_at_us = plan.lifelike.map_or(0, |lifelike| lifelike.begins_at_us);
+        let begins_at_us = plan.lifelike.map_or(0, |timing| timing.begins_at_us);
         violation.at_ns = violation.at_ns.saturating_sub(begins_at_us * 1_000);
         record.violation = Some(violation);
     }

@@ -10,8 +10,8 @@
 //!
 //! Not simulated: CPU time, records, large values and QUIC itself. Connections never break, and keep-alive traffic is calculated.
 
+mod bootstrap;
 mod cluster;
-mod founding;
 mod network;
 mod node;
 

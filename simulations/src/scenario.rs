@@ -7,19 +7,19 @@
 //! In that order: `file` and `action` parse, `script` draws, `plan` translates, `record` holds the measurements, and `results` sums them
 //! up.
 
-mod deed;
-mod figures;
+mod action;
 mod file;
 mod plan;
 mod record;
+mod results;
 mod script;
 
 use serde::{Deserialize, Serialize};
 
-pub use deed::{Change, Deed};
-pub use figures::{Figures, Moment, moments};
+pub use action::{Change, Deed};
 pub use file::{ScenarioError, parse_time};
 pub use record::{Look, Record, Sighting, Work};
+pub use results::{Figures, Moment, moments};
 pub use script::{Incident, Request, Script};
 
 /// The scenarios that come with the program, by name.
@@ -71,7 +71,7 @@ pub struct Scenario {
     /// The bounds that the results must meet.
     pub expect: Expect,
     #[serde(skip)]
-    steps: Vec<deed::Step>,
+    steps: Vec<action::Step>,
 }
 
 /// A node of a scenario.

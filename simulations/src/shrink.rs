@@ -169,7 +169,7 @@ fn keep_within(action: &mut Action, nodes: u16) -> bool {
             }
             operator.nodes().iter().all(|node| *node < nodes)
         }
-        Action::Ambush(ambush) => keep_within(&mut ambush.action, nodes),
+        Action::Ambush(trigger) => keep_within(&mut trigger.action, nodes),
     }
 }
 

@@ -37,7 +37,7 @@ use crate::holders::Holders;
 use crate::limits;
 use crate::network::Network;
 use crate::oracle::KeyOracle;
-use crate::plan::{Action, Ambush, Plan, PlanError, Rule, Topology};
+use crate::plan::{Action, Plan, PlanError, Rule, Topology, Trigger};
 use crate::reached::Reached;
 use crate::scenario::Record;
 use crate::schedule::Schedule;
@@ -45,8 +45,8 @@ use crate::trace::{Trace, TraceHash, TraceLine};
 use crate::violation::{Property, Violation};
 pub(crate) use actors::clients::CLIENT_DELAY_NS;
 use actors::clients::{Client, Running};
-use actors::fault_budget::Harm;
-use actors::operators::{Errand, Question};
+use actors::fault_budget::FaultBudget;
+use actors::operators::{OperatorTask, Question};
 use actors::transfers::Transfers;
 use checks::expiries::Clocks;
 use checks::explanations::Explanations;
@@ -71,7 +71,7 @@ pub(crate) enum Packet {
 
 /// A scheduled event.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum Event {
     /// The plan's event of this index.
     Plan(usize),
     /// A message reaches a node. `digest` is the hash of its bytes, taken when it was sent.
@@ -91,7 +91,7 @@ pub(crate) enum Happening {
     /// An answer reaches the client of a transfer.
     Answer { slot: u32, request: u32, response: Response },
     /// A request of a transfer times out.
-    Unanswered { slot: u32, request: u32 },
+    TransferTimeout { slot: u32, request: u32 },
     /// A worker of a node has finished a job.
     Job { node: u16, run: u32, job: u64 },
     /// A timer of a node's engine or store fires.
@@ -103,7 +103,7 @@ pub(crate) enum Happening {
     /// A client notices that the connection of its request is gone, or could not be made.
     Disconnected { attempt: Attempt, was_sent: bool },
     /// A client's hedge delay has passed, so it may also ask another node.
-    Impatient { attempt: Attempt },
+    Hedge { attempt: Attempt },
     /// An operation's deadline and its grace period have passed.
     GiveUp { attempt: Attempt },
     /// A failure detector checks a peer again.
@@ -123,11 +123,11 @@ pub(crate) enum Happening {
     /// A node that was declared lost tries to start again.
     Return { node: u16 },
     /// The action of a trigger is due.
-    Sprung(Box<Action>),
+    Triggered(Box<Action>),
     /// An operator's request reaches its node.
     Order { question: Question, request: Request },
     /// An operator's request times out.
-    Unheard { question: Question },
+    OperatorTimeout { question: Question },
     /// The cleanup operator inspects the cluster, which has `seconds` left to become stable.
     Settle { seconds: u64 },
     /// A `why` request for a key is sent.
@@ -139,7 +139,7 @@ pub(crate) enum Happening {
     /// A tombstone GC interval of the final phases ends.
     Reclaimed,
     /// A fragment maintenance interval of the final phases ends.
-    Tended,
+    Maintained,
     /// A membership datagram reaches a node.
     Datagram { from: u16, to: u16, connection: u32, datagram: Bytes },
     /// A timer of a node's membership machine fires.
@@ -147,14 +147,14 @@ pub(crate) enum Happening {
     /// The bound within which membership must notice a change has passed.
     Absence(Absence),
     /// An event has finished waiting for its node's CPU.
-    Turn(Box<Happening>),
+    Turn(Box<Event>),
     /// A node's disk may have room again.
     Room { node: u16 },
     /// A timed plan samples the cluster's state.
     Look,
 }
 
-impl Happening {
+impl Event {
     /// Whether events of this kind never end, so that no phase waits for them.
     const fn is_background(&self) -> bool {
         matches!(self, Self::Datagram { .. } | Self::DetectorTick { .. } | Self::BulkTick { .. })
@@ -198,7 +198,7 @@ pub(crate) struct Verdict {
 /// The cluster of a plan, with its clients and the oracle.
 pub(crate) struct World {
     plan: Plan,
-    schedule: Schedule<Happening>,
+    schedule: Schedule<Event>,
     /// Scheduled events that no phase waits for.
     background: usize,
     /// Whether the membership machines have stopped.
@@ -207,7 +207,7 @@ pub(crate) struct World {
     current: (u64, u64),
     events: u64,
     /// Ticks in a row since the last event of another kind.
-    vain_ticks: u64,
+    idle_ticks: u64,
     phase: Phase,
     healed: bool,
     /// The current anti-entropy interval; 0 disables anti-entropy.
@@ -215,7 +215,7 @@ pub(crate) struct World {
     /// Whether new tombstone GC rounds are paused.
     reclaims_paused: bool,
     /// Whether nodes run fragment maintenance rounds.
-    is_tending: bool,
+    is_maintaining: bool,
     reclaimed_ms: Vec<u64>,
     /// Digests of the owners' live versions, by node and key, as last read.
     digests: BTreeMap<(u16, u16), u128>,
@@ -225,10 +225,10 @@ pub(crate) struct World {
     /// The cluster view of the newest epoch that any node has adopted.
     view: Arc<ClusterView>,
     epochs: Epochs,
-    errands: Vec<Errand>,
+    operator_tasks: Vec<OperatorTask>,
     /// Triggers that have not fired yet.
-    ambushes: Vec<Ambush>,
-    harm: Harm,
+    triggers: Vec<Trigger>,
+    budget: FaultBudget,
     transitions: Transitions,
     bucket: BucketName,
     keys: Vec<Key>,
@@ -309,21 +309,21 @@ impl World {
             detectors_stopped: false,
             current: (0, 0),
             events: 0,
-            vain_ticks: 0,
+            idle_ticks: 0,
             phase: Phase::Faults,
             healed: false,
             exchange_every_ms: plan.exchange_every_ms,
             reclaims_paused: false,
-            is_tending: true,
+            is_maintaining: true,
             reclaimed_ms: Vec::new(),
             digests: BTreeMap::new(),
             network: Network::new(plan.seed, plan.topology.nodes, &plan.network),
             nodes,
             peer_views: PeerViews::new(plan.seed, plan.topology.nodes, &plan.detector),
             epochs: Epochs::new(view.epoch.clone(), plan.has_operators()),
-            errands: Vec::new(),
-            ambushes: Vec::new(),
-            harm: Harm::default(),
+            operator_tasks: Vec::new(),
+            triggers: Vec::new(),
+            budget: FaultBudget::default(),
             transitions: Transitions::default(),
             view,
             bucket,
@@ -368,13 +368,13 @@ impl World {
     pub(crate) fn play(mut self) -> Verdict {
         let plan = std::mem::take(&mut self.plan.events);
         for (index, event) in plan.iter().enumerate() {
-            self.schedule.push(event.at_us * 1_000, 0, Happening::Plan(index));
+            self.schedule.push(event.at_us * 1_000, 0, Event::Plan(index));
         }
         self.plan.events = plan;
         self.schedule_explanations();
         self.begin_watch();
         let most_events = self.most_events();
-        self.schedule.push(self.plan.heal_at_us * 1_000, 0, Happening::Heal);
+        self.schedule.push(self.plan.heal_at_us * 1_000, 0, Event::Heal);
         while self.violation.is_none() {
             if self.schedule.len() == self.background {
                 if !self.next_phase() {
@@ -386,8 +386,8 @@ impl World {
                 self.background -= usize::from(fired.event.is_background());
                 self.current = (fired.number, fired.cause);
                 self.events += 1;
-                self.count_vain(&fired.event);
-                self.take_turn(fired.event).into_iter().for_each(|now| self.happen(now));
+                self.count_idle_ticks(&fired.event);
+                self.take_turn(fired.event).into_iter().for_each(|now| self.handle_event(now));
                 self.report(p19_liveness::check_rest(self.events, most_events), None, None);
             }
         }
@@ -408,98 +408,98 @@ impl World {
 
     /// The number of events after which the run counts as non-terminating.
     fn most_events(&self) -> u64 {
-        let Plan { topology, events, heal_at_us, lifelike, .. } = &self.plan;
+        let Plan { topology, events, heal_at_us, lifelike: timing, .. } = &self.plan;
         let seconds = (heal_at_us + limits::COMPLETE_WITHIN_US) / 1_000_000;
         let steps = events.len() as u64 + u64::from(topology.nodes) * seconds;
-        limits::MAX_EVENTS + lifelike.as_ref().map_or(0, |_| steps * limits::EVENTS_PER_STEP)
+        limits::MAX_EVENTS + timing.as_ref().map_or(0, |_| steps * limits::EVENTS_PER_STEP)
     }
 
     /// Counts consecutive ticks after healing. Background work that waits for ever is a violation.
-    fn count_vain(&mut self, happening: &Happening) {
-        self.vain_ticks = match happening {
+    fn count_idle_ticks(&mut self, event: &Event) {
+        self.idle_ticks = match event {
             // Tombstone GC rounds tick for ever. Their phase limits them.
-            Happening::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
+            Event::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
             // A slow link may still deliver the awaited message.
-            Happening::Tick { .. } if self.network.free_ns() > self.schedule.now_ns() => {
-                self.vain_ticks
+            Event::Tick { .. } if self.network.free_ns() > self.schedule.now_ns() => {
+                self.idle_ticks
             }
             // A request whose message was lost ticks until its deadline.
-            Happening::Tick { .. } if self.healed && self.serving == 0 => self.vain_ticks + 1,
-            other if other.is_background() => self.vain_ticks,
+            Event::Tick { .. } if self.healed && self.serving == 0 => self.idle_ticks + 1,
+            other if other.is_background() => self.idle_ticks,
             _ => 0,
         };
-        let judgement = p19_liveness::check_waiting(self.vain_ticks, limits::VAIN_TICKS);
-        self.report(judgement, None, None);
+        let checked = p19_liveness::check_waiting(self.idle_ticks, limits::VAIN_TICKS);
+        self.report(checked, None, None);
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Plan(index) => self.act(self.plan.events[index].action.clone()),
-            Happening::Sprung(action) => self.act(*action),
-            Happening::Kept { node, run } => self.end_keeping(node, run),
-            Happening::SwitchOff { node } => self.switch_off(node),
-            Happening::Return { node } => self.bring_back(node),
-            Happening::Order { question, request } => self.arrive_order(question, request),
-            Happening::Unheard { question } => self.ask_elsewhere(question),
-            Happening::Settle { seconds } => self.settle(seconds),
-            Happening::Message { from, to, connection, digest, packet } => {
+    fn handle_event(&mut self, event: Event) {
+        match event {
+            Event::Plan(index) => self.act(self.plan.events[index].action.clone()),
+            Event::Triggered(action) => self.act(*action),
+            Event::Kept { node, run } => self.finish_epoch_write(node, run),
+            Event::SwitchOff { node } => self.switch_off(node),
+            Event::Return { node } => self.bring_back(node),
+            Event::Order { question, request } => self.arrive_order(question, request),
+            Event::OperatorTimeout { question } => self.ask_elsewhere(question),
+            Event::Settle { seconds } => self.settle(seconds),
+            Event::Message { from, to, connection, digest, packet } => {
                 self.deliver(from, to, connection, digest, packet);
             }
-            Happening::Fragment { from, to, connection, digest, frame } => {
+            Event::Fragment { from, to, connection, digest, frame } => {
                 self.deliver_fragment(from, to, connection, digest, frame);
             }
-            Happening::FragmentJob { node, run, job } => self.finish_fragment_job(node, run, job),
-            Happening::BulkTick { node, run } => self.tick_bulk(node, run),
-            Happening::ShowView { node } => self.show_view(node),
-            Happening::AskStatus(replacement) => self.ask_status(replacement),
-            Happening::Ask { node, request_id, request } => {
+            Event::FragmentJob { node, run, job } => self.finish_fragment_job(node, run, job),
+            Event::BulkTick { node, run } => self.tick_bulk(node, run),
+            Event::ShowView { node } => self.show_view(node),
+            Event::AskStatus(replacement) => self.ask_status(replacement),
+            Event::Ask { node, request_id, request } => {
                 self.arrive_transfer(node, request_id, request);
             }
-            Happening::Answer { slot, request, response } => {
+            Event::Answer { slot, request, response } => {
                 self.receive_answer(slot, request, response);
             }
-            Happening::Unanswered { slot, request } => self.miss_answer(slot, request),
-            Happening::Tended => self.go_on_tending(),
-            Happening::Job { node, run, job } => self.finish_job(node, run, job),
-            Happening::Tick { node, run } => self.tick(node, run),
-            Happening::Request { node, attempt, request } => self.arrive(node, attempt, request),
-            Happening::Response { attempt, response } => self.receive_response(attempt, response),
-            Happening::Disconnected { attempt, was_sent } => self.lose_attempt(attempt, was_sent),
-            Happening::Impatient { attempt } => self.lose_patience(attempt),
-            Happening::GiveUp { attempt } => self.give_up(attempt),
-            Happening::CheckPeer { observer, target } => self.check_peer(observer, target),
-            Happening::CheckAllPeers => self.check_all_peers(),
-            Happening::Die { node, run, planned } => self.die_after_mint(node, run, planned),
-            Happening::Start { node } => self.start(node),
-            Happening::Wake { node } => self.wake(node),
-            Happening::Explain { key } => self.ask_why(key),
-            Happening::Heal if self.is_watching() => {
-                self.after(limits::LOOK_EVERY_US * 1_000, Happening::Heal);
+            Event::TransferTimeout { slot, request } => self.miss_answer(slot, request),
+            Event::Maintained => self.continue_maintenance(),
+            Event::Job { node, run, job } => self.finish_job(node, run, job),
+            Event::Tick { node, run } => self.tick(node, run),
+            Event::Request { node, attempt, request } => self.arrive(node, attempt, request),
+            Event::Response { attempt, response } => self.receive_response(attempt, response),
+            Event::Disconnected { attempt, was_sent } => self.lose_attempt(attempt, was_sent),
+            Event::Hedge { attempt } => self.hedge(attempt),
+            Event::GiveUp { attempt } => self.give_up(attempt),
+            Event::CheckPeer { observer, target } => self.check_peer(observer, target),
+            Event::CheckAllPeers => self.check_all_peers(),
+            Event::Die { node, run, planned } => self.die_after_mint(node, run, planned),
+            Event::Start { node } => self.start(node),
+            Event::Wake { node } => self.wake(node),
+            Event::Explain { key } => self.ask_why(key),
+            Event::Heal if self.is_watching() => {
+                self.after(limits::LOOK_EVERY_US * 1_000, Event::Heal);
             }
-            Happening::Heal => self.heal(),
-            Happening::Turn(waited) => self.happen(*waited),
-            Happening::Room { node } => self.limit_disk(node),
-            Happening::Look => self.look(),
-            Happening::Exchanged => self.go_on_exchanging(),
-            Happening::Reclaimed => self.go_on_reclaiming(),
-            Happening::Datagram { from, to, connection, datagram } => {
+            Event::Heal => self.heal(),
+            Event::Turn(waited) => self.handle_event(*waited),
+            Event::Room { node } => self.limit_disk(node),
+            Event::Look => self.look(),
+            Event::Exchanged => self.continue_anti_entropy(),
+            Event::Reclaimed => self.continue_tombstone_gc(),
+            Event::Datagram { from, to, connection, datagram } => {
                 self.receive_datagram(from, to, connection, datagram);
             }
-            Happening::DetectorTick { node, run } => self.tick_detector(node, run),
-            Happening::Absence(absence) => self.go_on_absence(absence),
+            Event::DetectorTick { node, run } => self.tick_detector(node, run),
+            Event::Absence(absence) => self.continue_absence(absence),
         }
     }
 
     /// Schedules `happening` in `delay_ns`, caused by the current event.
-    fn after(&mut self, delay_ns: u64, happening: Happening) {
+    fn after(&mut self, delay_ns: u64, event: Event) {
         let at_ns = self.schedule.now_ns() + delay_ns;
-        self.background += usize::from(happening.is_background());
-        self.schedule.push(at_ns, self.current.0, happening);
+        self.background += usize::from(event.is_background());
+        self.schedule.push(at_ns, self.current.0, event);
     }
 
     /// Records the first violation.
-    fn report(&mut self, judgement: Result<(), Violation>, node: Option<u16>, key: Option<u16>) {
-        let Err(mut violation) = judgement else { return };
+    fn report(&mut self, checked: Result<(), Violation>, node: Option<u16>, key: Option<u16>) {
+        let Err(mut violation) = checked else { return };
         if self.violation.is_none() {
             violation.at_ns = self.schedule.now_ns();
             violation.node = violation.node.or(node);
@@ -683,14 +683,14 @@ pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
 
 /// The view that all nodes have of the cluster at first. Node ids ascend with the nodes' numbers.
 fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Option<ClusterView> {
-    let lifelike = plan.and_then(|plan| plan.lifelike.as_ref());
+    let timing = plan.and_then(|plan| plan.lifelike.as_ref());
     let zones = plan.and_then(|plan| plan.large).map_or(0, |large| large.zones);
     let ids: Vec<NodeId> =
         (1..=u128::from(topology.nodes)).map(|number| NodeId(number << 64 | 0x5eed)).collect();
     let replicas = topology.replicas.min(u8::try_from(topology.nodes).ok()?);
     let class = ReplicationClass::new(ClassId::default(), replicas).ok()?;
     let member = |(number, id): (usize, &NodeId)| {
-        let placing = lifelike.and_then(|it| it.placings.get(number)).copied().unwrap_or_default();
+        let placing = timing.and_then(|it| it.placings.get(number)).copied().unwrap_or_default();
         let weight = placing.weight.and_then(|weight| Weight::new(weight).ok());
         let zone = placing
             .zone
@@ -733,7 +733,7 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         Rule::LossyLww => MergeRule::LossyLww,
     };
     // Requests name their own quorums, but a strict write may not ask for less than its bucket.
-    let w = lifelike.map(|lifelike| lifelike.w).filter(|w| (1..=replicas / 2).contains(w));
+    let w = timing.map(|timing| timing.w).filter(|w| (1..=replicas / 2).contains(w));
     let settings =
         BucketSettings { class: ClassId::default(), rule, w, ..BucketSettings::default() };
     Some(ClusterView {

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_with_too_few_owners_or_one_twice_is_caught() {
+    fn a_replica_set_with_too_few_or_duplicate_owners_is_caught() {
         assert_eq!(check_row(&[0, 2, 1], 3, 5), Ok(()));
         assert_eq!(check_row(&[0, 2], 3, 2), Ok(()));
         assert!(check_row(&[0, 2], 3, 3).is_err());

@@ -15,22 +15,26 @@ use crate::violation::{Property, Violation};
 
 /// A replica set: the owners of a key in one layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct ReplicaSet {
     /// The owners.
     pub owners: Vec<u16>,
     /// The copies that a write needs among them.
     pub needed: usize,
 }
 
+// The released name.
+#[doc(hidden)]
+pub use ReplicaSet as Row;
+
 /// Checks an acknowledged write against the one or two replica sets of an epoch. `owners` have stored it durably, and `fallbacks` is the
 /// number of nodes that have stored it as a hint.
 pub fn check_acknowledged(
     write: WriteId,
-    rows: &[Row],
+    rows: &[ReplicaSet],
     owners: &[u16],
     fallbacks: usize,
 ) -> Result<(), Violation> {
-    let lacking = |row: &Row| {
+    let lacking = |row: &ReplicaSet| {
         row.needed.saturating_sub(row.owners.iter().filter(|node| owners.contains(node)).count())
     };
     let stand_ins = match rows {
@@ -52,7 +56,7 @@ pub fn check_acknowledged(
 }
 
 /// Checks a write refused for lack of copies while one replica set serves. If it blames non-owners, too few owners must remain as well.
-pub fn check_refused(write: WriteId, row: &Row, blamed: &[u16]) -> Result<(), Violation> {
+pub fn check_refused(write: WriteId, row: &ReplicaSet, blamed: &[u16]) -> Result<(), Violation> {
     let waits_for_others = blamed.iter().any(|node| !row.owners.contains(node));
     let left = row.owners.iter().filter(|node| !blamed.contains(node)).count();
     if !waits_for_others || left < row.needed {
@@ -101,14 +105,14 @@ pub fn check_served(asked_in: u64, acts_by: u64) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Row, check_acknowledged, check_findable, check_refused, check_served};
+    use super::{ReplicaSet, check_acknowledged, check_findable, check_refused, check_served};
 
-    fn rows(old: [u16; 3], new: [u16; 3]) -> [Row; 2] {
-        [old, new].map(|owners| Row { owners: owners.into(), needed: 2 })
+    fn rows(old: [u16; 3], new: [u16; 3]) -> [ReplicaSet; 2] {
+        [old, new].map(|owners| ReplicaSet { owners: owners.into(), needed: 2 })
     }
 
     #[test]
-    fn a_write_with_a_quorum_in_one_row_alone_is_caught() {
+    fn a_write_with_a_quorum_in_only_one_replica_set_is_caught() {
         let rows = rows([0, 1, 2], [2, 3, 4]);
         assert_eq!(check_acknowledged(1, &rows, &[0, 2, 3], 0), Ok(()));
         assert!(check_acknowledged(1, &rows, &[0, 1, 2], 0).is_err());
@@ -117,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_counts_in_both_rows_only_for_an_owner_of_both() {
+    fn a_fallback_counts_in_both_replica_sets_only_for_an_owner_of_both() {
         assert_eq!(check_acknowledged(1, &rows([0, 1, 2], [2, 3, 4]), &[0, 3], 1), Ok(()));
         assert!(check_acknowledged(1, &rows([0, 1, 2], [2, 3, 4]), &[2], 1).is_err());
         assert_eq!(check_acknowledged(1, &rows([0, 1, 2], [2, 3, 4]), &[2], 2), Ok(()));

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn exchanges_without_rest_are_caught() {
+    fn anti_entropy_that_does_not_converge_is_caught() {
         assert_eq!(check_rest(true, 0, 3), Ok(()));
         assert!(check_rest(false, 3, 3).is_err());
         assert!(check_rest(false, 0, 3).is_err(), "nor may pairs fail to compare");

@@ -75,7 +75,7 @@ mod tests {
     use super::{about_of, check, check_about, check_scrubbed, value_of};
 
     #[test]
-    fn what_another_write_said_is_caught() {
+    fn metadata_of_another_write_is_caught() {
         let told = |write| About { written_ms: Some(1), ..about_of(write) };
         assert_eq!((check_about(4, &told(4)), check_about(5, &told(5))), (Ok(()), Ok(())));
         assert!(check_about(4, &told(6)).is_err() && check_about(5, &told(4)).is_err());
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scrub_without_an_end_a_false_alarm_and_what_is_not_healed_are_caught() {
+    fn an_endless_scrub_a_false_alarm_and_unrepaired_corruption_are_caught() {
         assert_eq!(check_scrubbed(true, 0, 0, false), Ok(()));
         assert_eq!(check_scrubbed(true, 3, 0, true), Ok(()));
         assert!(check_scrubbed(false, 0, 0, false).is_err());

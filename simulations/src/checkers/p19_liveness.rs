@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_missed_or_mourned_for_ever_is_caught() {
+    fn an_undetected_failure_or_return_is_caught() {
         assert_eq!(check_members(&[1, 2], &[1, 2], 30_000), Ok(()));
         assert!(check_members(&[1], &[1, 2], 30_000).is_err(), "back, and nobody noticed");
         assert!(check_members(&[1, 2], &[1], 30_000).is_err(), "gone, and nobody noticed");

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_is_content_too_early_is_caught() {
+    fn a_rebuild_that_finishes_too_early_is_caught() {
         let [held, more]: [Bits; 2] =
             [[1, 4].into_iter().collect(), [0, 1, 4].into_iter().collect()];
         assert_eq!(check_refilled(&held, &more), Ok(()));

@@ -20,7 +20,7 @@ mod tests {
     use super::check;
 
     #[test]
-    fn two_courses_are_caught() {
+    fn different_traces_are_caught() {
         assert_eq!(check(1, 1), Ok(()));
         assert!(check(1, 2).is_err());
     }

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_strict_read_told_is_owed_though_nobody_acknowledged_it() {
+    fn later_strict_reads_must_return_unacknowledged_writes_that_one_returned() {
         let mut key = KeyOracle::default();
         key.register(1, ShadowDot { actor: 10, counter: 1 }, false, Bits::new());
         key.register(2, ShadowDot { actor: 20, counter: 1 }, false, Bits::new());

@@ -83,7 +83,7 @@ mod tests {
     use crate::oracle::{KeyOracle, ShadowDot};
 
     #[test]
-    fn what_is_forgotten_dropped_hoarded_or_left_is_caught() {
+    fn lost_oversized_and_undelivered_hints_are_caught() {
         let mut key = KeyOracle::default();
         let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, false, Bits::new());
         let held: Bits = [version].into_iter().collect();

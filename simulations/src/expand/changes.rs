@@ -6,7 +6,7 @@
 mod episodes;
 
 use crate::plan::{
-    Action, Ambush, Fault, IndexDamage, Moment, Move, Operation, Operator, Plan, PlanEvent, Step,
+    Action, Fault, IndexDamage, Moment, Move, Operation, Operator, Plan, PlanEvent, Step, Trigger,
 };
 use crate::streams::{Purpose, Stream};
 
@@ -27,7 +27,7 @@ pub(super) fn operate(plan: &mut Plan) {
         return;
     }
     if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 1, 0).is_multiple_of(8) {
-        return episodes::relive(own, plan);
+        return episodes::replace_plan(own, plan);
     }
     if plan.large.is_none() && Stream::at(plan.seed, Purpose::Operators, 2, 0).is_multiple_of(12) {
         return episodes::disturb_copy(own, plan);
@@ -40,17 +40,17 @@ pub(super) fn operate(plan: &mut Plan) {
     add_spares(&mut own, plan);
     let changes = own.pick(&[1, 1, 2, 2, 3, 4]);
     stretch(plan, changes * CHANGE_US);
-    let founders = plan.topology.nodes - plan.spares;
+    let initial_members = plan.topology.nodes - plan.spares;
     let operations = plan.events.iter().filter_map(|event| match &event.action {
         Action::Operation(operation) => Some(operation.clone()),
         _ => None,
     });
     let operations: Vec<Operation> = operations.collect();
-    let mut shift = Shift {
+    let mut generator = ChangeGenerator {
         own,
         nodes: plan.topology.nodes,
-        members: (0..founders).collect(),
-        spares: (founders..plan.topology.nodes).collect(),
+        members: (0..initial_members).collect(),
+        spares: (initial_members..plan.topology.nodes).collect(),
         next_id: operations.last().map_or(1, |last| last.id + last.keys().len() as u32 + 1),
         operations,
         at_us: 0,
@@ -58,17 +58,17 @@ pub(super) fn operate(plan: &mut Plan) {
     };
     let each_us = plan.heal_at_us / changes;
     for change in 0..changes {
-        shift.at_us = change * each_us + shift.own.below(each_us / 2);
-        shift.lay_ambushes();
-        shift.change();
+        generator.at_us = change * each_us + generator.own.below(each_us / 2);
+        generator.add_triggers();
+        generator.change();
     }
-    if shift.own.below(8) == 0 {
-        let step = Step::AddClass { copies: shift.own.pick(&[2, 5]) };
-        shift.at_us = shift.own.below(plan.heal_at_us);
-        let operator = shift.operator(step);
-        shift.add(0, operator);
+    if generator.own.below(8) == 0 {
+        let step = Step::AddClass { copies: generator.own.pick(&[2, 5]) };
+        generator.at_us = generator.own.below(plan.heal_at_us);
+        let operator = generator.operator(step);
+        generator.add(0, operator);
     }
-    plan.events.extend(shift.events);
+    plan.events.extend(generator.events);
     plan.events.sort_by_key(|event| event.at_us);
 }
 
@@ -77,8 +77,9 @@ pub(super) fn operate(plan: &mut Plan) {
 fn add_spares(own: &mut Stream, plan: &mut Plan) {
     let before = plan.topology.nodes;
     let nodes = (before + own.pick(&[1, 1, 2, 3])).min(MOST_NODES);
-    let founders = own.pick(&[1, 2, 3, before, before, before, before, before]).min(nodes - 1);
-    (plan.topology.nodes, plan.spares) = (nodes, nodes - founders);
+    let initial_members =
+        own.pick(&[1, 2, 3, before, before, before, before, before]).min(nodes - 1);
+    (plan.topology.nodes, plan.spares) = (nodes, nodes - initial_members);
     for event in &mut plan.events {
         let node = own.below(nodes.into()) as u16;
         if node >= before {
@@ -103,7 +104,7 @@ fn stretch(plan: &mut Plan, least_us: u64) {
 }
 
 /// Generates operator events, and tracks the membership that would result if all of them succeeded.
-struct Shift {
+struct ChangeGenerator {
     own: Stream,
     nodes: u16,
     members: Vec<u16>,
@@ -116,7 +117,7 @@ struct Shift {
     events: Vec<PlanEvent>,
 }
 
-impl Shift {
+impl ChangeGenerator {
     fn add(&mut self, later_us: u64, action: Action) {
         self.events.push(PlanEvent { at_us: self.at_us + later_us, action });
     }
@@ -173,7 +174,7 @@ impl Shift {
     }
 
     /// Adds triggers for the next change.
-    fn lay_ambushes(&mut self) {
+    fn add_triggers(&mut self) {
         let moments = [
             Moment::Promised,
             Moment::Accepted,
@@ -187,9 +188,9 @@ impl Shift {
         for _ in 0..self.own.pick(&[0, 1, 2, 3]) {
             let moment = self.own.pick(&moments);
             let at = (self.own.below(3) == 0).then(|| self.any_node());
-            let lay = |shift: &mut Self, mean_us, aimed, action| {
-                let (delay_us, action) = (shift.own.exponential(0, mean_us), Box::new(action));
-                shift.add(0, Action::Ambush(Ambush { moment, at, delay_us, aimed, action }));
+            let lay = |generator: &mut Self, mean_us, aimed, action| {
+                let (delay_us, action) = (generator.own.exponential(0, mean_us), Box::new(action));
+                generator.add(0, Action::Ambush(Trigger { moment, at, delay_us, aimed, action }));
             };
             for _ in 0..self.own.pick(&[1, 1, 2]) {
                 let (strike, aimed) = (self.strike(), self.own.below(4) > 0);

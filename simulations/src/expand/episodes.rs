@@ -10,11 +10,11 @@ use crate::plan::{
 use crate::streams::{Purpose, Stream};
 
 /// Replaces the plan of one seed in ten by an episode, and returns whether it did.
-pub(super) fn relive(plan: &mut Plan) -> bool {
+pub(super) fn replace_plan(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 62);
     let rare = own.below(256);
     if rare < 5 {
-        relive_rarely(plan, own, rare);
+        rare_episode(plan, own, rare);
         return true;
     }
     let mut own = Stream::new(plan.seed, Purpose::Topology, 61);
@@ -22,52 +22,52 @@ pub(super) fn relive(plan: &mut Plan) -> bool {
         return false;
     }
     calm(plan);
-    let mut story = Story { own, events: Vec::new(), next_id: 1 };
-    match story.own.below(10) {
-        0 | 1 => story.is_given_back_the_older_write(),
+    let mut script = Episode { own, events: Vec::new(), next_id: 1 };
+    match script.own.below(10) {
+        0 | 1 => script.is_given_back_the_older_write(),
         2 | 3 => {
             // With buffers this small, a few keys are enough to make the store write index entries.
             (plan.buggify, plan.topology.keys) = (3, 1 + OTHERS);
-            story.loses_the_newest_copy();
+            script.loses_the_newest_copy();
         }
         4 | 5 => {
             plan.topology.nodes = 7;
             plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
             plan.patience_us = 50_000;
-            story.passes_on_a_write_too_late();
+            script.passes_on_a_write_too_late();
         }
         6..9 => {
             plan.topology.nodes = 4;
             plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
-            story.deletes_what_is_still_on_its_way();
+            script.deletes_what_is_still_on_its_way();
         }
         _ => {
             (plan.topology.nodes, plan.topology.keys) = (4, MANY);
             plan.disk.commit_us = 500;
-            story.restarts_with_many_keys();
+            script.restarts_with_many_keys();
         }
     }
-    story.end(plan);
+    script.end(plan);
     true
 }
 
 /// Episodes that get few seeds, because most runs reach their target state, or because one run costs as much as ten others.
-fn relive_rarely(plan: &mut Plan, own: Stream, rare: u64) {
+fn rare_episode(plan: &mut Plan, own: Stream, rare: u64) {
     calm(plan);
     plan.topology.nodes = 4;
-    let mut story = Story { own, events: Vec::new(), next_id: 1 };
+    let mut script = Episode { own, events: Vec::new(), next_id: 1 };
     if rare == 0 {
         plan.topology.keys = HUNDREDS;
         plan.disk.commit_us = 500;
-        story.holds_hundreds_of_keys();
+        script.holds_hundreds_of_keys();
     } else {
         plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
         match rare {
-            1 | 2 => story.deletes_what_a_fallback_cannot_read(),
-            _ => story.deletes_what_a_fallback_is_still_given(),
+            1 | 2 => script.deletes_what_a_fallback_cannot_read(),
+            _ => script.deletes_what_a_fallback_is_still_given(),
         }
     }
-    story.end(plan);
+    script.end(plan);
 }
 
 /// Keys that are written only to fill the store.
@@ -120,13 +120,13 @@ pub(super) fn calm(plan: &mut Plan) {
 }
 
 /// The events of an episode so far.
-struct Story {
+struct Episode {
     own: Stream,
     events: Vec<PlanEvent>,
     next_id: u32,
 }
 
-impl Story {
+impl Episode {
     fn end(self, plan: &mut Plan) {
         plan.events = self.events;
         plan.heal_at_us = plan.events.last().map_or(0, |event| event.at_us) + 1_000_000;

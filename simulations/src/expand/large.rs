@@ -55,7 +55,7 @@ pub(super) fn store(plan: &mut Plan) -> bool {
         }
     }
     damage_fragments(&mut own, plan);
-    let is_episode = episodes::relive(&mut own, plan);
+    let is_episode = episodes::replace_plan(&mut own, plan);
     go_directly(&mut own, plan);
     if !is_episode && has_faults(plan) {
         disturb_holders(&mut own, plan);

@@ -66,7 +66,7 @@ pub struct Move {
 
 /// An action that waits for a moment of a layout change (`ambush` in JSON). It fires at most once, and never after healing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ambush {
+pub struct Trigger {
     /// What it waits for.
     pub moment: Moment,
     /// The node at which the moment must come; any if absent.
@@ -123,7 +123,7 @@ impl Action {
     /// The action itself, or the innermost action of a trigger.
     pub fn bare(&self) -> &Self {
         match self {
-            Self::Ambush(ambush) => ambush.action.bare(),
+            Self::Ambush(trigger) => trigger.action.bare(),
             other => other,
         }
     }
@@ -131,7 +131,7 @@ impl Action {
     /// Like [`Self::bare`], but mutable.
     pub fn bare_mut(&mut self) -> &mut Self {
         match self {
-            Self::Ambush(ambush) => ambush.action.bare_mut(),
+            Self::Ambush(trigger) => trigger.action.bare_mut(),
             other => other,
         }
     }

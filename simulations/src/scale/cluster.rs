@@ -5,7 +5,7 @@ use kvorum_node::engine::{ClientId, Input, Now};
 use kvorum_protocol::message::{ChangeAsk, ChangeStep, RequestOptions};
 use kvorum_protocol::{OperationId, Request, Response};
 
-use super::founding::{Founding, id_of, node_of};
+use super::bootstrap::{Bootstrap, id_of, node_of};
 use super::network::{Channel, Network};
 use super::node::{Node, Output};
 use super::{NS_PER_MS, ScaleOptions};
@@ -56,14 +56,14 @@ impl Cluster {
     /// Nodes that are about to look for each other.
     pub(super) fn new(options: &ScaleOptions) -> Cluster {
         let (nodes, seed) = (usize::from(options.nodes), options.seed);
-        let founding = Founding::new(nodes);
+        let bootstrap = Bootstrap::new(nodes);
         let mut cluster = Cluster {
-            nodes: (0..nodes).map(|node| Node::new(&founding, node, seed)).collect(),
+            nodes: (0..nodes).map(|node| Node::new(&bootstrap, node, seed)).collect(),
             network: Network::new(nodes, u32::from(options.loss_percent) * 10_000, seed),
             downs: 0,
             schedule: Schedule::default(),
             ticks_ns: vec![None; nodes],
-            grown: founding.grown,
+            grown: bootstrap.grown,
             spread: Stream::new(seed, Purpose::Topology, 0),
         };
         cluster.spread_over_all(|| Event::Start);
@@ -132,7 +132,9 @@ impl Cluster {
                 // The runtime also ignores rejected datagrams.
                 let _ = node.membership.datagram(now.mono_ns, id_of(from), &bytes);
             }
-            Event::Frame { from, channel, bytes } => node.hear(now, id_of(from), channel, bytes),
+            Event::Frame { from, channel, bytes } => {
+                node.handle_frame(now, id_of(from), channel, bytes)
+            }
             Event::Kept => node.engine.handle(now, Input::Kept),
             Event::Order => {
                 let step = ChangeStep::Move { layout: self.grown.clone() };

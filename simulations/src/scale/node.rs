@@ -15,7 +15,7 @@ use kvorum_store::memory_index::{MemoryDisk, MemoryIndex};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{Job, Opened, ShardOptions};
 
-use super::founding::{Founding, store_of};
+use super::bootstrap::{Bootstrap, store_of};
 use super::network::{Channel, Topic};
 use crate::streams::{Purpose, Stream};
 
@@ -49,9 +49,9 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(founding: &Founding, node: usize, seed: u64) -> Node {
+    pub(super) fn new(bootstrap: &Bootstrap, node: usize, seed: u64) -> Node {
         let draw = |purpose| Stream::at(seed, purpose, node as u64, 0);
-        let (me, address) = (founding.seeds[node].node, founding.seeds[node].address);
+        let (me, address) = (bootstrap.seeds[node].node, bootstrap.seeds[node].address);
         let options = EngineOptions {
             exchange_every_ms: limits::EXCHANGE_EVERY_MS,
             reclaim_every_ms: limits::RECLAIM_EVERY_MS,
@@ -59,17 +59,17 @@ impl Node {
             ask_clock_every_ms: limits::ASK_CLOCK_EVERY_MS,
             ..EngineOptions::default()
         };
-        let view = &founding.view;
+        let view = &bootstrap.view;
         let engine = Engine::new(me, options, draw(Purpose::EngineSeed), view.clone());
         let membership =
-            MembershipOptions { me, address, renewal: 1, seeds: founding.seeds.clone() };
+            MembershipOptions { me, address, renewal: 1, seeds: bootstrap.seeds.clone() };
         let (files, index) = (Arc::new(SimFiles::new()), MemoryDisk::new());
         let store =
             kvorum_store::open(files, index, ShardOptions::small(), draw(Purpose::ShardSeed));
         Node {
             engine: engine.resume(Kept::new(store_of(me), view.epoch.clone())),
             membership: Membership::new(membership, draw(Purpose::Gossip)),
-            facts: Facts::new(me, founding.facts.clone()),
+            facts: Facts::new(me, bootstrap.facts.clone()),
             store: store.expect("an empty disk opens"),
             serves: false,
         }
@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    pub(super) fn hear(&mut self, now: Now, from: NodeId, channel: Channel, bytes: Bytes) {
+    pub(super) fn handle_frame(&mut self, now: Now, from: NodeId, channel: Channel, bytes: Bytes) {
         match channel {
             Channel::Facts => self.facts.handle(from, decode(bytes).expect("what a node wrote")),
             Channel::Requests | Channel::Bulk => {

@@ -8,7 +8,7 @@ use kvorum_ring::{PartitionCount, Weight};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::deed::{Deed, Roster, Step, Who, check_name, zones};
+use super::action::{Deed, Roster, Selector, Step, check_name, zones};
 use super::{Expect, Kind, Machines, Node, Scenario, Workload};
 use crate::limits;
 
@@ -375,7 +375,7 @@ impl StepText {
         }
         let is_brief = matches!(step.deed, Deed::Restart | Deed::Upgrade | Deed::Wipe);
         let for_us = us(self.lasts).or(is_brief.then_some(SECOND_US));
-        let is_each = step.who == Who::Each || step.whom == Who::Each;
+        let is_each = step.who == Selector::Each || step.whom == Selector::Each;
         let founders = roster.nodes.iter().filter(|node| !node.door).count() as u64;
         let times = match (every_us, self.times) {
             _ if for_us == Some(0) || self.times == Some(0) => {

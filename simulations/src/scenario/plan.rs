@@ -4,12 +4,12 @@ use kvorum_node::limits::{ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, HOLDER_AWAY_MS,
 use kvorum_node::runtime::limits::IDLE_TIMEOUT;
 use kvorum_protocol::limits::{PART_BYTES, PIECE_BYTES};
 
-use super::deed::zones;
+use super::action::zones;
 use super::{Change, Deed, Incident, Kind, Machines, Request, Scenario, Script};
 use crate::limits;
 use crate::plan::{
-    Action, ContextChoice, Fault, GossipPlan, IndexDamage, LargePlan, Lifelike, Move, Operation,
-    OperationKind, Operator, Placing, Plan, PlanEvent, ReclaimPlan, Rule, Step, Topology,
+    Action, ContextChoice, Fault, GossipPlan, IndexDamage, LargePlan, Move, Operation,
+    OperationKind, Operator, Placement, Plan, PlanEvent, ReclaimPlan, Rule, Step, Timing, Topology,
     UploadEnd,
 };
 
@@ -64,7 +64,7 @@ impl Scenario {
             clients: 1,
         };
         let placings = (0..nodes).map(|node| self.placing(node, &zones)).collect();
-        let lifelike = Lifelike { placings, w: self.w, cpu_us, begins_at_us, probe: None };
+        let timing = Timing { placings, w: self.w, cpu_us, begins_at_us, probe: None };
         let large = (workload.kind == Kind::Large).then_some(LargePlan {
             piece_bytes: PIECE_BYTES,
             part_pieces: PART_BYTES / PIECE_BYTES,
@@ -89,7 +89,7 @@ impl Scenario {
             patience_us: limits::CLIENT_PATIENCE_US,
             large,
             events,
-            ..Plan::lifelike(script.seed, topology, (network_us, disk_us), lifelike)
+            ..Plan::lifelike(script.seed, topology, (network_us, disk_us), timing)
         }
     }
 
@@ -133,9 +133,9 @@ impl Scenario {
         zones(&self.nodes).into_iter().chain(later).collect()
     }
 
-    fn placing(&self, node: u16, zones: &[&str]) -> Placing {
+    fn placing(&self, node: u16, zones: &[&str]) -> Placement {
         let node = &self.nodes[usize::from(node)];
-        Placing { zone: node.zone.as_ref().map(|zone| number(zone, zones)), weight: node.weight }
+        Placement { zone: node.zone.as_ref().map(|zone| number(zone, zones)), weight: node.weight }
     }
 
     fn actions(&self, incident: &Incident, zones: &[&str]) -> Vec<(u64, Action)> {
@@ -186,7 +186,7 @@ impl Scenario {
         let mut wanted =
             Move { join: change.join.clone(), leave: change.leave.clone(), ..Move::default() };
         for node in &change.join {
-            let Placing { zone, weight } = self.placing(*node, zones);
+            let Placement { zone, weight } = self.placing(*node, zones);
             wanted.zones.extend(zone.map(|zone| (*node, zone)));
             wanted.weights.extend(weight.map(|weight| (*node, weight)));
         }

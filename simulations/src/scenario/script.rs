@@ -1,6 +1,6 @@
 //! The script of a scenario and a seed: every request and every incident with its time, for the simulator and for real processes alike.
 
-use super::deed::{Deed, Step, Who};
+use super::action::{Deed, Selector, Step};
 use super::{Kind, Scenario};
 use crate::oracle::WriteId;
 use crate::streams::{Purpose, Stream};
@@ -109,20 +109,20 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
         let is_there = |node: &u16| !incidents.iter().any(|earlier| keeps(earlier, *node, at_us));
         let there: Vec<u16> = (0..founders).filter(is_there).collect();
         let any = if there.is_empty() { 0 } else { stream.pick(&there) };
-        let named = |who: &Who| match who {
-            Who::Those(nodes) => nodes.clone(),
-            Who::Any => vec![any],
-            Who::Each => vec![turn % founders],
-            Who::Others => Vec::new(),
+        let named = |who: &Selector| match who {
+            Selector::Those(nodes) => nodes.clone(),
+            Selector::Any => vec![any],
+            Selector::Each => vec![turn % founders],
+            Selector::Others => Vec::new(),
         };
-        let settled = |who: &Who, beside: &Who| match who {
-            Who::Others => (0..all).filter(|node| !named(beside).contains(node)).collect(),
+        let settled = |who: &Selector, beside: &Selector| match who {
+            Selector::Others => (0..all).filter(|node| !named(beside).contains(node)).collect(),
             who => named(who),
         };
         let (mut nodes, others) = (settled(&step.who, &step.whom), settled(&step.whom, &step.who));
         // If no other nodes remain, all are cut off from each other.
         let others =
-            if others.is_empty() && step.whom == Who::Others { nodes.clone() } else { others };
+            if others.is_empty() && step.whom == Selector::Others { nodes.clone() } else { others };
         nodes.retain(|node| !step.deed.halts() || is_there(node));
         let is_vain = step.deed.halts() && nodes.is_empty();
         let words = step.words.split(' ').map(|word| match word {

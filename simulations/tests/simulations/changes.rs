@@ -4,8 +4,8 @@
 //! a layout of three members or fewer, every member is an owner.
 
 use kvorum_simulations::plan::{
-    Action, Ambush, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation,
-    OperationKind, Operator, Plan, PlanEvent, ReclaimPlan, Step, Topology,
+    Action, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation, OperationKind,
+    Operator, Plan, PlanEvent, ReclaimPlan, Step, Topology, Trigger,
 };
 use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
@@ -118,7 +118,7 @@ fn wipe(node: u16) -> Action {
 /// An action that fires `delay_ms` after a node reaches `moment`.
 fn when(moment: Moment, node: u16, delay_ms: u64, action: Action) -> Action {
     let (at, delay_us, action) = (Some(node), delay_ms * 1_000, Box::new(action));
-    Action::Ambush(Ambush { moment, at, delay_us, aimed: false, action })
+    Action::Ambush(Trigger { moment, at, delay_us, aimed: false, action })
 }
 
 /// A strict put and a strict get every 30 ms for a second, at one node after the other.
@@ -243,7 +243,7 @@ fn bug_33_a_coordinator_that_wakes_in_an_old_epoch_begins_again() {
 }
 
 #[test]
-fn bug_42_clocks_are_pruned_under_puts_while_a_key_goes_through_three_rows() {
+fn bug_42_clocks_are_pruned_under_puts_while_a_key_moves_twice() {
     let moves = [(200, change(0, &[3, 4], &[0, 1])), (1_500, change(2, &[5, 6], &[2, 3]))];
     let events = traffic(10, 5).chain(traffic(1_300, 7)).chain(traffic(2_600, 7)).chain(moves);
     let report = check(&reclaiming(script(3, 4, events)), &["clock pruned"], &[]);
@@ -403,7 +403,7 @@ fn bug_62_a_move_waits_to_be_cancelled_when_most_new_owners_have_died() {
 }
 
 #[test]
-fn a_wiped_owner_is_refilled_by_those_who_have_not_handed_over_yet() {
+fn a_wiped_owner_is_rebuilt_from_former_owners_before_their_handover() {
     // The key goes from node 0 to node 1, which is wiped after it has said that it is done. Node 0 is slow to hand over.
     let slow = Action::Fault(Fault::SlowDisk { node: 0, factor: 5_000, for_us: 1_000_000 });
     let events = [
@@ -419,7 +419,7 @@ fn a_wiped_owner_is_refilled_by_those_who_have_not_handed_over_yet() {
 }
 
 #[test]
-fn no_change_and_no_reclaim_begins_while_a_former_owner_is_away_with_its_copy() {
+fn changes_and_tombstone_gc_wait_for_a_former_owner_that_is_down() {
     // Otherwise the copy of node 0 outlives the next change and a tombstone.
     let events = [
         (10, put(0)),

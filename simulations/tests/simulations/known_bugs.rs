@@ -194,7 +194,7 @@ fn bug_10_what_was_written_while_a_tombstone_rested_is_not_removed_with_it() {
 }
 
 #[test]
-fn bug_11_values_expire_by_skewed_clocks_and_exchanges_bring_none_back() {
+fn bug_11_values_expire_by_skewed_clocks_and_anti_entropy_brings_none_back() {
     let skew = |offset_ms| ClockPlan { offset_ms, drift_ppm: 0 };
     let clocks = vec![skew(-600), skew(600), skew(0)];
     let puts = (0..8).map(|key| {
@@ -488,7 +488,7 @@ fn rots(node: u16, at_ms: u64) -> [(u64, Action); 2] {
 }
 
 #[test]
-fn bug_38_one_rotten_copy_of_three_is_healed_and_never_read() {
+fn bug_38_one_corrupt_copy_of_three_is_repaired_and_never_read() {
     for node in 0..3 {
         let [rot, crash] = rots(node, 3_000);
         let reads = (0..3)

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use kvorum_simulations::plan::Plan;
 use kvorum_simulations::run::{RunOptions, Source, run};
 
-fn kept() -> Vec<(String, Plan)> {
+fn saved_plans() -> Vec<(String, Plan)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("regress");
     let mut plans: Vec<(String, Plan)> = fs::read_dir(&folder)
         .unwrap()
@@ -28,8 +28,8 @@ fn kept() -> Vec<(String, Plan)> {
 }
 
 #[test]
-fn kept_plans_violate_nothing_while_no_bug_is_armed() {
-    for (name, plan) in kept() {
+fn saved_plans_pass_without_planted_bugs() {
+    for (name, plan) in saved_plans() {
         let plan = Plan { planted: None, ..plan };
         let source = Source::Plan(Box::new(plan));
         let report = run(&RunOptions { source, planted: None, trace: false }).unwrap();
@@ -39,8 +39,8 @@ fn kept_plans_violate_nothing_while_no_bug_is_armed() {
 
 #[test]
 #[cfg(feature = "planted")]
-fn kept_plans_of_planted_bugs_show_them() {
-    for (name, plan) in kept().into_iter().filter(|(_, plan)| plan.planted.is_some()) {
+fn saved_plans_expose_their_planted_bugs() {
+    for (name, plan) in saved_plans().into_iter().filter(|(_, plan)| plan.planted.is_some()) {
         assert!(plan.events.len() <= 30, "{name} is not small");
         assert!(plan.expect.is_some(), "{name} does not say what it shows");
         let expected = plan.expect;

@@ -27,7 +27,7 @@ fn thirty_nodes_cost_each_hardly_more_than_ten() {
 }
 
 #[test]
-fn the_same_options_give_the_same_figures_and_impossible_ones_none() {
+fn results_are_deterministic_and_invalid_options_are_refused() {
     let small = ScaleOptions { rest_s: 1, ..options(2) };
     assert_eq!(run(&small).expect("the change ends"), run(&small).expect("the change ends"));
     assert_eq!(run(&options(1)), Err(ScaleError::OutOfRange));

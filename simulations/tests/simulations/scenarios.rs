@@ -63,7 +63,7 @@ fn every_file_of_the_folder_comes_with_kv_and_says_what_it_is_about() {
 }
 
 #[test]
-fn without_a_step_nothing_is_felt_and_a_seed_is_one_course_of_events() {
+fn a_scenario_without_steps_is_undisturbed_and_deterministic() {
     let quiet = figures("", &[]);
     assert_eq!((quiet.requests, quiet.refused, quiet.late, quiet.stale), (300, 0, 0, 0));
     assert_eq!((quiet.copies, quiet.most_hints, quiet.complete_us), (3, 0, Some(0)));
@@ -130,7 +130,7 @@ fn a_replacement_keeps_all_copies_unless_the_old_node_is_dead() {
 }
 
 #[test]
-fn what_goes_with_its_only_disk_is_counted_as_lost_or_told_as_left_out() {
+fn wiping_the_last_copy_is_reported_as_a_loss_or_as_skipped() {
     let settings = "nodes = 3\n[workload]\nkeys = 40\nread_percent = 100\nrate = 10";
     assert_eq!(figures(settings, &[("wipe n1", "1s", "")]).lost, 0);
     assert!(figures(&format!("n = 1\n{settings}"), &[("wipe n1", "1s", "")]).lost > 0);
@@ -187,7 +187,7 @@ fn each_and_any_are_settled_by_the_seed_and_the_load_by_its_steps() {
 }
 
 #[test]
-fn a_wrong_scenario_is_told_where_and_what_to_write() {
+fn scenario_errors_name_the_place_and_the_fix() {
     let step = |words, at| text("", &[(words, at, "")]);
     let wrong = [
         ("nods = 5".to_owned(), "unknown field `nods`, expected one of `about`, `nodes`"),

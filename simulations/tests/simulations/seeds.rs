@@ -30,7 +30,7 @@ fn seeds_violate_nothing_and_reach_the_rare_states() {
 }
 
 #[test]
-fn the_same_seed_takes_the_same_course() {
+fn the_same_seed_gives_the_same_trace() {
     for seed in 1_000..1_008 {
         let report = twins(&options(Source::Seed(seed))).unwrap();
         assert_eq!(report.violation, None, "{}", report.replay);
@@ -38,7 +38,7 @@ fn the_same_seed_takes_the_same_course() {
 }
 
 #[test]
-fn another_seed_takes_another_course() {
+fn another_seed_gives_another_trace() {
     let hash = |seed| run(&options(Source::Seed(seed))).unwrap().trace_hash;
     assert_ne!(hash(1), hash(2));
 }

@@ -4,64 +4,64 @@
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, Ambush, ContextChoice, Fault, Moment, Move, Operation, OperationKind, Operator, Plan,
-    PlanEvent, ReclaimPlan, Step,
+    Action, ContextChoice, Fault, Moment, Move, Operation, OperationKind, Operator, Plan,
+    PlanEvent, ReclaimPlan, Step, Trigger,
 };
 use crate::streams::Stream;
 
 /// Replaces a plan by an episode.
-pub(super) fn relive(own: Stream, plan: &mut Plan) {
-    let mut story = Story::begin(own, plan);
-    match story.own.below(7) {
+pub(super) fn replace_plan(own: Stream, plan: &mut Plan) {
+    let mut script = Episode::begin(own, plan);
+    match script.own.below(7) {
         0 => {
             plan.disk.load_us = 50_000;
-            story.mints_while_the_epoch_changes();
+            script.mints_while_the_epoch_changes();
         }
-        1 => story.is_left_alone_without_a_write(),
-        2 => story.forgets_its_vote(),
-        3 => story.is_wiped_after_it_has_joined(),
-        4 => story.misses_a_write_after_it_has_copied(),
-        5 => story.loses_most_new_owners(),
+        1 => script.is_left_alone_without_a_write(),
+        2 => script.forgets_its_vote(),
+        3 => script.is_wiped_after_it_has_joined(),
+        4 => script.misses_a_write_after_it_has_copied(),
+        5 => script.loses_most_new_owners(),
         _ => {
             plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
-            story.is_away_with_what_is_deleted();
+            script.is_away_with_what_is_deleted();
         }
     }
-    story.end(plan);
+    script.end(plan);
 }
 
 /// Replaces a plan by an episode in which a slow copy of several keys is cancelled or interrupted, or in which a copy or rebuild loses a
 /// source.
 pub(super) fn disturb_copy(own: Stream, plan: &mut Plan) {
     let shrink = plan.shrink;
-    let mut story = Story::begin(own, plan);
+    let mut script = Episode::begin(own, plan);
     (plan.shrink, plan.topology.keys) = (shrink, COPIED_KEYS);
-    plan.topology.partitions = story.own.pick(&[1, 4]);
-    match story.own.below(6) {
-        0 | 1 => story.cancels_and_repeats_a_slow_copy(),
-        2 => story.loses_a_source_of_a_rebuild(),
+    plan.topology.partitions = script.own.pick(&[1, 4]);
+    match script.own.below(6) {
+        0 | 1 => script.cancels_and_repeats_a_slow_copy(),
+        2 => script.loses_a_source_of_a_rebuild(),
         3 => {
             // With buffers this small, the source has to read its records from disk.
             (plan.buggify, plan.topology.partitions) = (3, 4);
-            story.interrupts_a_copy_from_an_unreadable_disk();
+            script.interrupts_a_copy_from_an_unreadable_disk();
         }
-        _ => story.loses_a_source_of_a_copy(),
+        _ => script.loses_a_source_of_a_copy(),
     }
-    story.end(plan);
+    script.end(plan);
 }
 
 /// Replaces a plan by an episode in which voters have accepted different proposals for one epoch.
 pub(super) fn contest_vote(own: Stream, plan: &mut Plan) {
-    let mut story = Story::begin(own, plan);
-    story.finds_two_accepted_proposals();
-    story.end(plan);
+    let mut script = Episode::begin(own, plan);
+    script.finds_two_accepted_proposals();
+    script.end(plan);
 }
 
 /// Keys of such an episode: more than a reduced page holds.
 const COPIED_KEYS: u16 = 6;
 
 /// The events of an episode so far.
-struct Story {
+struct Episode {
     own: Stream,
     /// The members and the spares, in any order.
     old: [u16; 3],
@@ -108,7 +108,7 @@ fn wipe(node: u16) -> Action {
     Action::Fault(Fault::Wipe { node, down_us: 1_000 })
 }
 
-impl Story {
+impl Episode {
     /// Resets a plan to three members and three spares without faults.
     fn begin(mut own: Stream, plan: &mut Plan) -> Self {
         calm(plan);
@@ -145,7 +145,7 @@ impl Story {
     /// Adds an action about `ms` after the next such moment at a node.
     fn when(&mut self, (moment, node): (Moment, u16), ms: u64, action: Action) {
         let (at, delay_us, action) = (Some(node), self.about(ms), Box::new(action));
-        self.after(0, Action::Ambush(Ambush { moment, at, delay_us, aimed: false, action }));
+        self.after(0, Action::Ambush(Trigger { moment, at, delay_us, aimed: false, action }));
     }
 
     /// A store is still looking a key up for a write when its node adopts the next epoch.

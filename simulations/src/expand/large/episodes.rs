@@ -32,7 +32,7 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
 }
 
 /// Replaces four in ten of the plans with large values by an episode, and returns whether it did.
-pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
+pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
     if other.is_some_and(|other| other > 3) {
@@ -42,23 +42,23 @@ pub(super) fn relive(own: &mut Stream, plan: &mut Plan) -> bool {
     (plan.disk.commit_us, plan.large) = (500, Some(LARGE));
     plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
     plan.events.clear();
-    let mut story = Story { own, plan, at_us: 0, timeout_us: 500_000 };
-    match (episode > 0).then(|| story.own.below(5)) {
-        _ if other == Some(0) => story.moves_by_two_layouts(),
-        _ if other == Some(1) => story.outlives_outages(),
-        _ if other.is_some() => story.fails_before_the_end(),
-        None => story.loses_a_witness(),
-        Some(0 | 1) => story.ends_too_late(),
-        Some(2) => story.hands_over_between_two_questions(),
-        Some(3) => story.asks_an_owner_that_is_refilled(),
-        Some(_) => story.deletes_what_is_still_being_written(),
+    let mut script = Episode { own, plan, at_us: 0, timeout_us: 500_000 };
+    match (episode > 0).then(|| script.own.below(5)) {
+        _ if other == Some(0) => script.moves_by_two_layouts(),
+        _ if other == Some(1) => script.outlives_outages(),
+        _ if other.is_some() => script.fails_before_the_end(),
+        None => script.loses_an_owner_that_has_answered(),
+        Some(0 | 1) => script.ends_too_late(),
+        Some(2) => script.hands_over_between_two_questions(),
+        Some(3) => script.asks_a_rebuilding_owner(),
+        Some(_) => script.deletes_what_is_still_being_written(),
     }
-    plan.heal_at_us = story.at_us + 1_000_000;
+    plan.heal_at_us = script.at_us + 1_000_000;
     true
 }
 
 /// An episode so far.
-struct Story<'a> {
+struct Episode<'a> {
     own: &'a mut Stream,
     plan: &'a mut Plan,
     at_us: u64,
@@ -66,7 +66,7 @@ struct Story<'a> {
     timeout_us: u64,
 }
 
-impl Story<'_> {
+impl Episode<'_> {
     fn after(&mut self, ms: u64, action: Action) {
         self.at_us += 1_000 * ms;
         self.plan.events.push(PlanEvent { at_us: self.at_us, action });
@@ -93,7 +93,7 @@ impl Story<'_> {
 
     /// A node asks two owners whether a value was replaced. One of them has said so, and loses its disk before the other, whose links are
     /// slow, has answered. The third has missed the later write.
-    fn loses_a_witness(&mut self) {
+    fn loses_an_owner_that_has_answered(&mut self) {
         self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
         let [misses, lost, slow] = self.cast();
         for _ in 0..3 {
@@ -111,14 +111,14 @@ impl Story<'_> {
 
     /// Nodes join, but their bulk machines learn of it late, so they send back the fragments that the others migrate to them.
     fn moves_by_two_layouts(&mut self) {
-        let (founders, nodes) = (3, self.own.pick(&[5, 6]));
-        (self.plan.topology.nodes, self.plan.spares) = (nodes, nodes - founders);
+        let (initial_members, nodes) = (3, self.own.pick(&[5, 6]));
+        (self.plan.topology.nodes, self.plan.spares) = (nodes, nodes - initial_members);
         (self.plan.network.mean_us, self.plan.network.reorder_ppm) = (2_000, 1_000_000);
         self.ask(200, 0, upload(UploadEnd::Finished, false));
-        for node in founders..nodes {
+        for node in initial_members..nodes {
             self.fault(50, Fault::StaleView { node, for_us: 8_000_000 });
         }
-        let step = Step::Move(Move { join: (founders..nodes).collect(), ..Move::default() });
+        let step = Step::Move(Move { join: (initial_members..nodes).collect(), ..Move::default() });
         self.after(50, Action::Operator(Operator { node: 0, step, retries: 3 }));
         self.ask(7_500, 1, READ);
     }
@@ -203,7 +203,7 @@ impl Story<'_> {
     }
 
     /// An upload is aborted and forgotten before its holders ask about it. By then an owner has lost its disk, and cannot reach all others.
-    fn asks_an_owner_that_is_refilled(&mut self) {
+    fn asks_a_rebuilding_owner(&mut self) {
         self.plan.large = Some(LargePlan { round_ms: 1_000, ..LARGE });
         let [asks, lost, cut] = self.cast();
         self.ask(200, asks, upload(UploadEnd::Aborted(SEALED), false));

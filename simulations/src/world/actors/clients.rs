@@ -31,7 +31,7 @@ use crate::streams::{Purpose, Stream};
 use crate::violation::Violation;
 use crate::world::checks::responses::Arrival;
 use crate::world::checks::store::operation_of;
-use crate::world::{Attempt, Happening, World};
+use crate::world::{Attempt, Event, World};
 
 /// How long after its deadline a response may still reach the client.
 pub(crate) const GRACE_NS: u64 = 100_000_000;
@@ -55,7 +55,7 @@ pub(crate) struct Client {
     /// For each key, the contexts that it was given, the newest last.
     held: Vec<VecDeque<Held>>,
     /// Its session. Unused in plans without sessions.
-    pub(crate) thread: Thread,
+    pub(crate) session_state: SessionState,
 }
 
 impl Client {
@@ -63,7 +63,7 @@ impl Client {
         Self {
             choice: Stream::new(seed, Purpose::ClientChoice, number.into()),
             held: vec![VecDeque::new(); keys],
-            thread: Thread::new(room.unwrap_or(0), keys),
+            session_state: SessionState::new(room.unwrap_or(0), keys),
         }
     }
 
@@ -160,7 +160,7 @@ struct Choice {
 
 /// The state of a client's session.
 #[derive(Debug)]
-pub(crate) struct Thread {
+pub(crate) struct SessionState {
     token: SessionToken,
     /// For each key, the writes that the session has written or read.
     seen: Vec<Bits>,
@@ -168,7 +168,7 @@ pub(crate) struct Thread {
     pub(crate) is_busy: bool,
 }
 
-impl Thread {
+impl SessionState {
     /// A session whose token has room for `room` versions. Versions of a key that does not exist fill the rest.
     pub(crate) fn new(room: u8, keys: usize) -> Self {
         let taken = kvorum_protocol::limits::SESSION_VERSIONS as u64 - u64::from(room);
@@ -248,7 +248,7 @@ impl World {
         self.send_attempt(slot, 0);
         self.after(
             deadline_ns + GRACE_NS - now_ns,
-            Happening::GiveUp { attempt: Attempt { slot, number: 0 } },
+            Event::GiveUp { attempt: Attempt { slot, number: 0 } },
         );
     }
 
@@ -311,15 +311,15 @@ impl World {
         let request = self.in_session(running, request);
         let node = running.node;
         let delay_ns = extra_ns + self.client_delay_ns(attempt, 0);
-        self.after(delay_ns, Happening::Request { node, attempt, request });
+        self.after(delay_ns, Event::Request { node, attempt, request });
         if self.plan.patience_us > 0 {
             let patience_ns = extra_ns + self.plan.patience_us * 1_000;
-            self.after(patience_ns, Happening::Impatient { attempt });
+            self.after(patience_ns, Event::Hedge { attempt });
         }
     }
 
     /// Hedges a slow operation: sends it to the next node as well, if attempts remain.
-    pub(crate) fn lose_patience(&mut self, attempt: Attempt) {
+    pub(crate) fn hedge(&mut self, attempt: Attempt) {
         let now_ns = self.schedule.now_ns();
         let running = &self.running[attempt.slot as usize];
         let may_ask = running.attempt < running.operation.retries && now_ns < running.deadline_ns;
@@ -327,7 +327,7 @@ impl World {
             return;
         }
         if !self.may_hedge(attempt) {
-            return self.after(self.plan.patience_us * 1_000, Happening::Impatient { attempt });
+            return self.after(self.plan.patience_us * 1_000, Event::Hedge { attempt });
         }
         let running = &mut self.running[attempt.slot as usize];
         running.overtaken.push(attempt.number);
@@ -426,7 +426,7 @@ impl World {
         let node = &mut self.nodes[usize::from(number)];
         if !node.is_up() || is_too_late {
             let delay_ns = self.client_delay_ns(attempt, 1);
-            self.after(delay_ns, Happening::Disconnected { attempt, was_sent: false });
+            self.after(delay_ns, Event::Disconnected { attempt, was_sent: false });
             return;
         }
         let running = &mut self.running[attempt.slot as usize];
@@ -434,7 +434,7 @@ impl World {
             running.arrived_ns.get_or_insert(now_ns);
         }
         if node.paused {
-            node.deferred.push(Happening::Request { node: number, attempt, request });
+            node.deferred.push(Event::Request { node: number, attempt, request });
             return;
         }
         let client = ClientId(running.operation.client.into());
@@ -463,7 +463,7 @@ impl World {
             if !running.done && running.node == number && running.arrived_ns.is_some() {
                 let attempt = Attempt { slot: slot as u32, number: running.attempt };
                 let delay_ns = self.client_delay_ns(attempt, 1);
-                self.after(delay_ns, Happening::Disconnected { attempt, was_sent: true });
+                self.after(delay_ns, Event::Disconnected { attempt, was_sent: true });
             }
         }
     }
@@ -523,8 +523,8 @@ impl World {
             .arrived_ns
             .is_some_and(|arrived_ns| node.is_awake() && node.disturbed_ns < arrived_ns);
         if owed && let Some(row) = self.history.row(running.operation.id) {
-            let judgement = p19_liveness::check_ended(row);
-            self.report(judgement, Some(self.running[attempt.slot as usize].node), None);
+            let checked = p19_liveness::check_ended(row);
+            self.report(checked, Some(self.running[attempt.slot as usize].node), None);
         }
         self.running[attempt.slot as usize].uncertain = true;
         self.end(attempt.slot, Outcome::Indeterminate);
@@ -534,8 +534,8 @@ impl World {
     pub(crate) fn end(&mut self, slot: u32, outcome: Outcome) {
         let running = &mut self.running[slot as usize];
         self.serving -= usize::from(!std::mem::replace(&mut running.done, true));
-        let thread = &mut self.clients[usize::from(running.operation.client)].thread;
-        thread.is_busy &= !running.in_session;
+        let session_state = &mut self.clients[usize::from(running.operation.client)].session_state;
+        session_state.is_busy &= !running.in_session;
         let ids =
             running.operation.id..running.operation.id + running.operation.keys().len() as u32;
         for id in ids {
@@ -557,22 +557,22 @@ impl World {
             self.watch_write(id, key);
         }
         if write && outcome == Outcome::Failed {
-            let judgement = p14_honest_results::check_failure(&self.oracle[usize::from(key)], id);
+            let checked = p14_honest_results::check_failure(&self.oracle[usize::from(key)], id);
             self.oracle[usize::from(key)].fail(id);
-            self.report(judgement, None, Some(key));
+            self.report(checked, None, Some(key));
         }
     }
 
     /// Whether an operation that begins now belongs to its client's session, which is then busy until the operation
     /// ends.
     fn enter_session(&mut self, client: u16, kind: &OperationKind) -> bool {
-        let thread = &mut self.clients[usize::from(client)].thread;
+        let session_state = &mut self.clients[usize::from(client)].session_state;
         // Reads after healing use no session, because a session could make them ask more than r owners.
         let is_next = self.plan.sessions.is_some()
             && !self.healed
-            && !thread.is_busy
+            && !session_state.is_busy
             && !matches!(kind, OperationKind::List { .. });
-        thread.is_busy |= is_next;
+        session_state.is_busy |= is_next;
         is_next
     }
 
@@ -581,7 +581,8 @@ impl World {
         if !running.in_session {
             return request;
         }
-        let session = self.clients[usize::from(running.operation.client)].thread.token.clone();
+        let session =
+            self.clients[usize::from(running.operation.client)].session_state.token.clone();
         Request::InSession { session, request: Box::new(request) }
     }
 
@@ -599,9 +600,9 @@ impl World {
             Ok(session) if session.is_strict() => self.reached.mark(Rare::SessionStrict),
             Ok(session) if !session.has_room(room) => self.reached.mark(Rare::SessionRemembers),
             Ok(_) => {}
-            Err(error) => return self.receive_unasked(id, &error),
+            Err(error) => return self.report_unexpected(id, &error),
         }
-        self.clients[usize::from(client)].thread.token = token.clone();
+        self.clients[usize::from(client)].session_state.token = token.clone();
         match answer {
             Response::Get(done) => self.session_read(id, done.context.as_ref()),
             Response::Merged(done) => self.session_read(id, done.context.as_ref()),
@@ -620,15 +621,15 @@ impl World {
                     }
                 }
             }
-            other => self.receive_unasked(id, other),
+            other => self.report_unexpected(id, other),
         }
         for key in self.running[attempt.slot as usize].operation.keys().to_vec() {
-            self.report(self.judge_token(client, key, token), None, Some(key));
+            self.report(self.check_token(client, key, token), None, Some(key));
         }
     }
 
     /// Checks that a token makes later reads find the writes that its session has seen. Only sibling buckets have an exact shadow past.
-    fn judge_token(&self, client: u16, key: u16, token: &SessionToken) -> Result<(), Violation> {
+    fn check_token(&self, client: u16, key: u16, token: &SessionToken) -> Result<(), Violation> {
         let oracle = &self.oracle[usize::from(key)];
         let is_exact = self.plan.rule == Rule::Siblings && !oracle.has_expiries();
         let session = Session::open(token).ok().filter(|_| is_exact && !self.epochs.may_change);
@@ -646,30 +647,31 @@ impl World {
         let is_spread = |write: &usize| {
             synced.iter().filter(|it| oracle.write_is_in(*write as WriteId, it)).count() >= needed
         };
-        let seen = &self.clients[usize::from(client)].thread.seen[usize::from(key)];
+        let seen = &self.clients[usize::from(client)].session_state.seen[usize::from(key)];
         let to_list = self.holders.left(key, seen).iter().filter(|it| !is_spread(it)).collect();
         p7_sessions::check_token(oracle, &to_list, &listed)
     }
 
     fn session_wrote(&mut self, write: WriteId) {
         let Some(row) = self.history.row(write) else { return };
-        let thread = &mut self.clients[usize::from(row.client)].thread;
-        thread.seen[usize::from(row.key)].insert(write as usize);
+        let session_state = &mut self.clients[usize::from(row.client)].session_state;
+        session_state.seen[usize::from(row.key)].insert(write as usize);
     }
 
     fn session_read(&mut self, read: WriteId, context: Option<&Context>) {
         let Some(row) = self.history.row(read) else { return };
         let (client, key) = (row.client, row.key);
-        match self.judge_session(client, key, context) {
+        match self.check_session(client, key, context) {
             Ok(seen) => {
-                self.clients[usize::from(client)].thread.seen[usize::from(key)].union_with(&seen);
+                self.clients[usize::from(client)].session_state.seen[usize::from(key)]
+                    .union_with(&seen);
             }
             Err(violation) => self.report(Err(violation), None, Some(key)),
         }
     }
 
     /// Checks a read of a session, and returns the writes that the session has seen with it.
-    fn judge_session(
+    fn check_session(
         &self,
         client: u16,
         key: u16,
@@ -677,7 +679,7 @@ impl World {
     ) -> Result<Bits, Violation> {
         let clock = context.map(|context| self.open(key, context)).transpose()?.unwrap_or_default();
         let oracle = &self.oracle[usize::from(key)];
-        let seen = &self.clients[usize::from(client)].thread.seen[usize::from(key)];
+        let seen = &self.clients[usize::from(client)].session_state.seen[usize::from(key)];
         p7_sessions::check_read(oracle, &self.holders.left(key, seen), &clock)?;
         let versions = p7_sessions::seen(oracle, &clock);
         Ok(versions.iter().map(|version| oracle.versions()[version].write as usize).collect())

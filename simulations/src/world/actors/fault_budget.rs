@@ -19,25 +19,25 @@ use crate::holders::Shelf;
 use crate::oracle::WriteId;
 use crate::plan::Action;
 use crate::reached::Rare;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The wipes and node losses that count against the budget.
 #[derive(Debug, Default)]
-pub(crate) struct Harm {
+pub(crate) struct FaultBudget {
     /// Nodes that have failed permanently and must be declared lost.
-    pub(crate) doomed: BTreeSet<u16>,
+    pub(crate) failed: BTreeSet<u16>,
     /// Whether the latest loss is handled by forced recovery.
-    pub(crate) is_anew: bool,
+    pub(crate) is_forced: bool,
     /// The last node that was wiped, and the highest epoch then.
     wiped: Option<(u16, u64)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Blow {
+enum Failure {
     Wipe,
     Loss,
     /// A loss followed by forced recovery, which needs no majority.
-    LossAnew,
+    ForcedRecovery,
 }
 
 impl World {
@@ -46,12 +46,12 @@ impl World {
         let alone = BTreeSet::from([self.nodes[usize::from(number)].id]);
         let known = self.present().into_iter().map(|node| self.epoch_of(node).number);
         let is_only_voter = known.chain([0]).any(|it| self.epochs.chosen[&it].voters() == alone);
-        if is_only_voter || !self.bears(number, Blow::Wipe) {
+        if is_only_voter || !self.tolerates(number, Failure::Wipe) {
             self.reached.mark(Rare::HarmOverBudget);
             return false;
         }
         let epoch = self.epochs.highest();
-        self.harm.wiped = Some((number, epoch.number));
+        self.budget.wiped = Some((number, epoch.number));
         match (epoch.target(), epoch.former()) {
             (Some(_), _) => self.reached.mark(Rare::WipedWhileCopying),
             (_, Some(_)) => self.reached.mark(Rare::WipedWhileHandingOver),
@@ -62,22 +62,27 @@ impl World {
     }
 
     /// Fails a node permanently, if the budget allows it. After `back_us` it may restart with its old disk.
-    pub(crate) fn doom(&mut self, number: u16, anew: bool, back_us: Option<u64>) -> bool {
-        let blow = if anew { Blow::LossAnew } else { Blow::Loss };
+    pub(crate) fn fail_permanently(
+        &mut self,
+        number: u16,
+        anew: bool,
+        back_us: Option<u64>,
+    ) -> bool {
+        let failure = if anew { Failure::ForcedRecovery } else { Failure::Loss };
         let may_lose = self.may_lose_fragments(number)
             && self.holders.may_lose(number, self.plan.topology.nodes, &self.oracle);
-        if !may_lose || !self.bears(number, blow) {
+        if !may_lose || !self.tolerates(number, failure) {
             self.reached.mark(Rare::HarmOverBudget);
             return false;
         }
         self.log(Some(number), None, || "fails permanently".to_owned());
         self.switch_off(number);
         self.write_off(number);
-        self.harm.doomed.insert(number);
-        self.harm.is_anew = anew;
-        self.judge_survival();
+        self.budget.failed.insert(number);
+        self.budget.is_forced = anew;
+        self.check_survival();
         if let Some(back_us) = back_us {
-            self.after(back_us.saturating_mul(1_000), Happening::Return { node: number });
+            self.after(back_us.saturating_mul(1_000), Event::Return { node: number });
         }
         true
     }
@@ -99,8 +104,8 @@ impl World {
         if self.healed || is_enough {
             return;
         }
-        if !self.is_calm() {
-            return self.after(AGAIN_NS, Happening::Return { node: number });
+        if !self.has_recovered() {
+            return self.after(AGAIN_NS, Event::Return { node: number });
         }
         self.epochs.off.remove(&number);
         self.reached.mark(Rare::LostNodeReturned);
@@ -110,18 +115,18 @@ impl World {
     /// Whether a node is in an earlier epoch than before it was wiped.
     pub(crate) fn has_fallen_back(&self, number: u16) -> bool {
         let is_behind = |(node, epoch)| node == number && self.epoch_of(node).number < epoch;
-        self.harm.wiped.is_some_and(is_behind) && !self.epochs.off.contains(&number)
+        self.budget.wiped.is_some_and(is_behind) && !self.epochs.off.contains(&number)
     }
 
     /// Whether the last wiped node has caught up with its epoch, and all lost nodes are removed and stopped.
-    fn is_calm(&self) -> bool {
+    fn has_recovered(&self) -> bool {
         let is_over =
             |node: &u16| self.is_gone(&self.view.epoch, *node) && self.epochs.off.contains(node);
-        self.harm.doomed.iter().all(is_over)
-            && self.harm.wiped.is_none_or(|(node, _)| !self.has_fallen_back(node))
+        self.budget.failed.iter().all(is_over)
+            && self.budget.wiped.is_none_or(|(node, _)| !self.has_fallen_back(node))
     }
 
-    fn bears(&self, number: u16, blow: Blow) -> bool {
+    fn tolerates(&self, number: u16, failure: Failure) -> bool {
         // The victim may be the only one that knows the newest epoch.
         let others = self.present().into_iter().filter(|node| *node != number);
         let left = others.map(|node| self.epoch_of(node).number).max().unwrap_or(0);
@@ -129,12 +134,12 @@ impl World {
         let epochs = epochs.map(|number| &self.epochs.chosen[&number]);
         let is_there = !self.epochs.off.contains(&number) && !self.is_gone(epochs[1], number);
         is_there
-            && self.is_calm()
-            && epochs.iter().all(|epoch| self.keeps_voters(epoch, number, blow))
+            && self.has_recovered()
+            && epochs.iter().all(|epoch| self.keeps_voters(epoch, number, failure))
             && (0..self.plan.topology.keys).all(|key| self.keeps_copies(number, key))
     }
 
-    fn keeps_voters(&self, epoch: &Epoch, victim: u16, blow: Blow) -> bool {
+    fn keeps_voters(&self, epoch: &Epoch, victim: u16, failure: Failure) -> bool {
         let voters = |layout: &Layout| -> Vec<u16> {
             let members = layout.members().iter().map(|member| self.number_of(member.id));
             members.filter(|node| !self.is_gone(epoch, *node)).collect()
@@ -151,17 +156,17 @@ impl World {
         let has_dead = now.iter().any(|it| self.epochs.off.contains(it));
         // The switch records the store ids from its last survey. A later wipe invalidates such an id.
         let is_whole =
-            |number: &&u16| self.harm.wiped.is_none_or(|it| it != (**number, epoch.number));
+            |number: &&u16| self.budget.wiped.is_none_or(|it| it != (**number, epoch.number));
         let has_copied = node(victim).kept.as_ref().is_some_and(|it| it.done == Some(epoch.since));
         let next = epoch.target().filter(|_| has_copied).map(|target| voters(target));
         let others =
             |next: &[u16]| next.iter().filter(|it| **it != victim).filter(is_whole).count();
-        match blow {
-            Blow::Wipe => 2 * able >= now.len() + usize::from(has_dead),
-            Blow::Loss => {
+        match failure {
+            Failure::Wipe => 2 * able >= now.len() + usize::from(has_dead),
+            Failure::Loss => {
                 2 * able > now.len() && next.is_none_or(|next| 2 * others(&next) > next.len())
             }
-            Blow::LossAnew => able > 0 && next.is_none_or(|next| others(&next) > 0),
+            Failure::ForcedRecovery => able > 0 && next.is_none_or(|next| others(&next) > 0),
         }
     }
 
@@ -172,7 +177,8 @@ impl World {
             // The layout that was cancelled has never served alone.
             it.name().version < epoch.layout.name().version
         }));
-        let owners: Vec<u16> = serving.flat_map(|layout| self.row(layout, key).0).collect();
+        let owners: Vec<u16> =
+            serving.flat_map(|layout| self.preference_list(layout, key).0).collect();
         let (mut on_owners, mut in_hints) = (Bits::new(), Bits::new());
         for node in (0..self.plan.topology.nodes).filter(|node| *node != victim) {
             in_hints.union_with(&self.holders.now_on(node, key, Shelf::Hinted));

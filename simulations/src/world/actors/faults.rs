@@ -12,7 +12,7 @@ use crate::plan::{DiskErrorKind, Fault, IndexDamage};
 use crate::reached::Rare;
 use crate::world::checks::redundancy::Replacement;
 use crate::world::machines::node::{Death, PlannedDeath};
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 impl World {
     /// When a fault that begins now and lasts `for_us` ends: at healing at the latest.
@@ -50,9 +50,7 @@ impl World {
             Fault::Lossy { for_us, .. }
             | Fault::Far { for_us, .. }
             | Fault::SlowSync { for_us, .. }
-            | Fault::NoRoom { for_us, .. } => {
-                self.begin_lifelike_fault(fault, self.until_ns(*for_us))
-            }
+            | Fault::NoRoom { for_us, .. } => self.begin_timed_fault(fault, self.until_ns(*for_us)),
             Fault::DiskError { .. }
             | Fault::Rot { .. }
             | Fault::RotFragment { .. }
@@ -241,7 +239,7 @@ impl World {
     fn cuts_until(&mut self, until_ns: u64) {
         self.check_all_peers();
         let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
-        self.after(left_ns, Happening::CheckAllPeers);
+        self.after(left_ns, Event::CheckAllPeers);
     }
 
     /// Wipes a node's disk. Returns false if the fault budget forbids it.
@@ -269,7 +267,7 @@ impl World {
         self.epochs.name_store(self.nodes[usize::from(node)].id, None);
         self.holders.wipe(node);
         self.fragments.wipe(node);
-        self.judge_survival();
+        self.check_survival();
         self.lose_uploads(node, None);
         self.recovered.retain(|(holder, _), _| *holder != node);
         self.excuse_lost(node);
@@ -290,7 +288,7 @@ impl World {
         paused.disturbed_ns = until_ns;
         self.notice(node);
         let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
-        self.after(left_ns, Happening::Wake { node });
+        self.after(left_ns, Event::Wake { node });
     }
 
     /// A paused node continues, with all events that arrived meanwhile.
@@ -306,8 +304,8 @@ impl World {
             self.reached.mark(Rare::WokeLate);
         }
         self.log(Some(node), None, || format!("resumes with {} deferred inputs", waiting.len()));
-        for happening in waiting {
-            self.after(0, happening);
+        for event in waiting {
+            self.after(0, event);
         }
         self.notice(node);
     }
@@ -317,16 +315,16 @@ impl World {
         let nodes = self.plan.topology.nodes;
         let oracle = &self.oracle[usize::from(key)];
         // A former owner's copy may be removed at any moment, so it does not back up a sole owner.
-        let is_other = |owner: &u16| *owner != number && !self.harm.doomed.contains(owner);
-        let is_borne = !self.epochs.may_change
+        let is_other = |owner: &u16| *owner != number && !self.budget.failed.contains(owner);
+        let is_tolerated = !self.epochs.may_change
             || self.owners[usize::from(key)].iter().any(is_other) && self.keeps_copies(number, key);
         let is_last = self.has_last_upload(number, Some(key));
-        if !is_borne || is_last || !self.holders.may_rot(number, nodes, key, oracle) {
+        if !is_tolerated || is_last || !self.holders.may_rot(number, nodes, key, oracle) {
             return;
         }
         // Owners remove a tombstone independently, so any copy may become the last. It would stay corrupt until the next write.
-        let lives = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one));
-        if self.plan.reclaim.is_some() && !lives {
+        let is_live = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one));
+        if self.plan.reclaim.is_some() && !is_live {
             return;
         }
         let record = self.record_of(self.keys[usize::from(key)].clone());
@@ -335,8 +333,8 @@ impl World {
         // The manifest proves that records before a checkpoint were synced, so damage there cannot be taken for a torn
         // tail.
         let Some(place) = node.index.flushed(&record.to_index_bytes()) else { return };
-        let is_newest = match &node.life {
-            Some(life) => life.shard.place_of(&record).is_none_or(|newest| newest == place),
+        let is_newest = match &node.process {
+            Some(process) => process.shard.place_of(&record).is_none_or(|newest| newest == place),
             None => true,
         };
         if !is_newest || node.index.entry(&record.to_index_bytes()) != Some(place) {

@@ -21,7 +21,7 @@ use crate::checkers::p10_epochs::{self, Standing};
 use crate::plan::{Move, Operator, Step};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The client id of all operators. No client of the plan uses it.
 pub(crate) const OPERATORS: ClientId = ClientId(1 << 16);
@@ -36,10 +36,10 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 /// An operator's step and its retry state.
 #[derive(Debug)]
-pub(crate) struct Errand {
+pub(crate) struct OperatorTask {
     operator: Operator,
     /// Whether the task belongs to the cleanup operator.
-    is_last: bool,
+    is_cleanup: bool,
     /// The number of the latest request. Responses to earlier ones are ignored.
     question: u32,
     is_over: bool,
@@ -49,7 +49,7 @@ pub(crate) struct Errand {
 /// Identifies one request of an operator task.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Question {
-    errand: u32,
+    task: u32,
     number: u32,
 }
 
@@ -63,68 +63,74 @@ impl World {
         let rests = |node: &u16| {
             self.epoch_of(*node).is_resting() && self.epoch_of(*node).leaving.is_empty()
         };
-        self.errands.iter().any(|errand| !errand.is_over) || !self.present().iter().all(rests)
+        self.operator_tasks.iter().any(|task| !task.is_over) || !self.present().iter().all(rests)
     }
 
     /// Starts an operator task of the plan. A node that it will declare lost fails first.
-    pub(crate) fn begin_errand(&mut self, operator: Operator) {
+    pub(crate) fn begin_operator_task(&mut self, operator: Operator) {
         if self.healed {
             return;
         }
         self.log(None, None, || format!("operator: {operator:?}"));
         if let Step::Lose { lost, anew, back_us } = operator.step
-            && !self.doom(lost, anew, back_us)
+            && !self.fail_permanently(lost, anew, back_us)
         {
             return self.watch_left_out(lost);
         }
-        self.send_out(operator, false);
+        self.start_task(operator, false);
     }
 
-    fn send_out(&mut self, operator: Operator, is_last: bool) {
-        let errand = self.errands.len() as u32;
+    fn start_task(&mut self, operator: Operator, is_cleanup: bool) {
+        let task = self.operator_tasks.len() as u32;
         // Keyed by time, so that removing another task from the plan does not change this stream.
         let pause = Stream::new(self.plan.seed, Purpose::OperatorPause, self.schedule.now_ns());
-        self.errands.push(Errand { operator, is_last, question: 0, is_over: false, pause });
-        self.ask_cluster(errand, 0);
+        self.operator_tasks.push(OperatorTask {
+            operator,
+            is_cleanup,
+            question: 0,
+            is_over: false,
+            pause,
+        });
+        self.ask_cluster(task, 0);
     }
 
-    fn ask_cluster(&mut self, errand: u32, pause_ns: u64) {
-        self.put_question(errand, pause_ns, |options| Request::Cluster(ClusterAsk { options }));
+    fn ask_cluster(&mut self, task: u32, pause_ns: u64) {
+        self.put_question(task, pause_ns, |options| Request::Cluster(ClusterAsk { options }));
     }
 
     fn put_question(
         &mut self,
-        errand: u32,
+        task: u32,
         pause_ns: u64,
         request: impl FnOnce(RequestOptions) -> Request,
     ) {
-        let state = &mut self.errands[errand as usize];
+        let state = &mut self.operator_tasks[task as usize];
         state.question += 1;
-        let question = Question { errand, number: state.question };
-        let operation = OperationId(u128::from(errand) << 32 | u128::from(question.number));
+        let question = Question { task, number: state.question };
+        let operation = OperationId(u128::from(task) << 32 | u128::from(question.number));
         let options = RequestOptions { deadline_ms: DEADLINE_MS, ..RequestOptions::new(operation) };
         let delay_ns = pause_ns + state.pause.exponential(50_000, 300_000);
-        self.after(delay_ns, Happening::Order { question, request: request(options) });
+        self.after(delay_ns, Event::Order { question, request: request(options) });
     }
 
     fn is_open(&self, question: Question) -> bool {
-        let errand = &self.errands[question.errand as usize];
-        !errand.is_over && errand.question == question.number
+        let task = &self.operator_tasks[question.task as usize];
+        !task.is_over && task.question == question.number
     }
 
     /// Delivers an operator's request, or retries elsewhere if the node is down or paused.
     pub(crate) fn arrive_order(&mut self, question: Question, request: Request) {
-        let number = self.errands[question.errand as usize].operator.node;
+        let number = self.operator_tasks[question.task as usize].operator.node;
         if !self.nodes[usize::from(number)].is_awake() {
             return self.ask_elsewhere(question);
         }
         if self.epoch_of(number).number < self.view.epoch.number {
             self.reached.mark(Rare::OperatorAtLaggingNode);
         }
-        let request_id = u64::from(question.errand) << 32 | u64::from(question.number);
+        let request_id = u64::from(question.task) << 32 | u64::from(question.number);
         self.feed(number, Input::Client { client: OPERATORS, request_id, request });
         let patience_ns = u64::from(DEADLINE_MS + 100) * 1_000_000;
-        self.after(patience_ns, Happening::Unheard { question });
+        self.after(patience_ns, Event::OperatorTimeout { question });
     }
 
     /// Retries a request at the next node, unless it has been answered.
@@ -132,25 +138,25 @@ impl World {
         if !self.is_open(question) {
             return;
         }
-        let errand = &mut self.errands[question.errand as usize];
-        errand.is_over = errand.operator.retries == 0 || self.healed && !errand.is_last;
-        if !errand.is_over {
+        let task = &mut self.operator_tasks[question.task as usize];
+        task.is_over = task.operator.retries == 0 || self.healed && !task.is_cleanup;
+        if !task.is_over {
             // In a scenario, operators retry without limit.
-            errand.operator.retries -= u8::from(self.plan.lifelike.is_none());
-            errand.operator.node = (errand.operator.node + 1) % self.plan.topology.nodes;
-            let pause_ns = errand.pause.exponential(0, PAUSE_NS);
-            self.ask_cluster(question.errand, pause_ns);
+            task.operator.retries -= u8::from(self.plan.lifelike.is_none());
+            task.operator.node = (task.operator.node + 1) % self.plan.topology.nodes;
+            let pause_ns = task.pause.exponential(0, PAUSE_NS);
+            self.ask_cluster(question.task, pause_ns);
         }
     }
 
     /// A node answers an operator.
     pub(crate) fn answer_operator(&mut self, number: u16, request_id: u64, response: Response) {
-        let question = Question { errand: (request_id >> 32) as u32, number: request_id as u32 };
+        let question = Question { task: (request_id >> 32) as u32, number: request_id as u32 };
         if !self.is_open(question) {
             return;
         }
         let step = match response {
-            Response::Cluster(cluster) => self.order_of(question.errand, &cluster),
+            Response::Cluster(cluster) => self.order_of(question.task, &cluster),
             Response::Error { error } => {
                 if matches!(error, RequestError::ChangeRefused { .. }) {
                     self.reached.mark(Rare::ChangeRefused);
@@ -161,16 +167,16 @@ impl World {
             _ => None,
         };
         match step {
-            Some(step) => self.put_question(question.errand, 0, |options| {
+            Some(step) => self.put_question(question.task, 0, |options| {
                 Request::Change(ChangeAsk { step, options })
             }),
-            None => self.errands[question.errand as usize].is_over = true,
+            None => self.operator_tasks[question.task as usize].is_over = true,
         }
     }
 
     /// The change to submit for a task; `None` if there is nothing to do.
-    fn order_of(&self, errand: u32, cluster: &ClusterDone) -> Option<ChangeStep> {
-        Some(match &self.errands[errand as usize].operator.step {
+    fn order_of(&self, task: u32, cluster: &ClusterDone) -> Option<ChangeStep> {
+        Some(match &self.operator_tasks[task as usize].operator.step {
             Step::Move(wanted) => {
                 let layout = rmp_serde::to_vec(&self.plan_layout(wanted, cluster)?).ok()?;
                 ChangeStep::Move { layout: layout.into() }
@@ -197,7 +203,7 @@ impl World {
             for (_, zone) in wanted.zones.iter().filter(|(node, _)| *node == number) {
                 member.zone = self::zone(*zone);
             }
-            (!wanted.leave.contains(&number) && !self.harm.doomed.contains(&number))
+            (!wanted.leave.contains(&number) && !self.budget.failed.contains(&number))
                 .then_some(member)
         };
         let members: Vec<Member> = staying.filter_map(|one| member(one.id)).collect();
@@ -223,11 +229,11 @@ impl World {
     /// Runs one round of the cleanup operator. The cluster has `seconds` left to become stable.
     pub(crate) fn settle(&mut self, seconds: u64) {
         let mut staying = self.present();
-        staying.retain(|node| !self.harm.doomed.contains(node));
+        staying.retain(|node| !self.budget.failed.contains(node));
         let epochs = staying.iter().map(|node| self.epoch_of(*node));
         let Some(newest) = epochs.max_by_key(|epoch| epoch.number).cloned() else { return };
         staying.retain(|node| !self.is_gone(&newest, *node));
-        let step = self.last_step(&newest);
+        let step = self.cleanup_step(&newest);
         let standing = |node: &u16| {
             let (epoch, kept) = (self.epoch_of(*node), &self.nodes[usize::from(*node)].kept);
             let is_voting = kept.as_ref().is_some_and(|kept| kept.vote.accepted.is_some());
@@ -235,13 +241,13 @@ impl World {
             Standing { node: *node, epoch: epoch.number, rests: rests && !is_voting }
         };
         let standings: Vec<Standing> = staying.iter().map(standing).collect();
-        let judgement = p10_epochs::check_settled(newest.number, &standings);
-        let is_busy = self.errands.iter().any(|errand| !errand.is_over);
-        if judgement.is_ok() && !is_busy {
+        let checked = p10_epochs::check_settled(newest.number, &standings);
+        let is_busy = self.operator_tasks.iter().any(|task| !task.is_over);
+        if checked.is_ok() && !is_busy {
             return self.end_settling(&newest);
         }
         if seconds == 0 {
-            return self.report(judgement, None, None);
+            return self.report(checked, None, None);
         }
         // An idle node learns of a missed epoch only with its next message. A status request causes one.
         let is_idle = standings.iter().all(|standing| standing.rests);
@@ -249,15 +255,15 @@ impl World {
         if let Some(step) = step.filter(|_| !is_busy) {
             let node = staying[seconds as usize % staying.len()];
             self.log(None, None, || format!("cleanup operator: {step:?}"));
-            self.send_out(Operator { node, step, retries: 0 }, true);
+            self.start_task(Operator { node, step, retries: 0 }, true);
         }
-        self.after(SECOND_NS, Happening::Settle { seconds: seconds - 1 });
+        self.after(SECOND_NS, Event::Settle { seconds: seconds - 1 });
     }
 
     /// The manual step that a cluster in this epoch needs, if any.
-    fn last_step(&self, epoch: &Epoch) -> Option<Step> {
-        if let Some(lost) = self.harm.doomed.iter().find(|node| !self.is_gone(epoch, **node)) {
-            return Some(Step::Lose { lost: *lost, anew: self.harm.is_anew, back_us: None });
+    fn cleanup_step(&self, epoch: &Epoch) -> Option<Step> {
+        if let Some(lost) = self.budget.failed.iter().find(|node| !self.is_gone(epoch, **node)) {
+            return Some(Step::Lose { lost: *lost, anew: self.budget.is_forced, back_us: None });
         }
         if epoch.is_stuck() {
             return Some(Step::Cancel);

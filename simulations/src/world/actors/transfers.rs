@@ -31,7 +31,7 @@ use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
 use crate::world::checks::store::{operation_of, shadow};
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 use direct::Route;
 
 /// The client id of all transfers.
@@ -284,9 +284,9 @@ impl World {
         let (node, timeout_us) = (transfer.node + nodes_on, transfer.operation.timeout_us);
         let delay_ns = wait_ns + self.transfer_delay_ns(request_id, u64::from(nodes_on) << 1);
         let node = node % nodes;
-        self.after(delay_ns, Happening::Ask { node, request_id, request });
+        self.after(delay_ns, Event::Ask { node, request_id, request });
         if nodes_on == 0 {
-            let late = Happening::Unanswered { slot, request: number };
+            let late = Event::TransferTimeout { slot, request: number };
             self.after(wait_ns + timeout_us * 1_000, late);
         }
     }
@@ -374,10 +374,10 @@ impl World {
         // The client libraries try the next node at once when a connection is refused.
         if self.plan.lifelike.is_some() && !self.nodes[usize::from(node)].is_up() {
             let (slot, request) = ((request_id >> 32) as u32, request_id as u32 >> 1);
-            return self.after(1_000_000, Happening::Unanswered { slot, request });
+            return self.after(1_000_000, Event::TransferTimeout { slot, request });
         }
         let run = self.nodes[usize::from(node)].run;
-        let again = Happening::Ask { node, request_id, request: request.clone() };
+        let again = Event::Ask { node, request_id, request: request.clone() };
         if !self.is_deferred(node, run, again) {
             self.ask_node(node, TRANSFERS, request_id, request);
         }
@@ -390,7 +390,7 @@ impl World {
             Response::Put(done) if is_write => {
                 let id = self.transfer(slot).operation.id;
                 self.note_acknowledged(number, id, done.acked_owners, done.acked_fallbacks);
-                self.judge_acknowledged_value(done.dot.actor);
+                self.check_acknowledged_value(done.dot.actor);
             }
             Response::Put(done) => {
                 let known = self.transfers.known.get_mut(&done.dot.actor);
@@ -400,7 +400,7 @@ impl World {
         }
         let request = (request_id as u32) >> 1;
         let delay_ns = self.transfer_delay_ns(request_id, 1);
-        self.after(delay_ns, Happening::Answer { slot, request, response });
+        self.after(delay_ns, Event::Answer { slot, request, response });
     }
 
     /// Handles a request's timeout.
@@ -468,10 +468,10 @@ impl World {
                 self.located(slot, range, told.holders);
             }
             (Step::Range(range), Response::Range(done)) => {
-                self.judge_range(range, &done.bytes);
+                self.check_range(range, &done.bytes);
                 self.read_on(slot);
             }
-            (_, other) => self.receive_unasked(id, &other),
+            (_, other) => self.report_unexpected(id, &other),
         }
     }
 
@@ -539,7 +539,7 @@ impl World {
             (Step::Finish, error) => transfer.uncertain |= !error.is_not_applied(),
             (Step::Range(range), error) => {
                 let range = *range;
-                self.judge_refused_range(key, range, error);
+                self.check_refused_range(key, range, error);
             }
             _ => {}
         }
@@ -615,7 +615,7 @@ impl World {
 /// Reading.
 impl World {
     /// Checks the dot and size of a large value, and returns its write. The bytes are checked when they are fetched.
-    pub(crate) fn judge_large(
+    pub(crate) fn check_large(
         &self,
         key: u16,
         dot: Dot,
@@ -640,7 +640,7 @@ impl World {
         let mut ranges = Vec::new();
         for value in &done.values {
             let Some(manifest) = &value.large else { continue };
-            let Ok(write) = self.judge_large(key, value.dot, Some(manifest)) else { continue };
+            let Ok(write) = self.check_large(key, value.dot, Some(manifest)) else { continue };
             let size = manifest.size();
             let (from, to) = range.unwrap_or((0, 1_000));
             let (from, to) = (size * u64::from(from) / 1_000, size * u64::from(to) / 1_000);
@@ -671,7 +671,7 @@ impl World {
         }
     }
 
-    fn judge_range(&mut self, range: Range, bytes: &Bytes) {
+    fn check_range(&mut self, range: Range, bytes: &Bytes) {
         let Range { write, begin, offset, length, .. } = range;
         let from = (begin + offset) as usize;
         let stored = self.transfers.values.get(&write);
@@ -682,7 +682,7 @@ impl World {
 
     /// `Replaced` is valid only for a replaced value. `Damaged` is invalid after healing: no plan destroys more than erasure coding
     /// tolerates.
-    fn judge_refused_range(&mut self, key: u16, range: Range, error: &RequestError) {
+    fn check_refused_range(&mut self, key: u16, range: Range, error: &RequestError) {
         let oracle = &self.oracle[usize::from(key)];
         let version = oracle.versions_of(range.write).first().copied();
         let is_replaced = version
@@ -690,12 +690,12 @@ impl World {
         match error {
             RequestError::Replaced => {
                 self.reached.mark(Rare::ReplacedWhileRead);
-                let judgement = p15_large_values::check_replaced(range.write, is_replaced);
-                self.report(judgement, None, Some(key));
+                let checked = p15_large_values::check_replaced(range.write, is_replaced);
+                self.report(checked, None, Some(key));
             }
             RequestError::Damaged if self.healed && !is_replaced => {
-                let judgement = p15_large_values::check_lost(range.write);
-                self.report(judgement, None, Some(key));
+                let checked = p15_large_values::check_lost(range.write);
+                self.report(checked, None, Some(key));
             }
             _ => {}
         }

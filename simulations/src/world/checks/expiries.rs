@@ -56,13 +56,14 @@ impl World {
             return;
         }
         let clock = |node: &u16| self.nodes[usize::from(*node)].now(now_ns).wall_ms;
-        let earliest = |epoch| self.left_of(epoch, &epoch.layout, key).iter().map(clock).min();
+        let earliest =
+            |epoch| self.remaining_owners(epoch, &epoch.layout, key).iter().map(clock).min();
         let earliest_ms = self.epochs_since(0).filter_map(earliest).max();
         self.oracle[usize::from(key)].lapse(earliest_ms.unwrap_or(0));
     }
 
     /// Checks the expiry of a minted version, and records it.
-    pub(crate) fn judge_minted_expiry(
+    pub(crate) fn check_minted_expiry(
         &mut self,
         key: u16,
         write: WriteId,
@@ -80,7 +81,7 @@ impl World {
             (asked, None, found) => asked == found,
             (None, Some(ttl_ms), Some(at_ms)) => {
                 let written_ms = at_ms.saturating_sub(ttl_ms);
-                self.judge_written(write, at_ms, ttl_ms)?;
+                self.check_written(write, at_ms, ttl_ms)?;
                 let slack_ms = self.clock_slack_ms();
                 let has_jumped = self.may_know_old_clocks(row.invoked_ns);
                 written_ms <= latest_ms + slack_ms
@@ -99,13 +100,13 @@ impl World {
     }
 
     /// Checks the expiries of the values that a read returned: each must be as written, and not have passed by the clocks of all nodes.
-    pub(crate) fn judge_expiry(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
+    pub(crate) fn check_expiry(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
         let Some(row) = self.history.row(read) else { return Ok(()) };
         let oracle = &self.oracle[usize::from(row.key)];
         for value in &done.values {
             let version = oracle.version_of(shadow(value.dot));
             let expires_at_ms = version.and_then(|version| oracle.expires_at_ms(version));
-            expires_at_ms.map_or(Ok(()), |at_ms| self.judge_shown(read, at_ms))?;
+            expires_at_ms.map_or(Ok(()), |at_ms| self.check_shown(read, at_ms))?;
             let is_over = expires_at_ms
                 .is_some_and(|at_ms| at_ms + self.clock_slack_ms() <= row.earliest_ms)
                 && !self.may_know_old_clocks(row.invoked_ns);
@@ -142,7 +143,7 @@ impl World {
             let is_replaced =
                 |(later, _): &(usize, u64)| oracle.versions()[*later].past.contains(*version);
             if !hidden.iter().any(is_replaced) {
-                self.judge_hidden(read, *at_ms)?;
+                self.check_hidden(read, *at_ms)?;
             }
         }
         if !hidden.is_empty() {
@@ -161,8 +162,8 @@ impl World {
 
     /// Records whether a node that is about to handle an input knows too few clocks.
     pub(crate) fn note_known_clocks(&mut self, node: u16) {
-        let life = self.nodes[usize::from(node)].life.as_ref();
-        if life.is_some_and(|life| life.engine.known_clocks() < 2) {
+        let process = self.nodes[usize::from(node)].process.as_ref();
+        if process.is_some_and(|process| process.engine.known_clocks() < 2) {
             self.clocks.unknown_ns = self.schedule.now_ns();
         }
     }
@@ -191,7 +192,7 @@ impl World {
     }
 
     /// Checks the expiry of a value that was minted now with a time to live.
-    fn judge_written(&self, write: WriteId, at_ms: u64, ttl_ms: u64) -> Result<(), Violation> {
+    fn check_written(&self, write: WriteId, at_ms: u64, ttl_ms: u64) -> Result<(), Violation> {
         let Some(row) = self.history.row(write) else { return Ok(()) };
         match self.is_time_known(row.invoked_ns) {
             true => {
@@ -203,7 +204,7 @@ impl World {
     }
 
     /// Checks a value that a read returned.
-    fn judge_shown(&self, read: WriteId, at_ms: u64) -> Result<(), Violation> {
+    fn check_shown(&self, read: WriteId, at_ms: u64) -> Result<(), Violation> {
         let invoked_ns = self.history.row(read).map_or(0, |row| row.invoked_ns);
         match self.is_time_known(invoked_ns) {
             true => p25_expiry::check_shown(at_ms, exact_ms(invoked_ns)),
@@ -212,7 +213,7 @@ impl World {
     }
 
     /// Checks a value that a read may have hidden as expired.
-    fn judge_hidden(&self, read: WriteId, at_ms: u64) -> Result<(), Violation> {
+    fn check_hidden(&self, read: WriteId, at_ms: u64) -> Result<(), Violation> {
         let invoked_ns = self.history.row(read).map_or(0, |row| row.invoked_ns);
         match self.is_time_known(invoked_ns) {
             true => p25_expiry::check_hidden(at_ms, exact_ms(self.schedule.now_ns())),

@@ -22,7 +22,7 @@ use crate::oracle::ShadowDot;
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
 use crate::world::actors::clients::GRACE_NS;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The client of `why` requests. No client of the plan has this id.
 pub(crate) const EXPLAINER: ClientId = ClientId(u64::MAX);
@@ -103,7 +103,7 @@ impl Explanations {
     }
 
     /// A node's store says that it lost records.
-    pub(crate) fn note_refilling(&mut self, number: u16) {
+    pub(crate) fn note_rebuilding(&mut self, number: u16) {
         self.refilling.insert(number);
     }
 }
@@ -114,7 +114,7 @@ impl World {
         for at_us in self.plan.explain_at_us.clone() {
             for key in 0..self.plan.topology.keys {
                 let at_ns = at_us * 1_000 + u64::from(key) * BETWEEN_NS;
-                self.schedule.push(at_ns, 0, Happening::Explain { key });
+                self.schedule.push(at_ns, 0, Event::Explain { key });
             }
         }
     }
@@ -211,21 +211,21 @@ impl World {
     }
 
     /// Checks the response to a `why` request.
-    pub(crate) fn judge_why(&mut self, number: u16, request_id: u64, response: &Response) {
+    pub(crate) fn check_why(&mut self, number: u16, request_id: u64, response: &Response) {
         let Some(question) = self.explanations.questions.get(request_id as usize).copied() else {
             return;
         };
         if let Response::Why(done) = response {
-            let judgement = self.judge_explanation(question, done);
-            self.report(judgement, Some(number), Some(question.key));
+            let checked = self.check_explanation(question, done);
+            self.report(checked, Some(number), Some(question.key));
         }
     }
 
-    fn judge_explanation(&mut self, question: Question, done: &WhyDone) -> Result<(), Violation> {
+    fn check_explanation(&mut self, question: Question, done: &WhyDone) -> Result<(), Violation> {
         let explanation = explain(done);
         for finding in &explanation.findings {
             match finding {
-                Finding::Behind(behind) => self.judge_behind(question, behind)?,
+                Finding::Behind(behind) => self.check_behind(question, behind)?,
                 Finding::Contradiction { holder, other, dot } => {
                     let (holder, other) = (self.number_of(*holder), self.number_of(*other));
                     let what = format!("nodes {holder} and {other} contradict each other in {dot}");
@@ -234,7 +234,7 @@ impl World {
                 _ => {}
             }
         }
-        self.judge_noticed(done, &explanation.findings)?;
+        self.check_noticed(done, &explanation.findings)?;
         for sibling in &explanation.siblings.0 {
             let mint = self.explanations.mints.get(&(question.key, shadow(sibling.version.dot)));
             let writer = sibling.writer.map(|writer| self.number_of(writer));
@@ -246,7 +246,7 @@ impl World {
         Ok(())
     }
 
-    fn judge_behind(&mut self, question: Question, behind: &Behind) -> Result<(), Violation> {
+    fn check_behind(&mut self, question: Question, behind: &Behind) -> Result<(), Violation> {
         let owner = self.number_of(behind.node);
         let span = (question.asked_ns, self.schedule.now_ns());
         for lack in &behind.lacks {
@@ -348,7 +348,7 @@ impl World {
     }
 
     /// Checks that the findings list exactly the dots that are missing from each owner's clock.
-    fn judge_noticed(&self, done: &WhyDone, findings: &[Finding]) -> Result<(), Violation> {
+    fn check_noticed(&self, done: &WhyDone, findings: &[Finding]) -> Result<(), Violation> {
         let mut others: BTreeMap<u64, u64> = BTreeMap::new();
         let mut owners: Vec<(NodeId, Vec<(u64, u64)>)> = Vec::new();
         for told in &done.testimonies {

@@ -21,7 +21,7 @@ use kvorum_protocol::{Actor, Change, Key, RecordKey, Replaces};
 use kvorum_ring::PartitionId;
 use kvorum_store::{ScrubPhase, StoreEvent, StoreRequest, StoreWrite, Token};
 
-use super::fragment_upkeep::{Tending, parts_of};
+use super::fragment_upkeep::{Maintenance, parts_of};
 use super::sources::OWED_TOKENS;
 use super::store::{operation_of, seen};
 use crate::checkers::{
@@ -35,8 +35,8 @@ use crate::plan::{IndexDamage, Operation, OperationKind};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
-use crate::world::machines::node::{Death, Life, OWN_TOKENS};
-use crate::world::{Happening, World};
+use crate::world::machines::node::{Death, OWN_TOKENS, Process};
+use crate::world::{Event, World};
 
 /// The deadline of a read after healing: far longer than the slowest links and disks of any plan need.
 const HEALED_TIMEOUT_US: u64 = 10_000_000;
@@ -48,13 +48,13 @@ const MAX_READ_ROUNDS: u8 = 4;
 const EVERY_MS: u64 = 200;
 
 /// The time between two progress checks: enough for every pair of owners to run anti-entropy on the slowest links.
-const STRETCH_NS: u64 = 4_000_000_000;
+const INTERVAL_NS: u64 = 4_000_000_000;
 
 /// Anti-entropy, and later tombstone GC, must finish within this many intervals. Each interval retries the work that a small queue refused.
-const STRETCHES: u32 = 40;
+const MAX_INTERVALS: u32 = 40;
 
 /// The owner index that marks a read from a non-owner.
-const STRAY: usize = 0xff;
+const NON_OWNER: usize = 0xff;
 
 /// The base token of requests for Merkle leaves; the partition is added to it.
 const LEAVES_TOKENS: u64 = OWN_TOKENS + (1 << 30);
@@ -88,7 +88,7 @@ pub(crate) enum Phase {
     /// A node fails and returns, and gossip must detect both.
     Absence,
     /// Anti-entropy runs until the owners agree.
-    Exchanging(Exchanging),
+    AntiEntropy(AntiEntropy),
     /// The Merkle trees of all owners are compared with their records.
     Comparing(Comparison),
     /// Keys are read, one at a time.
@@ -102,7 +102,7 @@ pub(crate) enum Phase {
     /// Tombstone GC rounds remove the remaining tombstones.
     Reclaiming(Reclaiming),
     /// Fragment maintenance runs until only live values remain, at full redundancy.
-    Tending(Tending),
+    Maintenance(Maintenance),
     /// The simulator removes tombstones from the stores.
     Removing,
     /// Indexes have lost entries, and writes force compaction.
@@ -145,8 +145,8 @@ pub(crate) type Records = Vec<Vec<Option<Seen>>>;
 
 /// The progress of anti-entropy after healing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Exchanging {
-    stretches: u32,
+pub(crate) struct AntiEntropy {
+    intervals: u32,
     /// Consecutive intervals without a repair.
     quiet: u32,
     /// Repairs and completed exchanges at the end of the last interval.
@@ -170,7 +170,7 @@ pub(crate) enum Comparison {
 /// The progress of tombstone GC rounds after healing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reclaiming {
-    stretches: u32,
+    intervals: u32,
     /// Consecutive intervals that removed nothing and ended with no known tombstone.
     quiet: u32,
     /// The total of removed tombstones at the end of the last interval.
@@ -185,7 +185,7 @@ impl World {
         self.log(None, None, || "all faults end".to_owned());
         self.network.heal();
         self.peer_views.trust();
-        self.harm.doomed.clone().into_iter().for_each(|node| self.switch_off(node));
+        self.budget.failed.clone().into_iter().for_each(|node| self.switch_off(node));
         for number in 0..self.plan.topology.nodes {
             let node = &mut self.nodes[usize::from(number)];
             node.planned = None;
@@ -213,14 +213,14 @@ impl World {
         match std::mem::replace(&mut self.phase, Phase::Over) {
             Phase::Faults if self.awaits_membership() => {
                 self.phase = Phase::Faults;
-                self.after(limits::LOOK_EVERY_US * 1_000, Happening::CheckAllPeers);
+                self.after(limits::LOOK_EVERY_US * 1_000, Event::CheckAllPeers);
                 true
             }
             Phase::Faults => {
                 self.check_all_up();
                 self.check_drained();
                 self.check_scrubbed();
-                self.check_refilled();
+                self.check_rebuilds_finished();
                 self.phase = Phase::EndingUploads(self.known_uploads());
                 self.next_phase()
             }
@@ -230,8 +230,8 @@ impl World {
                     self.begin_absence() || self.next_phase()
                 }
             }
-            Phase::Absence => self.begin_exchanging(),
-            Phase::Exchanging(_) => self.look_at_records(Look::BeforeReads),
+            Phase::Absence => self.begin_anti_entropy(),
+            Phase::AntiEntropy(_) => self.look_at_records(Look::BeforeReads),
             Phase::Comparing(Comparison::Started) => self.compare_trees(Comparison::Counted),
             Phase::Comparing(Comparison::Counted) => false,
             Phase::Comparing(Comparison::Exchanged) => {
@@ -241,7 +241,7 @@ impl World {
             Phase::Reading(reading) => self.read_next(reading),
             Phase::Looking { found, look, left } => self.look_at_next(found, look, left),
             Phase::Reclaiming(_) => self.look_at_records(Look::AfterReclaim),
-            Phase::Tending(Tending { found, .. }) => self.begin_last_cut(&found),
+            Phase::Maintenance(Maintenance { found, .. }) => self.begin_last_cut(&found),
             Phase::Removing => self.lose_index_entries(),
             Phase::Churning { left: 0 } => self.cut_all_power(),
             Phase::Churning { left } => self.churn(left - 1),
@@ -257,7 +257,7 @@ impl World {
     fn awaits_membership(&mut self) -> bool {
         let (present, heal_ns) = (self.present(), self.plan.heal_at_us * 1_000);
         self.plan.gossip.is_some()
-            && self.schedule.now_ns() < heal_ns + 10 * STRETCH_NS
+            && self.schedule.now_ns() < heal_ns + 10 * INTERVAL_NS
             && present.iter().any(|node| self.peers_of(*node).len() + 1 < present.len())
     }
 
@@ -287,8 +287,10 @@ impl World {
     fn scrub_all(&mut self) {
         for number in 0..self.plan.topology.nodes {
             let scrubs = self.scrubs();
-            if let Some(life) = self.nodes[usize::from(number)].life.as_mut().filter(|_| scrubs) {
-                life.scrubs = true;
+            if let Some(process) =
+                self.nodes[usize::from(number)].process.as_mut().filter(|_| scrubs)
+            {
+                process.scrubs = true;
                 self.submit_own(number, StoreRequest::Scrub { token: SCRUB_TOKEN });
             }
         }
@@ -296,22 +298,22 @@ impl World {
 
     fn check_scrubbed(&mut self) {
         for number in 0..self.plan.topology.nodes {
-            let Some(life) = self.nodes[usize::from(number)].life.as_ref() else { continue };
+            let Some(process) = self.nodes[usize::from(number)].process.as_ref() else { continue };
             let (progress, doubts) =
-                (life.shard.scrub_progress(), life.shard.stats().records_in_doubt);
+                (process.shard.scrub_progress(), process.shard.stats().records_in_doubt);
             let is_over =
-                progress.phase == ScrubPhase::Idle && (progress.passes > 0 || !life.scrubs);
-            let judgement =
+                progress.phase == ScrubPhase::Idle && (progress.passes > 0 || !process.scrubs);
+            let checked =
                 p13_integrity::check_scrubbed(is_over, progress.found, doubts, self.has_rotted);
-            self.report(judgement, Some(number), None);
+            self.report(checked, Some(number), None);
         }
     }
 
     /// Checks whether all stores that lost records are rebuilt.
-    pub(crate) fn check_refilled(&mut self) {
+    pub(crate) fn check_rebuilds_finished(&mut self) {
         for number in 0..self.plan.topology.nodes {
-            let judgement = p19_liveness::check_refilled(self.is_refilling(number));
-            self.report(judgement, Some(number), None);
+            let checked = p19_liveness::check_refilled(self.is_rebuilding(number));
+            self.report(checked, Some(number), None);
         }
     }
 
@@ -326,9 +328,9 @@ impl World {
     }
 
     /// The sum of a counter over all engines.
-    fn sum_of(&self, figure: fn(&EngineStats) -> u64) -> u64 {
-        let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
-        lives.map(|life| figure(&life.engine.stats())).sum()
+    fn sum_of(&self, value: fn(&EngineStats) -> u64) -> u64 {
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        processes.map(|process| value(&process.engine.stats())).sum()
     }
 
     fn repairs(&self) -> u64 {
@@ -342,38 +344,38 @@ impl World {
         }
     }
 
-    fn begin_exchanging(&mut self) -> bool {
-        self.phase = Phase::Exchanging(Exchanging {
+    fn begin_anti_entropy(&mut self) -> bool {
+        self.phase = Phase::AntiEntropy(AntiEntropy {
             repairs: self.repairs(),
             exchanges: self.sum_of(|stats| stats.exchanges),
-            ..Exchanging::default()
+            ..AntiEntropy::default()
         });
         self.exchange_every(EVERY_MS);
-        self.after(STRETCH_NS, Happening::Exchanged);
+        self.after(INTERVAL_NS, Event::Exchanged);
         true
     }
 
     /// Ends an anti-entropy interval, and starts another if work remains.
-    pub(crate) fn go_on_exchanging(&mut self) {
+    pub(crate) fn continue_anti_entropy(&mut self) {
         let (repairs, exchanges) = (self.repairs(), self.sum_of(|stats| stats.exchanges));
         let pairs = self.pairs();
-        let Phase::Exchanging(state) = &mut self.phase else { return };
+        let Phase::AntiEntropy(state) = &mut self.phase else { return };
         let (repaired, compared) = (repairs - state.repairs, exchanges - state.exchanges);
-        state.stretches += 1;
+        state.intervals += 1;
         // Every pair completes several exchanges per interval unless it is delayed.
         state.quiet = if repaired == 0 && compared >= 3 * pairs { state.quiet + 1 } else { 0 };
         (state.repairs, state.exchanges) = (repairs, exchanges);
-        state.ended = state.quiet >= 2 || state.stretches >= STRETCHES;
+        state.ended = state.quiet >= 2 || state.intervals >= MAX_INTERVALS;
         let (state, keys) = (*state, u64::from(self.plan.topology.keys));
         if repaired > 0 {
             self.reached.mark(Rare::ExchangeRepaired);
         }
-        let judgement = p12_trees::check_rest(state.quiet >= 2 || !state.ended, repaired, keys);
-        self.report(judgement, None, None);
+        let checked = p12_trees::check_rest(state.quiet >= 2 || !state.ended, repaired, keys);
+        self.report(checked, None, None);
         if state.ended {
             self.exchange_every(0);
         } else {
-            self.after(STRETCH_NS, Happening::Exchanged);
+            self.after(INTERVAL_NS, Event::Exchanged);
         }
     }
 
@@ -397,7 +399,7 @@ impl World {
     }
 
     /// Checks that anti-entropy alone made the owners of every key converge.
-    fn judge_exchanged(&mut self, found: &Records) {
+    fn check_exchanged(&mut self, found: &Records) {
         for (key, records) in (0..).zip(found) {
             let held = self.held(key, records);
             self.report(p2_convergence::check(&held), None, Some(key));
@@ -405,10 +407,10 @@ impl World {
     }
 
     /// Reads a key from every non-owner, to find records that were not handed over.
-    fn look_for_strays(&mut self, key: u16) {
+    fn read_non_owners(&mut self, key: u16) {
         for number in self.present() {
             if !self.owners[usize::from(key)].contains(&number) {
-                let token = Token(OWN_TOKENS + (u64::from(key) << 8 | STRAY as u64));
+                let token = Token(OWN_TOKENS + (u64::from(key) << 8 | NON_OWNER as u64));
                 let key = self.record_of(self.keys[usize::from(key)].clone());
                 self.submit_own(number, StoreRequest::Read { token, key });
             }
@@ -418,8 +420,8 @@ impl World {
     /// Asks every owner for the leaves of each partition.
     fn compare_trees(&mut self, comparison: Comparison) -> bool {
         self.phase = Phase::Comparing(comparison);
-        let counted = |life: &Life| life.shard.stats().trees_counted > 0;
-        if self.nodes.iter().filter_map(|node| node.life.as_ref()).any(counted) {
+        let counted = |process: &Process| process.shard.stats().trees_counted > 0;
+        if self.nodes.iter().filter_map(|node| node.process.as_ref()).any(counted) {
             self.reached.mark(Rare::TreeCounted);
         }
         let layout = self.view.layout().clone();
@@ -437,7 +439,7 @@ impl World {
     }
 
     /// Compares an owner's Merkle leaves of a partition with the leaves computed from its records.
-    fn judge_leaves(&mut self, number: u16, asked: u64, leaves: Option<&[Sum; LEAVES]>) {
+    fn check_leaves(&mut self, number: u16, asked: u64, leaves: Option<&[Sum; LEAVES]>) {
         // A tree is computed on first use, and a sole owner has no peer that would have requested it.
         let is_first_look = match self.phase {
             Phase::Comparing(Comparison::Exchanged) => self.pairs() == 0,
@@ -458,21 +460,21 @@ impl World {
                 tree.change(&by, record.class, record.key_hash(), (None, digest));
             }
         }
-        let judgement = p12_trees::check_tree(
+        let checked = p12_trees::check_tree(
             leaves.map(|leaves| leaves.map(|sum| sum.0)),
             tree.leaves().map(|sum| sum.0),
         );
-        self.report(judgement, Some(number), None);
+        self.report(checked, Some(number), None);
     }
 
     /// Reads the next key from all its owners except those that are rebuilding.
     fn read_next(&mut self, mut reading: Reading) -> bool {
         let last = self.history.rows().last().filter(|_| reading.owed);
-        let judgement = last.map_or(Ok(()), p19_liveness::check_succeeded);
-        self.report(judgement, None, None);
+        let checked = last.map_or(Ok(()), p19_liveness::check_succeeded);
+        self.report(checked, None, None);
         let Some(key) = reading.left.pop() else { return self.end_reading(&reading) };
         let owners = self.owners[usize::from(key)].clone();
-        let whole = owners.iter().filter(|owner| !self.is_refilling(**owner)).count();
+        let whole = owners.iter().filter(|owner| !self.is_rebuilding(**owner)).count();
         let id = self.history.unused();
         reading.owed = whole > 0;
         self.phase = Phase::Reading(reading);
@@ -493,8 +495,8 @@ impl World {
         let (keys, nodes) =
             (u64::from(self.plan.topology.keys), u64::from(self.plan.topology.nodes));
         let allowed = 10_000 + keys * nodes * limits::HEALED_EVENTS_PER_KEY_AND_NODE;
-        let judgement = p19_liveness::check_rest(self.events - reading.events, allowed);
-        self.report(judgement, None, None);
+        let checked = p19_liveness::check_rest(self.events - reading.events, allowed);
+        self.report(checked, None, None);
         self.look_at_records(Look::AfterReads(reading.round))
     }
 
@@ -514,7 +516,7 @@ impl World {
             self.ask_store(key, place, |token, key| StoreRequest::Read { token, key });
         }
         if self.epochs.may_change {
-            self.look_for_strays(key as u16);
+            self.read_non_owners(key as u16);
         }
         true
     }
@@ -534,15 +536,15 @@ impl World {
             }
         }
         if look == Look::BeforeReads {
-            self.judge_exchanged(found);
+            self.check_exchanged(found);
             return self.compare_trees(Comparison::Exchanged);
         }
-        self.judge_found(found);
+        self.check_found(found);
         if look == Look::AfterReclaim {
             for (key, records) in (0..).zip(found) {
-                self.judge_reclaims(key, &self.held(key, records));
+                self.check_reclaims(key, &self.held(key, records));
             }
-        } else if look != Look::AfterCut && self.begin_reclaiming() {
+        } else if look != Look::AfterCut && self.begin_tombstone_gc() {
             return true;
         }
         // The trees also contain the key that forced compaction, which is not one of the plan's.
@@ -551,7 +553,7 @@ impl World {
         }
         match look {
             Look::AfterCut => false,
-            _ if self.plan.large.is_some() => self.begin_tending(found.clone()),
+            _ if self.plan.large.is_some() => self.begin_maintenance(found.clone()),
             _ => self.begin_last_cut(found),
         }
     }
@@ -561,29 +563,29 @@ impl World {
         self.plan.final_cut.is_some() && self.remove_tombstones(found)
     }
 
-    fn judge_found(&mut self, found: &[Vec<Option<Seen>>]) {
+    fn check_found(&mut self, found: &[Vec<Option<Seen>>]) {
         for (key, records) in (0..).zip(found) {
             let held = self.held(key, records);
-            let judgement = if held.len() < records.len() {
+            let checked = if held.len() < records.len() {
                 Err(Violation::new(
                     Property::P19,
                     "an owner's store did not answer at the end".to_owned(),
                 ))
             } else {
-                self.judge_key(key, &held)
+                self.check_key(key, &held)
             };
-            self.report(judgement, None, Some(key));
+            self.report(checked, None, Some(key));
         }
     }
 
-    fn judge_key(&self, key: u16, held: &[(u16, Seen)]) -> Result<(), Violation> {
+    fn check_key(&self, key: u16, held: &[(u16, Seen)]) -> Result<(), Violation> {
         let oracle = &self.oracle[usize::from(key)];
         for (owner, seen) in held {
             p8_resurrection::check_stays_away(oracle, seen)?;
             p4_domination::check(oracle, seen)?;
             p3_siblings::check(oracle, seen)?;
             p14_honest_results::check_seen(oracle, seen)?;
-            self.judge_kept((*owner, key, Shelf::Owned), seen)?;
+            self.check_kept((*owner, key, Shelf::Owned), seen)?;
         }
         if !held.iter().any(|(owner, _)| self.removed.contains(&(*owner, key))) {
             let seen: Vec<Seen> = held.iter().map(|(_, seen)| seen.clone()).collect();
@@ -595,7 +597,7 @@ impl World {
     }
 
     /// Checks that a node still has its durable versions, and no record that it removed.
-    pub(crate) fn judge_kept(
+    pub(crate) fn check_kept(
         &self,
         place: (u16, u16, Shelf),
         seen: &Seen,
@@ -613,8 +615,11 @@ impl World {
         owners.filter_map(|(owner, seen)| Some((*owner, seen.clone()?))).collect()
     }
 
-    pub(crate) fn is_refilling(&self, number: u16) -> bool {
-        self.nodes[usize::from(number)].life.as_ref().is_some_and(|life| life.shard.is_refilling())
+    pub(crate) fn is_rebuilding(&self, number: u16) -> bool {
+        self.nodes[usize::from(number)]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.shard.is_refilling())
     }
 
     /// Pauses or resumes the tombstone GC rounds of all engines.
@@ -632,42 +637,42 @@ impl World {
     }
 
     /// Begins the phase of tombstone GC rounds. False if the plan has none.
-    fn begin_reclaiming(&mut self) -> bool {
+    fn begin_tombstone_gc(&mut self) -> bool {
         if self.plan.reclaim.is_none() {
             return false;
         }
         let reclaimed = self.sum_of(|stats| stats.reclaimed);
         self.phase = Phase::Reclaiming(Reclaiming { reclaimed, ..Reclaiming::default() });
         self.pause_reclaims(false);
-        self.after(self.reclaim_stretch_ns(), Happening::Reclaimed);
+        self.after(self.gc_interval_ns(), Event::Reclaimed);
         true
     }
 
     /// The time between two progress checks: enough to scan every partition for tombstones and run one GC round.
-    fn reclaim_stretch_ns(&self) -> u64 {
+    fn gc_interval_ns(&self) -> u64 {
         let pace = self.plan.reclaim.unwrap_or_default();
         (2 * pace.every_ms + pace.rest_ms + 500) * 1_000_000
     }
 
     /// Ends a tombstone GC interval, and starts another if work remains.
-    pub(crate) fn go_on_reclaiming(&mut self) {
-        let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
-        let waiting: usize = lives.map(|life| life.engine.stats().tombstones).sum();
+    pub(crate) fn continue_tombstone_gc(&mut self) {
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let waiting: usize = processes.map(|process| process.engine.stats().tombstones).sum();
         let reclaimed = self.sum_of(|stats| stats.reclaimed);
         let Phase::Reclaiming(state) = &mut self.phase else { return };
-        state.stretches += 1;
+        state.intervals += 1;
         // A concurrent round can write back a tombstone that another has just dropped. Only the next scan finds it.
         let is_quiet = waiting == 0 && reclaimed == state.reclaimed;
         state.quiet = if is_quiet { state.quiet + 1 } else { 0 };
         state.reclaimed = reclaimed;
-        if state.quiet >= 2 || state.stretches >= STRETCHES {
+        if state.quiet >= 2 || state.intervals >= MAX_INTERVALS {
             return self.pause_reclaims(true);
         }
-        self.after(self.reclaim_stretch_ns(), Happening::Reclaimed);
+        self.after(self.gc_interval_ns(), Event::Reclaimed);
     }
 
     /// Checks the owners' records after the tombstone GC rounds, and records removed ones, which must not come back.
-    fn judge_reclaims(&mut self, key: u16, held: &[(u16, Seen)]) {
+    fn check_reclaims(&mut self, key: u16, held: &[(u16, Seen)]) {
         for (owner, seen) in held {
             self.report(p18_reclaim::check(*owner, seen), Some(*owner), Some(key));
         }
@@ -728,8 +733,10 @@ impl World {
         self.phase = Phase::Restarting;
         let index = self.plan.final_cut.unwrap_or(IndexDamage::Whole);
         for number in 0..self.plan.topology.nodes {
-            let moved =
-                self.nodes[usize::from(number)].life.as_ref().map(|life| life.shard.stats().moved);
+            let moved = self.nodes[usize::from(number)]
+                .process
+                .as_ref()
+                .map(|process| process.shard.stats().moved);
             if moved.is_some_and(|moved| moved > 0) {
                 self.reached.mark(Rare::Compacted);
             }
@@ -759,8 +766,8 @@ impl World {
     /// Submits a request to a node's store without its engine.
     fn submit_own(&mut self, number: u16, request: StoreRequest) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            life.shard.submit(life.time(now), request);
+        if let Some(process) = &mut self.nodes[usize::from(number)].process {
+            process.shard.submit(process.time(now), request);
         }
         self.pump(number);
     }
@@ -768,7 +775,7 @@ impl World {
     /// Handles the reply to a request of the simulator's own.
     pub(crate) fn receive_own(&mut self, number: u16, asked: u64, event: &StoreEvent) {
         if let StoreEvent::Leaves { leaves, .. } = event {
-            return self.judge_leaves(number, asked, leaves.as_deref());
+            return self.check_leaves(number, asked, leaves.as_deref());
         }
         if asked & (OWED_TOKENS - OWN_TOKENS) != 0 {
             // `check_rebuild` issued this read and has checked it.
@@ -776,9 +783,9 @@ impl World {
         }
         let (key, place) = ((asked >> 8) as usize, (asked & 0xff) as usize);
         match (event, &mut self.phase) {
-            (StoreEvent::Read { result, .. }, _) if place == STRAY => {
-                let judgement = p10_epochs::check_stray(number, !matches!(result, Ok(None)));
-                self.report(judgement, Some(number), Some(key as u16));
+            (StoreEvent::Read { result, .. }, _) if place == NON_OWNER => {
+                let checked = p10_epochs::check_stray(number, !matches!(result, Ok(None)));
+                self.report(checked, Some(number), Some(key as u16));
             }
             (StoreEvent::Read { result: Ok(held), .. }, Phase::Looking { found, .. }) => {
                 let digest = held.as_ref().map_or(0, |set| set.live_digest().0);

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvorum_protocol::{Actor, Manifest, Part, PartId, VersionSet};
 
 use super::finish::{Phase, Records};
-use crate::checkers::p16_mending::{self, Spread};
+use crate::checkers::p16_reconstruction::{self, Spread};
 use crate::checkers::p18_reclaim;
 use crate::fragments::Fragment;
 use crate::violation::Violation;
 use crate::world::machines::bulk::HEALED_ROUND_MS;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The base time between two checks: several maintenance rounds of every node.
-const STRETCH_NS: u64 = 4 * HEALED_ROUND_MS * 1_000_000;
+const INTERVAL_NS: u64 = 4 * HEALED_ROUND_MS * 1_000_000;
 
 /// The number of checks within which maintenance must finish.
 const LOOKS: u32 = 15;
@@ -25,7 +25,7 @@ pub(crate) type Live = BTreeMap<(Actor, PartId), Part>;
 
 /// The progress of the phase.
 #[derive(Debug)]
-pub(crate) struct Tending {
+pub(crate) struct Maintenance {
     pub(crate) found: Records,
     looks: u32,
 }
@@ -56,44 +56,44 @@ impl World {
     }
 
     /// Begins the phase. `found` are the owners' records.
-    pub(crate) fn begin_tending(&mut self, found: Records) -> bool {
-        self.phase = Phase::Tending(Tending { found, looks: 0 });
+    pub(crate) fn begin_maintenance(&mut self, found: Records) -> bool {
+        self.phase = Phase::Maintenance(Maintenance { found, looks: 0 });
         self.restart_bulk(true);
-        self.after(STRETCH_NS, Happening::Tended);
+        self.after(INTERVAL_NS, Event::Maintained);
         true
     }
 
     /// Checks all disks, and schedules another check if maintenance is not finished.
-    pub(crate) fn go_on_tending(&mut self) {
-        let judgement = self.judge_fragments();
-        let Phase::Tending(state) = &mut self.phase else { return };
+    pub(crate) fn continue_maintenance(&mut self) {
+        let checked = self.check_fragments();
+        let Phase::Maintenance(state) = &mut self.phase else { return };
         state.looks += 1;
-        if judgement.is_err() && state.looks < LOOKS {
+        if checked.is_err() && state.looks < LOOKS {
             // A node pauses for a long time after a round on slow links, so the intervals grow.
-            let stretches = u64::from(state.looks);
+            let intervals = u64::from(state.looks);
             // Holders of an aborted upload need a tombstone GC round, which they can request only in this phase.
             if state.looks == LOOKS / 3 {
                 self.pause_reclaims(false);
             }
-            return self.after(stretches * STRETCH_NS, Happening::Tended);
+            return self.after(intervals * INTERVAL_NS, Event::Maintained);
         }
         if state.looks > LOOKS / 3 {
             self.pause_reclaims(true);
         }
-        self.report(judgement, None, None);
+        self.report(checked, None, None);
         self.restart_bulk(false);
     }
 
-    fn judge_fragments(&self) -> Result<(), Violation> {
+    fn check_fragments(&self) -> Result<(), Violation> {
         let nodes = 0..self.plan.topology.nodes;
         for node in nodes.clone() {
             let is_live =
                 |one: &Fragment| self.live.contains_key(&(Actor(one.upload), PartId(one.part)));
             let left = self.fragments.of(node).find(|fragment| !is_live(fragment));
             p18_reclaim::check_left(node, left)?;
-            let life = self.nodes[usize::from(node)].life.as_ref();
-            let status = life.and_then(|life| Some(life.bulk.as_ref()?.machine.status()));
-            p16_mending::check_status(node, status.unwrap_or_default())?;
+            let process = self.nodes[usize::from(node)].process.as_ref();
+            let status = process.and_then(|process| Some(process.bulk.as_ref()?.machine.status()));
+            p16_reconstruction::check_status(node, status.unwrap_or_default())?;
         }
         for ((upload, id), part) in &self.live {
             let row = self.view.layout().preference(kvorum_ring::ClassId(0), part.partition);
@@ -109,7 +109,12 @@ impl World {
             let held = row.iter().map(|node| (*node, held(*node))).collect();
             let needed = part.coding.data.into();
             let spread = Spread { fragments: part.coding.fragments() as u8, needed, held, outside };
-            p16_mending::check(id.0, &spread, &self.zones_in(self.view.layout()), self.copies())?;
+            p16_reconstruction::check(
+                id.0,
+                &spread,
+                &self.zones_in(self.view.layout()),
+                self.copies(),
+            )?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use kvorum_protocol::{Actor, PartId, Run};
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Shard};
 
-use crate::checkers::p17_dropping::{self, Need};
+use crate::checkers::p17_fragment_gc::{self, Need};
 use crate::fragments::{Fragment, PartName};
 use crate::oracle::ShadowDot;
 use crate::reached::Rare;
@@ -31,23 +31,23 @@ pub(crate) const fn plain(name: &FragmentName) -> Fragment {
 
 impl World {
     /// Checks the fragments that a node finds at its start.
-    pub(crate) fn judge_start(&mut self, number: u16, found: &[FragmentName]) {
+    pub(crate) fn check_start(&mut self, number: u16, found: &[FragmentName]) {
         if self.is_written_off(number) {
             return;
         }
         let found: BTreeSet<Fragment> = found.iter().map(plain).collect();
-        let judgement = self.fragments.check_kept(number, found);
-        self.report(judgement, Some(number), None);
+        let checked = self.fragments.check_kept(number, found);
+        self.report(checked, Some(number), None);
     }
 
     fn is_written_off(&self, number: u16) -> bool {
-        self.harm.doomed.contains(&number) || self.is_gone(&self.view.epoch, number)
+        self.budget.failed.contains(&number) || self.is_gone(&self.view.epoch, number)
     }
 
     /// Checks each fragment of a node that has just left the cluster as a removal.
-    pub(crate) fn judge_leave(&mut self, number: u16) {
+    pub(crate) fn check_leave(&mut self, number: u16) {
         for fragment in self.fragments.of(number).collect::<Vec<_>>() {
-            self.judge_removal(number, fragment);
+            self.check_removal(number, fragment);
         }
     }
 
@@ -61,7 +61,7 @@ impl World {
             }
             FragmentJob::Remove { names } => {
                 for name in names {
-                    self.judge_removal(number, plain(name));
+                    self.check_removal(number, plain(name));
                 }
             }
             _ => {}
@@ -97,7 +97,7 @@ impl World {
         Some((key, self.oracle[usize::from(key)].version_of(dot)?))
     }
 
-    fn judge_removal(&mut self, number: u16, fragment: Fragment) {
+    fn check_removal(&mut self, number: u16, fragment: Fragment) {
         if !self.fragments.drop(number, fragment) {
             // It was not sealed, or was corrupted.
             return;
@@ -115,9 +115,9 @@ impl World {
             }
         }
         self.log(Some(number), None, || format!("drops {fragment:x?}: {need:?}"));
-        self.report(p17_dropping::check(fragment, need), Some(number), None);
+        self.report(p17_fragment_gc::check(fragment, need), Some(number), None);
         if need == Need::Spare {
-            self.judge_spare(fragment.of());
+            self.check_spare(fragment.of());
         }
     }
 
@@ -158,21 +158,22 @@ impl World {
     }
 
     /// Checks a node's conclusion that a value was replaced.
-    pub(crate) fn judge_replaced(&mut self, number: u16, upload: u64) {
+    pub(crate) fn check_replaced(&mut self, number: u16, upload: u64) {
         let Some((key, version)) = self.value_of_upload(upload) else {
-            return self.report(p17_dropping::check_was_value(upload), Some(number), None);
+            return self.report(p17_fragment_gc::check_was_value(upload), Some(number), None);
         };
         if self.oracle[usize::from(key)].reclaimed().contains(version) {
             return;
         }
         let epoch = self.epoch_of(number).clone();
         for layout in std::iter::once(&epoch.layout).chain(epoch.target()) {
-            let (owners, left) = (self.row(layout, key).0, self.left_of(&epoch, layout, key));
+            let (owners, left) =
+                (self.preference_list(layout, key).0, self.remaining_owners(&epoch, layout, key));
             let known_by =
-                left.iter().filter(|owner| self.has_heard(number, **owner, key, version));
+                left.iter().filter(|owner| self.holds_replacement(number, **owner, key, version));
             let row = (owners.len(), left.len());
-            let judgement = p17_dropping::check_replaced(upload, known_by.count(), row);
-            self.report(judgement, Some(number), Some(key));
+            let checked = p17_fragment_gc::check_replaced(upload, known_by.count(), row);
+            self.report(checked, Some(number), Some(key));
         }
     }
 
@@ -181,7 +182,7 @@ impl World {
         let known = self.transfers.known.get(&upload).into_iter();
         let unable = |other: u16| {
             let node = &self.nodes[usize::from(other)];
-            let shard = node.life.as_ref().map(|life| &life.shard);
+            let shard = node.process.as_ref().map(|process| &process.shard);
             shard.is_none_or(Shard::is_refilling).then(|| (other, node.run, shard.map(Shard::run)))
         };
         known.flat_map(|known| self.known_by(number, known.key)).filter_map(unable).collect()
@@ -189,16 +190,16 @@ impl World {
 
     /// Checks a node's conclusion that all nodes agree on an upload, or that none knows it. `then` lists the unavailable nodes when it
     /// asked.
-    pub(crate) fn judge_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
-        let judgement = p17_dropping::check_resting(upload.0, self.epoch_of(number).is_resting());
-        self.report(judgement, Some(number), None);
+    pub(crate) fn check_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
+        let checked = p17_fragment_gc::check_resting(upload.0, self.epoch_of(number).is_resting());
+        self.report(checked, Some(number), None);
         let throughout = self.unable(number, upload).intersection(then).next().map(|it| it.0);
-        self.report(p17_dropping::check_unanimous(upload.0, throughout), Some(number), None);
+        self.report(p17_fragment_gc::check_unanimous(upload.0, throughout), Some(number), None);
     }
 
     /// Whether an owner durably holds a write that replaced `version`. Writes that the owner has lost still count if they were corrupted,
     /// or while `observer` has yet to notice a broken connection or a new epoch.
-    fn has_heard(&self, observer: u16, owner: u16, key: u16, version: usize) -> bool {
+    fn holds_replacement(&self, observer: u16, owner: u16, key: u16, version: usize) -> bool {
         let oracle = &self.oracle[usize::from(key)];
         let is_behind = self.epoch_of(observer).number < self.view.epoch.number
             || self.holders.is_rotten(owner, key);
@@ -269,7 +270,7 @@ impl World {
         // Within the head or the first piece.
         if files.flip(&name.to_string(), u64::from(place >> 8) % 13_000, 1 << (place % 8)) {
             self.fragments.rot(number, fragment);
-            self.judge_survival();
+            self.check_survival();
             self.reached.mark(Rare::FragmentRotted);
             self.log(Some(number), None, || format!("{name} is corrupted"));
         }

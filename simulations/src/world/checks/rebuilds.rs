@@ -33,18 +33,18 @@ struct Source {
 
 impl World {
     fn source_of(&mut self, reader: u16, source: u16) -> Option<&mut Source> {
-        Some(self.life(reader)?.rebuild.as_mut()?.sources.entry(source).or_default())
+        Some(self.process(reader)?.rebuild.as_mut()?.sources.entry(source).or_default())
     }
 
     /// The run of a node, and the writes that it has applied and not synced.
     fn unsynced(&self, number: u16) -> (u32, Vec<Token>) {
         let node = &self.nodes[usize::from(number)];
-        let pending = node.life.iter().flat_map(|life| &life.pending);
+        let pending = node.process.iter().flat_map(|process| &process.pending);
         (node.run, pending.filter(|one| one.minted.is_some()).map(|one| one.token).collect())
     }
 
     /// Checks an outgoing page request or page.
-    pub(crate) fn judge_rebuild_message(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+    pub(crate) fn check_rebuild_message(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         let now_ns = self.schedule.now_ns();
         match &frame.message {
             PeerMessage::Ask { number: asked, question } => {
@@ -95,13 +95,13 @@ impl World {
 
     /// Checks the read order of a finished rebuild. Skipped in plans with layout changes, where the sources change too.
     pub(crate) fn end_rebuild(&mut self, number: u16) {
-        let rebuild = self.life(number).and_then(|life| life.rebuild.take());
+        let rebuild = self.process(number).and_then(|process| process.rebuild.take());
         let Some(Rebuild { sources }) = rebuild.filter(|_| !self.epochs.may_change) else { return };
         for (node, source) in &sources {
             let is_later = |other: &Source| other.answered_ns > Some(source.asked_ns);
             let later = sources.iter().find(|(other, it)| *other != node && is_later(it));
-            let judgement = p1_acknowledged_writes::check_read_again(*node, later.map(|it| *it.0));
-            self.report(judgement, Some(number), None);
+            let checked = p1_acknowledged_writes::check_read_again(*node, later.map(|it| *it.0));
+            self.report(checked, Some(number), None);
         }
     }
 }

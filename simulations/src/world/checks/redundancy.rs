@@ -12,10 +12,10 @@ use kvorum_protocol::message::FinishUpload;
 use kvorum_ring::{Layout, NodeId};
 
 use crate::checkers::p15_large_values::{self, Promise, Zones};
-use crate::checkers::p17_dropping::Need;
+use crate::checkers::p17_fragment_gc::Need;
 use crate::fragments::{Count, Fragment, PartName};
 use crate::reached::Rare;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The interval at which the operator polls the status.
 const ASK_EVERY_NS: u64 = 15_000_000;
@@ -43,7 +43,7 @@ impl World {
             let layouts = std::iter::once(&epoch.layout).chain(epoch.target());
             layouts.map(|it| it.members().iter().filter(|it| !epoch.gone.contains(&it.id)).count())
         });
-        let members = members.min().unwrap_or(0).saturating_sub(self.harm.doomed.len());
+        let members = members.min().unwrap_or(0).saturating_sub(self.budget.failed.len());
         let full = Promise::of(&self.zones_in(self.view.layout()), self.copies());
         let nodes = (self.copies() / 2).min(members.saturating_sub(1));
         Promise { nodes, zone: full.zone && !self.epochs.may_change }
@@ -60,9 +60,9 @@ impl World {
         let (held, zones) =
             (self.fragments.holdings(part, count), self.zones_in(self.view.layout()));
         let needed = self.fragments.needed(part.1);
-        let judgement =
+        let checked =
             p15_large_values::check_redundancy(part.1, &held, needed, (promise, &zones), when);
-        self.report(judgement, None, None);
+        self.report(checked, None, None);
     }
 
     /// Records and checks the guarantee when a node allows an upload to finish. `gone` are the removed nodes that it knew when the request
@@ -82,26 +82,25 @@ impl World {
             let mut held = self.fragments.holdings(part, Count::Ever(Some(number)));
             held.retain(|node, _| !gone.contains(&self.nodes[usize::from(*node)].id));
             let (promise, when) = ((self.minimum(), &zones), "when its upload ends");
-            let judgement =
-                p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
-            self.report(judgement, Some(number), None);
+            let checked = p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
+            self.report(checked, Some(number), None);
         }
     }
 
     /// Checks that every fragment listed in a confirmation was sealed by the listed node.
-    pub(crate) fn judge_confirmation(&mut self, number: u16, of: PartName, told: &[(u8, NodeId)]) {
+    pub(crate) fn check_confirmation(&mut self, number: u16, of: PartName, told: &[(u8, NodeId)]) {
         for (index, node) in
             told.iter().map(|(index, node)| (*index, self.number_of(*node))).collect::<Vec<_>>()
         {
             let was_sealed =
                 self.fragments.was_sealed(node, Fragment { upload: of.0, part: of.1, index });
-            let judgement = p15_large_values::check_confirmed((of.1, index), node, was_sealed);
-            self.report(judgement, Some(number), None);
+            let checked = p15_large_values::check_confirmed((of.1, index), node, was_sealed);
+            self.report(checked, Some(number), None);
         }
     }
 
     /// Checks a node that still reports its values as safe in a new epoch. If the epoch requires more redundancy, the values must have it.
-    pub(crate) fn judge_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
+    pub(crate) fn check_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
         let [(before, _), (promise, zones)] = [earlier, epoch].map(|epoch| {
             let mut zones = self.zones_in(&epoch.layout);
             zones.retain(|node, _| !self.is_gone(epoch, *node));
@@ -119,14 +118,13 @@ impl World {
                 (self.fragments.holdings(part, Count::Believed), self.fragments.needed(part.1));
             let (promise, when) =
                 ((promise, &zones), "while the status is safe under a new layout");
-            let judgement =
-                p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
-            self.report(judgement, Some(number), None);
+            let checked = p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
+            self.report(checked, Some(number), None);
         }
     }
 
     /// Checks a value's redundancy when its upload is acknowledged.
-    pub(crate) fn judge_acknowledged_value(&mut self, upload: Actor) {
+    pub(crate) fn check_acknowledged_value(&mut self, upload: Actor) {
         let parts = self.transfers.known.get(&upload).and_then(|known| known.parts.clone());
         for part in parts.into_iter().flatten().map(|part| (upload.0, part.0)) {
             if self.need_of_part(part) == Need::Value {
@@ -141,7 +139,7 @@ impl World {
     }
 
     /// Checks a part's redundancy after a spare fragment was removed.
-    pub(crate) fn judge_spare(&mut self, part: PartName) {
+    pub(crate) fn check_spare(&mut self, part: PartName) {
         if let Some(promise) =
             self.promise_of(part).filter(|_| self.fragments.struck(part).is_empty())
         {
@@ -163,7 +161,7 @@ impl World {
     }
 
     /// Checks that every value is still readable after a fault within the budget.
-    pub(crate) fn judge_survival(&mut self) {
+    pub(crate) fn check_survival(&mut self) {
         for part in self.fragments.promised() {
             if self.need_of_part(part) == Need::Value {
                 let nothing = Promise { nodes: 0, zone: false };
@@ -179,8 +177,8 @@ impl World {
 
     /// Whether a node reports no large value as unchecked or at risk.
     pub(crate) fn has_safe_values(&self, number: u16) -> bool {
-        let life = self.nodes[usize::from(number)].life.as_ref();
-        life.and_then(|life| life.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
+        let process = self.nodes[usize::from(number)].process.as_ref();
+        process.and_then(|process| process.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
     }
 
     /// Whether `kv status` would say "healthy", as far as nodes and large values go.
@@ -192,14 +190,14 @@ impl World {
             && present.iter().all(|number| {
                 self.has_safe_values(*number)
                     && self.nodes[usize::from(*number)].is_awake()
-                    && !self.is_refilling(*number)
+                    && !self.is_rebuilding(*number)
                     && self.epoch_of(*number).number == self.view.epoch.number
                     && self.peers_of(*number).len() + 1 >= present.len()
             })
     }
 
     /// Checks all values against their guarantees.
-    fn judge_values(&mut self, when: &str) {
+    fn check_values(&mut self, when: &str) {
         for part in self.fragments.promised() {
             let is_value = self.need_of_part(part) == Need::Value;
             if let Some(promise) = self.promise_of(part).filter(|_| is_value) {
@@ -209,11 +207,13 @@ impl World {
     }
 
     /// Checks all values if this node's report has just made the cluster status healthy.
-    pub(crate) fn judge_status(&mut self, number: u16) {
-        let Some(bulk) = self.life(number).and_then(|life| life.bulk.as_mut()) else { return };
+    pub(crate) fn check_status(&mut self, number: u16) {
+        let Some(bulk) = self.process(number).and_then(|process| process.bulk.as_mut()) else {
+            return;
+        };
         let is_safe = bulk.is_safe();
         if !std::mem::replace(&mut bulk.was_safe, is_safe) && is_safe && self.is_healthy() {
-            self.judge_values("when the status turns healthy");
+            self.check_values("when the status turns healthy");
         }
     }
 
@@ -223,13 +223,13 @@ impl World {
             return replacement.nodes.into_iter().for_each(|number| self.watch_left_out(number));
         }
         if self.is_healthy() {
-            self.judge_values("while the status is healthy");
+            self.check_values("while the status is healthy");
             self.fragments.forget_wipes();
             if replacement.nodes.last().is_some_and(|node| self.wipe(*node, replacement.down_ns)) {
                 self.reached.mark(Rare::DiskReplacedByStatus);
                 replacement.nodes.pop();
             }
         }
-        self.after(ASK_EVERY_NS, Happening::AskStatus(replacement));
+        self.after(ASK_EVERY_NS, Event::AskStatus(replacement));
     }
 }

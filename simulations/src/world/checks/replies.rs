@@ -40,32 +40,32 @@ impl World {
     }
 
     /// Checks that a corruption repair had replies from all other owners. Any of them may hold the only other copy of a write.
-    pub(crate) fn judge_repair(&mut self, number: u16, token: u64, key: u16) {
+    pub(crate) fn check_repair(&mut self, number: u16, token: u64, key: u16) {
         let owners = self.owners_in(self.epoch_of(number), key);
         let silent = self.silent((number, token), &owners, Reply::Given);
         self.report(p14_honest_results::check_all_replied(&silent), Some(number), Some(key));
     }
 
     /// Checks an outgoing fetch reply.
-    pub(crate) fn judge_fetched(&mut self, number: u16, frame: &PeerFrame) {
+    pub(crate) fn check_fetched(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Fetched { outcome, refilling, synced, .. } = &frame.message else {
             return;
         };
-        let Some(life) = &self.nodes[usize::from(number)].life else { return };
-        let denies_rebuild = life.rebuild.is_some()
+        let Some(process) = &self.nodes[usize::from(number)].process else { return };
+        let denies_rebuild = process.rebuild.is_some()
             && !refilling
             && !matches!(outcome, FetchOutcome::Refused { .. });
-        let mut judgement = p14_honest_results::check_rebuild_reported(denies_rebuild);
+        let mut checked = p14_honest_results::check_rebuild_reported(denies_rebuild);
         if let (FetchOutcome::Held { set }, true) = (outcome, synced) {
-            let unsynced = life.pending.iter().find_map(|pending| {
+            let unsynced = process.pending.iter().find_map(|pending| {
                 let oracle = &self.oracle[usize::from(pending.key)];
                 let on_disk = self.holders.synced(number..=number, pending.key);
                 let mut live =
                     set.versions().iter().filter_map(|it| oracle.version_of(shadow(it.0)));
                 live.find(|it| !on_disk.contains(*it)).map(|it| oracle.versions()[it].write)
             });
-            judgement = judgement.and(p14_honest_results::check_sync_reported(unsynced));
+            checked = checked.and(p14_honest_results::check_sync_reported(unsynced));
         }
-        self.report(judgement, Some(number), None);
+        self.report(checked, Some(number), None);
     }
 }

@@ -30,7 +30,7 @@ use super::replies::Reply;
 use super::store::{describe, shadow};
 use crate::bits::Bits;
 use crate::checkers::p1_acknowledged_writes::Page;
-use crate::checkers::p11_transitions::Row;
+use crate::checkers::p11_transitions::ReplicaSet;
 use crate::checkers::{
     p1_acknowledged_writes, p3_siblings, p6_contexts, p7_sessions, p13_integrity,
     p14_honest_results, p23_one_effect,
@@ -43,7 +43,7 @@ use crate::violation::{Property, Violation};
 use crate::world::actors::clients::Held;
 use crate::world::actors::operators::OPERATORS;
 use crate::world::actors::transfers::TRANSFERS;
-use crate::world::{Attempt, Happening, World};
+use crate::world::{Attempt, Event, World};
 
 /// In set buckets, a delete removes the elements of this many preceding operations.
 const REMOVED: u32 = 4;
@@ -85,7 +85,7 @@ impl World {
         self.digest_wire(&response);
         self.trace.hash.word(client.0 << 32 | request_id);
         if client == EXPLAINER {
-            return self.judge_why(number, request_id, &response);
+            return self.check_why(number, request_id, &response);
         }
         if client == TRANSFERS {
             return self.answer_transfer(number, request_id, response);
@@ -95,7 +95,7 @@ impl World {
         }
         let attempt = Attempt { slot: (request_id >> 8) as u32, number: request_id as u8 };
         let id = self.running[attempt.slot as usize].operation.id;
-        self.judge_claims(number, attempt, response.bare());
+        self.check_claims(number, attempt, response.bare());
         self.hardware.note_answer(number, self.schedule.now_ns());
         if !matches!(response, Response::Error { .. }) {
             self.watch_answer(id, number);
@@ -116,12 +116,12 @@ impl World {
             }
             Response::Error { error } => {
                 let began_in = self.arrival(attempt).map_or(0, |arrival| arrival.epoch);
-                self.judge_refusal(id, began_in, error);
+                self.check_refusal(id, began_in, error);
             }
             _ => {}
         }
         let delay_ns = self.client_delay_ns(attempt, 1);
-        self.after(delay_ns, Happening::Response { attempt, response });
+        self.after(delay_ns, Event::Response { attempt, response });
     }
 
     /// A node acknowledges a write.
@@ -147,7 +147,7 @@ impl World {
         }
         // A late retry may be answered after the clock entry of its write was pruned.
         let is_reclaimed = oracle.write_is_in(write, oracle.reclaimed());
-        let judgement = if bad_context {
+        let checked = if bad_context {
             p6_contexts::check_bad_context(false, false)
         } else if is_reclaimed {
             return;
@@ -163,13 +163,13 @@ impl World {
                 Ok(())
             }
         };
-        self.report(judgement, Some(number), Some(key));
-        self.judge_rows(number, write);
-        self.report(self.judge_quorum(write, (owners, fallbacks)), Some(number), Some(key));
+        self.report(checked, Some(number), Some(key));
+        self.check_replica_sets(number, write);
+        self.report(self.check_quorum(write, (owners, fallbacks)), Some(number), Some(key));
     }
 
     /// Checks the owner and fallback counts of a success. In plans with layout changes, `check_replica_sets` checks writes instead.
-    fn judge_quorum(&self, operation: WriteId, named: (u8, u8)) -> Result<(), Violation> {
+    fn check_quorum(&self, operation: WriteId, named: (u8, u8)) -> Result<(), Violation> {
         let row = self.history.row(operation).filter(|_| !self.epochs.may_change);
         row.map_or(Ok(()), |row| p14_honest_results::check_quorum(named, row.quorum, row.strict))
     }
@@ -213,13 +213,13 @@ impl World {
                     }
                 }
             }
-            other => self.receive_unasked(id, &other),
+            other => self.report_unexpected(id, &other),
         }
         self.end(attempt.slot, Outcome::Ok);
     }
 
     /// Reports a response that does not match its request.
-    pub(crate) fn receive_unasked(&mut self, id: WriteId, answer: &impl std::fmt::Debug) {
+    pub(crate) fn report_unexpected(&mut self, id: WriteId, answer: &impl std::fmt::Debug) {
         let what = format!("operation {id} was answered with {answer:?}");
         self.report(Err(Violation::new(Property::P19, what)), None, None);
     }
@@ -280,8 +280,8 @@ impl World {
     pub(crate) fn receive_write(&mut self, write: WriteId, done: &PutDone) {
         let Some(row) = self.history.row(write) else { return };
         let (client, key) = (row.client, row.key);
-        let judgement = self.judge_write(write, done);
-        match judgement {
+        let checked = self.check_write(write, done);
+        match checked {
             Ok(Some(held)) => self.clients[usize::from(client)].hold(key, held),
             Ok(None) => {}
             Err(violation) => self.report(Err(violation), None, Some(key)),
@@ -290,7 +290,7 @@ impl World {
     }
 
     /// Checks the response to a write, and returns the context that came with it.
-    fn judge_write(&mut self, write: WriteId, done: &PutDone) -> Result<Option<Held>, Violation> {
+    fn check_write(&mut self, write: WriteId, done: &PutDone) -> Result<Option<Held>, Violation> {
         let Some(row) = self.history.row(write) else { return Ok(None) };
         let oracle = &self.oracle[usize::from(row.key)];
         let dot = shadow(done.dot);
@@ -325,7 +325,7 @@ impl World {
     pub(crate) fn receive_read(&mut self, read: WriteId, done: &GetDone) {
         let Some(row) = self.history.row(read) else { return };
         let (client, key) = (row.client, row.key);
-        match self.judge_read(read, done) {
+        match self.check_read(read, done) {
             Ok(Some(held)) => self.clients[usize::from(client)].hold(key, held),
             Ok(None) => {}
             Err(violation) => self.report(Err(violation), None, Some(key)),
@@ -334,7 +334,7 @@ impl World {
     }
 
     /// Checks the response to a read, and returns the context that came with it.
-    fn judge_read(&mut self, read: WriteId, done: &GetDone) -> Result<Option<Held>, Violation> {
+    fn check_read(&mut self, read: WriteId, done: &GetDone) -> Result<Option<Held>, Violation> {
         let Some(row) = self.history.row(read) else { return Ok(None) };
         let (key, strict, quorum) = (row.key, row.strict, row.quorum);
         let clock = done.context.as_ref().map(|context| self.open(key, context)).transpose()?;
@@ -345,7 +345,7 @@ impl World {
         let oracle = &self.oracle[usize::from(key)];
         for value in &done.values {
             let write = match value.value.is_empty() {
-                true => self.judge_large(key, value.dot, value.large.as_ref())?,
+                true => self.check_large(key, value.dot, value.large.as_ref())?,
                 false => p13_integrity::check(&value.value)?,
             };
             p13_integrity::check_about(write, &value.about)?;
@@ -357,8 +357,8 @@ impl World {
             }
         }
         p3_siblings::check(oracle, &seen)?;
-        self.judge_expiry(read, done)?;
-        self.judge_strict_read(read, clock.as_deref().unwrap_or_default())?;
+        self.check_expiry(read, done)?;
+        self.check_strict_read(read, clock.as_deref().unwrap_or_default())?;
         if self.plan.rule == Rule::LossyLww {
             // The context covers versions that lost and are not returned, so P6 does not apply.
             p3_siblings::check_winner(&seen)?;
@@ -457,7 +457,7 @@ impl World {
     }
 
     /// Checks what a response claims about its keys.
-    fn judge_claims(&mut self, number: u16, attempt: Attempt, response: &Response) {
+    fn check_claims(&mut self, number: u16, attempt: Attempt, response: &Response) {
         let mut claims = Vec::new();
         match response {
             Response::Get(done) => claims.push((0, Claim::Read(done))),
@@ -488,17 +488,17 @@ impl World {
         let id = self.running[attempt.slot as usize].operation.id;
         for (index, claim) in claims {
             let key = self.running[attempt.slot as usize].operation.keys()[index];
-            let judgement = match claim {
+            let checked = match claim {
                 Claim::Read(done) => self
-                    .judge_read_claim(number, attempt, index, done)
+                    .check_read_claim(number, attempt, index, done)
                     .and_then(|()| {
-                        self.judge_quorum(id + index as u32, (done.owners, done.fallbacks))
+                        self.check_quorum(id + index as u32, (done.owners, done.fallbacks))
                     })
-                    .and_then(|()| self.judge_lasting(attempt, id + index as u32, done))
-                    .and_then(|()| self.judge_synced(attempt, key, done)),
-                Claim::Checked(dot) => self.judge_checked(number, attempt, index, dot),
+                    .and_then(|()| self.check_lasting(attempt, id + index as u32, done))
+                    .and_then(|()| self.check_synced(attempt, key, done)),
+                Claim::Checked(dot) => self.check_checked(number, attempt, index, dot),
             };
-            self.report(judgement, Some(number), Some(key));
+            self.report(checked, Some(number), Some(key));
         }
     }
 
@@ -519,7 +519,7 @@ impl World {
         held.collect()
     }
 
-    fn judge_read_claim(
+    fn check_read_claim(
         &mut self,
         number: u16,
         attempt: Attempt,
@@ -535,7 +535,7 @@ impl World {
         let Some((_, token)) = machines.iter().find(|(of, _)| *of == key) else { return Ok(()) };
         if self.is_begun_again(number, attempt) {
             let is_denied = !strict && !done.is_found() && done.complete;
-            return if is_denied { self.judge_complete(attempt, index) } else { Ok(()) };
+            return if is_denied { self.check_complete(attempt, index) } else { Ok(()) };
         }
         let needed = if strict { Reply::Complete } else { Reply::Usable };
         let silent = self.silent((number, *token), &self.known_by(number, key), needed);
@@ -551,18 +551,18 @@ impl World {
         self.reached.mark(Rare::NothingForCertain);
         if strict {
             // Any write that a majority of owners acknowledged is held by one of these.
-            let rows = self.rows_in(self.epoch_of(number), key, u8::MAX);
+            let rows = self.replica_sets_in(self.epoch_of(number), key, u8::MAX);
             return rows.iter().try_for_each(|row| {
                 let replies = row.owners.iter().filter(|owner| !silent.contains(owner)).count();
                 p14_honest_results::check_replies(replies, row.owners.len().div_ceil(2))
             });
         }
         p14_honest_results::check_all_replied(&silent)?;
-        self.judge_complete(attempt, index)
+        self.check_complete(attempt, index)
     }
 
     /// Checks a "not found" that claims to be complete.
-    fn judge_complete(&self, attempt: Attempt, index: usize) -> Result<(), Violation> {
+    fn check_complete(&self, attempt: Attempt, index: usize) -> Result<(), Violation> {
         let key = self.running[attempt.slot as usize].operation.keys()[index];
         let oracle = &self.oracle[usize::from(key)];
         match oracle.has_expiries() {
@@ -571,7 +571,7 @@ impl World {
         }
     }
 
-    fn judge_checked(
+    fn check_checked(
         &mut self,
         number: u16,
         attempt: Attempt,
@@ -608,7 +608,7 @@ impl World {
     }
 
     /// Checks whether enough owners durably hold what a strict read returns.
-    fn judge_lasting(
+    fn check_lasting(
         &self,
         attempt: Attempt,
         read: WriteId,
@@ -620,9 +620,9 @@ impl World {
         for value in &done.values {
             let Some(version) = oracle.version_of(shadow(value.dot)) else { continue };
             let has_it = |owner: &&u16| self.holders.ever(**owner, row.key).contains(version);
-            let judgements = self.epochs_since(began_in).map(|epoch| {
-                self.rows_in(epoch, row.key, u8::MAX).iter().try_for_each(
-                    |Row { owners, .. }| {
+            let checks = self.epochs_since(began_in).map(|epoch| {
+                self.replica_sets_in(epoch, row.key, u8::MAX).iter().try_for_each(
+                    |ReplicaSet { owners, .. }| {
                         let (copies, needed) = (
                             owners.iter().filter(has_it).count(),
                             lasting(owners.len(), row.quorum),
@@ -631,13 +631,13 @@ impl World {
                     },
                 )
             });
-            judgements.reduce(Result::or).unwrap_or(Ok(()))?;
+            checks.reduce(Result::or).unwrap_or(Ok(()))?;
         }
         Ok(())
     }
 
     /// Checks whether some node has synced each version that a session's read returns.
-    fn judge_synced(&self, attempt: Attempt, key: u16, done: &GetDone) -> Result<(), Violation> {
+    fn check_synced(&self, attempt: Attempt, key: u16, done: &GetDone) -> Result<(), Violation> {
         if !self.running[attempt.slot as usize].in_session {
             return Ok(());
         }
@@ -648,7 +648,7 @@ impl World {
     }
 
     /// Checks a strict read by the clock of its context, and records its result for later strict reads.
-    fn judge_strict_read(&mut self, read: WriteId, clock: &[(u64, u64)]) -> Result<(), Violation> {
+    fn check_strict_read(&mut self, read: WriteId, clock: &[(u64, u64)]) -> Result<(), Violation> {
         let Some(row) = self.history.row(read).filter(|row| row.strict) else { return Ok(()) };
         let key = row.key;
         let owed = self.holders.left(key, &row.told);
@@ -680,12 +680,12 @@ impl World {
     fn receive_update(&mut self, write: WriteId, done: &UpdateDone) {
         let Some(row) = self.history.row(write) else { return };
         let key = row.key;
-        let judgement = self.judge_update(key, write, done);
-        self.report(judgement, None, Some(key));
+        let checked = self.check_update(key, write, done);
+        self.report(checked, None, Some(key));
         self.end_row(write, Outcome::Ok);
     }
 
-    fn judge_update(
+    fn check_update(
         &mut self,
         key: u16,
         write: WriteId,
@@ -702,7 +702,7 @@ impl World {
         }
         match &done.value {
             // The returned value includes at least the operation itself.
-            Some(value) => self.judge_value(key, value, &BTreeSet::from([write])),
+            Some(value) => self.check_value(key, value, &BTreeSet::from([write])),
             None => Ok(()),
         }
     }
@@ -724,17 +724,17 @@ impl World {
             _ => Joined::Set { elements: Vec::new() },
         };
         let clock = done.context.as_ref().map(|context| self.open(key, context)).transpose();
-        let judgement = clock
+        let checked = clock
             .map(|clock| Seen { clock: clock.unwrap_or_default(), live: Vec::new() })
             .inspect(|seen| self.watch_read(read, seen))
-            .and_then(|seen| self.judge_strict_read(read, &seen.clock))
-            .and_then(|()| self.judge_value(key, done.value.as_ref().unwrap_or(&nothing), &must));
-        self.report(judgement, None, Some(key));
+            .and_then(|seen| self.check_strict_read(read, &seen.clock))
+            .and_then(|()| self.check_value(key, done.value.as_ref().unwrap_or(&nothing), &must));
+        self.report(checked, None, Some(key));
         self.end_row(read, Outcome::Ok);
     }
 
     /// Checks a counter or set that was returned: it must include the writes in `must`.
-    fn judge_value(
+    fn check_value(
         &self,
         key: u16,
         value: &Joined,
@@ -782,7 +782,7 @@ impl World {
         let held = |key| {
             let epochs = self.epochs_since(oldest.unwrap_or(0));
             let owners: Vec<u16> =
-                epochs.flat_map(|it| self.left_of(it, &it.layout, key)).collect();
+                epochs.flat_map(|it| self.remaining_owners(it, &it.layout, key)).collect();
             self.holders.held_by_all(&owners, key)
         };
         (0..self.plan.topology.keys).map(held).collect()
@@ -801,7 +801,8 @@ impl World {
 
     /// For each key, the versions that most of its owners hold durably.
     pub(crate) fn held_by_most(&self) -> Vec<Bits> {
-        let held = |key| self.holders.held_by_most(&self.row(self.view.layout(), key).0, key);
+        let held =
+            |key| self.holders.held_by_most(&self.preference_list(self.view.layout(), key).0, key);
         (0..self.plan.topology.keys).map(held).collect()
     }
 
@@ -841,8 +842,9 @@ impl World {
         }
         // A node that has become an owner since may answer alone, and may have missed writes that were made during its copy.
         let has_new_owner = |key: usize| {
-            let mut rows =
-                self.epochs_since(running.asked_in).map(|it| self.row(&it.layout, key as u16).0);
+            let mut rows = self
+                .epochs_since(running.asked_in)
+                .map(|it| self.preference_list(&it.layout, key as u16).0);
             let first = rows.next().unwrap_or_default();
             rows.flatten().any(|owner| !first.contains(&owner))
         };
@@ -861,7 +863,7 @@ impl World {
             .map(|(key, _)| self.keys[key].as_bytes())
             .filter(|key| !is_rolled_up(key))
             .collect();
-        let mut judgement = p1_acknowledged_writes::check_page(&page)
+        let mut checked = p1_acknowledged_writes::check_page(&page)
             .and_then(|()| p1_acknowledged_writes::check_listed(&page, &certain));
         let was_written = |key| {
             Self::number_of_key(key)
@@ -869,7 +871,7 @@ impl World {
         };
         if let Some(item) = done.items.iter().find(|item| !was_written(&item.key)) {
             let what = format!("a listing contains {}, which was never written", item.key);
-            judgement = Err(Violation::new(Property::P13, what));
+            checked = Err(Violation::new(Property::P13, what));
         }
         let (owed, partial) = (!certain.is_empty(), !done.uncovered.is_empty());
         if owed {
@@ -878,7 +880,7 @@ impl World {
         if partial {
             self.reached.mark(Rare::ListingPartial);
         }
-        self.report(judgement, None, None);
+        self.report(checked, None, None);
     }
 }
 

@@ -90,8 +90,8 @@ impl World {
     }
 
     /// Checks the streaming progress that a node is about to save: a bookmark, or completion.
-    pub(crate) fn judge_copy(&mut self, number: u16, kept: &Kept) {
-        if self.harm.doomed.contains(&number) {
+    pub(crate) fn check_copy(&mut self, number: u16, kept: &Kept) {
+        if self.budget.failed.contains(&number) {
             // Peers ignore a lost node that has restarted, and its copies are not tracked.
             return;
         }
@@ -114,15 +114,16 @@ impl World {
             }
             let oracle = &self.oracle[usize::from(key)];
             let here = oracle.with_reclaimed(here);
-            let judgement =
+            let checked =
                 p11_transitions::check_copied(oracle, source, &owed, &here, kept.is_done());
-            self.report(judgement, Some(number), Some(key));
+            self.report(checked, Some(number), Some(key));
         }
     }
 
     /// Whether a tombstone removal is pending at this node. P8 checks the removal once it is durable.
     fn is_removing_tombstone(&self, number: u16, key: u16) -> bool {
-        let pending = self.nodes[usize::from(number)].life.iter().flat_map(|life| &life.pending);
+        let pending =
+            self.nodes[usize::from(number)].process.iter().flat_map(|process| &process.pending);
         let mut of_record = pending.filter(|one| (one.key, one.shelf) == (key, Shelf::Owned));
         of_record.any(|one| one.released.is_some() && one.handed_to.is_none())
     }
@@ -144,14 +145,14 @@ impl World {
     }
 
     /// Records the other owners' versions when a store starts rebuilding, and checks that it holds them all when it finishes.
-    pub(crate) fn judge_refill(&mut self, number: u16, event: &StoreEvent) {
+    pub(crate) fn check_rebuild(&mut self, number: u16, event: &StoreEvent) {
         match event {
             StoreEvent::Refilling { .. } => {
                 self.log(Some(number), None, || "its store starts rebuilding".to_owned());
-                self.explanations.note_refilling(number);
+                self.explanations.note_rebuilding(number);
                 self.disturb_watches(number, None);
-                if let Some(life) = self.life(number) {
-                    life.rebuild = Some(Rebuild::default());
+                if let Some(process) = self.process(number) {
+                    process.rebuild = Some(Rebuild::default());
                 }
                 let owed = self.owed_to(number);
                 // Where the simulator has removed a tombstone here but not at every owner, the rebuild rightly brings it back.
@@ -169,7 +170,8 @@ impl World {
                     let here = self.holders.now(number, owed.key);
                     // A node that has missed a layout change rebuilds again when it learns of it.
                     let epoch = self.epoch_of(number);
-                    let serves = self.left_of(epoch, &epoch.layout, owed.key).contains(&number);
+                    let serves =
+                        self.remaining_owners(epoch, &epoch.layout, owed.key).contains(&number);
                     serves
                         && epoch.number >= owed.epoch
                         && owed.versions().first_missing_from(&here).is_some()
@@ -177,7 +179,7 @@ impl World {
                 let keys: BTreeSet<u16> = owed.iter().map(|owed| owed.key).collect();
                 self.losses.insert(number, owed);
                 keys.into_iter().for_each(|key| self.ask_for_owed(number, key));
-                (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
+                (0..self.plan.topology.keys).for_each(|key| self.check_findable(key));
             }
             StoreEvent::Read { token, result: Ok(held), synced, .. }
                 if *synced || held.is_none() =>
@@ -188,7 +190,7 @@ impl World {
                     // Reclaimed versions need not come back.
                     let oracle = &self.oracle[usize::from(key)];
                     let here = oracle.with_reclaimed(oracle.recorded(&held));
-                    self.judge_owed(number, key, &here);
+                    self.check_owed(number, key, &here);
                 }
             }
             _ => {}
@@ -202,18 +204,18 @@ impl World {
             self.record_of(self.keys[usize::from(key)].clone()),
         );
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            life.shard.submit(life.time(now), StoreRequest::Read { token, key: record });
+        if let Some(process) = &mut self.nodes[usize::from(number)].process {
+            process.shard.submit(process.time(now), StoreRequest::Read { token, key: record });
         }
     }
 
-    fn judge_owed(&mut self, number: u16, key: u16, here: &Bits) {
+    fn check_owed(&mut self, number: u16, key: u16, here: &Bits) {
         let owed = self.losses.get(&number).into_iter().flatten().filter(|owed| owed.key == key);
-        let judgements: Vec<_> = owed
+        let checks: Vec<_> = owed
             .map(|owed| p1_acknowledged_writes::check_refilled(&owed.versions(), here))
             .collect();
-        for judgement in judgements {
-            self.report(judgement, Some(number), Some(key));
+        for checked in checks {
+            self.report(checked, Some(number), Some(key));
         }
     }
 

@@ -62,7 +62,7 @@ impl World {
             Ok(key) => key,
             Err(violation) => return self.report(Err(violation), Some(number), None),
         };
-        self.judge_request(number, key, request);
+        self.check_request(number, key, request);
         if record.space == Space::Owned && change.is_none() {
             self.explanations.note_reclaiming(number, key);
         }
@@ -95,19 +95,19 @@ impl World {
             released,
             uploads,
         };
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            life.pending.push_back(pending);
+        if let Some(process) = &mut self.nodes[usize::from(number)].process {
+            process.pending.push_back(pending);
         }
     }
 
     /// Checks a request about a key, if it ends a hint or a repair.
-    fn judge_request(&mut self, number: u16, key: u16, request: &StoreRequest) {
+    fn check_request(&mut self, number: u16, key: u16, request: &StoreRequest) {
         match request {
             StoreRequest::EndHint { target, set, .. } => {
-                self.judge_release(number, key, *target, &seen(set));
+                self.check_release(number, key, *target, &seen(set));
             }
             StoreRequest::Write { token, write: StoreWrite::Heal { .. }, .. } => {
-                self.judge_repair(number, token.0, key);
+                self.check_repair(number, token.0, key);
             }
             StoreRequest::Write { key, hint: Some(_), .. } => {
                 self.reached.mark(Rare::HintHeld);
@@ -122,33 +122,33 @@ impl World {
         let StoreWrite::Update { operation, change, .. } = update else { return None };
         let write = write_of(*operation);
         if let Change::Stamped(stamping) = change {
-            let judgement = self.judge_stamp((number, key), write, stamping.wall_ms);
-            self.report(judgement, Some(number), Some(key));
+            let checked = self.check_stamp((number, key), write, stamping.wall_ms);
+            self.report(checked, Some(number), Some(key));
         }
         Some(write)
     }
 
     /// Checks an event of a node's store.
-    pub(crate) fn judge_event(&mut self, number: u16, event: &StoreEvent) {
+    pub(crate) fn check_event(&mut self, number: u16, event: &StoreEvent) {
         self.digest_event(number, event);
         match event {
             StoreEvent::Applied { token, set, minted, changed } => {
                 self.note_applied(number, *token, set, (minted.as_ref(), *changed));
             }
             StoreEvent::Durable { token } => {
-                let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
-                let waiting = life
+                let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
+                let waiting = process
                     .pending
                     .iter()
                     .position(|one| one.token == *token && one.covered.is_some());
-                let Some(pending) = waiting.and_then(|index| life.pending.remove(index)) else {
+                let Some(pending) = waiting.and_then(|index| process.pending.remove(index)) else {
                     return;
                 };
                 let Pending { key, covered, changed, released, uploads, handed_to, shelf, .. } =
                     pending;
                 if let Some(record) = released {
                     match handed_to {
-                        Some(owners) => self.judge_handed((number, key, shelf), &owners),
+                        Some(owners) => self.check_handover((number, key, shelf), &owners),
                         None if shelf == Shelf::Owned => self.note_reclaimed(number, key),
                         None => {}
                     }
@@ -158,7 +158,7 @@ impl World {
                     }
                     return self.let_go(number, key, &record);
                 }
-                self.judge_hoard(number);
+                self.check_hint_bytes(number);
                 if changed && shelf == Shelf::Owned {
                     self.holders.write_anew(number, key);
                 }
@@ -169,24 +169,25 @@ impl World {
                 self.hold_uploads(number, &uploads);
                 self.log(Some(number), Some(key), || "its change is durable".to_owned());
             }
-            StoreEvent::HintDropped { key } => self.judge_drop(number, key),
+            StoreEvent::HintDropped { key } => self.check_drop(number, key),
             StoreEvent::HintReadable { .. } => self.reached.mark(Rare::HintReadable),
             StoreEvent::Refused { token, reason } => {
                 if *reason == StoreRefusal::HintsFull {
                     self.reached.mark(Rare::HintRefused);
                 }
-                let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
-                let waiting = life.pending.iter().position(|one| {
+                let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
+                let waiting = process.pending.iter().position(|one| {
                     one.token == *token && (one.covered.is_none() || one.released.is_some())
                 });
-                let key = waiting.and_then(|index| life.pending.remove(index)).map(|one| one.key);
+                let key =
+                    waiting.and_then(|index| process.pending.remove(index)).map(|one| one.key);
                 self.log(Some(number), key, || format!("its store refuses: {reason}"));
             }
             StoreEvent::Damage(notice) => self.note_damage(number, notice),
             StoreEvent::Poisoned { reason } => {
                 self.log(Some(number), None, || format!("its store is poisoned: {reason}"));
             }
-            _ => self.judge_refill(number, event),
+            _ => self.check_rebuild(number, event),
         }
     }
 
@@ -198,14 +199,14 @@ impl World {
         set: &VersionSet,
         (minted, changed): (Option<&MintedDot>, bool),
     ) {
-        let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
+        let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
         let is_waiting = |one: &Pending| one.token == token && one.covered.is_none();
-        let Some(index) = life.pending.iter().position(is_waiting) else { return };
-        let Pending { key, write, is_of_upload, .. } = life.pending[index];
-        life.served = true;
+        let Some(index) = process.pending.iter().position(is_waiting) else { return };
+        let Pending { key, write, is_of_upload, .. } = process.pending[index];
+        process.served = true;
         minted.filter(|_| is_of_upload).inspect(|begun| self.note_upload(key, begun.dot.actor));
         let minted = minted.filter(|_| !is_of_upload);
-        let covered = match self.judge_applied(number, key, write, set, minted, changed) {
+        let covered = match self.check_applied(number, key, write, set, minted, changed) {
             Ok(covered) => covered,
             Err(violation) => return self.report(Err(violation), Some(number), Some(key)),
         };
@@ -214,8 +215,8 @@ impl World {
             manifest.inspect(|manifest| self.note_manifest(minted.dot, manifest));
             self.note_mint(number, key, minted.dot, (token.0, write));
         }
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            let pending = &mut life.pending[index];
+        if let Some(process) = &mut self.nodes[usize::from(number)].process {
+            let pending = &mut process.pending[index];
             pending.uploads = set.uploads().map(|upload| upload.id).collect();
             pending.covered = Some(covered);
             pending.changed = changed;
@@ -241,7 +242,7 @@ impl World {
     }
 
     /// Checks a change that was applied, and returns the versions that the record's clock covers.
-    fn judge_applied(
+    fn check_applied(
         &mut self,
         number: u16,
         key: u16,
@@ -253,8 +254,8 @@ impl World {
         let seen = seen(set);
         self.note_lapses(key);
         if let (Some(minted), Some(write)) = (minted, write) {
-            self.judge_mint(number, key, write, minted, &seen)?;
-            self.judge_minted_expiry(key, write, shadow(minted.dot), set)?;
+            self.check_mint(number, key, write, minted, &seen)?;
+            self.check_minted_expiry(key, write, shadow(minted.dot), set)?;
         } else if minted.is_some() {
             return Err(Violation::new(Property::P5, "a merge minted a dot".to_owned()));
         }
@@ -279,7 +280,7 @@ impl World {
     }
 
     /// Checks a mint and registers it with its shadow past.
-    fn judge_mint(
+    fn check_mint(
         &mut self,
         number: u16,
         key: u16,
@@ -355,7 +356,7 @@ impl World {
     }
 
     /// Checks the timestamp of a write in a last-write-wins bucket.
-    fn judge_stamp(
+    fn check_stamp(
         &self,
         (number, key): (u16, u16),
         write: WriteId,
@@ -373,15 +374,15 @@ impl World {
         let most_ms = limits::CLOCK_SKEW_MS + SLACK_MS;
         // A retry is stamped before it asks for earlier attempts, which may take half its time.
         let ages_ms = (0..=(now_ns - invoked_ns) / 1_000_000).step_by(100);
-        let judgements = ages_ms.map(|age_ms| {
+        let checks = ages_ms.map(|age_ms| {
             p14_honest_results::check_stamp(stamp_ms + age_ms, &owners_ms, &fallbacks_ms, most_ms)
         });
-        judgements.reduce(Result::or).unwrap_or(Ok(()))
+        checks.reduce(Result::or).unwrap_or(Ok(()))
     }
 
     /// Checks what a store recovered. Repair would hide a loss from later checks, so a copy of the store is read at once. A store that
     /// reports lost records is rebuilt and not checked here.
-    pub(crate) fn judge_opened(&mut self, number: u16, opened: &Store) {
+    pub(crate) fn check_opened(&mut self, number: u16, opened: &Store) {
         let node = &self.nodes[usize::from(number)];
         let mut keys: Vec<u16> = (0..self.plan.topology.keys).collect();
         let is_large = self.plan.large.is_some();
@@ -408,7 +409,7 @@ impl World {
                     continue;
                 };
                 let held = held.map(|set| seen(&set)).unwrap_or_else(Seen::default);
-                self.report(self.judge_kept(place, &held), Some(number), Some(key));
+                self.report(self.check_kept(place, &held), Some(number), Some(key));
                 let covered = self.oracle[usize::from(key)].covered(&held.clock);
                 found.union_with(&covered);
             }
@@ -421,22 +422,22 @@ impl World {
     }
 
     /// Checks that the owner has durably stored all versions of a hint before the fallback removes it.
-    fn judge_release(&mut self, number: u16, key: u16, target: NodeId, held: &Seen) {
+    fn check_release(&mut self, number: u16, key: u16, target: NodeId, held: &Seen) {
         let owner = self.number_of(target);
         let oracle = &self.oracle[usize::from(key)];
         let covered = oracle.covered(&held.clock);
         let given = self.holders.ever(owner, key);
-        let judgement = p9_hints::check_forgotten(oracle, &covered, &given, owner);
-        self.report(judgement, Some(number), Some(key));
+        let checked = p9_hints::check_forgotten(oracle, &covered, &given, owner);
+        self.report(checked, Some(number), Some(key));
     }
 
     /// Records a durable removal. A hint still counts as a copy if it is kept for another owner and no write to it is pending.
     fn let_go(&mut self, number: u16, key: u16, record: &RecordKey) {
-        let Some(life) = &self.nodes[usize::from(number)].life else { return };
+        let Some(process) = &self.nodes[usize::from(number)].process else { return };
         let shelf = shelf_of(record);
         let is_again =
             |one: &Pending| (one.key, one.shelf) == (key, shelf) && one.released.is_none();
-        if !life.shard.holds_hint(record) || life.pending.iter().any(is_again) {
+        if !process.shard.holds_hint(record) || process.pending.iter().any(is_again) {
             // With a write pending, the remaining copy is uncertain and does not count.
             self.holders.let_go(number, key, shelf);
             self.lose_uploads(number, Some(key));
@@ -465,7 +466,7 @@ impl World {
     }
 
     /// Checks a hint that a store dropped because of its age or for lack of space.
-    fn judge_drop(&mut self, number: u16, record: &RecordKey) {
+    fn check_drop(&mut self, number: u16, record: &RecordKey) {
         self.reached.mark(Rare::HintDropped);
         let Ok(key) = Self::number_of_key(&record.key) else { return };
         let oracle = &self.oracle[usize::from(key)];
@@ -473,7 +474,11 @@ impl World {
         let as_owner = |node| self.holders.ever_on(node, key, Shelf::Owned);
         let ever: Vec<_> = (0..self.plan.topology.nodes).map(as_owner).collect();
         let held = self.holders.ever_on(number, key, Shelf::Hinted);
-        let rows = self.epochs.chosen.values().map(|epoch| self.row(&epoch.layout, key).0.len());
+        let rows = self
+            .epochs
+            .chosen
+            .values()
+            .map(|epoch| self.preference_list(&epoch.layout, key).0.len());
         let shortest = rows.min().unwrap_or(0);
         // A version that another one here replaced is not held any more, so it is not lost.
         let is_replaced =
@@ -494,15 +499,17 @@ impl World {
             };
             (version, (0..self.plan.topology.nodes).filter(has_copy).count(), needed.min(shortest))
         });
-        let judgement = p9_hints::check_dropped(oracle, counted);
-        self.report(judgement, Some(number), Some(key));
+        let checked = p9_hints::check_dropped(oracle, counted);
+        self.report(checked, Some(number), Some(key));
         let (oracle, nodes) = (&self.oracle[usize::from(key)], self.plan.topology.nodes);
         self.holders.lose_key(number, nodes, key, oracle);
         self.holders.let_go(number, key, Shelf::Hinted);
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
+        if let Some(process) = &mut self.nodes[usize::from(number)].process {
             // Changes applied before the drop precede it in the log, so they are void once durable.
-            let applied =
-                life.pending.iter_mut().filter(|one| (one.key, one.shelf) == (key, Shelf::Hinted));
+            let applied = process
+                .pending
+                .iter_mut()
+                .filter(|one| (one.key, one.shelf) == (key, Shelf::Hinted));
             applied
                 .filter_map(|one| one.covered.as_mut())
                 .for_each(|covered| *covered = Bits::new());
@@ -512,14 +519,14 @@ impl World {
 
     /// Checks that a node still lists its durable hints. Only needed when their number fell.
     pub(crate) fn look_for_hints(&mut self, number: u16) {
-        let Some(life) = &mut self.nodes[usize::from(number)].life else { return };
-        if life.shard.is_rebuilding() {
+        let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
+        if process.shard.is_rebuilding() {
             // Hints are not listed during an index rebuild. Check all of them afterwards.
-            life.hinted = usize::MAX;
+            process.hinted = usize::MAX;
             return;
         }
-        let hinted = life.shard.hint_stats().keys;
-        if std::mem::replace(&mut life.hinted, hinted) <= hinted {
+        let hinted = process.shard.hint_stats().keys;
+        if std::mem::replace(&mut process.hinted, hinted) <= hinted {
             return;
         }
         for key in 0..self.plan.topology.keys {
@@ -528,24 +535,24 @@ impl World {
                 continue;
             }
             let record = self.record_of(self.keys[usize::from(key)].clone());
-            let Some(life) = &self.nodes[usize::from(number)].life else { return };
+            let Some(process) = &self.nodes[usize::from(number)].process else { return };
             let is_released =
-                life.pending.iter().any(|one| one.key == key && one.released.is_some());
-            let is_listed = life.shard.holds_hint(&record.in_space(Space::Hinted));
+                process.pending.iter().any(|one| one.key == key && one.released.is_some());
+            let is_listed = process.shard.holds_hint(&record.in_space(Space::Hinted));
             let oracle = &self.oracle[usize::from(key)];
-            let judgement = p9_hints::check_held(oracle, &durable, is_listed || is_released);
-            self.report(judgement, Some(number), Some(key));
+            let checked = p9_hints::check_held(oracle, &durable, is_listed || is_released);
+            self.report(checked, Some(number), Some(key));
         }
     }
 
     /// Checks the size limit of a node's hints.
-    fn judge_hoard(&mut self, number: u16) {
-        let Some(life) = &self.nodes[usize::from(number)].life else { return };
-        let stats = life.shard.hint_stats();
+    fn check_hint_bytes(&mut self, number: u16) {
+        let Some(process) = &self.nodes[usize::from(number)].process else { return };
+        let stats = process.shard.hint_stats();
         let taken = stats.bearing_bytes + stats.spare_bytes + stats.unread_bytes;
         let most = self.nodes[usize::from(number)].most_hint_bytes();
-        let judgement = p9_hints::check_bounded(taken, most);
-        self.report(judgement, Some(number), None);
+        let checked = p9_hints::check_bounded(taken, most);
+        self.report(checked, Some(number), None);
     }
 
     /// A tombstone GC round has durably removed a tombstone from a node.
@@ -555,8 +562,8 @@ impl World {
         if self.epoch_of(number).since > 0 {
             self.reached.mark(Rare::ReclaimedAfterChange);
         }
-        let judgement = p8_resurrection::check_reclaimed(&self.oracle[usize::from(key)], &covered);
-        self.report(judgement, Some(number), Some(key));
+        let checked = p8_resurrection::check_reclaimed(&self.oracle[usize::from(key)], &covered);
+        self.report(checked, Some(number), Some(key));
         if let Some(deleted_ms) = self.deleted_ms_ago(key, &covered) {
             let rest_ms = self.plan.reclaim.unwrap_or_default().rest_ms;
             self.report(
@@ -589,11 +596,11 @@ impl World {
         self.note_lapses(key);
         let oracle = &mut self.oracle[usize::from(key)];
         let covered = oracle.covered(&clock);
-        let judgement = p8_resurrection::check_spent(oracle, &covered);
+        let checked = p8_resurrection::check_spent(oracle, &covered);
         // Without these entries, nothing accounts for what their versions had replaced.
         let replaced = oracle.closure(covered.iter());
         oracle.reclaim(&replaced);
-        self.report(judgement, None, Some(key));
+        self.report(checked, None, Some(key));
         self.reached.mark(Rare::ClockPruned);
     }
 

@@ -24,7 +24,7 @@ impl World {
     /// Records an incoming message that begins a watch or answers a step.
     pub(crate) fn note_round(&mut self, number: u16, from: u16, frame: &PeerFrame) {
         let (now_ns, epoch) = (self.schedule.now_ns(), self.epoch_of(number).number);
-        let Some(rounds) = self.life(number).map(|life| &mut life.rounds) else { return };
+        let Some(rounds) = self.process(number).map(|process| &mut process.rounds) else { return };
         match &frame.message {
             PeerMessage::Reclaim { step } => {
                 if let ReclaimStep::Watch { class, partition, .. } = **step {
@@ -50,26 +50,27 @@ impl World {
 
     /// Marks watches as disturbed: those of one partition after a hint, or all after a loss of records.
     pub(crate) fn disturb_watches(&mut self, number: u16, of: Option<PartitionId>) {
-        let watches = self.life(number).into_iter().flat_map(|it| it.rounds.watches.values_mut());
+        let watches =
+            self.process(number).into_iter().flat_map(|it| it.rounds.watches.values_mut());
         for (partition, is_disturbed) in watches {
             *is_disturbed |= partition.is_some() && (of.is_none() || of == *partition);
         }
     }
 
     /// Checks an outgoing message that reports an undisturbed watch, or begins the fence or drop step.
-    pub(crate) fn judge_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+    pub(crate) fn check_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         match &frame.message {
             PeerMessage::Reclaimed { answer } => {
                 if matches!(**answer, ReclaimAnswer::Fenced { is_quiet: true }) {
-                    self.judge_quiet(number, (to, frame.token));
+                    self.check_quiet(number, (to, frame.token));
                 }
             }
             PeerMessage::Reclaim { step } => match **step {
                 ReclaimStep::Fence { class, partition, .. } => {
-                    self.judge_step((number, frame.token), (class, partition), false);
+                    self.check_step((number, frame.token), (class, partition), false);
                 }
                 ReclaimStep::Drop { class, partition, .. } => {
-                    self.judge_step((number, frame.token), (class, partition), true);
+                    self.check_step((number, frame.token), (class, partition), true);
                 }
                 ReclaimStep::Watch { .. } | ReclaimStep::Settle => {}
             },
@@ -77,13 +78,13 @@ impl World {
         }
     }
 
-    fn judge_quiet(&mut self, number: u16, round: (u16, u64)) {
-        let Some(life) = &self.nodes[usize::from(number)].life else { return };
-        let watch = life.rounds.watches.get(&round);
+    fn check_quiet(&mut self, number: u16, round: (u16, u64)) {
+        let Some(process) = &self.nodes[usize::from(number)].process else { return };
+        let watch = process.rounds.watches.get(&round);
         let is_undisturbed = watch.is_some_and(|(partition, is_disturbed)| {
             let holds_hint = |key: u16| {
                 !self.holders.now_on(number, key, Shelf::Hinted).is_empty()
-                    && !life.pending.iter().any(|one| one.key == key && one.released.is_some())
+                    && !process.pending.iter().any(|one| one.key == key && one.released.is_some())
                     && Some(self.partition_of(key).1) == *partition
             };
             !is_disturbed && !(0..self.plan.topology.keys).any(holds_hint)
@@ -91,16 +92,16 @@ impl World {
         self.report(p8_resurrection::check_quiet(is_undisturbed), Some(number), None);
     }
 
-    fn judge_step(&mut self, (leader, token): (u16, u64), of: (ClassId, PartitionId), drops: bool) {
+    fn check_step(&mut self, (leader, token): (u16, u64), of: (ClassId, PartitionId), drops: bool) {
         let (epoch, now_ns) = (self.epoch_of(leader).clone(), self.schedule.now_ns());
         let Some(row) = epoch.layout.preference(of.0, of.1) else { return };
         let rest_ns = self.plan.reclaim.unwrap_or_default().rest_ms * 1_000_000;
         for id in row.nodes().filter(|id| !epoch.gone.contains(id)) {
             let node = self.number_of(id);
-            let Some(life) = self.life(leader).filter(|_| node != leader) else { continue };
-            let answers = life.rounds.answers.get(&(token, node)).copied().unwrap_or_default();
-            let judgement = p8_resurrection::check_step(node, answers, (now_ns, rest_ns), drops);
-            self.report(judgement, Some(leader), None);
+            let Some(process) = self.process(leader).filter(|_| node != leader) else { continue };
+            let answers = process.rounds.answers.get(&(token, node)).copied().unwrap_or_default();
+            let checked = p8_resurrection::check_step(node, answers, (now_ns, rest_ns), drops);
+            self.report(checked, Some(leader), None);
         }
     }
 }

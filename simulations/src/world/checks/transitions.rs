@@ -7,7 +7,7 @@ use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::{RequestError, Space};
 
 use crate::bits::Bits;
-use crate::checkers::p11_transitions::{self, Row};
+use crate::checkers::p11_transitions::{self, ReplicaSet};
 use crate::checkers::{p9_hints, p10_epochs};
 use crate::holders::Shelf;
 use crate::oracle::WriteId;
@@ -53,11 +53,11 @@ impl World {
     }
 
     /// Checks that an outgoing reply does not serve a request from an earlier epoch.
-    pub(crate) fn judge_served(&mut self, number: u16, to: u16, frame: &PeerFrame) {
+    pub(crate) fn check_served(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         let asked_in = self.transitions.asked_in.get(&(number, to, frame.token));
         if let Some(asked_in) = asked_in.filter(|_| serves(&frame.message)) {
-            let judgement = p11_transitions::check_served(*asked_in, self.epoch_of(number).number);
-            self.report(judgement, Some(number), None);
+            let checked = p11_transitions::check_served(*asked_in, self.epoch_of(number).number);
+            self.report(checked, Some(number), None);
         }
     }
 
@@ -72,16 +72,16 @@ impl World {
     }
 
     /// The one or two replica sets of a key in an epoch, each with the copies that this quorum needs there.
-    pub(crate) fn rows_in(&self, epoch: &Epoch, key: u16, quorum: u8) -> Vec<Row> {
-        let old = self.row(&epoch.layout, key).0;
+    pub(crate) fn replica_sets_in(&self, epoch: &Epoch, key: u16, quorum: u8) -> Vec<ReplicaSet> {
+        let old = self.preference_list(&epoch.layout, key).0;
         let needed = usize::from(quorum).min(old.len());
-        let Some(target) = epoch.target() else { return vec![Row { owners: old, needed }] };
-        let new = self.row(target, key).0;
+        let Some(target) = epoch.target() else { return vec![ReplicaSet { owners: old, needed }] };
+        let new = self.preference_list(target, key).0;
         // The quorum must overlap those of the larger replica set after the switch.
         let of_new = needed + new.len().saturating_sub(old.len());
         // Removed owners are not required while new ones replace them.
-        let rows = [(self.left_of(epoch, &epoch.layout, key), needed), (new, of_new)];
-        rows.map(|(owners, needed)| Row { needed: needed.min(owners.len()), owners }).into()
+        let rows = [(self.remaining_owners(epoch, &epoch.layout, key), needed), (new, of_new)];
+        rows.map(|(owners, needed)| ReplicaSet { needed: needed.min(owners.len()), owners }).into()
     }
 
     /// The adopted epochs from `number` on. A request that began in that epoch is answered in one of them.
@@ -101,12 +101,12 @@ impl World {
         let is_astray = quorum == 1 && self.transitions.fallen_back.contains(write as usize);
         // The response has one owner count for both replica sets, although one of them may have needed a fallback.
         let minted_in = self.transitions.minted_in.get(&write).copied().unwrap_or(0);
-        let has_one_row = self.epochs_since(minted_in).all(|epoch| epoch.target().is_none());
-        !is_astray && (fallbacks == 0 || has_one_row && owners >= quorum)
+        let has_one_set = self.epochs_since(minted_in).all(|epoch| epoch.target().is_none());
+        !is_astray && (fallbacks == 0 || has_one_set && owners >= quorum)
     }
 
     /// Checks the copies of a write that is acknowledged.
-    pub(crate) fn judge_rows(&mut self, number: u16, write: WriteId) {
+    pub(crate) fn check_replica_sets(&mut self, number: u16, write: WriteId) {
         let minted_in = self.transitions.minted_in.get(&write).filter(|_| self.epochs.may_change);
         let (Some(row), Some(minted_in)) = (self.history.row(write), minted_in) else { return };
         let (key, oracle) = (row.key, &self.oracle[usize::from(row.key)]);
@@ -116,13 +116,13 @@ impl World {
             (0..self.plan.topology.nodes).filter(has).collect()
         };
         let (owners, fallbacks) = (nodes_with(Shelf::Owned), nodes_with(Shelf::Hinted).len());
-        let judgements = self.epochs_since(*minted_in).map(|epoch| {
-            let mut rows = self.rows_in(epoch, key, row.quorum);
+        let checks = self.epochs_since(*minted_in).map(|epoch| {
+            let mut rows = self.replica_sets_in(epoch, key, row.quorum);
             // A fallback may stand in for an owner that is gone: its hint goes to all the others.
-            rows[0].owners = self.row(&epoch.layout, key).0;
+            rows[0].owners = self.preference_list(&epoch.layout, key).0;
             p11_transitions::check_acknowledged(write, &rows, &owners, fallbacks).map(|()| rows)
         });
-        match judgements.reduce(Result::or) {
+        match checks.reduce(Result::or) {
             Some(Ok(rows)) if rows.first() != rows.last() => {
                 self.reached.mark(Rare::AcknowledgedInBothRows);
             }
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Checks a write that failed for lack of copies against the nodes that its error blames.
-    pub(crate) fn judge_refusal(&mut self, write: WriteId, began_in: u64, error: &RequestError) {
+    pub(crate) fn check_refusal(&mut self, write: WriteId, began_in: u64, error: &RequestError) {
         let (RequestError::Unavailable { causes, .. } | RequestError::AppliedBelowW { causes, .. }) =
             error.of_attempt()
         else {
@@ -143,34 +143,34 @@ impl World {
         let is_unstamped = self.plan.rule == Rule::LossyLww
             && matches!(error.of_attempt(), RequestError::Unavailable { .. });
         let lacks_clocks = |epoch: &Epoch, blamed: &[u16]| {
-            let (mut asked, fallbacks) = self.row(&epoch.layout, row.key);
+            let (mut asked, fallbacks) = self.preference_list(&epoch.layout, row.key);
             asked.extend(fallbacks);
             asked.retain(|node| !self.is_gone(epoch, *node));
             blamed.iter().all(|node| asked.contains(node)) && 2 * blamed.len() >= asked.len()
         };
         let blamed: Vec<u16> = causes.iter().map(|cause| self.number_of(cause.node)).collect();
         let key = row.key;
-        let judgements = self.epochs_since(began_in).map(|epoch| match epoch.former() {
+        let checks = self.epochs_since(began_in).map(|epoch| match epoch.former() {
             Some(_) if is_unstamped && lacks_clocks(epoch, &blamed) => Ok(()),
             Some(_) => {
-                let mut serving = self.rows_in(epoch, key, row.quorum).swap_remove(0);
+                let mut serving = self.replica_sets_in(epoch, key, row.quorum).swap_remove(0);
                 // An owner that is gone cannot serve, whether it is blamed or not.
                 serving.owners.retain(|node| blamed.contains(node) || !self.is_gone(epoch, *node));
                 p11_transitions::check_refused(write, &serving, &blamed)
             }
             None => Ok(()),
         });
-        let judgement = judgements.reduce(Result::or).unwrap_or(Ok(()));
-        self.report(judgement, None, Some(key));
+        let checked = checks.reduce(Result::or).unwrap_or(Ok(()));
+        self.report(checked, None, Some(key));
     }
 
     /// Checks that a strict read of a key would find every write that a majority of its owners acknowledged.
-    pub(crate) fn judge_findable(&mut self, key: u16) {
+    pub(crate) fn check_findable(&mut self, key: u16) {
         if !self.epochs.may_change {
             return;
         }
         let oracle = &self.oracle[usize::from(key)];
-        let owners = self.row(self.view.layout(), key).0;
+        let owners = self.preference_list(self.view.layout(), key).0;
         let held = |node: &u16| Some((*node, oracle.with_reclaimed(self.vouched_by(*node, key)?)));
         let whole: Vec<(u16, Bits)> =
             self.owners[usize::from(key)].iter().filter_map(held).collect();
@@ -178,7 +178,7 @@ impl World {
             self.history.row(*write).is_some_and(|row| 2 * usize::from(row.quorum) > self.copies())
         };
         let owed = self.holders.left(key, &self.acked_by_owners[usize::from(key)]);
-        let judgement =
+        let checked =
             owed.iter().map(|write| write as WriteId).filter(is_of_majority).try_for_each(
                 |write| {
                     let denying = whole.iter().filter(|(_, held)| !oracle.write_is_in(write, held));
@@ -186,30 +186,34 @@ impl World {
                     p11_transitions::check_findable(write, owners.len(), &denying)
                 },
             );
-        self.report(judgement, None, Some(key));
+        self.report(checked, None, Some(key));
     }
 
     /// An upper bound on the versions that a node could return; `None` if its reply would not count in the newest epoch.
     fn vouched_by(&self, number: u16, key: u16) -> Option<Bits> {
-        let life = self.nodes[usize::from(number)].life.as_ref()?;
+        let process = self.nodes[usize::from(number)].process.as_ref()?;
         let hint = self.record_of(self.keys[usize::from(key)].clone()).in_space(Space::Hinted);
         let counts = self.epoch_of(number).number == self.view.epoch.number
-            && !life.shard.is_refilling()
-            && !life.shard.holds_hint(&hint)
-            && !life.shard.doubts(&hint.in_space(Space::Owned))
+            && !process.shard.is_refilling()
+            && !process.shard.holds_hint(&hint)
+            && !process.shard.doubts(&hint.in_space(Space::Owned))
             && !self.holders.is_in_doubt(number, key);
         let mut held = self.holders.at_most(number, key).filter(|_| counts)?;
-        let applied = life.pending.iter().filter(|one| one.key == key);
+        let applied = process.pending.iter().filter(|one| one.key == key);
         applied.filter_map(|one| one.covered.as_ref()).for_each(|covered| held.union_with(covered));
         Some(held)
     }
 
     /// Checks the durable removal of a record or hint that was handed over to `owners`.
-    pub(crate) fn judge_handed(&mut self, (number, key, shelf): (u16, u16, Shelf), owners: &[u16]) {
+    pub(crate) fn check_handover(
+        &mut self,
+        (number, key, shelf): (u16, u16, Shelf),
+        owners: &[u16],
+    ) {
         let (oracle, held) =
             (&self.oracle[usize::from(key)], self.holders.now_on(number, key, shelf));
         let given = |owner: &u16| (*owner, oracle.with_reclaimed(self.holders.given(*owner, key)));
-        let judgement = match shelf {
+        let checked = match shelf {
             Shelf::Owned => {
                 self.reached.mark(Rare::StrayHandedOver);
                 p10_epochs::check_released(
@@ -227,6 +231,6 @@ impl World {
                 })
             }
         };
-        self.report(judgement, Some(number), Some(key));
+        self.report(checked, Some(number), Some(key));
     }
 }

@@ -11,7 +11,7 @@ use crate::limits;
 use crate::oracle::{Seen, WriteId};
 use crate::plan::{Action, Operation, OperationKind};
 use crate::scenario::{Look, Record, Sighting, Work};
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// A read is compared with this many of its key's latest writes. Earlier writes are in their past, or were missed with them.
 const WRITES_COMPARED: usize = 8;
@@ -52,7 +52,7 @@ impl Watch {
     /// The writes of a key that were acknowledged before a time, the latest first.
     fn before(&self, key: u16, at_ns: u64) -> impl Iterator<Item = WriteId> {
         let writes = self.acknowledged.get(&key).into_iter().flatten().rev();
-        writes.filter(move |(heard_ns, _)| *heard_ns <= at_ns).map(|(_, write)| *write)
+        writes.filter(move |(acked_ns, _)| *acked_ns <= at_ns).map(|(_, write)| *write)
     }
 }
 
@@ -79,8 +79,8 @@ impl World {
 
     /// Schedules the first sample, if the plan is measured.
     pub(crate) fn begin_watch(&mut self) {
-        if let Some(lifelike) = self.plan.lifelike.as_ref().filter(|it| it.probe.is_none()) {
-            self.schedule.push(lifelike.begins_at_us * 1_000, 0, Happening::Look);
+        if let Some(timing) = self.plan.lifelike.as_ref().filter(|it| it.probe.is_none()) {
+            self.schedule.push(timing.begins_at_us * 1_000, 0, Event::Look);
         }
     }
 
@@ -97,14 +97,14 @@ impl World {
 
     /// Records an acknowledged write, and schedules the staleness probe if there is one.
     pub(crate) fn watch_write(&mut self, id: WriteId, key: u16) {
-        let Some(lifelike) = &self.plan.lifelike else { return };
+        let Some(timing) = &self.plan.lifelike else { return };
         self.watch.acknowledged.entry(key).or_default().push((self.schedule.now_ns(), id));
-        if let Some(probe) = &lifelike.probe {
+        if let Some(probe) = &timing.probe {
             let (kind, timeout_us) = (OperationKind::Get { key }, limits::PROBE_TIMEOUT_US);
             let (id, quorum, strict) = (id + 1, probe.r, false);
             let read =
                 Operation { id, client: 0, node: 0, kind, quorum, strict, timeout_us, retries: 0 };
-            let read = Happening::Sprung(Box::new(Action::Operation(read)));
+            let read = Event::Triggered(Box::new(Action::Operation(read)));
             self.after(probe.after_us * 1_000, read);
         }
     }
@@ -154,12 +154,12 @@ impl World {
         let is_changing = self.is_changing();
         let is_well = present.iter().all(|node| {
             self.nodes[usize::from(*node)].is_awake()
-                && !self.is_refilling(*node)
+                && !self.is_rebuilding(*node)
                 && self.has_safe_values(*node)
                 && self.peers_of(*node).len() + 1 >= present.len()
         });
-        let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
-        let work = lives.map(|life| work_of(&life.engine.stats()));
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let work = processes.map(|process| work_of(&process.engine.stats()));
         let work = work.fold(self.watch.past, |all, one| all.with(one, u64::saturating_add));
         let before = *self.watch.before.get_or_insert(work);
         self.watch.record.work = work.with(before, u64::saturating_sub);
@@ -175,7 +175,7 @@ impl World {
             is_changing,
             is_complete: is_well && behind == 0 && hints == 0 && !is_changing,
         });
-        self.after(limits::LOOK_EVERY_US * 1_000, Happening::Look);
+        self.after(limits::LOOK_EVERY_US * 1_000, Event::Look);
     }
 
     /// How many running nodes hold a key's latest settled write, and whether an owner lacks it that could still get it.

@@ -23,13 +23,13 @@ use kvorum_store::{
     open_fragments,
 };
 
-use crate::checkers::p17_dropping;
+use crate::checkers::p17_fragment_gc;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Plan};
 use crate::streams::Purpose;
 use crate::violation::{Property, Violation};
 use crate::world::checks::fragments::Unable;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The directory of the fragments on a node's disk.
 const DIRECTORY: &str = "fragments";
@@ -38,7 +38,7 @@ const DIRECTORY: &str = "fragments";
 pub(crate) const KEPT_FREE_BYTES: u64 = 4 << 20;
 
 /// The state of a running machine.
-pub(crate) struct BulkLife {
+pub(crate) struct BulkProcess {
     pub(crate) machine: Bulk,
     /// The first worker writes, seals and removes; the second runs all other jobs.
     workers: [FragmentWorker<SimFiles>; 2],
@@ -66,7 +66,7 @@ pub(crate) struct BulkLife {
     partitions: BTreeMap<PartId, PartitionId>,
 }
 
-impl BulkLife {
+impl BulkProcess {
     /// Whether the node reports that its values can survive the loss of another node.
     pub(crate) fn is_safe(&self) -> bool {
         self.machine.status().is_safe() && !self.is_stale
@@ -115,8 +115,12 @@ pub(crate) const HEALED_ROUND_MS: u64 = 1_000;
 const NEVER_MS: u64 = u64::MAX / 4_000_000;
 
 /// Short intervals and timeouts, so that a short run reaches states that take real nodes hours.
-fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool)) -> BulkOptions {
-    let rounds = |ms| if is_tending { ms } else { NEVER_MS };
+fn options(
+    plan: &Plan,
+    large: LargePlan,
+    (is_maintaining, is_healed): (bool, bool),
+) -> BulkOptions {
+    let rounds = |ms| if is_maintaining { ms } else { NEVER_MS };
     let planted = plan.planted.as_deref().and_then(Planted::named);
     if plan.lifelike.is_some() && !is_healed {
         return BulkOptions { planted, ..BulkOptions::default() };
@@ -138,12 +142,12 @@ fn options(plan: &Plan, large: LargePlan, (is_tending, is_healed): (bool, bool))
 
 impl World {
     /// The machine of a node that starts, if the plan has large values.
-    pub(crate) fn open_bulk(&mut self, number: u16) -> Result<Option<Box<BulkLife>>, FileError> {
+    pub(crate) fn open_bulk(&mut self, number: u16) -> Result<Option<Box<BulkProcess>>, FileError> {
         let Some(large) = self.plan.large else { return Ok(None) };
         let node = &self.nodes[usize::from(number)];
         let files = Arc::new(fragments_of(&node.files));
         let held = open_fragments(&*files)?;
-        self.judge_start(number, &held);
+        self.check_start(number, &held);
         let node = &self.nodes[usize::from(number)];
         let (seed, view) = (node.draw(Purpose::BulkSeed), self.view_of(number));
         // A machine that restarts within one process run must not repeat its random numbers.
@@ -154,10 +158,10 @@ impl World {
             ..FragmentOptions::default()
         };
         let worker = || FragmentWorker::new(Arc::clone(&files), kept);
-        Ok(Some(Box::new(BulkLife {
+        Ok(Some(Box::new(BulkProcess {
             machine: Bulk::new(
                 node.id,
-                options(&self.plan, large, (self.is_tending, self.healed)),
+                options(&self.plan, large, (self.is_maintaining, self.healed)),
                 seed,
                 Arc::clone(&view),
                 held,
@@ -178,37 +182,37 @@ impl World {
     }
 
     /// Restarts all bulk machines, with or without maintenance rounds.
-    pub(crate) fn restart_bulk(&mut self, is_tending: bool) {
-        self.is_tending = is_tending;
+    pub(crate) fn restart_bulk(&mut self, is_maintaining: bool) {
+        self.is_maintaining = is_maintaining;
         for number in 0..self.plan.topology.nodes {
             if self.bulk(number).is_none() {
                 continue;
             }
             let Ok(begun) = self.open_bulk(number) else { continue };
-            if let Some(life) = &mut self.nodes[usize::from(number)].life {
-                life.bulk = begun;
+            if let Some(process) = &mut self.nodes[usize::from(number)].process {
+                process.bulk = begun;
             }
             for peer in self.peers_of(number) {
-                self.hand_bulk(number, BulkInput::PeerUp(peer));
+                self.give_bulk_input(number, BulkInput::PeerUp(peer));
             }
             self.pump(number);
         }
     }
 
-    fn bulk(&mut self, number: u16) -> Option<&mut BulkLife> {
-        self.nodes[usize::from(number)].life.as_mut()?.bulk.as_deref_mut()
+    fn bulk(&mut self, number: u16) -> Option<&mut BulkProcess> {
+        self.nodes[usize::from(number)].process.as_mut()?.bulk.as_deref_mut()
     }
 
     /// Gives a bulk machine one input and executes the effects.
     pub(crate) fn feed_bulk(&mut self, number: u16, input: BulkInput) {
         if self.bulk(number).is_some() {
-            self.hand_bulk(number, input);
+            self.give_bulk_input(number, input);
             self.pump(number);
         }
     }
 
     /// Gives a bulk machine one input, and leaves the effects to the caller's `pump`.
-    pub(crate) fn hand_bulk(&mut self, number: u16, input: BulkInput) {
+    pub(crate) fn give_bulk_input(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         let Some(bulk) = self.bulk(number) else { return };
         let earlier = match &input {
@@ -229,11 +233,11 @@ impl World {
             _ => None,
         };
         bulk.machine.handle(now, input);
-        let offers = p17_dropping::check_offers_end(bulk.machine.has_abandoned_offer());
+        let offers = p17_fragment_gc::check_offers_end(bulk.machine.has_abandoned_offer());
         if let Some(earlier) = earlier {
             let (view, status) = (Arc::clone(&bulk.view), bulk.machine.status());
             if status.is_safe() && status.fragments > 0 {
-                self.judge_new_tolerance(number, &earlier.epoch, &view.epoch);
+                self.check_new_tolerance(number, &earlier.epoch, &view.epoch);
             }
         }
         self.report(offers, Some(number), None);
@@ -244,14 +248,14 @@ impl World {
         let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
         if let Some(bulk) = self.bulk(number).filter(|bulk| !bulk.is_stale) {
             bulk.is_stale = true;
-            self.after(left_ns, Happening::ShowView { node: number });
+            self.after(left_ns, Event::ShowView { node: number });
         }
     }
 
     /// Ends `withhold_views`.
     pub(crate) fn show_view(&mut self, number: u16) {
         let run = self.nodes[usize::from(number)].run;
-        if !self.is_deferred(number, run, Happening::ShowView { node: number })
+        if !self.is_deferred(number, run, Event::ShowView { node: number })
             && self.bulk(number).is_some_and(|bulk| std::mem::take(&mut bulk.is_stale))
         {
             self.feed_bulk(number, BulkInput::View(self.view_of(number)));
@@ -259,17 +263,17 @@ impl World {
     }
 
     /// Checks the engine's verdict on an upload and passes it to the bulk machine.
-    pub(crate) fn hear_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
+    pub(crate) fn handle_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
         self.log(Some(number), None, || format!("task {task:x} receives {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
         match (asked, &verdict) {
-            (Some((upload, _)), Verdict::Replaced) => self.judge_replaced(number, upload.0),
+            (Some((upload, _)), Verdict::Replaced) => self.check_replaced(number, upload.0),
             (Some((upload, then)), Verdict::Unknown | Verdict::Value { is_agreed: true, .. }) => {
-                self.judge_unanimous(number, upload, &then);
+                self.check_unanimous(number, upload, &then);
             }
             _ => {}
         }
-        self.hand_bulk(number, BulkInput::Judged { task, verdict });
+        self.give_bulk_input(number, BulkInput::Judged { task, verdict });
     }
 
     /// Routes a client request to the bulk machine or the engine, as the runtime does.
@@ -301,11 +305,11 @@ impl World {
                     let gone = view.map(|view| view.epoch.gone.clone()).unwrap_or_default();
                     self.promise(number, finish, &gone);
                 }
-                self.hand(number, Input::Client { client, request_id, request });
+                self.give_input(number, Input::Client { client, request_id, request });
             }
             BulkEffect::Ask { task, request } => {
                 let (client, request_id) = (ClientId::BULK, task);
-                self.hand(number, Input::Client { client, request_id, request });
+                self.give_input(number, Input::Client { client, request_id, request });
             }
             BulkEffect::Judge(judged) => {
                 let (upload, task) = (judged.upload, judged.number);
@@ -315,18 +319,22 @@ impl World {
                     bulk.seen.entry(upload).or_insert_with(|| bulk.up.clone());
                 }
                 self.log(Some(number), None, || format!("task {task:x} asks about {upload}"));
-                self.hand(number, Input::Judge(judged));
+                self.give_input(number, Input::Judge(judged));
             }
-            BulkEffect::Fragments(count) => self.hand(number, count.into()),
+            BulkEffect::Fragments(count) => self.give_input(number, count.into()),
             BulkEffect::Send { to, frame } => {
                 if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
-                    self.judge_confirmation(number, (upload.upload.0, part.0), holders);
+                    self.check_confirmation(number, (upload.upload.0, part.0), holders);
                 }
                 if let BulkMessage::Vouch { name, .. } = &frame.message {
                     let me = self.nodes[usize::from(number)].id;
                     let absent = self.bulk(number).and_then(|bulk| bulk.absent(me, name));
                     let absent = absent.map(|node| self.number_of(node));
-                    self.report(p17_dropping::check_offer(name.part.0, absent), Some(number), None);
+                    self.report(
+                        p17_fragment_gc::check_offer(name.part.0, absent),
+                        Some(number),
+                        None,
+                    );
                 }
                 let to = self.number_of(to);
                 self.log(Some(number), None, || {
@@ -349,8 +357,8 @@ impl World {
             self.network.send_fragment(sent_ns, from, to).into_iter().flatten()
         {
             let frame = frame.clone();
-            let happening = Happening::Fragment { from, to, connection, digest, frame };
-            self.after(at_ns.saturating_sub(now_ns), happening);
+            let event = Event::Fragment { from, to, connection, digest, frame };
+            self.after(at_ns.saturating_sub(now_ns), event);
         }
     }
 
@@ -367,7 +375,7 @@ impl World {
         if !self.network.delivers_fragment(now_ns, from, to, connection) {
             return;
         }
-        let again = Happening::Fragment { from, to, connection, digest, frame: frame.clone() };
+        let again = Event::Fragment { from, to, connection, digest, frame: frame.clone() };
         if self.is_deferred(to, run, again) {
             return;
         }
@@ -393,12 +401,12 @@ impl World {
         *free_ns = (*free_ns).max(now_ns) + took_ns;
         let done_ns = *free_ns;
         bulk.jobs.insert(job, what);
-        self.after(done_ns - now_ns, Happening::FragmentJob { node: number, run, job });
+        self.after(done_ns - now_ns, Event::FragmentJob { node: number, run, job });
     }
 
     /// A worker completes a job: its file operations happen, and the machine gets the result.
     pub(crate) fn finish_fragment_job(&mut self, number: u16, run: u32, job: u64) {
-        if self.is_deferred(number, run, Happening::FragmentJob { node: number, run, job }) {
+        if self.is_deferred(number, run, Event::FragmentJob { node: number, run, job }) {
             return;
         }
         let (node, now_ns) = (&self.nodes[usize::from(number)], self.schedule.now_ns());
@@ -429,7 +437,7 @@ impl World {
 
     /// A deadline of a machine is due, unless an earlier tick replaced this one.
     pub(crate) fn tick_bulk(&mut self, number: u16, run: u32) {
-        if self.is_deferred(number, run, Happening::BulkTick { node: number, run }) {
+        if self.is_deferred(number, run, Event::BulkTick { node: number, run }) {
             return;
         }
         let now_ns = self.schedule.now_ns();
@@ -447,8 +455,8 @@ impl World {
         let Some(next_ns) = bulk.machine.next_deadline() else { return };
         if bulk.tick_ns.is_none_or(|tick_ns| next_ns < tick_ns) {
             bulk.tick_ns = Some(next_ns);
-            let happening = Happening::BulkTick { node: number, run };
-            self.after(next_ns.saturating_sub(now_ns), happening);
+            let event = Event::BulkTick { node: number, run };
+            self.after(next_ns.saturating_sub(now_ns), event);
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::plan::{DetectorPlan, GossipPlan, IndexDamage};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// What one node's detector says of another node.
 #[derive(Debug)]
@@ -135,7 +135,7 @@ impl World {
         for (observer, target) in [(left, right), (right, left)] {
             let delay = self.notice_ns(observer, target);
             let delay = delay.unwrap_or_else(|| self.peer_views.delay_ns(observer, target));
-            self.after(delay, Happening::CheckPeer { observer, target });
+            self.after(delay, Event::CheckPeer { observer, target });
         }
     }
 
@@ -152,7 +152,7 @@ impl World {
     pub(crate) fn suspect(&mut self, observer: u16, target: u16, for_ns: u64) {
         self.peer_views.pair(observer, target).suspected_until_ns = self.schedule.now_ns() + for_ns;
         self.check_peer(observer, target);
-        self.after(for_ns, Happening::CheckPeer { observer, target });
+        self.after(for_ns, Event::CheckPeer { observer, target });
     }
 
     /// Whether `observer` could have a connection to `target` now.
@@ -231,13 +231,13 @@ impl World {
     }
 
     fn detector_mut(&mut self, number: u16) -> Option<&mut Detector> {
-        self.nodes[usize::from(number)].life.as_mut()?.detector.as_deref_mut()
+        self.nodes[usize::from(number)].process.as_mut()?.detector.as_deref_mut()
     }
 
     /// Whether a node's membership machine says that a peer is alive. Always true without machines.
     fn is_thought_alive(&self, observer: u16, target: u16) -> bool {
-        let life = self.nodes[usize::from(observer)].life.as_ref();
-        let detector = life.and_then(|life| life.detector.as_ref());
+        let process = self.nodes[usize::from(observer)].process.as_ref();
+        let detector = process.and_then(|process| process.detector.as_ref());
         let target = self.nodes[usize::from(target)].id;
         detector.is_none_or(|detector| detector.machine.alive().contains_key(&target))
     }
@@ -264,21 +264,21 @@ impl World {
         if !self.network.delivers(now_ns, from, to, connection) {
             return;
         }
-        let again = Happening::Datagram { from, to, connection, datagram: datagram.clone() };
+        let again = Event::Datagram { from, to, connection, datagram: datagram.clone() };
         if self.is_deferred(to, run, again) {
             return;
         }
         let peer = self.nodes[usize::from(from)].id;
         let Some(detector) = self.detector_mut(to) else { return };
-        let heard = detector.machine.datagram(now_ns, peer, &datagram);
-        let heard = heard.map_err(|error| Violation::new(Property::P13, error.to_string()));
-        self.report(heard, Some(to), None);
+        let handled = detector.machine.datagram(now_ns, peer, &datagram);
+        let handled = handled.map_err(|error| Violation::new(Property::P13, error.to_string()));
+        self.report(handled, Some(to), None);
         self.pump_detector(to);
     }
 
     /// A deadline of a membership machine is due, unless an earlier tick replaced this one.
     pub(crate) fn tick_detector(&mut self, number: u16, run: u32) {
-        if self.is_deferred(number, run, Happening::DetectorTick { node: number, run }) {
+        if self.is_deferred(number, run, Event::DetectorTick { node: number, run }) {
             return;
         }
         let now_ns = self.schedule.now_ns();
@@ -303,8 +303,8 @@ impl World {
         let Some(next_ns) = detector.machine.next_deadline() else { return };
         if detector.tick_ns.is_none_or(|tick_ns| next_ns < tick_ns) {
             detector.tick_ns = Some(next_ns);
-            let happening = Happening::DetectorTick { node: number, run };
-            self.after(next_ns.saturating_sub(now_ns), happening);
+            let event = Event::DetectorTick { node: number, run };
+            self.after(next_ns.saturating_sub(now_ns), event);
         }
     }
 
@@ -318,8 +318,8 @@ impl World {
                 for arrival in self.network.send_datagram(sent_ns, number, to).into_iter().flatten()
                 {
                     let (connection, datagram) = (arrival.connection, datagram.clone());
-                    let happening = Happening::Datagram { from: number, to, connection, datagram };
-                    self.after(arrival.at_ns.saturating_sub(now_ns), happening);
+                    let event = Event::Datagram { from: number, to, connection, datagram };
+                    self.after(arrival.at_ns.saturating_sub(now_ns), event);
                 }
             }
             MembershipOutput::Up(seed) => {
@@ -351,22 +351,22 @@ impl World {
         let watched = self.plan.gossip.is_some() && !self.detectors_stopped;
         if watched {
             let bound_ns = limits::NOTICE_WITHIN_MS * 1_000_000;
-            self.after(bound_ns, Happening::Absence(Absence::Before));
+            self.after(bound_ns, Event::Absence(Absence::Before));
         }
         watched
     }
 
     /// The bound has passed: checks which peers all machines consider alive, and takes the next step.
-    pub(crate) fn go_on_absence(&mut self, absence: Absence) {
+    pub(crate) fn continue_absence(&mut self, absence: Absence) {
         let Some(GossipPlan { node, dies }) = self.plan.gossip else { return };
         let bound_ns = limits::NOTICE_WITHIN_MS * 1_000_000;
         let now_ns = self.schedule.now_ns();
-        self.judge_views((absence == Absence::Gone).then_some(node));
+        self.check_views((absence == Absence::Gone).then_some(node));
         match absence {
             Absence::Before if dies => {
                 let index = IndexDamage::Whole;
-                self.end_life(node, Death { within_io: false, index, power: true });
-                self.after(bound_ns, Happening::Absence(Absence::Gone));
+                self.end_process(node, Death { within_io: false, index, power: true });
+                self.after(bound_ns, Event::Absence(Absence::Gone));
             }
             Absence::Before => {
                 for other in (0..self.plan.topology.nodes).filter(|other| *other != node) {
@@ -374,19 +374,19 @@ impl World {
                     self.network.cut(other, node, now_ns + bound_ns);
                 }
                 self.check_all_peers();
-                self.after(bound_ns, Happening::Absence(Absence::Gone));
+                self.after(bound_ns, Event::Absence(Absence::Gone));
             }
             Absence::Gone => {
                 self.start(node);
                 self.check_all_peers();
-                self.after(bound_ns, Happening::Absence(Absence::Back));
+                self.after(bound_ns, Event::Absence(Absence::Back));
             }
             Absence::Back => self.stop_detectors(),
         }
     }
 
     /// Checks which peers every machine considers alive, while `gone` is dead or cut off.
-    fn judge_views(&mut self, gone: Option<u16>) {
+    fn check_views(&mut self, gone: Option<u16>) {
         for observer in 0..self.plan.topology.nodes {
             if !self.nodes[usize::from(observer)].is_up() {
                 continue;
@@ -404,8 +404,8 @@ impl World {
                     }
                     (seen, expected)
                 });
-            let judgement = p19_liveness::check_members(&seen, &expected, limits::NOTICE_WITHIN_MS);
-            self.report(judgement, Some(observer), None);
+            let checked = p19_liveness::check_members(&seen, &expected, limits::NOTICE_WITHIN_MS);
+            self.report(checked, Some(observer), None);
         }
     }
 
@@ -413,8 +413,8 @@ impl World {
     fn stop_detectors(&mut self) {
         self.detectors_stopped = true;
         for node in &mut self.nodes {
-            if let Some(life) = &mut node.life {
-                life.detector = None;
+            if let Some(process) = &mut node.process {
+                process.detector = None;
             }
         }
         self.introduce_all();

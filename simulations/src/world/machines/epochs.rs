@@ -21,7 +21,7 @@ use crate::plan::{IndexDamage, Moment};
 use crate::reached::Rare;
 use crate::streams::Purpose;
 use crate::violation::Violation;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// By voter, the proposal that it had accepted.
 type Promises = BTreeMap<u16, Option<Accepted>>;
@@ -101,7 +101,7 @@ impl World {
     }
 
     /// The owners and the fallbacks of a key in a layout, including removed nodes.
-    pub(crate) fn row(&self, layout: &Layout, key: u16) -> (Vec<u16>, Vec<u16>) {
+    pub(crate) fn preference_list(&self, layout: &Layout, key: u16) -> (Vec<u16>, Vec<u16>) {
         let partition = self.record_of(self.keys[usize::from(key)].clone()).partition;
         let Some(row) = layout.preference(ClassId::default(), partition) else {
             return Default::default();
@@ -111,16 +111,16 @@ impl World {
     }
 
     /// The owners of a key in `layout`, without the nodes that `epoch` lists as removed.
-    pub(crate) fn left_of(&self, epoch: &Epoch, layout: &Layout, key: u16) -> Vec<u16> {
-        let (mut owners, _) = self.row(layout, key);
+    pub(crate) fn remaining_owners(&self, epoch: &Epoch, layout: &Layout, key: u16) -> Vec<u16> {
+        let (mut owners, _) = self.preference_list(layout, key);
         owners.retain(|node| !self.is_gone(epoch, *node));
         owners
     }
 
     /// The owners of a key in the serving layouts of an epoch, old before new, without removed nodes.
     pub(crate) fn owners_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
-        let mut owners = self.left_of(epoch, &epoch.layout, key);
-        let new = epoch.target().map(|target| self.left_of(epoch, target, key));
+        let mut owners = self.remaining_owners(epoch, &epoch.layout, key);
+        let new = epoch.target().map(|target| self.remaining_owners(epoch, target, key));
         let new: Vec<u16> = new.into_iter().flatten().filter(|it| !owners.contains(it)).collect();
         owners.extend(new);
         owners
@@ -128,7 +128,9 @@ impl World {
 
     /// The fallbacks and former owners of a key in both layouts of an epoch.
     pub(crate) fn others_in(&self, epoch: &Epoch, key: u16) -> Vec<u16> {
-        let rows = std::iter::once(&epoch.layout).chain(epoch.other()).map(|it| self.row(it, key));
+        let rows = std::iter::once(&epoch.layout)
+            .chain(epoch.other())
+            .map(|it| self.preference_list(it, key));
         let all: BTreeSet<u16> = rows.flat_map(|row| row.0.into_iter().chain(row.1)).collect();
         let owners = self.owners_in(epoch, key);
         all.into_iter().filter(|it| !owners.contains(it) && !self.is_gone(epoch, *it)).collect()
@@ -137,7 +139,8 @@ impl World {
     /// Gives all nodes each other's store ids, as cluster metadata does in a real cluster.
     pub(crate) fn introduce_stores(&mut self) {
         for node in &self.nodes {
-            self.epochs.name_store(node.id, node.life.as_ref().map(|life| life.shard.store_id()));
+            self.epochs
+                .name_store(node.id, node.process.as_ref().map(|process| process.shard.store_id()));
         }
         for number in self.present() {
             self.feed(number, Input::View(self.view_of(number)));
@@ -163,32 +166,35 @@ impl World {
     }
 
     /// Starts writing a node's epoch file.
-    pub(crate) fn begin_keeping(&mut self, number: u16, kept: Arc<Kept>) {
+    pub(crate) fn begin_epoch_write(&mut self, number: u16, kept: Arc<Kept>) {
         self.digest_place(number, 38);
         self.digest_wire(&*kept);
         self.note_chosen(number, &kept.epoch);
-        self.judge_copy(number, &kept);
+        self.check_copy(number, &kept);
         let (now_ns, mean_ns) = (self.schedule.now_ns(), self.plan.disk.commit_us * 1_000);
         let node = &mut self.nodes[usize::from(number)];
         let on_disk = node.kept.as_ref().map_or(0, |kept| kept.epoch.number);
         let earlier = node.kept.as_ref().filter(|_| on_disk == kept.epoch.number);
-        let judgement = p10_epochs::check_kept(on_disk, kept.epoch.number)
+        let checked = p10_epochs::check_kept(on_disk, kept.epoch.number)
             .and(earlier.map_or(Ok(()), |it| p10_epochs::check_next_vote(&it.vote, &kept.vote)));
         let usual_ns = node.keep_latency.exponential(5_000, mean_ns);
         let (took_ns, run) = (node.slowed(usual_ns, now_ns, node.slow_disk.1), node.run);
-        let earlier = node.life.as_mut().and_then(|life| life.keeping.replace(kept));
+        let earlier = node.process.as_mut().and_then(|process| process.epoch_write.replace(kept));
         assert!(earlier.is_none(), "an engine writes one epoch file at a time");
-        self.report(judgement, Some(number), None);
-        self.after(took_ns, Happening::Kept { node: number, run });
+        self.report(checked, Some(number), None);
+        self.after(took_ns, Event::Kept { node: number, run });
     }
 
     /// Completes the write of a node's epoch file.
-    pub(crate) fn end_keeping(&mut self, number: u16, run: u32) {
-        if self.is_deferred(number, run, Happening::Kept { node: number, run }) {
+    pub(crate) fn finish_epoch_write(&mut self, number: u16, run: u32) {
+        if self.is_deferred(number, run, Event::Kept { node: number, run }) {
             return;
         }
         let node = &mut self.nodes[usize::from(number)];
-        let Some(kept) = node.life.as_mut().and_then(|life| life.keeping.take()) else { return };
+        let Some(kept) = node.process.as_mut().and_then(|process| process.epoch_write.take())
+        else {
+            return;
+        };
         let before = node.kept.replace(kept.clone());
         self.epochs.note_vote(number, &kept.vote);
         self.log(Some(number), None, || {
@@ -199,11 +205,11 @@ impl World {
         });
         self.feed(number, Input::Kept);
         self.note_kept(number, before.as_deref(), &kept);
-        (0..self.plan.topology.keys).for_each(|key| self.judge_findable(key));
+        (0..self.plan.topology.keys).for_each(|key| self.check_findable(key));
     }
 
     /// Checks an outgoing vote against the disk. A later epoch on disk supersedes all votes.
-    pub(crate) fn judge_vote(&mut self, number: u16, frame: &PeerFrame) {
+    pub(crate) fn check_vote(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Voted { vote, has_taken, .. } = &frame.message else { return };
         let kept = self.nodes[usize::from(number)].kept.as_ref();
         if kept.is_none_or(|kept| kept.epoch.number <= frame.epoch) {
@@ -225,13 +231,14 @@ impl World {
     }
 
     /// Checks the first outgoing proposal of a ballot. The proposer sends no promise to itself, so that one is assumed.
-    pub(crate) fn judge_proposal(&mut self, number: u16, frame: &PeerFrame) {
+    pub(crate) fn check_proposal(&mut self, number: u16, frame: &PeerFrame) {
         let PeerMessage::Propose { ballot, epoch: Some(proposed) } = &frame.message else { return };
         let promises = self.epochs.promises.insert((frame.epoch, **ballot), None);
         let present = self.epoch_of(number);
         // A forced recovery has different voters and ignores accepted proposals.
-        let is_anew = proposed.lineage() > present.lineage();
-        let Some(promises) = promises.unwrap_or(Some(Promises::new())).filter(|_| !is_anew) else {
+        let is_forced = proposed.lineage() > present.lineage();
+        let Some(promises) = promises.unwrap_or(Some(Promises::new())).filter(|_| !is_forced)
+        else {
             return;
         };
         let voters: Vec<u16> = present.voters().into_iter().map(|id| self.number_of(id)).collect();
@@ -243,22 +250,24 @@ impl World {
             let mut allowed = own.map(|it| &it.0).filter(|it| it.ballot > highest.ballot);
             highest.epoch == *proposed || allowed.any(|it| it.epoch == *proposed)
         });
-        let judgement = p10_epochs::check_proposal((promised, voters.len()), is_adopted);
-        self.report(judgement, Some(number), None);
+        let checked = p10_epochs::check_proposal((promised, voters.len()), is_adopted);
+        self.report(checked, Some(number), None);
     }
 
     /// Checks a node that would now report its part of a change as done.
-    pub(crate) fn judge_duty(&mut self, number: u16) {
+    pub(crate) fn check_migration_done(&mut self, number: u16) {
         if !self.epochs.may_change {
             return;
         }
         let since = self.epoch_of(number).since;
-        let Some(life) = self.life(number).filter(|life| life.done != since) else { return };
-        if life.engine.duty().done {
-            life.done = since;
+        let Some(process) = self.process(number).filter(|process| process.done != since) else {
+            return;
+        };
+        if process.engine.duty().done {
+            process.done = since;
             self.epochs.done.insert((since, number));
             let epoch = self.epoch_of(number).clone();
-            self.judge_copy(number, &Kept { done: Some(since), ..Kept::new(0, epoch) });
+            self.check_copy(number, &Kept { done: Some(since), ..Kept::new(0, epoch) });
         }
     }
 
@@ -266,26 +275,26 @@ impl World {
     fn note_kept(&mut self, number: u16, before: Option<&Kept>, kept: &Kept) {
         let vote = before.map(|before| before.vote.clone()).unwrap_or_default();
         if kept.vote.accepted.is_some() && kept.vote.accepted != vote.accepted {
-            self.spring(Moment::Accepted, number);
+            self.fire_triggers(Moment::Accepted, number);
         } else if kept.vote.promised.is_some() && kept.vote.promised != vote.promised {
-            self.spring(Moment::Promised, number);
+            self.fire_triggers(Moment::Promised, number);
         }
         let epoch = &kept.epoch;
         let is_newly_done = kept.is_done() && before.is_none_or(|before| before.done != kept.done);
         let gains = |target: &Arc<Layout>| self.owns_more(number, target, &epoch.layout);
         if is_newly_done && epoch.target().is_some_and(gains) {
-            self.spring(Moment::Copied, number);
+            self.fire_triggers(Moment::Copied, number);
         }
     }
 
     /// Whether a node owns some key by one layout and not by the other.
     fn owns_more(&self, number: u16, one: &Layout, other: &Layout) -> bool {
-        let owns = |layout, key| self.row(layout, key).0.contains(&number);
+        let owns = |layout, key| self.preference_list(layout, key).0.contains(&number);
         (0..self.plan.topology.keys).any(|key| owns(one, key) && !owns(other, key))
     }
 
     /// Decides whether an epoch file survives a crash during its write.
-    pub(crate) fn interrupt_keeping(&mut self, number: u16, kept: Arc<Kept>) {
+    pub(crate) fn interrupt_epoch_write(&mut self, number: u16, kept: Arc<Kept>) {
         let node = &mut self.nodes[usize::from(number)];
         match node.draw(Purpose::KeepRemains) % 4 {
             0 => self.epochs.note_vote(number, &node.kept.insert(kept).vote),
@@ -302,18 +311,18 @@ impl World {
         self.log(Some(number), None, || format!("adopts epoch {}", epoch.number));
         self.note_in_force(epoch);
         self.report_fragments(number);
-        self.hand_bulk(number, BulkInput::View(self.view_of(number)));
+        self.give_bulk_input(number, BulkInput::View(self.view_of(number)));
         if self.is_gone(epoch, number) {
-            return self.after(0, Happening::SwitchOff { node: number });
+            return self.after(0, Event::SwitchOff { node: number });
         }
         if epoch.is_resting() && !before.is_resting() {
-            self.spring(Moment::Rested, number);
+            self.fire_triggers(Moment::Rested, number);
         } else if epoch.since != before.since && epoch.target().is_some() {
-            self.spring(Moment::Copying, number);
+            self.fire_triggers(Moment::Copying, number);
         } else if let Some(former) = epoch.former().filter(|_| epoch.since != before.since) {
-            self.spring(Moment::Switched, number);
+            self.fire_triggers(Moment::Switched, number);
             if self.owns_more(number, former, &epoch.layout) {
-                self.spring(Moment::Displaced, number);
+                self.fire_triggers(Moment::Displaced, number);
             }
         }
     }
@@ -322,14 +331,17 @@ impl World {
     pub(crate) fn report_fragments(&mut self, number: u16) {
         let epoch = self.epoch_of(number);
         if self.plan.large.is_none() && epoch.number > 0 {
-            self.hand(number, Input::Fragments { since: epoch.since, to_move: 0, held: 0 });
+            self.give_input(number, Input::Fragments { since: epoch.since, to_move: 0, held: 0 });
         }
     }
 
     /// Stops a node permanently.
     pub(crate) fn switch_off(&mut self, number: u16) {
         self.epochs.off.insert(number);
-        self.end_life(number, Death { within_io: false, index: IndexDamage::Whole, power: true });
+        self.end_process(
+            number,
+            Death { within_io: false, index: IndexDamage::Whole, power: true },
+        );
     }
 
     /// Records and checks an epoch that a node considers chosen.
@@ -339,8 +351,8 @@ impl World {
             return;
         }
         if let Some(first) = self.epochs.chosen.get(&epoch.number) {
-            let judgement = p10_epochs::check_chosen(epoch.number, first, epoch);
-            return self.report(judgement, Some(number), None);
+            let checked = p10_epochs::check_chosen(epoch.number, first, epoch);
+            return self.report(checked, Some(number), None);
         }
         let before = self.epochs.highest().clone();
         self.epochs.chosen.insert(epoch.number, epoch.clone());
@@ -352,11 +364,11 @@ impl World {
         self.begin_copies(epoch);
         // A forced recovery skips the epochs that the lost nodes may have chosen.
         if before.number + 1 == epoch.number {
-            self.report(self.judge_successor(&before, epoch), Some(number), None);
+            self.report(self.check_successor(&before, epoch), Some(number), None);
         }
     }
 
-    fn judge_successor(&self, before: &Epoch, epoch: &Epoch) -> Result<(), Violation> {
+    fn check_successor(&self, before: &Epoch, epoch: &Epoch) -> Result<(), Violation> {
         let ballots = self.epochs.accepted.iter().filter(|(accepted, _)| *accepted.epoch == *epoch);
         let accepted = ballots.map(|(_, voters)| voters.len()).max().unwrap_or(0);
         p10_epochs::check_majority(epoch.number, accepted, before.voters().len())?;
@@ -368,7 +380,8 @@ impl World {
         }
         p10_epochs::check_version(before.layout.name().version, layout.name().version)?;
         for key in (0..self.plan.topology.keys).filter(|_| *layout != before.layout) {
-            let (owners, left) = (self.row(layout, key).0, self.left_of(epoch, layout, key));
+            let (owners, left) =
+                (self.preference_list(layout, key).0, self.remaining_owners(epoch, layout, key));
             p10_epochs::check_row(&owners, self.copies(), layout.members().len())?;
             p10_epochs::check_switch(owners.len(), left.len())?;
         }
@@ -382,7 +395,7 @@ impl World {
         }
         self.follow(epoch);
         for node in &epoch.gone {
-            self.judge_leave(self.number_of(*node));
+            self.check_leave(self.number_of(*node));
             self.write_off(self.number_of(*node));
         }
     }
@@ -391,7 +404,7 @@ impl World {
     pub(crate) fn follow(&mut self, epoch: &Arc<Epoch>) {
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
         let keys = 0..self.plan.topology.keys;
-        self.owners = keys.map(|key| self.left_of(epoch, &epoch.layout, key)).collect();
+        self.owners = keys.map(|key| self.remaining_owners(epoch, &epoch.layout, key)).collect();
     }
 
     /// The bucket's replication factor.
@@ -400,15 +413,15 @@ impl World {
     }
 
     fn mark_epoch(&mut self, before: &Epoch, epoch: &Epoch) {
-        let is_new_duty = epoch.since != before.since;
-        let ends_copying = is_new_duty && epoch.former().is_some();
+        let is_new_phase = epoch.since != before.since;
+        let ends_copying = is_new_phase && epoch.former().is_some();
         let mut newly_gone = epoch.gone.difference(&before.gone);
         let has_left = newly_gone.clone().any(|node| before.leaving.contains(node));
         let is_lost = newly_gone.any(|node| before.people().contains(node));
         let is_same =
             Epoch { number: before.number, stores: before.stores.clone(), ..epoch.clone() };
         let found = [
-            (is_new_duty && epoch.target().is_some(), Rare::CopyingBegan),
+            (is_new_phase && epoch.target().is_some(), Rare::CopyingBegan),
             (ends_copying && epoch.layout != before.layout, Rare::Switched),
             (ends_copying && epoch.layout == before.layout, Rare::ChangeCancelled),
             (epoch.is_resting() && !before.is_resting() && !self.healed, Rare::ChangeEnded),
@@ -432,7 +445,8 @@ impl World {
         let members = |layout: &Arc<Layout>| -> Vec<u16> {
             layout.members().iter().map(|member| self.number_of(member.id)).collect()
         };
-        let layout = |it| format!("{:?}, first key at {:?}", members(it), self.row(it, 0).0);
+        let layout =
+            |it| format!("{:?}, first key at {:?}", members(it), self.preference_list(it, 0).0);
         let gone: Vec<u16> = epoch.gone.iter().map(|node| self.number_of(*node)).collect();
         let (number, phase) = (epoch.number, epoch.told_phase());
         let other = epoch.other().map_or("none".to_owned(), layout);

@@ -27,7 +27,7 @@ use kvorum_store::{
     RecoveryReport, Shard, ShardOptions, StoreEvent, StoreRequest, Token, memory_index, sim_files,
 };
 
-use super::bulk::BulkLife;
+use super::bulk::BulkProcess;
 use super::detectors::Detector;
 use crate::bits::Bits;
 use crate::checkers::p19_liveness;
@@ -41,7 +41,7 @@ use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
 use crate::world::checks::rebuilds::Rebuild;
 use crate::world::checks::tombstone_gc::Rounds;
-use crate::world::{Happening, Packet, World};
+use crate::world::{Event, Packet, World};
 
 /// Wall-clock time at the start of every run, in milliseconds since 1970.
 pub(crate) const WALL_START_MS: i64 = 1_750_000_000_000;
@@ -78,7 +78,7 @@ pub(crate) struct Pending {
 }
 
 /// The state of a running process.
-pub(crate) struct Life {
+pub(crate) struct Process {
     pub(crate) engine: Engine,
     pub(crate) shard: Shard,
     pub(crate) committer: Committer<SimFiles>,
@@ -94,7 +94,7 @@ pub(crate) struct Life {
     pub(crate) tick_ns: Option<u64>,
     pub(crate) pending: VecDeque<Pending>,
     /// The epoch file that is being written.
-    pub(crate) keeping: Option<Arc<Kept>>,
+    pub(crate) epoch_write: Option<Arc<Kept>>,
     pub(crate) rounds: Rounds,
     /// Present from the store's report of lost records until the end of the rebuild.
     pub(crate) rebuild: Option<Rebuild>,
@@ -106,10 +106,10 @@ pub(crate) struct Life {
     /// Whether a scrub was requested.
     pub(crate) scrubs: bool,
     pub(crate) detector: Option<Box<Detector>>,
-    pub(crate) bulk: Option<Box<BulkLife>>,
+    pub(crate) bulk: Option<Box<BulkProcess>>,
 }
 
-impl Life {
+impl Process {
     fn new(engine: Engine, opened: Opened<SimFiles, MemoryIndex>) -> Self {
         Self {
             engine,
@@ -123,7 +123,7 @@ impl Life {
             free_ns: [0; 4],
             tick_ns: None,
             pending: VecDeque::new(),
-            keeping: None,
+            epoch_write: None,
             rounds: Rounds::default(),
             rebuild: None,
             done: 0,
@@ -168,14 +168,14 @@ pub(crate) struct Node {
     pub(crate) keep_latency: Stream,
     shard_options: ShardOptions,
     engine_options: EngineOptions,
-    pub(crate) life: Option<Life>,
+    pub(crate) process: Option<Process>,
     /// The number of the current or last run, from 1.
     pub(crate) run: u32,
     /// Starts since the last wipe: its initial gossip incarnation.
     pub(crate) starts: u64,
     pub(crate) paused: bool,
     /// Events that arrived while the node was paused.
-    pub(crate) deferred: Vec<Happening>,
+    pub(crate) deferred: Vec<Event>,
     pub(crate) clock: ClockPlan,
     pub(crate) planned: Option<PlannedDeath>,
     pub(crate) slow_disk: (u64, u64),
@@ -209,7 +209,7 @@ impl Node {
             keep_latency: Stream::new(plan.seed, Purpose::KeepLatency, number.into()),
             shard_options: shard_options(plan),
             engine_options: engine_options(plan),
-            life: None,
+            process: None,
             run: 0,
             starts: 0,
             paused: false,
@@ -229,17 +229,17 @@ impl Node {
 
     /// Whether its process exists.
     pub(crate) const fn is_up(&self) -> bool {
-        self.life.is_some()
+        self.process.is_some()
     }
 
     /// Whether its process exists and is not paused.
     pub(crate) const fn is_awake(&self) -> bool {
-        self.life.is_some() && !self.paused
+        self.process.is_some() && !self.paused
     }
 
     /// The number of keys for which it holds hints.
     pub(crate) fn hints(&self) -> usize {
-        self.life.as_ref().map_or(0, |life| life.shard.hint_stats().keys)
+        self.process.as_ref().map_or(0, |process| process.shard.hint_stats().keys)
     }
 
     /// The most bytes of hints that it may hold: its limits, and what was under way when the limit was reached.
@@ -342,7 +342,7 @@ impl World {
             Ok(opened) => opened,
             Err(error) => return self.fail_to_start(number, had_fault, &error),
         };
-        self.judge_opened(number, &opened);
+        self.check_opened(number, &opened);
         if is_full {
             self.limit_disk(number);
         }
@@ -357,16 +357,16 @@ impl World {
             engine.handle(node.now(self.schedule.now_ns()), Input::TaskPaused { kind, paused });
         }
         let (run, report) = (node.run, opened.report);
-        node.life = Some(Life::new(engine, opened));
+        node.process = Some(Process::new(engine, opened));
         node.disturbed_ns = self.schedule.now_ns();
         self.mark_recovery(number, &report);
         self.trace.hash.word(u64::from(number) << 32 | u64::from(run));
         self.log(Some(number), None, || format!("starts, run {run}: {report:?}"));
         self.peer_views.forget(number);
         let detector = self.detector(number);
-        if let Some(life) = &mut self.nodes[usize::from(number)].life {
-            life.detector = detector;
-            life.bulk = bulk;
+        if let Some(process) = &mut self.nodes[usize::from(number)].process {
+            process.detector = detector;
+            process.bulk = bulk;
         }
         self.report_fragments(number);
         self.pump(number);
@@ -385,7 +385,7 @@ impl World {
         node.files = node.files.crash(seed);
         node.index.crash(memory_index::IndexDamage::None, seed);
         self.log(Some(number), None, || format!("does not start: {error}"));
-        self.after(down_ns, Happening::Start { node: number });
+        self.after(down_ns, Event::Start { node: number });
     }
 
     fn mark_recovery(&mut self, number: u16, report: &RecoveryReport) {
@@ -403,45 +403,49 @@ impl World {
     /// A node dies, and starts again after `down_ns`.
     pub(crate) fn die(&mut self, number: u16, death: Death, down_ns: u64) {
         if self.nodes[usize::from(number)].is_up() {
-            self.end_life(number, death);
+            self.end_process(number, death);
             let delay = if self.healed { 0 } else { down_ns };
-            self.after(delay, Happening::Start { node: number });
+            self.after(delay, Event::Start { node: number });
         }
     }
 
     /// A node dies.
-    pub(crate) fn end_life(&mut self, number: u16, death: Death) {
+    pub(crate) fn end_process(&mut self, number: u16, death: Death) {
         let now_ns = self.schedule.now_ns();
         let node = &mut self.nodes[usize::from(number)];
-        let Some(mut life) = node.life.take() else { return };
+        let Some(mut process) = node.process.take() else { return };
         let seed = node.draw(Purpose::DiskRemains);
-        let bulk = life.bulk.as_mut().filter(|_| death.within_io && seed & 1 == 0);
+        let bulk = process.bulk.as_mut().filter(|_| death.within_io && seed & 1 == 0);
         let fragment_job = bulk.and_then(|bulk| bulk.interrupt(&node.files, seed >> 1));
         let within_io = fragment_job.is_some()
-            || death.within_io && interrupt_job(&mut life, &node.files, seed);
-        drop(life.jobs);
+            || death.within_io && interrupt_job(&mut process, &node.files, seed);
+        drop(process.jobs);
         node.files = if death.power { node.files.crash(seed) } else { node.files.kill() };
         node.index.crash(damage(death.index), seed);
         (node.paused, node.planned, node.disturbed_ns) = (false, None, now_ns);
         node.unreadable_until_ns = 0;
         node.deferred.clear();
         self.note_death(number);
-        life.keeping.take().into_iter().for_each(|kept| self.interrupt_keeping(number, kept));
+        process
+            .epoch_write
+            .take()
+            .into_iter()
+            .for_each(|kept| self.interrupt_epoch_write(number, kept));
         fragment_job.inspect(|job| self.note_fragment_job(number, job));
         self.log(Some(number), None, || format!("dies ({death:?})"));
         if within_io {
             self.reached.mark(Rare::CrashWithinDiskOperation);
         }
-        if !life.served {
+        if !process.served {
             self.reached.mark(Rare::CrashLoop);
         }
-        let pending = life.pending.make_contiguous();
+        let pending = process.pending.make_contiguous();
         self.mark_lost_mints(pending);
         for Pending { key, covered, .. } in pending.iter() {
             covered.as_ref().inspect(|covered| self.holders.note_synced(number, *key, covered));
         }
         self.forget_released(number, pending);
-        self.mark_work(&life.engine);
+        self.mark_work(&process.engine);
         self.network.process_died(now_ns, number);
         self.disconnect_clients(number);
         self.notice(number);
@@ -463,15 +467,15 @@ impl World {
             (planned.mints > 1).then_some(PlannedDeath { mints: planned.mints - 1, ..planned });
         let run = node.run;
         if planned.mints <= 1 {
-            self.after(planned.delay_ns, Happening::Die { node: number, run, planned });
+            self.after(planned.delay_ns, Event::Die { node: number, run, planned });
         }
     }
 
     /// Marks the rare states that only the counters of engines and links show, at the end of a run.
     pub(crate) fn sum_up(&mut self) {
         for number in 0..self.nodes.len() {
-            if let Some(life) = self.nodes[number].life.take() {
-                self.mark_work(&life.engine);
+            if let Some(process) = self.nodes[number].process.take() {
+                self.mark_work(&process.engine);
             }
         }
         if self.network.overtakes() > 0 {
@@ -521,20 +525,20 @@ impl World {
 
     /// Gives an engine one input and executes the effects.
     pub(crate) fn feed(&mut self, number: u16, input: Input) {
-        self.hand(number, input);
+        self.give_input(number, input);
         self.pump(number);
     }
 
     /// Gives an engine one input, and leaves the effects to the caller's `pump`.
-    pub(crate) fn hand(&mut self, number: u16, input: Input) {
+    pub(crate) fn give_input(&mut self, number: u16, input: Input) {
         self.digest_input(number, &input);
         self.note_input(number, &input);
         self.note_known_clocks(number);
         let now_ns = self.schedule.now_ns();
         let node = &mut self.nodes[usize::from(number)];
         let now = node.now(now_ns);
-        let Some(life) = &mut node.life else { return };
-        life.engine.handle(now, input);
+        let Some(process) = &mut node.process else { return };
+        process.engine.handle(now, input);
     }
 
     /// Executes all effects, store events and new jobs of a node. The steps are limited: a real node would hang if its engine and store
@@ -542,33 +546,35 @@ impl World {
     pub(crate) fn pump(&mut self, number: u16) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         for step in 0.. {
-            let judgement = p19_liveness::check_turn(step, limits::MAX_STEPS_OF_A_TURN);
-            if judgement.is_err() {
-                return self.report(judgement, Some(number), None);
+            let checked = p19_liveness::check_turn(step, limits::MAX_STEPS_OF_A_TURN);
+            if checked.is_err() {
+                return self.report(checked, Some(number), None);
             }
-            while let Some(effect) = self.life(number).and_then(|life| life.engine.poll_effect()) {
+            while let Some(effect) =
+                self.process(number).and_then(|process| process.engine.poll_effect())
+            {
                 self.carry_out(number, effect);
             }
-            let Some(life) = self.life(number) else { return };
-            if let Some(event) = life.shard.poll_event() {
+            let Some(process) = self.process(number) else { return };
+            if let Some(event) = process.shard.poll_event() {
                 if !self.receive_store(number, event) {
                     return;
                 }
-            } else if let Some(job) = life.shard.poll_job() {
+            } else if let Some(job) = process.shard.poll_job() {
                 self.begin_job(number, job);
             } else if !self.carry_bulk(number) {
                 break;
             }
         }
         self.look_for_hints(number);
-        self.judge_duty(number);
-        self.judge_status(number);
+        self.check_migration_done(number);
+        self.check_status(number);
         self.arm_tick(number, now.mono_ns);
         self.arm_bulk_tick(number, now.mono_ns);
     }
 
-    pub(crate) fn life(&mut self, number: u16) -> Option<&mut Life> {
-        self.nodes[usize::from(number)].life.as_mut()
+    pub(crate) fn process(&mut self, number: u16) -> Option<&mut Process> {
+        self.nodes[usize::from(number)].process.as_mut()
     }
 
     fn carry_out(&mut self, number: u16, effect: Effect) {
@@ -577,7 +583,7 @@ impl World {
             Effect::Reply { client: ClientId::BULK, request_id: task, response }
                 if !self.explanations.has_asked(task) =>
             {
-                self.hand_bulk(number, BulkInput::Answered { task, response });
+                self.give_bulk_input(number, BulkInput::Answered { task, response });
             }
             Effect::Reply { client, request_id, response } => {
                 self.respond(number, client, request_id, response)
@@ -586,7 +592,7 @@ impl World {
                 self.note_forward(&frame);
                 self.send(number, self.number_of(to), frame);
             }
-            Effect::Judged { number: task, verdict } => self.hear_verdict(number, task, verdict),
+            Effect::Judged { number: task, verdict } => self.handle_verdict(number, task, verdict),
             Effect::Store(request) => {
                 self.note_request(number, &request);
                 if matches!(request, StoreRequest::Write { .. }) {
@@ -594,19 +600,19 @@ impl World {
                 }
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 let is_at_once = self.plan.buggify % 2 == 1;
-                let Some(life) = self.life(number) else { return };
-                let now = life.time(now);
+                let Some(process) = self.process(number) else { return };
+                let now = process.time(now);
                 match is_at_once {
-                    true => life.reader.submit_at_once(&mut life.shard, now, request),
-                    false => life.shard.submit(now, request),
+                    true => process.reader.submit_at_once(&mut process.shard, now, request),
+                    false => process.shard.submit(now, request),
                 }
             }
-            Effect::Keep(kept) => self.begin_keeping(number, kept),
+            Effect::Keep(kept) => self.begin_epoch_write(number, kept),
             Effect::Adopted(epoch) => self.adopt(number, &epoch),
             Effect::KeepUp(upkeep) => {
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-                if let Some(life) = self.life(number) {
-                    life.shard.keep_up(life.time(now), upkeep);
+                if let Some(process) = self.process(number) {
+                    process.shard.keep_up(process.time(now), upkeep);
                 }
             }
         }
@@ -617,19 +623,21 @@ impl World {
         if let StoreEvent::Records { result: Ok(page), .. } = &mut event {
             cut_page(page, Shrink(self.plan.shrink).size(kvorum_store::limits::RECORDS_KEYS));
         }
-        self.judge_event(number, &event);
+        self.check_event(number, &event);
         if let Some(asked) = event.token().and_then(|token| token.0.checked_sub(OWN_TOKENS)) {
             self.receive_own(number, asked, &event);
             return true;
         }
         let poisoned = matches!(event, StoreEvent::Poisoned { .. });
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        if let Some(life) = self.life(number) {
-            life.engine.handle(now, Input::Store(event));
+        if let Some(process) = self.process(number) {
+            process.engine.handle(now, Input::Store(event));
         }
         if poisoned {
             // The runtime executes the remaining effects and stops the process.
-            while let Some(effect) = self.life(number).and_then(|life| life.engine.poll_effect()) {
+            while let Some(effect) =
+                self.process(number).and_then(|process| process.engine.poll_effect())
+            {
                 self.carry_out(number, effect);
             }
             self.reached.mark(Rare::Poisoned);
@@ -655,47 +663,47 @@ impl World {
         let took_ns = node.slowed(usual_ns, now_ns, until_ns);
         let took_ns = took_ns + if worker == 0 { self.hardware.sync_ns(number, now_ns) } else { 0 };
         let run = node.run;
-        let Some(life) = &mut node.life else { return };
-        let free_ns = &mut life.free_ns[worker];
+        let Some(process) = &mut node.process else { return };
+        let free_ns = &mut process.free_ns[worker];
         *free_ns = (*free_ns).max(now_ns) + took_ns;
-        let (done_ns, job_number) = (*free_ns, life.next_job);
-        life.next_job += 1;
-        life.jobs.insert(job_number, job);
-        let happening = Happening::Job { node: number, run, job: job_number };
-        self.after(done_ns - now_ns, happening);
+        let (done_ns, job_number) = (*free_ns, process.next_job);
+        process.next_job += 1;
+        process.jobs.insert(job_number, job);
+        let event = Event::Job { node: number, run, job: job_number };
+        self.after(done_ns - now_ns, event);
     }
 
     /// A worker completes a job: its file operations happen, and the shard gets the result.
     pub(crate) fn finish_job(&mut self, number: u16, run: u32, job: u64) {
-        let happening = Happening::Job { node: number, run, job };
-        if self.is_deferred(number, run, happening) {
+        let event = Event::Job { node: number, run, job };
+        if self.is_deferred(number, run, event) {
             return;
         }
         let now_ns = self.schedule.now_ns();
         let node = &self.nodes[usize::from(number)];
         node.files.set_unreadable(now_ns < node.unreadable_until_ns);
         let now = node.now(now_ns);
-        let Some(life) = self.life(number) else { return };
-        let Some(work) = life.jobs.remove(&job) else { return };
-        let done = life.work(work);
-        life.shard.complete(life.time(now), done);
+        let Some(process) = self.process(number) else { return };
+        let Some(work) = process.jobs.remove(&job) else { return };
+        let done = process.work(work);
+        process.shard.complete(process.time(now), done);
         self.trace.hash.word(u64::from(number) << 48 | job);
         self.pump(number);
     }
 
     /// A deadline of the engine or the store is due, unless an earlier tick replaced this one.
     pub(crate) fn tick(&mut self, number: u16, run: u32) {
-        if self.is_deferred(number, run, Happening::Tick { node: number, run }) {
+        if self.is_deferred(number, run, Event::Tick { node: number, run }) {
             return;
         }
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
-        let Some(life) = self.life(number) else { return };
-        if life.tick_ns.is_none_or(|tick_ns| tick_ns > now.mono_ns) {
+        let Some(process) = self.process(number) else { return };
+        if process.tick_ns.is_none_or(|tick_ns| tick_ns > now.mono_ns) {
             return;
         }
-        life.tick_ns = None;
-        if life.shard.next_deadline().is_some_and(|at_ns| at_ns <= now.mono_ns) {
-            life.shard.tick(life.time(now));
+        process.tick_ns = None;
+        if process.shard.next_deadline().is_some_and(|at_ns| at_ns <= now.mono_ns) {
+            process.shard.tick(process.time(now));
         }
         self.feed(number, Input::Tick);
     }
@@ -704,36 +712,38 @@ impl World {
     fn arm_tick(&mut self, number: u16, now_ns: u64) {
         let node = &mut self.nodes[usize::from(number)];
         let run = node.run;
-        let Some(life) = &mut node.life else { return };
-        let next =
-            [life.engine.next_deadline(), life.shard.next_deadline()].into_iter().flatten().min();
+        let Some(process) = &mut node.process else { return };
+        let next = [process.engine.next_deadline(), process.shard.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min();
         let Some(next_ns) = next else { return };
-        if life.tick_ns.is_none_or(|tick_ns| next_ns < tick_ns) {
-            life.tick_ns = Some(next_ns);
-            self.after(next_ns.saturating_sub(now_ns), Happening::Tick { node: number, run });
+        if process.tick_ns.is_none_or(|tick_ns| next_ns < tick_ns) {
+            process.tick_ns = Some(next_ns);
+            self.after(next_ns.saturating_sub(now_ns), Event::Tick { node: number, run });
         }
     }
 
     /// Whether an event must not be handled now. If the node is paused, the event is kept until it wakes; if that run
     /// of the node is over, the event is dropped.
-    pub(crate) fn is_deferred(&mut self, number: u16, run: u32, happening: Happening) -> bool {
+    pub(crate) fn is_deferred(&mut self, number: u16, run: u32, event: Event) -> bool {
         let node = &mut self.nodes[usize::from(number)];
         if node.run != run || !node.is_up() {
             return true;
         }
         if node.paused {
-            node.deferred.push(happening);
+            node.deferred.push(event);
         }
         node.paused
     }
 
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
-        self.judge_served(from, to, &frame);
-        self.judge_vote(from, &frame);
-        self.judge_proposal(from, &frame);
-        self.judge_round(from, to, &frame);
-        self.judge_fetched(from, &frame);
-        self.judge_rebuild_message(from, to, &frame);
+        self.check_served(from, to, &frame);
+        self.check_vote(from, &frame);
+        self.check_proposal(from, &frame);
+        self.check_round(from, to, &frame);
+        self.check_fetched(from, &frame);
+        self.check_rebuild_message(from, to, &frame);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));
@@ -752,15 +762,15 @@ impl World {
         if let Some(Arrival { at_ns, connection }) = arrivals[1] {
             self.reached.mark(Rare::DuplicateDelivered);
             let packet = packet.clone();
-            self.deliver_at(at_ns, Happening::Message { from, to, connection, digest, packet });
+            self.deliver_at(at_ns, Event::Message { from, to, connection, digest, packet });
         }
         if let Some(Arrival { at_ns, connection }) = arrivals[0] {
-            self.deliver_at(at_ns, Happening::Message { from, to, connection, digest, packet });
+            self.deliver_at(at_ns, Event::Message { from, to, connection, digest, packet });
         }
     }
 
-    fn deliver_at(&mut self, at_ns: u64, happening: Happening) {
-        self.after(at_ns.saturating_sub(self.schedule.now_ns()), happening);
+    fn deliver_at(&mut self, at_ns: u64, event: Event) {
+        self.after(at_ns.saturating_sub(self.schedule.now_ns()), event);
     }
 
     /// A message arrives, if its connection and its receiver still exist.
@@ -778,7 +788,7 @@ impl World {
             return;
         }
         if self.nodes[usize::from(to)].paused || !self.nodes[usize::from(to)].is_up() {
-            self.is_deferred(to, run, Happening::Message { from, to, connection, digest, packet });
+            self.is_deferred(to, run, Event::Message { from, to, connection, digest, packet });
             return;
         }
         if connection != self.network.connection(from, to) {
@@ -910,20 +920,20 @@ fn engine_options(plan: &Plan) -> EngineOptions {
 
 /// Runs a job of some worker up to one of its disk operations, which does not complete: a write may be torn, a sync
 /// covers nothing. True if there was a job.
-fn interrupt_job(life: &mut Life, files: &SimFiles, seed: u64) -> bool {
+fn interrupt_job(process: &mut Process, files: &SimFiles, seed: u64) -> bool {
     // A worker runs its jobs in order, so only the first one of each can be under way.
     let mut first: [Option<u64>; 4] = [None; 4];
-    for (number, job) in &life.jobs {
+    for (number, job) in &process.jobs {
         first[worker_of(job)].get_or_insert(*number);
     }
     let in_hand: Vec<u64> = first.into_iter().flatten().collect();
     let Some(number) = in_hand.get((seed >> 8) as usize % in_hand.len().max(1)) else {
         return false;
     };
-    let Some(job) = life.jobs.remove(number) else { return false };
+    let Some(job) = process.jobs.remove(number) else { return false };
     files.fail_nth(seed % 4, sim_files::Fault::Death);
     // The result is lost with the process.
-    drop(life.work(job));
+    drop(process.work(job));
     true
 }
 

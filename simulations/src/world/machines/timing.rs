@@ -14,7 +14,7 @@ use super::node::Death;
 use crate::limits;
 use crate::plan::{Fault, Operation, Plan};
 use crate::streams::{Purpose, Stream};
-use crate::world::{Attempt, Happening, World};
+use crate::world::{Attempt, Event, World};
 
 /// Bytes of a message in one packet.
 const PACKET_BYTES: u64 = 1_400;
@@ -33,22 +33,22 @@ const REFUSAL_SHARE: u64 = 4;
 
 /// A value that drops to 0 at `until_ns`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Passing {
-    figure: u64,
+struct Temporary {
+    value: u64,
     until_ns: u64,
 }
 
-impl Passing {
+impl Temporary {
     const fn at(self, now_ns: u64) -> u64 {
-        if now_ns < self.until_ns { self.figure } else { 0 }
+        if now_ns < self.until_ns { self.value } else { 0 }
     }
 }
 
 /// One direction between two nodes.
 #[derive(Debug, Default)]
 struct Wire {
-    loss_ppm: Passing,
-    delay_ns: Passing,
+    loss_ppm: Temporary,
+    delay_ns: Temporary,
     /// When the send queue will be empty, for the request connection and the fragment connection.
     free_ns: [u64; 2],
 }
@@ -58,7 +58,7 @@ struct Wire {
 struct Host {
     /// When its CPU will be idle.
     free_ns: u64,
-    sync_ns: Passing,
+    sync_ns: Temporary,
     /// Until when none of its files can grow.
     full_until_ns: u64,
     /// Until when clients avoid it.
@@ -111,24 +111,24 @@ impl Hardware {
 /// Faults.
 impl World {
     /// Begins a fault that ends at `until_ns`.
-    pub(crate) fn begin_lifelike_fault(&mut self, fault: &Fault, until_ns: u64) {
-        let passing = |figure| Passing { figure, until_ns };
+    pub(crate) fn begin_timed_fault(&mut self, fault: &Fault, until_ns: u64) {
+        let temporary = |value| Temporary { value, until_ns };
         let wires = &mut self.hardware.wires;
         match *fault {
             Fault::Lossy { from, to, ppm, .. } => {
-                wires.entry((from, to)).or_default().loss_ppm = passing(ppm.min(900_000).into());
+                wires.entry((from, to)).or_default().loss_ppm = temporary(ppm.min(900_000).into());
             }
             Fault::Far { from, to, by_us, .. } => {
-                wires.entry((from, to)).or_default().delay_ns = passing(by_us * 1_000);
+                wires.entry((from, to)).or_default().delay_ns = temporary(by_us * 1_000);
             }
             Fault::SlowSync { node, by_us, .. } => {
-                self.hardware.host(node).sync_ns = passing(by_us * 1_000);
+                self.hardware.host(node).sync_ns = temporary(by_us * 1_000);
             }
             Fault::NoRoom { node, .. } => {
                 self.hardware.host(node).full_until_ns = until_ns;
                 self.limit_disk(node);
                 let left_ns = until_ns.saturating_sub(self.schedule.now_ns());
-                self.after(left_ns, Happening::Room { node });
+                self.after(left_ns, Event::Room { node });
             }
             _ => {}
         }
@@ -161,7 +161,7 @@ impl World {
 /// Processors.
 impl World {
     fn cpu_ns(&self) -> u64 {
-        self.plan.lifelike.as_ref().map_or(0, |lifelike| lifelike.cpu_us * 1_000)
+        self.plan.lifelike.as_ref().map_or(0, |timing| timing.cpu_us * 1_000)
     }
 
     /// Queues CPU work on a node, and returns the time until it completes.
@@ -177,20 +177,20 @@ impl World {
     }
 
     /// Returns the event if it can run now. Otherwise queues it for the CPU, or sheds it as admission control would.
-    pub(crate) fn take_turn(&mut self, happening: Happening) -> Option<Happening> {
+    pub(crate) fn take_turn(&mut self, event: Event) -> Option<Event> {
         let cpu_ns = self.cpu_ns();
-        let (number, cost_ns) = match happening {
-            Happening::Turn(waited) => return Some(*waited),
-            _ if cpu_ns == 0 || self.healed => return Some(happening),
-            Happening::Message { to: node, .. } | Happening::Request { node, .. } => (node, cpu_ns),
-            Happening::Job { node, .. } => (node, 0),
-            _ => return Some(happening),
+        let (number, cost_ns) = match event {
+            Event::Turn(waited) => return Some(*waited),
+            _ if cpu_ns == 0 || self.healed => return Some(event),
+            Event::Message { to: node, .. } | Event::Request { node, .. } => (node, cpu_ns),
+            Event::Job { node, .. } => (node, 0),
+            _ => return Some(event),
         };
         if !self.nodes[usize::from(number)].is_awake() {
-            return Some(happening);
+            return Some(event);
         }
         let most_ns = ADMITTED_WITHIN.as_nanos() as u64 / TURNS_OF_A_WRITE;
-        if let Happening::Request { attempt, .. } = happening
+        if let Event::Request { attempt, .. } = event
             && self.spend(number, 0) > most_ns
         {
             self.spend(number, cpu_ns / REFUSAL_SHARE);
@@ -199,7 +199,7 @@ impl World {
             return None;
         }
         let wait_ns = self.spend(number, cost_ns);
-        self.after(wait_ns, Happening::Turn(Box::new(happening)));
+        self.after(wait_ns, Event::Turn(Box::new(event)));
         None
     }
 }
@@ -209,9 +209,9 @@ impl World {
     /// When a message is fully sent, including retransmissions. The link's usual delay is added later.
     pub(crate) fn sent_ns(&mut self, (from, to): (u16, u16), bytes: usize, is_bulk: bool) -> u64 {
         let (now_ns, bytes) = (self.schedule.now_ns(), bytes as u64);
-        let Some(lifelike) = &self.plan.lifelike else { return now_ns };
+        let Some(timing) = &self.plan.lifelike else { return now_ns };
         let Hardware { wires, stream, .. } = &mut self.hardware;
-        if let Some(probe) = &lifelike.probe {
+        if let Some(probe) = &timing.probe {
             return now_ns + stream.pick(&probe.delays_us) * 1_000;
         }
         self.watch.sent(bytes);
@@ -244,9 +244,9 @@ impl World {
 impl World {
     /// The node for an attempt: the key's owners in their order and then the others, without those that have just failed a client.
     pub(crate) fn chosen_node(&mut self, operation: &Operation, attempt: u8) -> Option<u16> {
-        let lifelike = self.plan.lifelike.as_ref().filter(|_| !self.healed)?;
+        let timing = self.plan.lifelike.as_ref().filter(|_| !self.healed)?;
         let owners = &self.owners[usize::from(*operation.keys().first()?)];
-        if lifelike.probe.is_some() && !operation.is_write() {
+        if timing.probe.is_some() && !operation.is_write() {
             return Some(self.hardware.stream.pick(owners));
         }
         let earned = if attempt == 0 { HEDGE_PERCENT } else { 0 };

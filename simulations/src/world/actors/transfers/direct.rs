@@ -15,7 +15,7 @@ use kvorum_ring::NodeId;
 use super::{Range, Step};
 use crate::plan::{Operation, OperationKind};
 use crate::reached::Rare;
-use crate::world::{Happening, World};
+use crate::world::{Event, World};
 
 /// The direct-path state of one part.
 #[derive(Debug, Default)]
@@ -130,9 +130,9 @@ impl World {
         for nodes_on in 0..=u16::from(is_doubled) {
             let delay_ns = wait_ns + self.transfer_delay_ns(request_id, u64::from(nodes_on) << 1);
             let (node, request) = ((leg.node + nodes_on) % nodes, leg.request.clone());
-            self.after(delay_ns, Happening::Ask { node, request_id, request });
+            self.after(delay_ns, Event::Ask { node, request_id, request });
         }
-        self.after(wait_ns + timeout_us * 1_000, Happening::Unanswered { slot, request: number });
+        self.after(wait_ns + timeout_us * 1_000, Event::TransferTimeout { slot, request: number });
         self.transfer(slot).route.awaited.insert(number, leg);
     }
 
@@ -151,8 +151,8 @@ impl World {
                     self.reached.mark(Rare::FragmentPassedOn);
                 }
             }
-            (Some(range), Response::Range(done)) => self.judge_range(range, &done.bytes),
-            (_, other) => return self.receive_unasked(id, other),
+            (Some(range), Response::Range(done)) => self.check_range(range, &done.bytes),
+            (_, other) => return self.report_unexpected(id, other),
         }
         if !is_last {
             return;
@@ -173,7 +173,7 @@ impl World {
         let Some(leg) = self.transfer(slot).route.awaited.remove(&number) else { return };
         self.log(Some(leg.node), Some(key), || format!("fails a direct request: {error:?}"));
         if let (Some(range), Some(error)) = (leg.range, error) {
-            self.judge_refused_range(key, range, error);
+            self.check_refused_range(key, range, error);
         }
         let is_final = match error {
             Some(RequestError::Unavailable { .. } | RequestError::DiskFull) => leg.range.is_none(),

@@ -111,7 +111,7 @@ mod tests {
     use crate::fragments::Fragment;
 
     #[test]
-    fn a_fragment_that_goes_too_early_is_caught() {
+    fn a_fragment_that_is_removed_too_early_is_caught() {
         let fragment = Fragment { upload: 1, part: 2, index: 3 };
         assert_eq!(check(fragment, Need::Nobody), Ok(()));
         assert!(check(fragment, Need::Upload).is_err());

@@ -11,9 +11,9 @@ use super::{DetectorPlan, DiskPlan, NetworkPlan, PLAN_FORMAT, Plan, ReclaimPlan,
 
 /// The settings that make a plan model real timings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lifelike {
+pub struct Timing {
     /// The zone and weight of each node; the usual ones for those without an entry.
-    pub placings: Vec<Placing>,
+    pub placings: Vec<Placement>,
     /// The bucket's w.
     pub w: u8,
     /// The processor time for a message or a request. A record that is stored takes three times as much.
@@ -27,7 +27,7 @@ pub struct Lifelike {
 
 /// A node's zone and weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placing {
+pub struct Placement {
     /// The number of its zone.
     pub zone: Option<u8>,
     /// Its weight.
@@ -58,7 +58,7 @@ impl Plan {
         seed: u64,
         topology: Topology,
         (network_us, disk_us): (u64, u64),
-        lifelike: Lifelike,
+        timing: Timing,
     ) -> Self {
         Self {
             format: PLAN_FORMAT,
@@ -83,7 +83,7 @@ impl Plan {
             through_codec: false,
             buggify: 0,
             shrink: 0,
-            heal_at_us: lifelike.begins_at_us,
+            heal_at_us: timing.begins_at_us,
             final_cut: None,
             index_loss: false,
             exchange_every_ms: 0,
@@ -95,7 +95,7 @@ impl Plan {
             patience_us: 0,
             reach: Vec::new(),
             large: None,
-            lifelike: Some(lifelike),
+            lifelike: Some(timing),
             events: Vec::new(),
         }
     }

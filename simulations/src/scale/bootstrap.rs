@@ -17,7 +17,7 @@ use kvorum_ring::{
 
 const BUCKET: &str = "default";
 
-pub(super) struct Founding {
+pub(super) struct Bootstrap {
     /// All members, ascending by id.
     pub(super) seeds: Vec<Seed>,
     pub(super) view: Arc<ClusterView>,
@@ -39,16 +39,16 @@ pub(super) fn store_of(id: NodeId) -> u128 {
     !id.0
 }
 
-impl Founding {
+impl Bootstrap {
     /// A cluster of at least two nodes, with the default number of partitions.
-    pub(super) fn new(nodes: usize) -> Founding {
+    pub(super) fn new(nodes: usize) -> Bootstrap {
         let address = |node| SocketAddr::from((Ipv4Addr::from(0x0a00_0001 + node as u32), 7_400));
         let seeds: Vec<Seed> =
             (0..nodes).map(|node| Seed { node: id_of(node), address: address(node) }).collect();
-        let founders = &seeds[..nodes - 1];
-        let layout = Arc::new(plan(founders, None));
+        let initial_members = &seeds[..nodes - 1];
+        let layout = Arc::new(plan(initial_members, None));
         let grown = encode_layout(&plan(&seeds, Some(&layout)));
-        let stores = founders.iter().map(|seed| (seed.node, store_of(seed.node))).collect();
+        let stores = initial_members.iter().map(|seed| (seed.node, store_of(seed.node))).collect();
         let view = ClusterView {
             cluster_name: "simulated".to_owned(),
             members: seeds.iter().map(member).map(member_view).collect(),
@@ -57,7 +57,7 @@ impl Founding {
             buckets: BTreeMap::from([(BUCKET.parse().expect("a name"), BucketSettings::default())]),
             context_keys: ContextKeys { current: [7; 32], previous: None },
         };
-        Founding { facts: facts(&seeds), seeds, view: Arc::new(view), grown }
+        Bootstrap { facts: facts(&seeds), seeds, view: Arc::new(view), grown }
     }
 }
 

@@ -113,7 +113,7 @@ impl Deed {
 
 /// A node selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum Selector {
     Those(Vec<u16>),
     /// One that the seed draws.
     Any,
@@ -128,9 +128,9 @@ pub(super) enum Who {
 pub(super) struct Step {
     pub(super) words: String,
     pub(super) deed: Deed,
-    pub(super) who: Who,
+    pub(super) who: Selector,
     /// The other end of a cut.
-    pub(super) whom: Who,
+    pub(super) whom: Selector,
     /// The start time of each repetition.
     pub(super) at_us: Vec<u64>,
     pub(super) for_us: Option<u64>,
@@ -155,9 +155,9 @@ impl Roster {
     pub(super) fn read(&mut self, text: &str) -> Result<Step, String> {
         let text = text.split(',').map(str::trim).collect::<Vec<_>>().join(",");
         let words: Vec<&str> = text.split_whitespace().collect();
-        let nobody = || Who::Those(Vec::new());
+        let nobody = || Selector::Those(Vec::new());
         let (deed, who, whom) = match words[..] {
-            ["cut", nodes] => (Deed::Cut { both: true }, self.who(nodes)?, Who::Others),
+            ["cut", nodes] => (Deed::Cut { both: true }, self.who(nodes)?, Selector::Others),
             ["cut", nodes, way @ ("from" | "to"), others] => {
                 (Deed::Cut { both: way == "from" }, self.who(nodes)?, self.who(others)?)
             }
@@ -168,25 +168,25 @@ impl Roster {
             [verb, nodes, ref amount @ ..] => (fault(verb, amount)?, self.who(nodes)?, nobody()),
             _ => return Err(form(words.first().unwrap_or(&""))),
         };
-        let is_named = |who: &Who| !matches!(who, Who::Others) && *who != nobody();
-        if matches!(who, Who::Others) && !is_named(&whom) {
+        let is_named = |who: &Selector| !matches!(who, Selector::Others) && *who != nobody();
+        if matches!(who, Selector::Others) && !is_named(&whom) {
             return Err("`others` is only valid in a cut, such as: cut others to n1".to_owned());
         }
-        if who == whom && matches!(&who, Who::Those(nodes) if nodes.len() == 1) {
+        if who == whom && matches!(&who, Selector::Those(nodes) if nodes.len() == 1) {
             return Err("a node cannot be cut from itself".to_owned());
         }
-        if matches!(whom, Who::Any | Who::Each) && !matches!(who, Who::Others) {
+        if matches!(whom, Selector::Any | Selector::Each) && !matches!(who, Selector::Others) {
             return Err("put `any` or `each` first in a cut, or pair it with `others`".to_owned());
         }
         Ok(Step { words: words.join(" "), deed, who, whom, at_us: Vec::new(), for_us: None })
     }
 
-    fn who(&self, word: &str) -> Result<Who, String> {
+    fn who(&self, word: &str) -> Result<Selector, String> {
         Ok(match word {
-            "any" => Who::Any,
-            "each" => Who::Each,
-            "others" => Who::Others,
-            "all" => Who::Those((0..).take(self.nodes.len()).collect()),
+            "any" => Selector::Any,
+            "each" => Selector::Each,
+            "others" => Selector::Others,
+            "all" => Selector::Those((0..).take(self.nodes.len()).collect()),
             names => {
                 let mut nodes = Vec::new();
                 for name in names.split(',') {
@@ -201,7 +201,7 @@ impl Roster {
                 }
                 nodes.sort_unstable();
                 nodes.dedup();
-                Who::Those(nodes)
+                Selector::Those(nodes)
             }
         })
     }
