@@ -182,7 +182,7 @@ pub struct DiskPlan {
 /// The delay of failure detectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetectorPlan {
-    /// The minimum time until it is noticed that a peer went or returned.
+    /// The minimum time to detect a peer's failure or return.
     pub minimum_us: u64,
     /// The mean of the exponentially distributed time above the minimum.
     pub mean_us: u64,

@@ -530,7 +530,7 @@ impl World {
         self.end(attempt.slot, Outcome::Indeterminate);
     }
 
-    /// Ends an operation: all of its rows that are still pending.
+    /// Ends an operation: all of its history entries that are still pending.
     pub(crate) fn end(&mut self, slot: u32, outcome: Outcome) {
         let running = &mut self.running[slot as usize];
         self.serving -= usize::from(!std::mem::replace(&mut running.done, true));
@@ -543,7 +543,7 @@ impl World {
         }
     }
 
-    /// Ends one row if it is still pending.
+    /// Ends one history entry if it is still pending.
     pub(crate) fn end_row(&mut self, id: WriteId, outcome: Outcome) {
         let now_ns = self.schedule.now_ns();
         let Some(row) = self.history.row_mut(id) else { return };
