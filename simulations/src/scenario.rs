@@ -86,8 +86,8 @@ pub struct Node {
     /// Its relative share of the partitions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
-    /// Whether it is a gateway node, which holds no partitions until a step joins it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether it is a gateway node, which holds no partitions until a step joins it. Scenario files may write `gateway`.
+    #[serde(default, alias = "gateway", skip_serializing_if = "std::ops::Not::not")]
     pub door: bool,
 }
 

@@ -187,6 +187,14 @@ fn each_and_any_are_settled_by_the_seed_and_the_load_by_its_steps() {
 }
 
 #[test]
+fn gateway_is_an_alias_of_the_released_key_door() {
+    for key in ["gateway", "door"] {
+        let text = format!("[[node]]\nname = \"a\"\n[[node]]\nname = \"b\"\n{key} = true");
+        assert!(Scenario::parse(&text).unwrap().nodes[1].door, "{key}");
+    }
+}
+
+#[test]
 fn scenario_errors_name_the_place_and_the_fix() {
     let step = |words, at| text("", &[(words, at, "")]);
     let wrong = [
