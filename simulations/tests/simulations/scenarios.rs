@@ -41,8 +41,13 @@ fn figures(settings: &str, steps: &[(&str, &str, &str)]) -> Figures {
 
 #[test]
 fn the_first_seeds_violate_nothing_in_the_scenarios_that_come_with_kv() {
-    // Overload takes long, and has a smaller test.
-    let left = Mutex::new(BUILT_IN.iter().filter(|(name, _)| *name != "overload"));
+    // The default build plays a quick sample. Overload is slow, and has a smaller test of its own.
+    let is_played = |name: &str| match name {
+        "zone-lost" | "large-values-lose-a-zone" => true,
+        "overload" => false,
+        _ => cfg!(feature = "planted"),
+    };
+    let left = Mutex::new(BUILT_IN.iter().filter(|(name, _)| is_played(name)));
     cores::on_all(|| {
         while let Some((name, text)) = { left.lock().unwrap().next() } {
             let (figures, record) = play(text, None);

@@ -9,8 +9,8 @@ use kvorum_simulations::swarm::{Swarm, SwarmOptions};
 
 use crate::cores;
 
-/// The build with planted bugs runs the thorough suite; the default build stays quick.
-const SEEDS: u64 = if cfg!(feature = "planted") { 3_000 } else { 160 };
+/// The default build runs a quick sample. Only the build with planted bugs has enough seeds to require the rare states.
+const SEEDS: u64 = if cfg!(feature = "planted") { 3_000 } else { 40 };
 
 fn options(source: Source) -> RunOptions {
     RunOptions { source, planted: None, trace: false }
