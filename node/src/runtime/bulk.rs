@@ -19,7 +19,8 @@ use kvorum_protocol::codec;
 use kvorum_ring::NodeId;
 use kvorum_store::{Files, FragmentDone, FragmentError, FragmentName, FragmentOptions};
 use quinn::{Connection, SendStream};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{LocalSet, spawn_local, yield_now};
 use tokio::time::sleep_until;
@@ -47,6 +48,7 @@ pub(crate) type BulkReport = WorkerReport<BulkEffect>;
 /// The driver's handle to the thread.
 pub(crate) struct BulkThread {
     inputs: Option<mpsc::Sender<BulkInput>>,
+    runtime: Handle,
     state: watch::Sender<ClusterState>,
     small: SmallRequests,
     thread: Option<JoinHandle<()>>,
@@ -83,7 +85,8 @@ impl BulkThread {
         let inbox = Inbox { inputs: inbox, links: new_links, cluster, small: small.clone() };
         let thread = thread::Builder::new().name("kv-bulk".to_owned());
         let thread = thread.spawn(move || run(runtime, parts, inbox))?;
-        Ok((BulkThread { inputs: Some(inputs), state, small, thread: Some(thread) }, handle))
+        let runtime = handle.runtime.clone();
+        Ok((BulkThread { inputs: Some(inputs), runtime, state, small, thread: Some(thread) }, handle))
     }
 
     /// Feeds the throttle, which slows transfers while the node serves small requests.
@@ -101,9 +104,17 @@ impl BulkThread {
         self.state.send_modify(|state| state.view = view);
     }
 
-    /// Queues an input for the machine. Returns false and drops the input if the queue is full.
-    pub(crate) fn send(&self, input: BulkInput) -> bool {
+    /// Queues a client's request. Returns false and drops it if the queue is full.
+    #[must_use]
+    pub(crate) fn try_send(&self, input: BulkInput) -> bool {
         self.inputs.as_ref().is_some_and(|inputs| inputs.try_send(input).is_ok())
+    }
+
+    /// Queues a reply of the engine. It is never dropped, because its task does not ask again.
+    pub(crate) fn reply(&self, input: BulkInput) {
+        if let Some(inputs) = &self.inputs {
+            send_or_wait(inputs, input, &self.runtime);
+        }
     }
 
     /// Ends the thread, and waits for that.
@@ -111,6 +122,15 @@ impl BulkThread {
         self.inputs = None;
         // A panic was reported when it happened.
         self.thread.take().map(JoinHandle::join);
+    }
+}
+
+/// Sends without blocking the caller. If the queue is full, a task on `runtime` waits for the next free slot, ahead of new requests.
+/// The machine's open questions limit the number of such tasks.
+fn send_or_wait(inputs: &mpsc::Sender<BulkInput>, input: BulkInput, runtime: &Handle) {
+    if let Err(TrySendError::Full(input)) = inputs.try_send(input) {
+        let inputs = inputs.clone();
+        runtime.spawn(async move { drop(inputs.send(input).await) });
     }
 }
 
@@ -375,8 +395,22 @@ impl EventLoop {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kvorum_protocol::{RequestError, Response};
+    use tokio::runtime::Handle;
+    use tokio::sync::mpsc;
 
-    use super::Chunks;
+    use super::{BulkInput, Chunks, send_or_wait};
+
+    #[tokio::test]
+    async fn a_reply_of_the_engine_arrives_though_the_queue_was_full() {
+        let (inputs, mut inbox) = mpsc::channel(1);
+        assert!(inputs.try_send(BulkInput::Tick).is_ok());
+        let response = Response::Error { error: RequestError::DeadlineExceeded };
+        send_or_wait(&inputs, BulkInput::Answered { task: 7, response }, &Handle::current());
+        drop(inputs);
+        assert!(matches!(inbox.recv().await, Some(BulkInput::Tick)));
+        assert!(matches!(inbox.recv().await, Some(BulkInput::Answered { task: 7, .. })));
+    }
 
     #[test]
     fn a_queue_that_is_full_of_fragments_still_takes_short_messages_up_to_a_limit() {

@@ -281,7 +281,7 @@ impl Driver {
         if Bulk::takes(&request) {
             let retry_after_ms = RETRY_AFTER_MS;
             let input = BulkInput::Client { client: ClientId(client.0), request_id, request };
-            if !self.parts.bulk.send(input) {
+            if !self.parts.bulk.try_send(input) {
                 let response =
                     Response::Error { error: RequestError::Overloaded { retry_after_ms } };
                 self.clients.answer(now, client, request_id, &response);
@@ -555,7 +555,7 @@ impl Driver {
     fn carry_engine(&mut self, now: Now, effect: Effect) {
         match effect {
             Effect::Reply { client: ClientId::BULK, request_id, response } => {
-                self.parts.bulk.send(BulkInput::Answered { task: request_id, response });
+                self.parts.bulk.reply(BulkInput::Answered { task: request_id, response });
             }
             Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
                 self.parts.cluster.answered(request_id, response);
@@ -566,7 +566,7 @@ impl Driver {
                 self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
             Effect::Judged { number, verdict } => {
-                self.parts.bulk.send(BulkInput::Judged { task: number, verdict });
+                self.parts.bulk.reply(BulkInput::Judged { task: number, verdict });
             }
             Effect::Send { to, frame } => self.send(now, to, &frame),
             Effect::Store(request) => {
