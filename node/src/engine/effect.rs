@@ -9,8 +9,8 @@ use kvorum_protocol::message::Response;
 use kvorum_ring::NodeId;
 use kvorum_store::{StoreRequest, Upkeep};
 
+use crate::engine::gc::upload_state::Verdict;
 use crate::engine::input::ClientId;
-use crate::engine::judge::Verdict;
 use crate::epoch::{Epoch, Kept};
 use crate::peer_message::PeerFrame;
 

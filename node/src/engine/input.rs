@@ -6,8 +6,8 @@ use kvorum_protocol::message::{Request, TaskKind};
 use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
 
-use crate::engine::judge::Judged;
-use crate::engine::view::ClusterView;
+use crate::engine::cluster::view::ClusterView;
+use crate::engine::gc::upload_state::Judged;
 use crate::peer_message::PeerFrame;
 
 /// A client's connection, numbered by the runtime. Numbers are not reused within one run of the process.

@@ -1,6 +1,6 @@
 //! What an engine is configured with.
 
-use crate::engine::pace::PaceOptions;
+use crate::engine::kernel::pace::PaceOptions;
 use crate::engine::planted::Planted;
 use crate::limits;
 

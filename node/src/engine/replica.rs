@@ -14,8 +14,8 @@ use kvorum_store::{
     StoreWrite, Wanted,
 };
 
-use crate::engine::machine::{Machine, Progress, Turn};
-use crate::engine::view::ClusterView;
+use crate::engine::cluster::view::ClusterView;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::peer_message::{
     FetchOutcome, PeerEntry, PeerHold, PeerMessage, PeerPage, PeerScan, ReplicaRefusal,
     ReplicateOutcome, ScanOutcome,

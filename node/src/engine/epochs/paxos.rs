@@ -19,7 +19,7 @@ use kvorum_protocol::message::{
 use kvorum_ring::NodeId;
 use kvorum_store::Now;
 
-use crate::engine::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::planted::Planted;
 use crate::engine::{Engine, random_number};
 use crate::epoch::{Accepted, Ballot, Epoch, Vote};

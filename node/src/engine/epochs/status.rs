@@ -5,9 +5,9 @@ use kvorum_protocol::message::{
 };
 use kvorum_ring::NodeId;
 
+use crate::engine::cluster::view::MemberView;
 use crate::engine::epochs::survey::Survey;
-use crate::engine::machine::{Machine, Progress, Turn};
-use crate::engine::view::MemberView;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::epoch::encode_layout;
 use crate::limits;
 use crate::peer_message::PeerMessage;

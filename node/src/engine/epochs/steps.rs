@@ -7,10 +7,10 @@ use std::sync::Arc;
 use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, ChangeStep, Features, RequestError};
 use kvorum_ring::{Layout, NodeId, ReplicationClass};
 
-use crate::engine::admit::Desk;
 use crate::engine::epochs::paxos::{CarriedOut, Proposal};
-use crate::engine::machine::Machine;
+use crate::engine::kernel::machine::Machine;
 use crate::engine::planted::Planted;
+use crate::engine::request::route::Desk;
 use crate::epoch::{Epoch, Phase, decode_layout};
 
 /// The epoch that an order asks for; none if the present one is that.

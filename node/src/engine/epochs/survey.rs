@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvorum_protocol::message::{Duty, Features};
 use kvorum_ring::NodeId;
 
-use crate::engine::machine::Turn;
+use crate::engine::kernel::machine::Turn;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 

@@ -1,0 +1,636 @@
+//! The engine: what a node decides, as a pure state machine.
+//!
+//! Everything that happens goes in through [`Engine::handle`] as an [`Input`]; everything that the engine wants done comes out of
+//! [`Engine::poll_effect`] as an [`Effect`]; [`Engine::next_deadline`] says when to call again if nothing else happens. The engine reads no
+//! clock, opens no socket or file, and starts no thread. Its only randomness is the seed that it is given, so equal inputs give equal
+//! effects: in production, under test, and in the simulator.
+//!
+//! Each request is carried by a machine (`machine.rs`), which is found again by its token. The engine admits requests, routes answers to
+//! machines, and keeps their alarms. It never waits: a machine that needs the disk or a peer asks, and is called when the answer arrives.
+//!
+//! Membership is not its business (it is told who is up), nor storage (the store decides what a write does to a record), nor changes of
+//! cluster facts (it is told the outcome as a new [`ClusterView`]). Which layout serves is: engines agree on that (`epochs/`).
+
+mod cluster;
+mod effect;
+mod epochs;
+mod gc;
+mod input;
+mod kernel;
+mod options;
+pub mod planted;
+mod replica;
+mod request;
+mod sync;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use kvorum_protocol::message::{FragmentsLeft, Happened, RequestError, Response};
+use kvorum_ring::NodeId;
+pub use kvorum_store::{Now, Token};
+use kvorum_store::{StoreEvent, Upkeep};
+
+pub use cluster::view::{ClusterView, MemberView};
+pub use effect::Effect;
+pub use gc::upload_state::{Judged, Verdict};
+pub use input::{ClientId, Input};
+pub(crate) use kernel::pace;
+pub use kernel::pace::{PaceOptions, Reading, TaskFigures};
+pub use kernel::stats::{EngineStats, PeerStats};
+pub use options::{EngineOptions, Shrink};
+
+use crate::engine::cluster::clocks::Clocks;
+use crate::engine::cluster::peers::Peers;
+use crate::engine::epochs::Epochs;
+use crate::engine::gc::abandoned_uploads::Abandoned;
+use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::gc::tombstones::participant::SettleQueue;
+use crate::engine::gc::upload_state::Undecided;
+use crate::engine::kernel::events::Events;
+use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
+use crate::engine::kernel::pace::{Foreground, Scheduler};
+use crate::engine::kernel::registry::{Deadlines, Kind, Machines, Origin, Running};
+use crate::engine::planted::{Edge, Planted};
+use crate::engine::replica::{Refused, Replica};
+use crate::engine::request::replay_guard::{Heard, Stamps};
+use crate::engine::request::resumed_write::{Again, Resumed};
+use crate::engine::request::route::{Arrival, Desk};
+use crate::engine::sync::anti_entropy::Exchanges;
+use crate::engine::sync::corruption_repair::DamagedRecords;
+use crate::engine::sync::rebalance::Strays;
+use crate::engine::sync::rebuild::Refill;
+use crate::epoch::Kept;
+use crate::limits;
+use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutcome};
+
+/// One shard's engine. See the module's page. A copy goes on by itself from the same state.
+#[derive(Clone)]
+pub struct Engine {
+    me: NodeId,
+    options: EngineOptions,
+    view: Arc<ClusterView>,
+    peers: Peers,
+    machines: Machines,
+    deadlines: Deadlines,
+    heard: Heard,
+    stamps: Stamps,
+    clocks: Clocks,
+    effects: VecDeque<Effect>,
+    /// Answers of parts, on their way to the machine that began them.
+    part_answers: VecDeque<(Token, usize, Response)>,
+    /// The machines that deliver the hints for each owner. Some may have ended.
+    hint_deliveries: BTreeMap<NodeId, Token>,
+    scheduler: Scheduler,
+    exchanges: Exchanges,
+    damaged: DamagedRecords,
+    epochs: Epochs,
+    refill: Refill,
+    strays: Strays,
+    reclaims: Reclaims,
+    undecided: Undecided,
+    abandoned: Abandoned,
+    settle_queue: SettleQueue,
+    events: Events,
+    /// Where bugs are planted.
+    edge: Edge,
+    /// What the store was told last of its own work.
+    upkeep: Upkeep,
+    /// The store was poisoned: this node serves nothing any more.
+    stopped: bool,
+    stats: EngineStats,
+}
+
+impl Engine {
+    /// An engine that knows no peer to be up. `seed` must differ from run to run of a node's process, because answers to
+    /// an earlier run are told apart by it.
+    pub fn new(me: NodeId, options: EngineOptions, seed: u64, view: Arc<ClusterView>) -> Engine {
+        Engine {
+            me,
+            machines: Machines::new(random_number(seed, "tokens")),
+            deadlines: Deadlines::default(),
+            options,
+            epochs: Epochs::new(Kept::new(0, view.epoch.clone())),
+            strays: Strays::default(),
+            view,
+            peers: Peers::new(random_number(seed, "breakers")),
+            heard: Heard::default(),
+            stamps: Stamps::new(seed, &options),
+            clocks: Clocks::new(options.ask_clock_every_ms, options.planted),
+            effects: VecDeque::new(),
+            part_answers: VecDeque::new(),
+            hint_deliveries: BTreeMap::new(),
+            scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
+            exchanges: Exchanges::new(options.exchange_every_ms),
+            damaged: DamagedRecords::new(options.shrink),
+            refill: Refill::new(options.shrink),
+            reclaims: Reclaims::new(&options),
+            undecided: Undecided::default(),
+            abandoned: Abandoned::new(options.abandoned_every_ms),
+            settle_queue: SettleQueue::default(),
+            events: Events::new(options.events),
+            edge: Edge::new(options.planted),
+            upkeep: Upkeep::default(),
+            stopped: false,
+            stats: EngineStats::default(),
+        }
+    }
+
+    /// Takes one input. Alarms that are due ring afterwards, whatever the input was.
+    pub fn handle(&mut self, now: Now, mut input: Input) {
+        if cfg!(feature = "planted") {
+            self.edge.enter(&mut input);
+        }
+        self.clocks.pass(now);
+        let now = self.clocks.time(now);
+        self.events.begin(now);
+        self.stamps.pass(now);
+        self.begin_duties(now);
+        match input {
+            Input::Client { client, request_id, request } => {
+                let origin = Origin::Client { client, request_id };
+                self.begin(now, origin, Arrival { request, hops: 0, deadline_ns: None });
+            }
+            Input::ClientGone { .. } | Input::Tick => {}
+            Input::Peer { from, frame } => self.hear_peer(now, from, frame),
+            Input::PeerUp { node } => self.rise(now, node),
+            Input::PeerDown { node } => self.fall(now, node),
+            Input::Store(event) => {
+                let early = if cfg!(feature = "planted") { self.edge.early(&event) } else { None };
+                self.hear_store(now, event);
+                early.into_iter().for_each(|event| self.hear_store(now, event));
+            }
+            Input::TaskPaused { kind, paused } => self.pause(now, kind, paused),
+            Input::Judge(judged) => self.judge(now, judged),
+            Input::ExchangeEvery(every_ms) => {
+                self.exchanges.set_every(now, (self.me, &self.view), every_ms, self.peers.all_up())
+            }
+            Input::View(view) => self.see(now, view),
+            Input::Kept => self.hear_kept(now),
+            Input::Fragments { since, to_move, held } => {
+                self.epochs.note_fragments(since, FragmentsLeft { held, to_move });
+            }
+        }
+        while let Some(token) = self.deadlines.take_due(now.mono_ns) {
+            self.ring(now, token);
+        }
+        self.hear_parts(now);
+        for (to, token) in self.clocks.take_due(now) {
+            self.send(to, token, PeerMessage::AskClock);
+        }
+        if !self.stopped {
+            self.start_healing(now);
+            self.start_exchanges(now);
+            self.start_refill(now);
+            self.start_reclaiming(now);
+            self.start_giving_up(now);
+            self.start_handing_over(now);
+            self.start_stewarding(now);
+        }
+        self.keep(now);
+        self.hear_parts(now);
+        self.keep_up(now);
+    }
+
+    fn hear_parts(&mut self, now: Now) {
+        while let Some((parent, index, response)) = self.part_answers.pop_front() {
+            self.turn(now, parent, |machine, turn| machine.on_part(turn, index, response));
+        }
+    }
+
+    fn rise(&mut self, now: Now, node: NodeId) {
+        self.greet(node);
+        if self.view.epoch.gone.contains(&node) {
+            return;
+        }
+        self.peers.rise(node);
+        self.clocks.rise(now, node);
+        self.events.rise(now, node);
+        if !Planted::NotResumed.is_armed(self.options.planted) {
+            self.deliver_hints(now, node);
+        }
+        self.damaged.rise(now);
+        self.refill.rise(now, node);
+        self.exchanges.rise(now, self.me, &self.view, node);
+    }
+
+    fn fall(&mut self, now: Now, node: NodeId) {
+        self.peers.fall(node);
+        self.clocks.fall(node);
+        self.events.fall(now, node);
+        self.refill.fall(node);
+        self.exchanges.fall(node);
+        self.turn_all(now, |machine, turn| machine.on_peer_down(turn, node));
+    }
+
+    /// The next thing to do, in order.
+    pub fn poll_effect(&mut self) -> Option<Effect> {
+        let mut effect = self.effects.pop_front()?;
+        if cfg!(feature = "planted") {
+            self.edge.leave(&mut effect);
+        }
+        Some(effect)
+    }
+
+    /// When to call [`Engine::handle`] with [`Input::Tick`] at the latest, in monotonic nanoseconds.
+    pub fn next_deadline(&self) -> Option<u64> {
+        let upkeep_ns = self.scheduler.upkeep_until_ns(self.upkeep);
+        let own = [self.exchanges.next_ns(), self.damaged.next_ns(), self.refill.next_ns()];
+        let rare = [self.reclaims.next_ns(), self.abandoned.next_ns(), upkeep_ns];
+        let changing = [self.epochs.next_ns(), self.strays.next_ns()];
+        let own = own.into_iter().chain(rare).chain(changing).flatten();
+        own.filter(|_| !self.stopped).chain(self.deadlines.next_ns()).min()
+    }
+}
+
+/// Machines, from their start to their end.
+impl Engine {
+    /// Admits a request and starts its machine, or replies why not. What is refused here has changed nothing anywhere.
+    fn begin(&mut self, now: Now, origin: Origin, arrival: Arrival) {
+        let (felt, retried) = (Foreground::of_request(&arrival.request), arrival.request.retried());
+        let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
+        let desk = Desk { now, me, view, peers, clocks, planted: self.options.planted };
+        match self.request_room().and_then(|()| desk.admit(arrival)) {
+            Ok(machine) => {
+                self.start_felt(now, machine, Some(origin), (Kind::Request, felt));
+            }
+            Err(error) => {
+                let error = match retried {
+                    Some(operation) => error.of_retry(operation),
+                    None => error,
+                };
+                self.stats.refused += 1;
+                self.reply(origin, Response::Error { error });
+            }
+        }
+    }
+
+    /// Admits a request anew, after an epoch was adopted under it.
+    fn begin_again(&mut self, now: Now, origin: Origin, again: Again) {
+        let Some(operation) = again.request.retried() else {
+            let (request, deadline_ns) = (again.request, Some(again.deadline_ns));
+            return self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
+        };
+        let resumed = Box::new(Resumed::new(again, operation));
+        self.start(now, resumed, Some(origin), Kind::Exchange);
+    }
+
+    /// Starts a machine for which no client waits.
+    fn start(
+        &mut self,
+        now: Now,
+        machine: Box<dyn Machine>,
+        origin: Option<Origin>,
+        kind: Kind,
+    ) -> Token {
+        self.start_felt(now, machine, origin, (kind, None))
+    }
+
+    /// Starts a machine. Clients may feel how long it takes.
+    fn start_felt(
+        &mut self,
+        now: Now,
+        machine: Box<dyn Machine>,
+        origin: Option<Origin>,
+        (kind, felt): (Kind, Option<Foreground>),
+    ) -> Token {
+        let (felt, epoch) = (felt.map(|what| (what, now.mono_ns)), self.view.epoch.number);
+        self.run(now, Running { machine, origin, alarm_ns: None, kind, felt, epoch })
+    }
+
+    fn run(&mut self, now: Now, running: Running) -> Token {
+        let token = self.machines.reserve(running.kind);
+        self.machines.put_back(token, running);
+        self.turn(now, token, |machine, turn| machine.start(turn));
+        token
+    }
+
+    fn ring(&mut self, now: Now, token: Token) {
+        if let Some(mut running) = self.machines.take(token) {
+            running.alarm_ns = None;
+            self.machines.put_back(token, running);
+            self.turn(now, token, |machine, turn| machine.on_deadline(turn));
+        }
+    }
+
+    fn turn_all(
+        &mut self,
+        now: Now,
+        mut call: impl FnMut(&mut dyn Machine, &mut Turn<'_>) -> Progress,
+    ) {
+        for token in self.machines.tokens() {
+            self.turn(now, token, &mut call);
+        }
+    }
+
+    /// Calls one machine, and does what it asked for.
+    fn turn(
+        &mut self,
+        now: Now,
+        token: Token,
+        call: impl FnOnce(&mut dyn Machine, &mut Turn<'_>) -> Progress,
+    ) {
+        let Some(mut running) = self.machines.take(token) else { return };
+        let mut turn = self.turn_of(now, token, &running);
+        let mut progress = call(running.machine.as_mut(), &mut turn);
+        if let Some(successor) = turn.successor.take() {
+            running.machine = successor;
+            progress = running.machine.start(&mut turn);
+        }
+        let Turn { response, alarm_ns, parts, children, hinted, to_any, again, epoch, .. } = turn;
+        if response.is_some() || progress == Progress::Done {
+            let felt = running.felt.take();
+            felt.inspect(|(what, began_ns)| self.scheduler.pace.note(now, *what, *began_ns));
+        }
+        if let Some(response) = response {
+            let origin = running.origin.take().expect("a machine answers once");
+            self.reply(origin, response);
+        }
+        let again = again.and_then(|again| running.origin.take().zip(Some(*again)));
+        match progress {
+            Progress::Waiting => {
+                self.deadlines.move_to(token, running.alarm_ns, alarm_ns);
+                (running.alarm_ns, running.epoch) = (alarm_ns, epoch);
+                self.machines.put_back(token, running);
+            }
+            Progress::Done => {
+                assert!(running.origin.is_none(), "a machine ends only after its answer");
+                self.deadlines.move_to(token, running.alarm_ns, None);
+                self.machines.release(token, running.kind);
+            }
+        }
+        if let Some((origin, again)) = again {
+            self.begin_again(now, origin, again);
+        }
+        for Part { index, request, deadline_ns } in parts {
+            let origin = Origin::Machine { parent: token, index };
+            let deadline_ns = Some(deadline_ns);
+            self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
+        }
+        for (index, kind, machine) in children {
+            let origin = Some(Origin::Machine { parent: token, index });
+            self.run(now, Running { machine, origin, alarm_ns: None, kind, felt: None, epoch });
+        }
+        for target in hinted {
+            self.deliver_hints(now, target);
+        }
+        for (to, token, message) in to_any {
+            self.send_to_any(now, to, token, message);
+        }
+    }
+
+    /// What a machine sees when it is called.
+    #[inline]
+    fn turn_of(&mut self, now: Now, token: Token, running: &Running) -> Turn<'_> {
+        Turn {
+            now,
+            me: self.me,
+            token,
+            view: &self.view,
+            epoch: running.epoch,
+            epochs: &mut self.epochs,
+            strays: &mut self.strays,
+            clocks: &self.clocks,
+            peers: &mut self.peers,
+            planted: self.options.planted,
+            shrink: self.options.shrink,
+            effects: &mut self.effects,
+            stats: &mut self.stats,
+            exchanges: &mut self.exchanges,
+            damaged: &mut self.damaged,
+            refill: &mut self.refill,
+            reclaims: &mut self.reclaims,
+            undecided: &mut self.undecided,
+            events: &mut self.events,
+            response: None,
+            alarm_ns: running.alarm_ns,
+            parts: Vec::new(),
+            children: Vec::new(),
+            hinted: Vec::new(),
+            successor: None,
+            again: None,
+            scheduler: &mut self.scheduler,
+            to_any: Vec::new(),
+        }
+    }
+
+    /// Replies to the client, to the peer that passed the request on, or to the machine that made it.
+    fn reply(&mut self, origin: Origin, response: Response) {
+        match origin {
+            Origin::Client { client, request_id } => {
+                self.effects.push_back(Effect::Reply { client, request_id, response });
+            }
+            Origin::Peer { node, token } => {
+                let (response, stamp) = (Box::new(response), self.stamps.latest());
+                self.send(node, token, PeerMessage::Forwarded { response, stamp });
+            }
+            Origin::Machine { parent, index } => {
+                self.part_answers.push_back((parent, index, response));
+            }
+        }
+    }
+
+    /// Sends to a peer. `token` names the machine that asked, here or there.
+    fn send(&mut self, to: NodeId, token: u64, message: PeerMessage) {
+        let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
+        self.effects.push_back(Effect::Send { to, frame });
+    }
+}
+
+/// What peers and the store say.
+impl Engine {
+    fn hear_peer(&mut self, now: Now, from: NodeId, frame: PeerFrame) {
+        let Some(PeerFrame { token, message, .. }) = self.screen(now, from, frame) else { return };
+        self.note_peer(now, from, &message);
+        match message {
+            PeerMessage::Forward { request, stamp, .. } if !self.stamps.admits(&request, stamp) => {
+                self.send(from, token, PeerMessage::Stamped { stamp: self.stamps.latest() });
+            }
+            PeerMessage::Forward { .. } if !self.heard.first_time(from, token) => {}
+            PeerMessage::Forward { hops, request, deadline_ms, .. } => {
+                let (request, deadline_ns) = (*request, Some(now.after_ms(deadline_ms.into())));
+                let origin = Origin::Peer { node: from, token };
+                self.begin(now, origin, Arrival { request, hops, deadline_ns });
+            }
+            PeerMessage::Replicate { .. }
+            | PeerMessage::Hold { .. }
+            | PeerMessage::Deliver { .. }
+            | PeerMessage::Fetch { .. }
+            | PeerMessage::Scan { .. } => self.serve(now, (from, token), message),
+            PeerMessage::Ask { number, question } => {
+                self.answer_question(now, from, (token, number), *question);
+            }
+            PeerMessage::Explain { key, .. } => self.explain(now, from, token, key),
+            PeerMessage::Reclaim { step } => self.take_part(now, (from, token), *step),
+            PeerMessage::Offer { number, page } => {
+                self.answer_offer(now, (from, token, number), *page);
+            }
+            PeerMessage::Hello
+            | PeerMessage::Epoch { .. }
+            | PeerMessage::Propose { .. }
+            | PeerMessage::AskDuty => self.hear_of_epochs(now, (from, token), message),
+            PeerMessage::Prune { key } => self.reclaims.prune(key),
+            PeerMessage::AskClock => {
+                let wall_ms = self.clocks.own_wall_ms(now);
+                self.send(from, token, PeerMessage::Clock { wall_ms });
+            }
+            PeerMessage::Clock { wall_ms } if self.clocks.hear(now, from, token, wall_ms) => {}
+            PeerMessage::Clock { .. }
+            | PeerMessage::Replicated { .. }
+            | PeerMessage::Answered { .. }
+            | PeerMessage::Reclaimed { .. }
+            | PeerMessage::Delivered { .. }
+            | PeerMessage::Fetched { .. }
+            | PeerMessage::Explained { .. }
+            | PeerMessage::NotExplained { .. }
+            | PeerMessage::Forwarded { .. }
+            | PeerMessage::Stamped { .. }
+            | PeerMessage::Voted { .. }
+            | PeerMessage::Duty { .. }
+            | PeerMessage::Lacking { .. }
+            | PeerMessage::Scanned { .. } => {
+                self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, from, message));
+            }
+        }
+    }
+
+    /// Takes note of what an answer says of its sender, whatever it was asked for.
+    fn note_peer(&mut self, now: Now, from: NodeId, message: &PeerMessage) {
+        self.peers.hear(from);
+        match message {
+            PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => {
+                self.peers.acknowledge(from, now.mono_ns);
+            }
+            PeerMessage::Fetched { handovers, .. } => {
+                self.peers.note_handovers(from, *handovers, now.mono_ns);
+            }
+            PeerMessage::Forwarded { stamp, .. } | PeerMessage::Stamped { stamp, .. } => {
+                self.peers.take_stamp(from, *stamp);
+            }
+            PeerMessage::Delivered { credit, .. } | PeerMessage::Answered { credit, .. } => {
+                self.peers.grant(from, *credit);
+            }
+            _ => {}
+        }
+    }
+
+    /// Does for a coordinator what it asks of one of its replicas.
+    fn serve(&mut self, now: Now, (from, token): (NodeId, u64), message: PeerMessage) {
+        let room = match self.is_fenced_off(from, token, &message) {
+            true => Err(ReplicaRefusal::Late),
+            false => self.replica_room(),
+        };
+        let felt = Foreground::of_message(&message);
+        let is_delivery = matches!(message, PeerMessage::Deliver { .. });
+        let credit = if is_delivery { self.credit(now, true) } else { 0 };
+        let here = (self.me, &*self.view);
+        match Replica::admit(here, (from, token), message, room, credit) {
+            Ok(replica) => {
+                self.start_felt(now, replica, None, (Kind::Replica, felt));
+            }
+            Err(refused) => {
+                let Refused { reply, noted } = *refused;
+                noted.inspect(|(key, what)| self.events.note(now, *key, *what));
+                self.send(from, token, reply);
+            }
+        }
+    }
+
+    fn hear_store(&mut self, now: Now, event: StoreEvent) {
+        if let Some(token) = event.token() {
+            return self.turn(now, token, |machine, turn| machine.on_store(turn, event));
+        }
+        match event {
+            StoreEvent::HintDropped { key } => {
+                self.events.note(now, key.key_hash(), Happened::HintDropped);
+            }
+            StoreEvent::Poisoned { .. } => {
+                self.stopped = true;
+                self.turn_all(now, |machine, turn| machine.on_store(turn, event.clone()));
+            }
+            StoreEvent::Refilling { run } => {
+                self.reclaims.promises.lose();
+                self.begin_refilling(now, run);
+            }
+            StoreEvent::Damage(notice) => {
+                self.reclaims.promises.lose();
+                self.hear_damage(now, &notice);
+            }
+            StoreEvent::HintReadable { targets } => {
+                targets.into_iter().for_each(|target| self.deliver_hints(now, target));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Room for one more. Clients' requests, peers' requests and deliveries are bounded each by itself.
+impl Engine {
+    fn request_room(&self) -> Result<(), RequestError> {
+        if self.stopped {
+            return Err(RequestError::Stopping);
+        }
+        if self.view.epoch.gone.contains(&self.me) {
+            return Err(RequestError::Moved);
+        }
+        match self.machines.requests() < self.options.max_requests {
+            true => Ok(()),
+            false => Err(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS }),
+        }
+    }
+
+    fn replica_room(&self) -> Result<(), ReplicaRefusal> {
+        if self.stopped {
+            return Err(ReplicaRefusal::Stopping);
+        }
+        match self.machines.replica_tasks() < self.options.max_replica_tasks {
+            true => Ok(()),
+            false => Err(ReplicaRefusal::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS }),
+        }
+    }
+
+    /// How many steps of its background work a peer may have under way here. It may `bring` one now.
+    fn credit(&mut self, now: Now, brings: bool) -> u32 {
+        let (requests, tasks) = (self.machines.requests(), self.machines.replica_tasks());
+        let most = self.options.shrink.size(limits::DELIVERY_CREDIT as usize) as u32;
+        self.scheduler.credit(
+            now,
+            delivery_credit(requests, tasks, &self.options).min(most),
+            brings,
+        )
+    }
+}
+
+/// How many deliveries a peer may have under way here: fewer, the more this node has to do for clients and peers.
+fn delivery_credit(requests: usize, tasks: usize, options: &EngineOptions) -> u32 {
+    let free = |taken: usize, most: usize| {
+        let left = most.saturating_sub(taken) as u64;
+        (u64::from(limits::DELIVERY_CREDIT) * left / most.max(1) as u64) as u32
+    };
+    free(requests, options.max_requests).min(free(tasks, options.max_replica_tasks)).max(1)
+}
+
+/// The random number of one purpose: BLAKE3 of seed and purpose, so that a new purpose disturbs no old one.
+fn random_number(seed: u64, purpose: &str) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&seed.to_le_bytes()).update(purpose.as_bytes());
+    let mut first = [0; 8];
+    hasher.finalize_xof().fill(&mut first);
+    u64::from_le_bytes(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{EngineOptions, delivery_credit};
+    use crate::limits::DELIVERY_CREDIT;
+
+    #[test]
+    fn a_busy_node_takes_fewer_deliveries_and_always_one() {
+        let options =
+            EngineOptions { max_requests: 100, max_replica_tasks: 100, ..EngineOptions::default() };
+        assert_eq!(delivery_credit(0, 0, &options), DELIVERY_CREDIT);
+        assert_eq!(delivery_credit(50, 10, &options), DELIVERY_CREDIT / 2);
+        assert_eq!(delivery_credit(10, 50, &options), DELIVERY_CREDIT / 2);
+        assert_eq!(delivery_credit(100, 0, &options), 1);
+    }
+}

@@ -1,0 +1,270 @@
+//! The wall time of a node: the one that most nodes share.
+//!
+//! Values expire by wall time. A node with a wrong clock would hide what the others still show, and give new values an end that is past for the
+//! others. So each node asks the others for their clocks. It uses its own while that is within [`limits::CLOCK_SKEW_MS`] of the median of all
+//! clocks that it knows, its own included, and the median otherwise.
+//!
+//! - **Between two answers** a peer's clock is advanced by this node's monotonic clock. So a peer that is down or cut off still counts, and
+//!   setting this node's clock changes one clock of many.
+//! - **An answer** is taken for the time at the middle of its round trip. One that took longer than the bound is ignored.
+//! - **An even number** of clocks has two in the middle. They are far apart only if half of the clocks are wrong, and nobody can tell which half.
+//!   Then the later one says when a new value is to expire, and the earlier one whether a value has expired: a value may be shown for too long,
+//!   and is not lost.
+//!
+//! # What holds
+//! While fewer than half of the clocks that a node knows are wrong, by however much, its time is within one and a half times the
+//! bound of the right one. No value is hidden earlier or shown later than by twice that.
+//!
+//! # What does not
+//! - From its start until a peer has answered, a node knows its own clock alone.
+//! - After a machine has slept, its clock looks as if it had been set, because the monotonic clock stood still. The others are asked at
+//!   once, and until they answer the time before the sleep counts.
+//!
+//! Neither destroys anything: an expired value is reclaimed only when every owner's own clock has passed its end.
+
+use std::collections::BTreeMap;
+
+use kvorum_protocol::limits as protocol;
+use kvorum_ring::NodeId;
+use kvorum_store::Now;
+use kvorum_store::clock::NS_PER_MS;
+
+use crate::engine::cluster::peers::stretched_ms;
+use crate::engine::planted::Planted;
+use crate::limits;
+
+/// How far two clocks may be apart and still count as telling the same time.
+const BOUND_MS: u64 = protocol::CLOCK_SKEW_MS;
+
+/// What is known of all clocks. Each is kept as the milliseconds by which it is ahead of this node's monotonic clock.
+#[derive(Clone, Debug)]
+pub(crate) struct Clocks {
+    /// Milliseconds between two questions to the same peer, in a small cluster; 0 if none is asked.
+    every_ms: u64,
+    own_ms: i64,
+    peers: BTreeMap<NodeId, PeerClock>,
+    /// Those of peers, ascending.
+    others_ms: Vec<i64>,
+    planted: Option<Planted>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PeerClock {
+    /// When it is to be asked, in monotonic nanoseconds. None while it cannot be reached.
+    due_ns: Option<u64>,
+    /// When it was asked what it has not answered. That names the question, too.
+    asked_ns: Option<u64>,
+    ahead_ms: Option<i64>,
+}
+
+impl Clocks {
+    /// Knows no clock but its own.
+    pub(crate) fn new(every_ms: u64, planted: Option<Planted>) -> Clocks {
+        let (peers, others_ms) = (BTreeMap::new(), Vec::new());
+        Clocks { every_ms, own_ms: 0, peers, others_ms, planted }
+    }
+
+    /// Looks at the own clock. When it was set, everybody is asked anew.
+    pub(crate) fn pass(&mut self, now: Now) {
+        let own_ms = ahead_ms(now);
+        if own_ms.abs_diff(self.own_ms) > BOUND_MS {
+            let due = self.peers.values_mut().filter_map(|peer| peer.due_ns.as_mut());
+            due.for_each(|due_ns| *due_ns = now.mono_ns);
+        }
+        self.own_ms = own_ms;
+    }
+
+    /// A peer can be reached.
+    pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
+        if self.every_ms > 0 {
+            let peer = self.peers.entry(node).or_default();
+            (peer.due_ns, peer.asked_ns) = (Some(now.mono_ns), None);
+        }
+    }
+
+    /// A peer cannot be reached.
+    pub(crate) fn fall(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            (peer.due_ns, peer.asked_ns) = (None, None);
+        }
+    }
+
+    /// Who is to be asked now, each with the token of the question. That need not be on time: it is looked for whenever something
+    /// happens, and a node to which nothing happens needs no time.
+    pub(crate) fn take_due(&mut self, now: Now) -> Vec<(NodeId, u64)> {
+        let again_ns = now.after_ms(self.every_ms.min(limits::ASK_CLOCK_AGAIN_MS));
+        let is_due = |peer: &PeerClock| peer.due_ns.is_some_and(|due_ns| due_ns <= now.mono_ns);
+        let due = self.peers.iter_mut().filter(|(_, peer)| is_due(peer));
+        let asked = due.map(|(node, peer)| {
+            (peer.due_ns, peer.asked_ns) = (Some(again_ns), Some(now.mono_ns));
+            (*node, now.mono_ns)
+        });
+        asked.collect()
+    }
+
+    /// A peer told its time. False if the question was none of these.
+    pub(crate) fn hear(&mut self, now: Now, from: NodeId, token: u64, wall_ms: u64) -> bool {
+        // By the clocks known so far, which spreads the questions to peers that came up together.
+        let every_ms = stretched_ms(self.every_ms, self.known());
+        let Some(peer) = self.peers.get_mut(&from) else { return false };
+        let Some(asked_ns) = peer.asked_ns.filter(|asked_ns| *asked_ns == token) else {
+            return false;
+        };
+        let took_ns = now.mono_ns.saturating_sub(asked_ns);
+        peer.asked_ns = None;
+        if took_ns <= BOUND_MS * NS_PER_MS {
+            let then = Now { mono_ns: asked_ns + took_ns / 2, wall_ms };
+            peer.ahead_ms = Some(ahead_ms(then));
+            peer.due_ns = Some(now.after_ms(every_ms));
+            self.sort();
+        }
+        true
+    }
+
+    /// The cluster has other members: whoever left it counts no more.
+    pub(crate) fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.peers.retain(|node, _| is_member(*node));
+        self.sort();
+    }
+
+    fn sort(&mut self) {
+        self.others_ms = self.peers.values().filter_map(|peer| peer.ahead_ms).collect();
+        self.others_ms.sort_unstable();
+    }
+
+    /// How many clocks of peers are known.
+    pub(crate) fn known(&self) -> usize {
+        self.others_ms.len()
+    }
+
+    /// The time by which values have expired or not. `now` is of the own clocks.
+    pub(crate) fn time(&self, now: Now) -> Now {
+        let own_ms = ahead_ms(now);
+        Now { wall_ms: wall_ms(now, unless_near(own_ms, self.middle(own_ms).0)), ..now }
+    }
+
+    /// The time from which it counts how long a value lives.
+    pub(crate) fn written_ms(&self, now: Now) -> u64 {
+        wall_ms(now, unless_near(self.own_ms, self.middle(self.own_ms).1))
+    }
+
+    /// The time with which a write is stamped that wins by its stamp: the nearest to the own one that can be right.
+    pub(crate) fn stamp_ms(&self, now: Now) -> u64 {
+        wall_ms(now, self.own_ms - self.off_ms())
+    }
+
+    /// What the own wall clock says.
+    pub(crate) fn own_wall_ms(&self, now: Now) -> u64 {
+        wall_ms(now, self.own_ms)
+    }
+
+    /// By how much the own clock is ahead of the time that most nodes share, or behind it, if negative. 0 if it agrees, or if nobody can tell.
+    pub(crate) fn off_ms(&self) -> i64 {
+        self.beyond_middle(self.own_ms)
+    }
+
+    /// The same of a peer's clock.
+    pub(crate) fn peer_off_ms(&self, node: NodeId) -> i64 {
+        let known = self.peers.get(&node).and_then(|peer| peer.ahead_ms);
+        known.map_or(0, |clock_ms| self.beyond_middle(clock_ms))
+    }
+
+    fn beyond_middle(&self, clock_ms: i64) -> i64 {
+        let (low_ms, high_ms) = self.middle(self.own_ms);
+        clock_ms.saturating_sub(unless_near(clock_ms, clock_ms.clamp(low_ms, high_ms)))
+    }
+
+    /// The two clocks in the middle of all when the own one is this; the same one twice if their number is odd.
+    fn middle(&self, own_ms: i64) -> (i64, i64) {
+        if Planted::OwnClockTrusted.is_armed(self.planted) {
+            return (own_ms, own_ms);
+        }
+        let others = self.others_ms.len();
+        // The own clock, put among the others, is at this place, or what is there is the neighbour that it would push away.
+        let at = |place: usize| {
+            let below = place.checked_sub(1).and_then(|place| self.others_ms.get(place));
+            let above = self.others_ms.get(place);
+            own_ms.clamp(*below.unwrap_or(&i64::MIN), *above.unwrap_or(&i64::MAX))
+        };
+        (at(others / 2), at(others.div_ceil(2)))
+    }
+}
+
+/// The own clock while it is near enough to another time, and else that.
+const fn unless_near(own_ms: i64, other_ms: i64) -> i64 {
+    if own_ms.abs_diff(other_ms) <= BOUND_MS { own_ms } else { other_ms }
+}
+
+/// By how much a wall clock is ahead of the monotonic one.
+fn ahead_ms(now: Now) -> i64 {
+    let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
+    ms(now.wall_ms) - ms(now.mono_ns / NS_PER_MS)
+}
+
+fn wall_ms(now: Now, ahead_ms: i64) -> u64 {
+    (now.mono_ns / NS_PER_MS).saturating_add_signed(ahead_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_ring::NodeId;
+    use kvorum_store::Now;
+
+    use super::{BOUND_MS, Clocks};
+
+    const EVERY_MS: u64 = 10_000;
+    const WALL_MS: u64 = 1_700_000_000_000;
+
+    fn at(ms: u64, wrong_ms: i64) -> Now {
+        Now { mono_ns: ms * 1_000_000, wall_ms: (WALL_MS + ms).saturating_add_signed(wrong_ms) }
+    }
+
+    /// A node that has heard these clocks of its peers.
+    fn clocks(own_ms: i64, others_ms: &[i64]) -> Clocks {
+        let mut clocks = Clocks::new(EVERY_MS, None);
+        clocks.pass(at(0, own_ms));
+        (1..).zip(others_ms).for_each(|(node, _)| clocks.rise(at(0, own_ms), NodeId(node)));
+        for ((node, token), other_ms) in clocks.take_due(at(0, own_ms)).into_iter().zip(others_ms) {
+            assert!(clocks.hear(at(0, own_ms), node, token, at(0, *other_ms).wall_ms));
+        }
+        clocks
+    }
+
+    #[test]
+    fn fewer_than_half_of_the_clocks_decide_nothing() {
+        for nodes in 3..8 {
+            let wrong = (nodes - 1) / 2;
+            for wrong_ms in [i64::MIN / 4, -5_000, 5_000, i64::MAX / 4] {
+                for first in 0..nodes {
+                    let is_wrong = |node: usize| (node + nodes - first) % nodes < wrong;
+                    let all: Vec<i64> =
+                        (0..nodes).map(|node| if is_wrong(node) { wrong_ms } else { 0 }).collect();
+                    let clocks = clocks(all[0], &all[1..]);
+                    let now = at(0, all[0]);
+                    let told =
+                        [clocks.time(now).wall_ms, clocks.written_ms(now), clocks.stamp_ms(now)];
+                    assert_eq!(told, [WALL_MS; 3], "{all:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_answer_counts_for_its_question_alone_and_only_if_it_came_soon() {
+        let (mut clocks, peer) = (Clocks::new(EVERY_MS, None), NodeId(1));
+        clocks.rise(at(0, 0), peer);
+        let asked = clocks.take_due(at(0, 0));
+        assert_eq!(asked, [(peer, 0)]);
+        assert!(
+            !clocks.hear(at(1, 0), peer, 7, WALL_MS) && !clocks.hear(at(1, 0), NodeId(2), 0, 1)
+        );
+        assert!(clocks.hear(at(BOUND_MS + 1, 0), peer, 0, WALL_MS), "it was the answer");
+        assert_eq!(clocks.known(), 0, "and came too late");
+        let asked = clocks.take_due(at(BOUND_MS + 1, 0));
+        assert!(clocks.hear(at(BOUND_MS + 401, 0), peer, asked[0].1, WALL_MS));
+        assert!(!clocks.hear(at(BOUND_MS + 402, 0), peer, asked[0].1, 1), "a second copy");
+        assert_eq!(clocks.known(), 1);
+        assert_eq!(clocks.take_due(at(BOUND_MS + 400 + EVERY_MS, 0)), []);
+        assert_eq!(clocks.take_due(at(BOUND_MS + 401 + EVERY_MS, 0)).len(), 1);
+    }
+}

@@ -1,0 +1,244 @@
+//! What an engine knows of the cluster: members, epoch, buckets. Immutable; a change is a new view.
+//!
+//! This is the one place that says by the phase of the epoch who owns a partition, and who stands in.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kvorum_protocol::message::{BucketSettings, Features, RequestError};
+use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
+use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
+
+use crate::engine::cluster::quorum::{Owners, Quorum, Rows};
+use crate::epoch::Epoch;
+
+/// A member of the cluster as this node sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MemberView {
+    /// The node.
+    pub id: NodeId,
+    /// Its name for people.
+    pub name: String,
+    /// Its failure domain.
+    pub zone: Zone,
+    /// How much it carries.
+    pub weight: Weight,
+    /// The optional features that it knows, by what it said of itself.
+    pub features: Features,
+    /// `host:port` at which peers reach it (UDP).
+    pub peer_addr: String,
+    /// `host:port` at which clients reach it (TCP and UDP).
+    pub client_addr: String,
+    /// `host:port` of its administration page.
+    pub admin_addr: String,
+}
+
+/// The cluster at one moment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterView {
+    /// The cluster's name.
+    pub cluster_name: String,
+    /// Its members, ascending by id.
+    pub members: Vec<MemberView>,
+    /// Those that were members, and are gone by the epoch.
+    pub gone: Vec<MemberView>,
+    /// Who owns what.
+    pub epoch: Arc<Epoch>,
+    /// The buckets with their settings.
+    pub buckets: BTreeMap<BucketName, BucketSettings>,
+    /// What contexts are sealed and opened with.
+    pub context_keys: ContextKeys,
+}
+
+/// A partition of a class.
+pub(crate) type ClassPartition = (ClassId, PartitionId);
+
+/// Where a key lives.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Place {
+    /// The key's record.
+    pub(crate) key: RecordKey,
+    /// The hash of its bucket and key, made once for a request: contexts carry it, too.
+    pub(crate) hash: KeyHash,
+    /// As [`ClusterView::owners`] gives them.
+    pub(crate) owners: Owners,
+    /// Only where they are not all of one row: while copying, and where an owner is gone.
+    rows: Option<Box<Rows>>,
+}
+
+impl Place {
+    /// The number of owners that quorums refer to.
+    pub(crate) fn n(&self) -> usize {
+        self.rows.as_ref().map_or(self.owners.len(), |rows| rows.serving.len())
+    }
+
+    /// The owners that coordinate requests. New ones do not while they copy, unless no other is left: a put at an owner that lacks the
+    /// last version would leave a sibling.
+    pub(crate) fn coordinators(&self) -> &[NodeId] {
+        let Some(rows) = &self.rows else { return &self.owners };
+        match self.owners.iter().take_while(|node| rows.serving.contains(node)).count() {
+            0 => &self.owners,
+            old => &self.owners[..old],
+        }
+    }
+
+    /// A quorum of so many owners, of which nobody has answered yet.
+    pub(crate) fn quorum(&self, needed: usize, reachable: impl Fn(NodeId) -> bool) -> Quorum {
+        match &self.rows {
+            None => Quorum::new(needed, &self.owners, reachable),
+            Some(rows) => Quorum::of_rows(needed, rows, reachable),
+        }
+    }
+
+    /// A planted bug: these nodes are needed like the owners of a new layout.
+    pub(crate) fn piled_up(self, next: Owners) -> Place {
+        let rows = Rows { serving: self.owners, next, gone: Owners::new() };
+        Place { owners: rows.owners(), rows: Some(Box::new(rows)), ..self }
+    }
+}
+
+impl ClusterView {
+    /// The layout that serves. While the data is copied for a new one, the old one.
+    pub fn layout(&self) -> &Arc<Layout> {
+        &self.epoch.layout
+    }
+
+    /// The same cluster in another epoch.
+    pub fn with_epoch(&self, epoch: Arc<Epoch>) -> ClusterView {
+        let mut all: Vec<MemberView> = self.members.iter().chain(&self.gone).cloned().collect();
+        all.sort_by_key(|member| member.id);
+        let (gone, members) = all.into_iter().partition(|member| epoch.gone.contains(&member.id));
+        ClusterView { members, gone, epoch, ..self.clone() }
+    }
+
+    /// A member that is not gone.
+    pub fn member(&self, node: NodeId) -> Option<&MemberView> {
+        let place = self.members.binary_search_by_key(&node, |member| member.id);
+        place.ok().map(|place| &self.members[place])
+    }
+
+    /// The name of a node that is or was a member, and the id of any other.
+    pub fn name_of(&self, node: NodeId) -> String {
+        let member = self.members.iter().chain(&self.gone).find(|member| member.id == node);
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
+    /// A bucket's settings.
+    pub(crate) fn bucket(&self, name: &BucketName) -> Result<&BucketSettings, RequestError> {
+        self.buckets.get(name).ok_or(RequestError::NoSuchBucket)
+    }
+
+    /// Whether every member knows these features. One that does not know large values would show an open upload as an empty value, and its next
+    /// put would end the upload; one that does not keep what is said about a value would drop it without a word.
+    pub(crate) fn knows(&self, features: Features) -> Result<(), RequestError> {
+        let is_old = |member: &&MemberView| !member.features.contains(features);
+        let old = self.members.iter().find(is_old);
+        old.map_or(Ok(()), |old| Err(RequestError::OldNode { node: old.name.clone() }))
+    }
+
+    /// Where a key of an existing bucket lives.
+    pub(crate) fn place(&self, bucket: &BucketName, key: &Key) -> Result<Place, RequestError> {
+        let class = self.bucket(bucket)?.class;
+        let hash = KeyHash::of(bucket.as_bytes(), key.as_bytes());
+        let partition = self.layout().partitions().partition_of(hash);
+        let key = RecordKey::hashed(class, partition, bucket.clone(), key.clone());
+        self.place_of(key, hash).ok_or(RequestError::WrongLayout)
+    }
+
+    /// The record of a key of an existing bucket.
+    pub(crate) fn record_key(
+        &self,
+        bucket: &BucketName,
+        key: &Key,
+    ) -> Result<RecordKey, RequestError> {
+        Ok(self.place(bucket, key)?.key)
+    }
+
+    /// Where a record lives; nowhere if its class or partition does not exist.
+    pub(crate) fn place_of(&self, key: RecordKey, hash: KeyHash) -> Option<Place> {
+        let rows = self.rows(key.class, key.partition);
+        match (rows.serving.is_empty(), rows.next.is_empty() && rows.gone.is_empty()) {
+            (true, _) => None,
+            (_, true) => Some(Place { key, hash, owners: rows.serving, rows: None }),
+            _ => Some(Place { key, hash, owners: rows.owners(), rows: Some(Box::new(rows)) }),
+        }
+    }
+
+    /// The owners of a partition by each layout that serves.
+    pub(crate) fn rows(&self, class: ClassId, partition: PartitionId) -> Rows {
+        let row = |layout: &Arc<Layout>| {
+            layout.preference(class, partition).map_or(Owners::new(), |row| row.owners().collect())
+        };
+        let (serving, next) =
+            (row(self.layout()), self.epoch.target().map(row).unwrap_or_default());
+        let gone = serving.iter().chain(&next).filter(|node| self.epoch.gone.contains(node));
+        Rows { gone: gone.copied().collect(), serving, next }
+    }
+
+    /// The owners of a partition in preference order, the new ones behind the old ones, without those that are gone. None when the class
+    /// or the partition does not exist.
+    pub(crate) fn owners(&self, class: ClassId, partition: PartitionId) -> Owners {
+        self.rows(class, partition).owners()
+    }
+
+    /// The nodes that stand in for owners of a partition, in preference order; none in a cluster as small as that.
+    pub(crate) fn fallbacks(&self, class: ClassId, partition: PartitionId) -> Owners {
+        self.others(self.epoch.target(), class, partition)
+    }
+
+    /// All but its owners that may hold a record of a partition: the fallbacks, and those that have yet to hand over.
+    pub(crate) fn holders(&self, class: ClassId, partition: PartitionId) -> Owners {
+        self.others(self.epoch.other(), class, partition)
+    }
+
+    /// The nodes in the rows of the layout that serves and of a second one that are no owners, and not gone.
+    fn others(
+        &self,
+        second: Option<&Arc<Layout>>,
+        class: ClassId,
+        partition: PartitionId,
+    ) -> Owners {
+        let layouts = std::iter::once(self.layout()).chain(second);
+        let rows = layouts.filter_map(|layout| layout.preference(class, partition));
+        let mut others = Owners::new();
+        for node in rows.flat_map(|row| row.nodes()) {
+            let is_other = !self.owns(node, class, partition) && !self.epoch.gone.contains(&node);
+            if is_other && !others.contains(&node) {
+                others.push(node);
+            }
+        }
+        others
+    }
+
+    /// Whether anybody might stand in for an owner of a partition.
+    pub(crate) fn has_fallbacks(&self, class: ClassId, partition: PartitionId) -> bool {
+        let mut layouts = std::iter::once(self.layout()).chain(self.epoch.other());
+        let has = |row: Preference<'_>| row.fallbacks().len() > 0;
+        layouts.any(|layout| layout.preference(class, partition).is_some_and(has))
+    }
+
+    /// Whether a node stands in for owners of a partition.
+    pub(crate) fn stands_in(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
+        self.fallbacks(class, partition).contains(&node)
+    }
+
+    /// Whether a node owns a partition by a layout that serves, be it gone.
+    pub(crate) fn owns(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
+        let mut layouts = std::iter::once(self.layout()).chain(self.epoch.target());
+        layouts
+            .any(|layout| layout.preference(class, partition).is_some_and(|it| it.is_owner(node)))
+    }
+
+    /// Whether a node may still hold records of a partition that it has owned.
+    pub(crate) fn has_owned(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
+        let row = self.epoch.former().and_then(|former| former.preference(class, partition));
+        row.is_some_and(|row| row.is_owner(node)) && !self.owns(node, class, partition)
+    }
+
+    /// All partitions of all classes.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = ClassPartition> + '_ {
+        self.layout().classes().flat_map(|class| {
+            self.layout().partitions().partitions().map(move |partition| (class.id(), partition))
+        })
+    }
+}

@@ -1,0 +1,181 @@
+//! The epochs that no operator orders: a change goes on by itself.
+//!
+//! - The *steward*, the lowest voter that can be reached, asks everybody again and again how far they are, and proposes the next phase
+//!   when all are done. It is not elected: two at once only slow each other down. The others greet it now and then, so that neither stays
+//!   behind in an earlier epoch.
+//! - A voter that has taken a proposal and hears no more of it proposes it again. It may have been chosen, and be known to nobody.
+//! - A voter with a new store has the next epoch name it, so that it counts again.
+//!
+//! While none of this applies, nothing is sent.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kvorum_ring::NodeId;
+use kvorum_store::{Now, Token};
+
+use crate::engine::Engine;
+use crate::engine::epochs::paxos::Proposal;
+use crate::engine::epochs::survey::Survey;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::epoch::Epoch;
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+/// When a node next looks whether an epoch is due.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Steward {
+    /// In monotonic nanoseconds; none while there is nothing to look for.
+    next_ns: Option<u64>,
+    /// It has looked once since the epoch was adopted.
+    has_looked: bool,
+    /// Until then the last proposer whom this node has answered is left alone.
+    quiet_ns: u64,
+    /// The last survey or proposal. It may have ended.
+    machine: Option<Token>,
+}
+
+impl Steward {
+    pub(super) fn next_ns(&self) -> Option<u64> {
+        self.next_ns
+    }
+
+    /// This node has promised, or taken a proposal.
+    pub(super) fn voted(&mut self, now: Now) {
+        self.quiet_ns = now.after_ms(limits::PROPOSAL_MS);
+        self.next_ns.get_or_insert(self.quiet_ns);
+    }
+}
+
+impl Engine {
+    /// Does what is due, and says when to look again.
+    pub(in crate::engine) fn start_stewarding(&mut self, now: Now) {
+        let steward = &self.epochs.steward;
+        if steward.has_looked && steward.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
+            return;
+        }
+        let pause_ms = match steward.machine.is_some_and(|token| self.machines.has(token)) {
+            true => Some(limits::STEWARD_MS),
+            false => self.steward(now),
+        };
+        let (steward, shrink) = (&mut self.epochs.steward, self.options.shrink);
+        (steward.has_looked, steward.next_ns) =
+            (true, pause_ms.map(|ms| now.after_ms(shrink.interval_ms(ms))));
+    }
+
+    /// Returns the milliseconds until the next look, if there is to be one.
+    fn steward(&mut self, now: Now) -> Option<u64> {
+        let (epoch, kept) = (self.view.epoch.clone(), &self.epochs.kept);
+        let is_changing = !epoch.is_resting() || !epoch.leaving.is_empty();
+        let taken = kept.vote.accepted.as_ref().map(|taken| taken.epoch.clone());
+        if epoch.gone.contains(&self.me) || epoch.number == 0 && taken.is_none() {
+            return None;
+        }
+        let voters = epoch.voters();
+        let named = epoch.stores.get(&self.me) == Some(&kept.store);
+        let renamed = (voters.contains(&self.me) && !named).then(|| {
+            let mut next = epoch.next();
+            next.stores.insert(self.me, kept.store);
+            Arc::new(next)
+        });
+        let wanted = taken.or(renamed);
+        if let Some(wanted) = &wanted
+            && self.epochs.steward.quiet_ns <= now.mono_ns
+        {
+            let deadline_ns = now.after_ms(limits::PROPOSAL_MS);
+            self.begin_for_steward(now, Proposal::new(&epoch, wanted.clone(), None, deadline_ns));
+            return Some(limits::GREET_STEWARD_MS);
+        }
+        if !is_changing {
+            return wanted.map(|_| limits::GREET_STEWARD_MS);
+        }
+        match voters.iter().copied().find(|node| *node == self.me || self.peers.is_up(*node)) {
+            Some(node) if node == self.me => {
+                self.begin_for_steward(now, Advance { survey: Survey::default() });
+                return Some(limits::STEWARD_MS + limits::STEWARD_MEMBER_MS * voters.len() as u64);
+            }
+            Some(node) => self.greet(node),
+            None => {}
+        }
+        Some(limits::GREET_STEWARD_MS)
+    }
+
+    fn begin_for_steward(&mut self, now: Now, machine: impl Machine + 'static) {
+        let token = self.start(now, Box::new(machine), None, Kind::Exchange);
+        self.epochs.steward.machine = Some(token);
+    }
+}
+
+/// Asks everybody once, and proposes what follows from the answers.
+#[derive(Clone)]
+struct Advance {
+    survey: Survey,
+}
+
+impl Advance {
+    /// Those whom the next epoch waits for.
+    fn awaited(epoch: &Epoch) -> BTreeSet<NodeId> {
+        if epoch.is_resting() { epoch.leaving.clone() } else { epoch.people() }
+    }
+
+    fn due(&self, turn: &Turn<'_>) -> Option<Epoch> {
+        let epoch = &turn.view.epoch;
+        let is_done = |node: &NodeId| self.survey.duty(*node).is_some_and(|duty| duty.done);
+        let mut nodes = Advance::awaited(epoch);
+        if epoch.is_resting() {
+            let fragments = |node: &NodeId| self.survey.duty(*node)?.fragments;
+            nodes.retain(|node| is_done(node) && fragments(node).is_some_and(|it| it.held == 0));
+            let left: Vec<NodeId> = nodes.into_iter().collect();
+            return (!left.is_empty()).then(|| epoch.without(&left, false));
+        }
+        let can_serve = || !epoch.is_stuck() || turn.has_planted(Planted::AdvancesOntoLost);
+        (nodes.iter().all(is_done) && can_serve()).then(|| {
+            let mut next = epoch.advanced();
+            next.stores.extend(self.survey.stores());
+            next
+        })
+    }
+
+    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
+        if !self.survey.is_over() {
+            return Progress::Waiting;
+        }
+        let Some(wanted) = self.due(turn) else { return Progress::Done };
+        let deadline_ns = turn.now.after_ms(limits::PROPOSAL_MS);
+        let proposal = Proposal::new(&turn.view.epoch, Arc::new(wanted), None, deadline_ns);
+        turn.go_on_as(Box::new(proposal))
+    }
+}
+
+impl Machine for Advance {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let until_ns = turn.now.after_ms(limits::SURVEY_MS);
+        self.survey = Survey::start(turn, Advance::awaited(&turn.view.epoch), until_ns);
+        self.judge(turn)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        self.survey.hear(from, message);
+        self.judge(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.survey.lose(node);
+        self.judge(turn)
+    }
+
+    fn on_epoch(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Done
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.survey.ask(turn);
+        self.judge(turn)
+    }
+}

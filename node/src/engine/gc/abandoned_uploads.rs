@@ -1,0 +1,153 @@
+//! Giving up uploads that nobody has ended for weeks.
+//!
+//! Once a day the node with the lowest id of all that it can reach lists the open uploads of every bucket, and aborts the old ones. It asks like any
+//! client, so nothing about safety is new: an abort never wins against an end, and the space comes back as after any abort. Two nodes that do it at
+//! once do the same work twice, and no harm.
+//!
+//! Their age goes by wall clocks. A wrong one can end an upload early; then its client is told that there is no such upload, and no value is lost.
+
+use bytes::Bytes;
+use kvorum_protocol::message::{
+    List, OpenUpload, Request, RequestOptions, Response, TaskKind, UploadRequest, Uploads,
+};
+use kvorum_protocol::{BucketName, OperationId, limits as bounds};
+use kvorum_store::{Now, Token};
+
+use crate::engine::Engine;
+use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::limits;
+
+/// When this node looks for old uploads.
+#[derive(Clone, Debug)]
+pub(crate) struct Abandoned {
+    /// Milliseconds between two searches; 0 for none.
+    every_ms: u64,
+    /// When the next one is due, in monotonic nanoseconds; `None` before the engine knows the time.
+    next_ns: Option<u64>,
+    /// The last search, which may have ended.
+    search: Option<Token>,
+}
+
+impl Abandoned {
+    pub(crate) fn new(every_ms: u64) -> Abandoned {
+        Abandoned { every_ms, next_ns: None, search: None }
+    }
+
+    /// When the next search is due, in monotonic nanoseconds.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        self.next_ns
+    }
+}
+
+impl Engine {
+    /// Looks for old uploads, if it is time to and no other node does.
+    pub(crate) fn start_giving_up(&mut self, now: Now) {
+        let every_ms = self.abandoned.every_ms;
+        let first_ns = now.after_ms(limits::ABANDONED_FIRST_MS);
+        if every_ms == 0 || now.mono_ns < *self.abandoned.next_ns.get_or_insert(first_ns) {
+            return;
+        }
+        self.abandoned.next_ns = Some(now.after_ms(every_ms));
+        let is_lowest = self.peers.all_up().iter().all(|peer| *peer > self.me);
+        // While such work is paused, the last search still waits.
+        let is_searching = self.abandoned.search.is_some_and(|search| self.machines.has(search));
+        if is_lowest && !is_searching {
+            let search = Search::new(self.view.buckets.keys().rev());
+            self.abandoned.search = Some(self.start(now, Box::new(search), None, Kind::Exchange));
+        }
+    }
+}
+
+/// One search, a request at a time.
+#[derive(Clone)]
+struct Search {
+    /// What is still to be asked, the next one last: a page of each bucket's uploads, and the aborts that follow from the last page.
+    requests: Vec<Request>,
+    /// The page that is awaited.
+    asked: Option<List>,
+}
+
+impl Search {
+    fn new<'a>(buckets: impl Iterator<Item = &'a BucketName>) -> Search {
+        let page = |bucket: &BucketName| {
+            let (bucket, prefix, after) = (bucket.clone(), Bytes::new(), None);
+            let limit = bounds::LIST_PAGE_ITEMS as u32;
+            let options = RequestOptions::new(OperationId(0));
+            Request::Uploads(List {
+                bucket,
+                prefix,
+                after,
+                limit,
+                partial: true,
+                options,
+                delimiter: Bytes::new(),
+                quorum: false,
+            })
+        };
+        Search { requests: buckets.map(page).collect(), asked: None }
+    }
+
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.requests.is_empty() {
+            return Progress::Done;
+        }
+        if let Err(at_ns) = turn.begin_step(TaskKind::Collections, None) {
+            turn.wake_at(at_ns);
+            return Progress::Waiting;
+        }
+        if let Some(request) = self.requests.pop() {
+            self.asked = match &request {
+                Request::Uploads(list) => Some(list.clone()),
+                _ => None,
+            };
+            let deadline_ns = turn.now.after_ms(bounds::DEADLINE_DEFAULT_MS.into());
+            turn.begin(Part { index: 0, request, deadline_ns });
+        }
+        Progress::Waiting
+    }
+
+    /// Aborts what is too old on a page, then asks for the next one.
+    fn take(&mut self, turn: &Turn<'_>, list: List, page: Uploads) {
+        let old_ms = turn.now.wall_ms.saturating_sub(limits::UPLOAD_AGE_MS);
+        let bucket = list.bucket.clone();
+        if let Some(after) = page.next {
+            self.requests.push(Request::Uploads(List { after: Some(after), ..list }));
+        }
+        let abort = |OpenUpload { key, upload, .. }| {
+            // As a number of this process it is no client's.
+            let options = RequestOptions::new(OperationId(turn.token.0.into()));
+            Request::AbortUpload(UploadRequest { bucket: bucket.clone(), key, upload, options })
+        };
+        let old = page.uploads.into_iter().filter(|open| open.begun_ms <= old_ms);
+        self.requests.extend(old.map(abort));
+    }
+}
+
+impl Machine for Search {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.wake_at(turn.now.mono_ns);
+        Progress::Waiting
+    }
+
+    /// What could not be listed or aborted is left for the next day.
+    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        if let (Some(list), Response::Uploads(page)) = (self.asked.take(), response) {
+            self.take(turn, list, page);
+        }
+        self.go_on(turn)
+    }
+
+    /// Its requests do, each by itself.
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.go_on(turn)
+    }
+}

@@ -1,0 +1,781 @@
+//! Reclaiming tombstones: removing them from all owners without bringing back what they deleted.
+//!
+//! A tombstone may be removed when no node can still write an older version of its key. Such a *stale* version can be in four places:
+//! in an owner's record, in a hint, in the memory of a machine that has read it, and in a message. One owner leads a *round* for the
+//! tombstones of one partition ([`ReclaimRound`]), which empties these places one after the other. All owners and fallbacks take part
+//! (`participant.rs`). If one of them is away or does not answer, the round is broken off: no timeout replaces an answer.
+//!
+//! 1. **Watch.** Each node confirms that it holds no hint. From then on it records whether it is given one, or loses any record.
+//! 2. **Confirm.** All owners hold the same tombstone, durably. From here on no owner's record is stale, because whatever arrives is
+//!    merged into the tombstone.
+//! 3. **Rest.** For as long as a request may take and be retried: the tombstone lists the operations that it deleted, so that a late
+//!    retry is not taken for a new write.
+//! 4. **Settle.** Each node waits until all machines have ended that ran when it was asked. Later ones find neither a stale record nor
+//!    a stale hint.
+//! 5. **Fence.** Each node refuses from now on what those machines of the others sent, by the numbers in their tokens, and reports
+//!    whether its watch was disturbed. If none was, no stale version is left, and none can be made.
+//! 6. **Drop.** Each owner removes every record that is still exactly the confirmed tombstone.
+//!
+//! **Expired values** are reclaimed in the same way. Each node reports its wall clock when it begins to watch. A value that had expired
+//! by all of these clocks is confirmed as a tombstone with the same vector clock, which replaces it wherever the two are merged. So a
+//! single wrong clock can hide a value, but not destroy it.
+//!
+//! **Spent clock entries** of a live record are reclaimed in the same way, too. They belong to actors that ended with a restart of
+//! their coordinator and have no version left. A coordinator that could continue such an actor forgets it with its entry. A record is taken
+//! once it has many of them, or when fragments of an aborted upload wait for one ([`PeerMessage::Prune`]).
+//!
+//! Nodes that only pass writes on take no part. What they sent before the round is recognised by its old stamp (`../forwarded.rs`).
+//!
+//! A restarted process has lost its watch, and a store that lost records disturbs it. Both end the round. After step 5 each owner drops
+//! on its own. A tombstone that remains somewhere is found by that owner, which then leads a round.
+//!
+//! Rounds run only while no change of the layout is under way: then no other node holds anything of the partition. A new epoch ends them.
+//! Nodes that are gone take no part, because nothing is taken from them any more.
+
+pub(crate) mod participant;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use kvorum_protocol::message::{
+    ReclaimState, RepairHolding, Response, TaskKind, TombstonesDone, WaitingTombstones,
+};
+use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, limits as bounds};
+use kvorum_ring::{KeyHash, NodeId};
+use kvorum_store::{Now, StoreEvent, StoreRequest, Token, TombstonePage, TombstoneRange};
+
+use crate::engine::Engine;
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::cluster::view::{ClassPartition, ClusterView};
+use crate::engine::gc::tombstones::participant::{Promises, ReclaimedClocks};
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::options::EngineOptions;
+use crate::engine::options::Shrink;
+use crate::engine::planted::Planted;
+use crate::engine::sync::repair::RepairKey;
+use crate::limits;
+use crate::peer_message::{PeerMessage, ReclaimAnswer, ReclaimStep, Settled, Tombstone};
+
+impl Engine {
+    /// The tombstones that wait here to be reclaimed, and what they wait for.
+    pub fn tombstones(&self, now: Now) -> TombstonesDone {
+        TombstonesDone {
+            paused: self.reclaims.is_paused(),
+            reclaimed: self.stats.reclaimed,
+            rounds: self.stats.reclaim_rounds,
+            broken_off: self.stats.reclaim_rounds_broken,
+            partitions: self.reclaims.waiting(now),
+        }
+    }
+
+    /// Starts the rounds that are due, and answers those that waited for this node to settle.
+    pub(crate) fn start_reclaiming(&mut self, now: Now) {
+        let may_begin =
+            self.view.epoch.is_resting() || Planted::ReclaimsAcross.is_armed(self.options.planted);
+        let due = self.reclaims.take_due(now, self.me, &self.view);
+        for (partition, from) in due.into_iter().filter(|_| may_begin) {
+            self.start(now, Box::new(ReclaimRound::new(partition, from)), None, Kind::Exchange);
+        }
+        while let Some((round, settled)) = self.settle_queue.take_settled(&self.machines, self.me) {
+            self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
+        }
+    }
+}
+
+/// The tombstones that were found in a partition.
+#[derive(Clone, Debug)]
+struct FoundTombstones {
+    count: usize,
+    more: bool,
+    since_ns: u64,
+    /// When this node leads a round although other owners come before it.
+    turn_ns: u64,
+    state: ReclaimState,
+    /// Until when they rest, in [`ReclaimState::Resting`].
+    until_ns: u64,
+}
+
+/// What a running round has taken.
+#[derive(Clone, Copy, Debug, Default)]
+struct RoundLoad {
+    bytes: usize,
+    /// Tombstones that not all owners are known to hold.
+    unconfirmed: usize,
+}
+
+/// A page of tombstones that a round has found.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FoundPage {
+    pub(crate) from: KeyHash,
+    pub(crate) count: usize,
+    pub(crate) bytes: usize,
+    /// Where the next page begins.
+    pub(crate) next: Option<KeyHash>,
+}
+
+/// Decides which partitions this node leads a round for, and when, and keeps what its rounds share.
+///
+/// A sweep goes through all partitions that this node owns, a few at a time, and starts a round for each. A round ends at once if there
+/// is no tombstone. All owners of a partition would find the same tombstones, so each leaves them to the owners before it in preference
+/// order for as long as a few rounds take. Usually the first owner leads, and a tombstone that only the last one has is reclaimed, too.
+/// Two rounds at once do the same work twice, and no harm.
+///
+/// A round takes one page of tombstones. If there are more, the next sweep starts another round behind that page while the first still
+/// rests. So a flood of deletes is worked off, and a round that is stuck delays no other.
+#[derive(Clone, Debug)]
+pub(crate) struct Reclaims {
+    pub(crate) promises: Promises,
+    pub(crate) reclaimed: ReclaimedClocks,
+    /// Milliseconds between two sweeps; 0 for no sweeps.
+    every_ms: u64,
+    rest_ms: u64,
+    page: u32,
+    shrink: Shrink,
+    /// How far the slowest wall clock of a round was behind this node's. It decays with each sweep, because clocks are corrected.
+    lag_ms: u64,
+    is_paused: bool,
+    /// The partitions that this node owns, once they are needed.
+    owned: Option<Vec<ClassPartition>>,
+    /// The rest of the current sweep.
+    queue: VecDeque<ClassPartition>,
+    next_ns: Option<u64>,
+    rounds: BTreeMap<(ClassPartition, u64), RoundLoad>,
+    /// Where the next round of a partition begins, if its rounds have not taken all tombstones.
+    further: BTreeMap<ClassPartition, KeyHash>,
+    found: BTreeMap<ClassPartition, FoundTombstones>,
+    /// Records for whose spent entries somebody waits, however few these are.
+    to_prune: BTreeSet<RecordKey>,
+}
+
+impl Reclaims {
+    pub(crate) fn new(options: &EngineOptions) -> Reclaims {
+        let every_ms = options.reclaim_every_ms;
+        Reclaims {
+            promises: Promises::default(),
+            reclaimed: ReclaimedClocks::default(),
+            every_ms,
+            rest_ms: options.reclaim_rest_ms,
+            page: options.shrink.size(options.reclaim_page as usize) as u32,
+            shrink: options.shrink,
+            lag_ms: 0,
+            is_paused: false,
+            owned: None,
+            queue: VecDeque::new(),
+            next_ns: (every_ms > 0).then_some(0),
+            rounds: BTreeMap::new(),
+            further: BTreeMap::new(),
+            found: BTreeMap::new(),
+            to_prune: BTreeSet::new(),
+        }
+    }
+
+    /// Takes a record into the next round of its partition. Whoever waits for that asks again when it comes to nothing.
+    pub(crate) fn prune(&mut self, key: RecordKey) {
+        if self.every_ms > 0 && self.to_prune.len() < limits::RECORDS_TO_PRUNE {
+            self.to_prune.insert(key);
+        }
+    }
+
+    fn take_to_prune(&mut self, partition: ClassPartition) -> BTreeSet<RecordKey> {
+        let all = std::mem::take(&mut self.to_prune).into_iter();
+        let (here, others) = all.partition(|key| (key.class, key.partition) == partition);
+        self.to_prune = others;
+        here
+    }
+
+    /// How long tombstones rest that all owners hold.
+    pub(crate) fn rest_ms(&self) -> u64 {
+        self.rest_ms
+    }
+
+    /// Values must have expired for so much longer than a rest by this node's clock. Otherwise they may not have expired by all clocks,
+    /// and the round would be in vain.
+    pub(crate) fn lag_ms(&self) -> u64 {
+        self.lag_ms
+    }
+
+    /// A participant's wall clock is so far behind this node's.
+    pub(crate) fn lag(&mut self, lag_ms: u64) {
+        self.lag_ms = self.lag_ms.max(lag_ms);
+    }
+
+    /// The most tombstones of one round.
+    pub(crate) fn page(&self) -> u32 {
+        self.page
+    }
+
+    /// Starts no new round, and ends running ones at their next step; or starts rounds again.
+    pub(crate) fn pause(&mut self, now: Now, is_paused: bool) {
+        self.is_paused = is_paused;
+        let goes_on = self.every_ms > 0 && !is_paused;
+        self.next_ns = goes_on.then_some(now.mono_ns);
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Members or layout may have changed.
+    pub(crate) fn forget_owned(&mut self) {
+        self.owned = None;
+        self.queue.clear();
+        self.further.clear();
+    }
+
+    /// When [`Reclaims::take_due`] has something to give, in monotonic nanoseconds.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        self.next_ns
+    }
+
+    /// The partitions for which a round is due, each with the hash at which it begins.
+    pub(crate) fn take_due(
+        &mut self,
+        now: Now,
+        me: NodeId,
+        view: &ClusterView,
+    ) -> Vec<(ClassPartition, KeyHash)> {
+        if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
+            return Vec::new();
+        }
+        let owned = self.owned.get_or_insert_with(|| {
+            // Tombstones of partitions that were handed over wait for their new owners.
+            self.found.retain(|(class, partition), _| view.owns(me, *class, *partition));
+            owned_by(me, view)
+        });
+        // A sweep has so many steps, so that each is short and an idle node wakes up seldom.
+        let steps = owned.len().clamp(1, self.shrink.size(limits::RECLAIM_STEPS));
+        let share = owned.len().div_ceil(steps);
+        if self.queue.is_empty() {
+            self.lag_ms -= self.lag_ms.div_ceil(16);
+            self.queue.extend(owned.iter());
+        }
+        self.next_ns = Some(now.mono_ns + self.every_ms * 1_000_000 / steps as u64);
+        let room = if self.is_full() { 0 } else { limits::RECLAIM_ROUNDS - self.rounds.len() };
+        let count = share.min(room).min(self.queue.len());
+        let due: Vec<ClassPartition> = self.queue.drain(..count).collect();
+        // A round reads all keys of the partition. That would be in vain while its tombstones are left to another owner.
+        let is_others = |partition: &ClassPartition| {
+            self.found.get(partition).is_some_and(|found| found.turn_ns > now.mono_ns)
+        };
+        let own = due.into_iter().filter(|partition| !is_others(partition));
+        own.filter_map(|partition| Some((partition, self.next_of(partition)?))).collect()
+    }
+
+    /// Whether no further round may take tombstones.
+    fn is_full(&self) -> bool {
+        let bytes: usize = self.rounds.values().map(|taken| taken.bytes).sum();
+        let confirming = self.rounds.values().filter(|taken| taken.unconfirmed > 0).count();
+        bytes >= self.shrink.size(limits::RECLAIM_BYTES)
+            || confirming >= self.shrink.size(limits::RECLAIM_CONFIRMING)
+            || self.rounds.len() >= limits::RECLAIM_ROUNDS
+    }
+
+    /// Where the next round of a partition begins. `None` while running rounds have taken all of it.
+    fn next_of(&self, partition: ClassPartition) -> Option<KeyHash> {
+        let is_free = self.rounds_of(partition).is_empty();
+        self.further.get(&partition).copied().or(is_free.then_some(KeyHash(0)))
+    }
+
+    /// The running rounds of a partition.
+    pub(crate) fn rounds_of(&self, partition: ClassPartition) -> Vec<u64> {
+        self.rounds
+            .range((partition, 0)..=(partition, u64::MAX))
+            .map(|((_, round), _)| *round)
+            .collect()
+    }
+
+    /// A round starts to list tombstones.
+    pub(crate) fn enter(&mut self, partition: ClassPartition, round: Token) {
+        self.rounds.insert((partition, round.0), RoundLoad::default());
+    }
+
+    /// A round has listed tombstones. Returns whether it takes them: not if there are none, and not yet if one of the `rank` owners
+    /// before this one may do it.
+    pub(crate) fn find(
+        &mut self,
+        now: Now,
+        (partition, round): (ClassPartition, Token),
+        page: FoundPage,
+        (rank, first): (usize, NodeId),
+    ) -> bool {
+        let FoundPage { from, count, bytes, next } = page;
+        if count == 0 {
+            self.further.remove(&partition);
+            if from == KeyHash(0) {
+                self.found.remove(&partition);
+            }
+            return false;
+        }
+        let turn_ns = now.after_ms(self.turn_ms() * rank as u64);
+        let found = self.found.entry(partition).or_insert(FoundTombstones {
+            count,
+            more: false,
+            since_ns: now.mono_ns,
+            turn_ns,
+            state: ReclaimState::Found,
+            until_ns: 0,
+        });
+        (found.count, found.more) = (count, next.is_some() || from > KeyHash(0));
+        if found.turn_ns > now.mono_ns {
+            found.state = ReclaimState::LeftTo { node: first };
+            return false;
+        }
+        if self.is_full() {
+            self.queue.push_front(partition);
+            return false;
+        }
+        match next {
+            Some(next) => self.further.insert(partition, next),
+            None => self.further.remove(&partition),
+        };
+        self.rounds.insert((partition, round.0), RoundLoad { bytes, unconfirmed: count });
+        true
+    }
+
+    /// How long each owner before this one has: a sweep and a round, twice.
+    fn turn_ms(&self) -> u64 {
+        2 * (self.every_ms + self.rest_ms)
+    }
+
+    /// An owner before this one leads a round for a partition.
+    pub(crate) fn leave(&mut self, now: Now, partition: ClassPartition) {
+        let turn_ms = self.turn_ms();
+        if let Some(found) = self.found.get_mut(&partition) {
+            // Not for ever: it may lack the tombstones that were found here.
+            let latest_ns = found.since_ns + limits::RECLAIM_LEFT * turn_ms * 1_000_000;
+            found.turn_ns = found.turn_ns.max(now.after_ms(turn_ms).min(latest_ns));
+        }
+    }
+
+    /// Another owner's round removed tombstones here. The next sweep finds out whether there are more.
+    pub(crate) fn look_again(&mut self, partition: ClassPartition) {
+        self.found.remove(&partition);
+    }
+
+    /// Notes the state of a partition's tombstones.
+    pub(crate) fn note(&mut self, partition: ClassPartition, state: ReclaimState, until_ns: u64) {
+        if let Some(found) = self.found.get_mut(&partition) {
+            (found.state, found.until_ns) = (state, until_ns);
+        }
+    }
+
+    /// Notes how many tombstones of a round not all owners are known to hold.
+    pub(crate) fn confirm(&mut self, partition: ClassPartition, round: Token, unconfirmed: usize) {
+        if let Some(taken) = self.rounds.get_mut(&(partition, round.0)) {
+            taken.unconfirmed = unconfirmed;
+        }
+    }
+
+    /// A round has ended. A later one finds what it left.
+    pub(crate) fn end(&mut self, partition: ClassPartition, round: Token, is_done: bool) {
+        self.rounds.remove(&(partition, round.0));
+        if is_done && self.next_of(partition) == Some(KeyHash(0)) {
+            self.found.remove(&partition);
+        }
+    }
+
+    /// The tombstones that wait, by partition.
+    pub(crate) fn waiting(&self, now: Now) -> Vec<WaitingTombstones> {
+        let tell =
+            |((class, partition), found): (&ClassPartition, &FoundTombstones)| WaitingTombstones {
+                class: *class,
+                partition: *partition,
+                count: found.count as u64,
+                more: found.more,
+                for_ms: now.mono_ns.saturating_sub(found.since_ns) / 1_000_000,
+                state: match &found.state {
+                    ReclaimState::Resting { .. } => ReclaimState::Resting {
+                        left_ms: found.until_ns.saturating_sub(now.mono_ns) / 1_000_000,
+                    },
+                    state => state.clone(),
+                },
+            };
+        self.found.iter().map(tell).collect()
+    }
+
+    /// How many tombstones are known to wait.
+    pub(crate) fn count(&self) -> usize {
+        self.found.values().map(|found| found.count).sum()
+    }
+
+    /// How many tombstones of running rounds not all owners are known to hold.
+    pub(crate) fn unconfirmed(&self) -> usize {
+        self.rounds.values().map(|taken| taken.unconfirmed).sum()
+    }
+}
+
+fn owned_by(me: NodeId, view: &ClusterView) -> Vec<ClassPartition> {
+    view.partitions().filter(|(class, partition)| view.owns(me, *class, *partition)).collect()
+}
+
+/// How far a round is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum RoundPhase {
+    Listing,
+    /// Before tombstones are confirmed, so that an owner that loses one again reports it.
+    Watching,
+    Confirming,
+    Resting,
+    Settling,
+    Fencing,
+    Dropping,
+}
+
+/// A round at the owner that leads it.
+#[derive(Clone)]
+struct ReclaimRound {
+    partition: ClassPartition,
+    /// The first hash behind the tombstones of earlier rounds.
+    from: KeyHash,
+    phase: RoundPhase,
+    owners: Owners,
+    /// Owners and fallbacks.
+    participants: Owners,
+    /// Participants that have not answered the step.
+    awaited: Owners,
+    to_confirm: VecDeque<RecordKey>,
+    /// Tombstones that are being confirmed, by number.
+    in_flight: Vec<(usize, RecordKey)>,
+    started: usize,
+    /// Confirmed keys with live versions: their clocks may have spent entries. Then the one that is being read.
+    to_read: VecDeque<(RecordKey, SetDigest)>,
+    reading: Option<(RecordKey, SetDigest)>,
+    /// An owner that is not known to hold a tombstone.
+    without: Option<NodeId>,
+    confirmed: Vec<Tombstone>,
+    /// The earliest wall clock of all participants, in milliseconds since 1970.
+    agreed_ms: u64,
+    settled: Vec<Settled>,
+}
+
+impl ReclaimRound {
+    pub(crate) fn new(partition: ClassPartition, from: KeyHash) -> ReclaimRound {
+        ReclaimRound {
+            partition,
+            from,
+            phase: RoundPhase::Listing,
+            owners: Owners::new(),
+            participants: Owners::new(),
+            awaited: Owners::new(),
+            to_confirm: VecDeque::new(),
+            in_flight: Vec::new(),
+            started: 0,
+            to_read: VecDeque::new(),
+            reading: None,
+            without: None,
+            confirmed: Vec::new(),
+            agreed_ms: u64::MAX,
+            settled: Vec::new(),
+        }
+    }
+
+    fn begin(&mut self, turn: &mut Turn<'_>, mut page: TombstonePage) -> Progress {
+        let (class, partition) = self.partition;
+        if self.from == KeyHash(0) {
+            let listed: BTreeSet<RecordKey> = page.keys.iter().cloned().collect();
+            let to_prune = turn.reclaims.take_to_prune(self.partition);
+            page.keys.extend(to_prune.into_iter().filter(|key| !listed.contains(key)));
+        }
+        self.owners = turn.view.owners(class, partition);
+        let rank = self.owners.iter().position(|node| *node == turn.me);
+        let (Some(rank), Some(first)) = (rank, self.owners.first().copied()) else {
+            return self.leave(turn);
+        };
+        let bytes = page.keys.iter().map(|key| limits::TOMBSTONE_BYTES + key.key.as_bytes().len());
+        let found = FoundPage {
+            from: self.from,
+            count: page.keys.len(),
+            bytes: bytes.sum(),
+            next: page.next,
+        };
+        if !turn.reclaims.find(turn.now, (self.partition, turn.token), found, (rank, first)) {
+            return self.leave(turn);
+        }
+        self.participants = self.owners.clone();
+        if !turn.has_planted(Planted::FallbacksUnasked) {
+            self.participants.extend(turn.view.fallbacks(class, partition));
+        }
+        if turn.has_planted(Planted::SilentPassedOver) {
+            let reaches = |node: &mut NodeId| turn.reaches(*node);
+            self.participants.retain(reaches);
+            self.owners.retain(reaches);
+        }
+        self.to_confirm = page.keys.into();
+        turn.reclaims.note(self.partition, ReclaimState::Confirming, 0);
+        let others = turn.reclaims.rounds_of(self.partition);
+        self.ask(turn, RoundPhase::Watching, |_| {
+            let others = others.clone();
+            ReclaimStep::Watch { class, partition, others }
+        })
+    }
+
+    /// Sends the next step to all participants. The round ends if one of them is down.
+    fn ask(
+        &mut self,
+        turn: &mut Turn<'_>,
+        phase: RoundPhase,
+        step: impl Fn(&ReclaimRound) -> ReclaimStep,
+    ) -> Progress {
+        if turn.reclaims.is_paused() {
+            return self.pause(turn);
+        }
+        let asked = match phase {
+            RoundPhase::Dropping => &self.owners,
+            _ => &self.participants,
+        };
+        if let Some(node) = asked.iter().copied().find(|node| !turn.reaches(*node)) {
+            return self.break_off(turn, ReclaimState::Away { node });
+        }
+        self.awaited = asked.clone();
+        self.phase = phase;
+        for node in &self.awaited {
+            let step = Box::new(step(self));
+            turn.send_to_any(*node, turn.token.0, PeerMessage::Reclaim { step });
+        }
+        let patience_ms = match phase {
+            // The machines that run may take as long as the longest request.
+            RoundPhase::Settling => u64::from(bounds::DEADLINE_MAX_MS) + limits::RECLAIM_SILENCE_MS,
+            _ => limits::RECLAIM_SILENCE_MS,
+        };
+        turn.wake_at(turn.now.after_ms(patience_ms));
+        Progress::Waiting
+    }
+
+    fn break_off(&self, turn: &mut Turn<'_>, state: ReclaimState) -> Progress {
+        turn.stats.reclaim_rounds_broken += 1;
+        turn.reclaims.note(self.partition, state, 0);
+        self.leave(turn)
+    }
+
+    /// Reclaiming is paused, or the epoch has changed. A later round starts anew with these tombstones.
+    fn pause(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.reclaims.note(self.partition, ReclaimState::Found, 0);
+        self.leave(turn)
+    }
+
+    fn leave(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.reclaims.end(self.partition, turn.token, false);
+        Progress::Done
+    }
+
+    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: ReclaimAnswer) -> Progress {
+        let state = match (self.phase, answer) {
+            (RoundPhase::Watching, ReclaimAnswer::Watching { wall_ms }) => {
+                self.agreed_ms = self.agreed_ms.min(wall_ms);
+                None
+            }
+            (RoundPhase::Fencing, ReclaimAnswer::Fenced { is_quiet: true }) => None,
+            (RoundPhase::Settling, ReclaimAnswer::Settled(settled)) => {
+                self.settled.push(settled);
+                None
+            }
+            (RoundPhase::Dropping, ReclaimAnswer::Dropped { .. }) => None,
+            (RoundPhase::Watching, ReclaimAnswer::Holds { targets }) => {
+                Some(ReclaimState::Hinted { node, targets })
+            }
+            (RoundPhase::Fencing, ReclaimAnswer::Fenced { is_quiet: false })
+            | (_, ReclaimAnswer::Refused { .. }) => Some(ReclaimState::Disturbed { node }),
+            // It answers an earlier step.
+            _ => return Progress::Waiting,
+        };
+        if let Some(state) = state {
+            return self.break_off(turn, state);
+        }
+        self.awaited.retain(|other| *other != node);
+        if self.awaited.is_empty() { self.go_on(turn) } else { Progress::Waiting }
+    }
+
+    /// All participants have answered the step, or the rest is over.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let (class, partition) = self.partition;
+        match self.phase {
+            RoundPhase::Watching => {
+                turn.reclaims.lag(turn.now.wall_ms.saturating_sub(self.agreed_ms));
+                self.phase = RoundPhase::Confirming;
+                self.confirm_on(turn)
+            }
+            RoundPhase::Resting => {
+                turn.reclaims.note(self.partition, ReclaimState::Settling, 0);
+                self.ask(turn, RoundPhase::Settling, |_| ReclaimStep::Settle)
+            }
+            RoundPhase::Settling => self.ask(turn, RoundPhase::Fencing, |round| {
+                let settled = round.settled.clone();
+                ReclaimStep::Fence { class, partition, settled }
+            }),
+            RoundPhase::Fencing => {
+                turn.reclaims.note(self.partition, ReclaimState::Dropping, 0);
+                self.ask(turn, RoundPhase::Dropping, |round| {
+                    let tombstones = round.confirmed.clone();
+                    ReclaimStep::Drop { class, partition, tombstones }
+                })
+            }
+            RoundPhase::Dropping => {
+                turn.stats.reclaim_rounds += 1;
+                turn.reclaims.end(self.partition, turn.token, true);
+                Progress::Done
+            }
+            RoundPhase::Listing | RoundPhase::Confirming => Progress::Waiting,
+        }
+    }
+
+    /// Confirms as many tombstones as may be in flight. When all are confirmed, they rest.
+    fn confirm_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.reclaims.is_paused() {
+            return self.pause(turn);
+        }
+        while self.in_flight.len() < turn.shrink.size(limits::RECLAIM_CONFIRMS)
+            && !self.to_confirm.is_empty()
+        {
+            if let Err(at_ns) = turn.begin_step(TaskKind::Reclaims, None) {
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            let Some(key) = self.to_confirm.pop_front() else { break };
+            let expired_by_ms = self.agreed_ms.saturating_sub(turn.reclaims.rest_ms());
+            let Some(place) = turn.view.place_of(key.clone(), key.key_hash()) else { continue };
+            let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
+            let confirm = RepairKey::confirming(place, deadline_ns, expired_by_ms);
+            turn.start(self.started, Kind::Exchange, Box::new(confirm));
+            self.in_flight.push((self.started, key));
+            self.started += 1;
+        }
+        if self.reading.is_none()
+            && let Some(live) = self.to_read.pop_front()
+        {
+            turn.store(StoreRequest::Read { token: turn.token, key: live.0.clone() });
+            self.reading = Some(live);
+        }
+        let to_read = self.to_read.len() + usize::from(self.reading.is_some());
+        let unconfirmed = self.in_flight.len() + self.to_confirm.len() + to_read;
+        turn.reclaims.confirm(self.partition, turn.token, unconfirmed);
+        if unconfirmed > 0 {
+            // Each confirmation has a deadline of its own.
+            return Progress::Waiting;
+        }
+        if self.confirmed.is_empty() {
+            return self.break_off(turn, ReclaimState::Unconfirmed { node: self.without });
+        }
+        // A little longer than the participants check, because their clocks may be slower.
+        let rest_ms = turn.reclaims.rest_ms();
+        let until_ns = turn.now.after_ms(rest_ms + rest_ms / 64);
+        self.phase = RoundPhase::Resting;
+        turn.reclaims.note(self.partition, ReclaimState::Resting { left_ms: 0 }, until_ns);
+        turn.wake_at(until_ns);
+        Progress::Waiting
+    }
+
+    /// A tombstone was confirmed, or could not be.
+    fn hear_confirmed(
+        &mut self,
+        turn: &mut Turn<'_>,
+        index: usize,
+        response: Response,
+    ) -> Progress {
+        let place = self.in_flight.iter().position(|(number, _)| *number == index);
+        let Some(place) = place else { return Progress::Waiting };
+        let (_, key) = self.in_flight.swap_remove(place);
+        if let Response::Repair(done) = response {
+            let without = done.owners.iter().find(|owner| owner.cause.is_some());
+            let skips_owners = turn.has_planted(Planted::Unconfirmed)
+                || turn.has_planted(Planted::SilentPassedOver);
+            match (done.after, without) {
+                (Some(RepairHolding::Record { values: 0, digest, .. }), None) => {
+                    self.confirmed.push(Tombstone { key, digest, spent: Vec::new() });
+                }
+                (Some(RepairHolding::Record { values: 0, digest, .. }), _) if skips_owners => {
+                    self.confirmed.push(Tombstone { key, digest, spent: Vec::new() });
+                }
+                (_, Some(owner)) => self.without = Some(owner.node),
+                // It has live versions.
+                (Some(RepairHolding::Record { digest, .. }), None) => {
+                    self.to_read.push_back((key, digest));
+                }
+                _ => {}
+            }
+        }
+        self.confirm_on(turn)
+    }
+
+    /// The own record of a confirmed key with live versions. The spent entries of its clock can be removed.
+    fn hear_own(&mut self, turn: &mut Turn<'_>, set: Option<&EncodedSet>) -> Progress {
+        if let (Some((key, digest)), Some(set)) = (self.reading.take(), set)
+            && set.digest() == digest
+        {
+            let spent = set.spent();
+            if !spent.is_empty() {
+                self.confirmed.push(Tombstone { key, digest, spent });
+            }
+        }
+        self.confirm_on(turn)
+    }
+}
+
+impl Machine for ReclaimRound {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.reclaims.enter(self.partition, turn.token);
+        let ((class, partition), from, limit) = (self.partition, self.from, turn.reclaims.page());
+        // A request that may be retried was sent before the value expired. The margin covers the slowest clock that a round has met.
+        let expired_ms = turn.reclaims.rest_ms() + turn.reclaims.lag_ms();
+        let range = TombstoneRange { class, partition, from, limit, expired_ms };
+        turn.store(StoreRequest::Tombstones { token: turn.token, range });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Read { result, .. } => {
+                let set = result.ok().flatten();
+                self.hear_own(turn, set.as_ref())
+            }
+            StoreEvent::Refused { .. } if self.reading.is_some() => self.hear_own(turn, None),
+            StoreEvent::Tombstones { result: Ok(page), .. } => self.begin(turn, page),
+            StoreEvent::Tombstones { result: Err(_), .. } | StoreEvent::Refused { .. } => {
+                self.leave(turn)
+            }
+            StoreEvent::Poisoned { .. } => Progress::Done,
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Reclaimed { answer, .. } if self.awaited.contains(&from) => {
+                self.hear(turn, from, *answer)
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    /// A tombstone was confirmed, or could not be.
+    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+        self.hear_confirmed(turn, index, response)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        match self.awaited.contains(&node) {
+            true => self.break_off(turn, ReclaimState::Away { node }),
+            false => Progress::Waiting,
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match turn.has_planted(Planted::ReclaimsAcross) {
+            true => turn.move_on(),
+            false => self.pause(turn),
+        }
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match (self.phase, self.awaited.first().copied()) {
+            (RoundPhase::Resting, _) => self.go_on(turn),
+            (RoundPhase::Confirming, _) => self.confirm_on(turn),
+            (_, Some(node)) => self.break_off(turn, ReclaimState::Silent { node }),
+            // All have answered the step of this alarm.
+            (_, None) => Progress::Waiting,
+        }
+    }
+}

@@ -1,0 +1,543 @@
+//! A node's part in the reclaim rounds that it or another owner leads: watching, settling, fencing, and removing tombstones.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kvorum_protocol::message::{Happened, Nothing, RequestError, Response};
+use kvorum_protocol::{Clock, Dot, RecordKey, Space};
+use kvorum_ring::{KeyHash, NodeId};
+use kvorum_store::{Now, Obsolete, StoreEvent, StoreRequest, Token};
+
+use crate::engine::Engine;
+use crate::engine::cluster::view::ClassPartition;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::{Kind, Machines, number_of, since};
+use crate::engine::planted::Planted;
+use crate::engine::replica::{refusal_of, wrong_place};
+use crate::limits;
+use crate::peer_message::{
+    PeerMessage, ReclaimAnswer, ReclaimStep, ReplicaRefusal, Settled, Tombstone,
+};
+
+/// A reclaim round: the node that leads it, and the token of its machine there.
+pub(crate) type RoundId = (NodeId, u64);
+
+impl Engine {
+    /// Does this node's part of a step.
+    pub(crate) fn take_part(&mut self, now: Now, round: RoundId, step: ReclaimStep) {
+        if let Err(reason) = self.replica_room() {
+            return self.answer_leader(now, round, ReclaimAnswer::Refused { reason });
+        }
+        let (partition, machine): (ClassPartition, Box<dyn Machine>) = match step {
+            ReclaimStep::Watch { class, partition, others } => {
+                let partition = (class, partition);
+                (partition, Box::new(WatchStep { round, partition, others }))
+            }
+            ReclaimStep::Drop { class, partition, tombstones } => {
+                let (partition, tombstones) = ((class, partition), tombstones.into());
+                let step = DropStep { round, partition, tombstones, in_flight: 0, dropped: 0 };
+                (partition, Box::new(step))
+            }
+            ReclaimStep::Settle if Planted::NoSettling.is_armed(self.options.planted) => {
+                // Only what has ended is fenced off.
+                let (first, next) = self.machines.numbers();
+                let before = self.machines.oldest_carrier().unwrap_or(next);
+                let settled = Settled { node: self.me, first, before };
+                return self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
+            }
+            ReclaimStep::Settle => {
+                if !self.settle_queue.add(&self.machines, round) {
+                    let retry_after_ms = limits::RETRY_AFTER_MS;
+                    let reason = ReplicaRefusal::Overloaded { retry_after_ms };
+                    self.answer_leader(now, round, ReclaimAnswer::Refused { reason });
+                }
+                return;
+            }
+            ReclaimStep::Fence { class, partition, settled } => {
+                let promises = &mut self.reclaims.promises;
+                promises.fence(settled, self.options.planted);
+                let is_quiet = promises.is_quiet((class, partition), round)
+                    || Planted::MissingWatchIsQuiet.is_armed(self.options.planted)
+                        && !promises.watches.contains_key(&((class, partition), round));
+                return self.answer_leader(now, round, ReclaimAnswer::Fenced { is_quiet });
+            }
+        };
+        let owners = self.view.owners(partition.0, partition.1);
+        let rank = |node: NodeId| owners.iter().position(|owner| *owner == node);
+        if rank(round.0) < rank(self.me) {
+            self.reclaims.leave(now, partition);
+        }
+        self.start(now, machine, None, Kind::Replica);
+    }
+
+    pub(super) fn answer_leader(&mut self, now: Now, round: RoundId, answer: ReclaimAnswer) {
+        self.send_to_any(
+            now,
+            round.0,
+            round.1,
+            PeerMessage::Reclaimed { answer: Box::new(answer) },
+        );
+    }
+
+    /// Sends a message of a round, or about epochs, to a node that may be this one.
+    pub(crate) fn send_to_any(&mut self, now: Now, to: NodeId, token: u64, message: PeerMessage) {
+        match message {
+            message if to != self.me => self.send(to, token, message),
+            PeerMessage::Reclaim { step } => self.take_part(now, (to, token), *step),
+            PeerMessage::Epoch { .. } | PeerMessage::Propose { .. } | PeerMessage::AskDuty => {
+                self.hear_of_epochs(now, (to, token), message);
+            }
+            message => {
+                self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, to, message));
+            }
+        }
+    }
+
+    /// Whether a message brings a record, and comes from a machine that had ended before a round fenced it off.
+    pub(crate) fn is_fenced_off(&self, from: NodeId, token: u64, message: &PeerMessage) -> bool {
+        let (PeerMessage::Replicate { .. }
+        | PeerMessage::Deliver { .. }
+        | PeerMessage::Hold { .. }) = message
+        else {
+            return false;
+        };
+        let is_armed = |bug: Planted| bug.is_armed(self.options.planted);
+        let is_delivery = matches!(message, PeerMessage::Deliver { .. });
+        if is_armed(Planted::LateWritesTaken)
+            || is_armed(Planted::LateDeliveriesTaken) && is_delivery
+        {
+            return false;
+        }
+        self.reclaims.promises.refuses(from, token)
+    }
+}
+
+fn answer(turn: &mut Turn<'_>, (leader, token): RoundId, answer: ReclaimAnswer) -> Progress {
+    turn.send_to_any(leader, token, PeerMessage::Reclaimed { answer: Box::new(answer) });
+    Progress::Done
+}
+
+/// Starts to watch a partition, and checks that this node holds no hints for it.
+#[derive(Clone)]
+struct WatchStep {
+    round: RoundId,
+    partition: ClassPartition,
+    /// Other rounds of the same leader that are running.
+    others: Vec<u64>,
+}
+
+impl Machine for WatchStep {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let (class, partition) = self.partition;
+        turn.reclaims.promises.watch(turn.now, self.partition, self.round, &self.others);
+        turn.store(StoreRequest::HintTargets { token: turn.token, class, partition });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        let outcome = match event {
+            StoreEvent::HintTargets { holds: false, .. } => {
+                // Values must have expired by this node's own clock, too, even if the others consider it wrong.
+                let own_ms = turn.clocks.own_wall_ms(turn.now);
+                ReclaimAnswer::Watching { wall_ms: own_ms.min(turn.now.wall_ms) }
+            }
+            StoreEvent::HintTargets { targets, .. } => ReclaimAnswer::Holds { targets },
+            StoreEvent::Refused { reason, .. } => {
+                ReclaimAnswer::Refused { reason: refusal_of(reason) }
+            }
+            StoreEvent::Poisoned { .. } => return Progress::Done,
+            _ => return Progress::Waiting,
+        };
+        answer(turn, self.round, outcome)
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        // It sets no alarm: the store answers every request.
+        Progress::Waiting
+    }
+}
+
+/// Removes the tombstones of a round from this node's store.
+#[derive(Clone)]
+struct DropStep {
+    round: RoundId,
+    partition: ClassPartition,
+    /// Those that are still to be removed.
+    tombstones: VecDeque<Tombstone>,
+    in_flight: usize,
+    dropped: u32,
+}
+
+impl DropStep {
+    /// Removes as many at a time as may be in flight. They need no steps of background work: each was confirmed by one.
+    fn drop_more(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let room = turn.shrink.size(limits::RECLAIM_DROPS) - self.in_flight;
+        for tombstone in self.tombstones.drain(..room.min(self.tombstones.len())) {
+            turn.start(0, Kind::Exchange, Box::new(DropTombstone(tombstone)));
+            self.in_flight += 1;
+        }
+        if self.in_flight > 0 {
+            return Progress::Waiting;
+        }
+        if self.round.0 != turn.me {
+            turn.reclaims.look_again(self.partition);
+        }
+        answer(turn, self.round, ReclaimAnswer::Dropped { count: self.dropped })
+    }
+}
+
+impl Machine for DropStep {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let (me, view, partition) = (turn.me, turn.view, self.partition);
+        let (now, rest_ms) = (turn.now, turn.reclaims.rest_ms());
+        // They must have rested for long enough by this node's clock, too.
+        let has_rested = turn.reclaims.promises.has_rested(now, partition, self.round, rest_ms);
+        self.tombstones.retain(|one| {
+            has_rested
+                && (one.key.class, one.key.partition) == partition
+                && wrong_place(me, view, &one.key, &[Space::Owned]).is_none()
+        });
+        self.drop_more(turn)
+    }
+
+    /// A tombstone was removed, or stays.
+    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        self.in_flight -= 1;
+        self.dropped += u32::from(matches!(response, Response::Done(_)));
+        self.drop_more(turn)
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Waiting
+    }
+}
+
+/// Removes one tombstone.
+#[derive(Clone)]
+struct DropTombstone(Tombstone);
+
+impl Machine for DropTombstone {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let (token, Tombstone { key, digest, spent }) = (turn.token, self.0.clone());
+        let what = match spent.is_empty() {
+            true => Obsolete::Tombstone(digest),
+            false => Obsolete::Entries(spent),
+        };
+        turn.store(match turn.has_planted(Planted::ReapsBlindly) {
+            true => StoreRequest::Remove { token, key },
+            false => StoreRequest::Reclaim { token, key, what },
+        });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        let response = match event {
+            StoreEvent::Reclaiming { clock, .. } => {
+                let hash = self.0.key.key_hash();
+                turn.reclaims.reclaimed.note(hash, &clock);
+                // The store does not show the tombstone any more.
+                turn.note(hash, Happened::Reclaimed);
+                return Progress::Waiting;
+            }
+            StoreEvent::Durable { .. } => {
+                turn.stats.reclaimed += 1;
+                Response::Done(Nothing {})
+            }
+            StoreEvent::Refused { .. } => {
+                // The key was written again, or the store is busy. The next round finds the tombstone if it is still there.
+                let retry_after_ms = limits::RETRY_AFTER_MS;
+                Response::Error { error: RequestError::Overloaded { retry_after_ms } }
+            }
+            StoreEvent::Poisoned { .. } => Response::Error { error: RequestError::Stopping },
+            _ => return Progress::Waiting,
+        };
+        turn.answer(response);
+        Progress::Done
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Waiting
+    }
+}
+
+/// Records whether this node was given a hint for a partition, or lost records.
+#[derive(Clone, Copy, Debug)]
+struct Watch {
+    since_ns: u64,
+    is_disturbed: bool,
+}
+
+/// What this node has promised to reclaim rounds: to watch partitions, and to refuse messages of machines that have ended.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Promises {
+    watches: BTreeMap<(ClassPartition, RoundId), Watch>,
+    /// For each node the processes that have settled, the latest last.
+    fences: BTreeMap<NodeId, VecDeque<Settled>>,
+}
+
+impl Promises {
+    /// Starts to watch for a round. Watches end that belong to earlier rounds of the same leader, except for the `others`. A second
+    /// copy of the message changes nothing.
+    pub(crate) fn watch(
+        &mut self,
+        now: Now,
+        partition: ClassPartition,
+        round: RoundId,
+        others: &[u64],
+    ) {
+        let of_leader = (partition, (round.0, 0))..=(partition, (round.0, u64::MAX));
+        let ended = self.watches.range(of_leader).map(|(of, _)| *of);
+        let ended = ended.filter(|(_, other)| *other != round && !others.contains(&other.1));
+        for of in ended.collect::<Vec<_>>() {
+            self.watches.remove(&of);
+        }
+        let watch = Watch { since_ns: now.mono_ns, is_disturbed: false };
+        self.watches.entry((partition, round)).or_insert(watch);
+    }
+
+    /// This node is given a hint.
+    pub(crate) fn given(&mut self, key: &RecordKey) {
+        let partition = (key.class, key.partition);
+        let all = (partition, (NodeId(0), 0))..=(partition, (NodeId(u128::MAX), u64::MAX));
+        self.watches.range_mut(all).for_each(|(_, watch)| watch.is_disturbed = true);
+    }
+
+    /// Records may have been lost here, and confirmed tombstones among them.
+    pub(crate) fn lose(&mut self) {
+        self.watches.values_mut().for_each(|watch| watch.is_disturbed = true);
+    }
+
+    /// The epoch has changed, and all rounds have ended.
+    pub(crate) fn forget_watches(&mut self) {
+        self.watches.clear();
+    }
+
+    /// Whether a round's watch was not disturbed.
+    pub(crate) fn is_quiet(&self, partition: ClassPartition, round: RoundId) -> bool {
+        self.watches.get(&(partition, round)).is_some_and(|watch| !watch.is_disturbed)
+    }
+
+    /// Ends a round's watch. Returns whether it has lasted for so long.
+    pub(crate) fn has_rested(
+        &mut self,
+        now: Now,
+        partition: ClassPartition,
+        round: RoundId,
+        rest_ms: u64,
+    ) -> bool {
+        let watch = self.watches.remove(&(partition, round));
+        watch.is_some_and(|watch| now.mono_ns.saturating_sub(watch.since_ns) / 1_000_000 >= rest_ms)
+    }
+
+    /// From now on refuses records from the ended machines of these nodes.
+    pub(crate) fn fence(&mut self, settled: Vec<Settled>, planted: Option<Planted>) {
+        for settled in settled {
+            let lives = self.fences.entry(settled.node).or_default();
+            let further = since(settled.first, settled.before);
+            match lives.iter_mut().find(|life| life.first == settled.first) {
+                Some(_) if Planted::FenceNotAdvanced.is_armed(planted) => {}
+                Some(life) if since(life.first, life.before) < further => *life = settled,
+                Some(_) => {}
+                None => lives.push_back(settled),
+            }
+            if lives.len() > limits::RECLAIM_LIVES {
+                lives.pop_front();
+            }
+        }
+    }
+
+    /// Whether a message comes from a machine that had ended when its node settled.
+    pub(crate) fn refuses(&self, from: NodeId, token: u64) -> bool {
+        let number = number_of(Token(token));
+        let is_over = |life: &Settled| since(life.first, number) < since(life.first, life.before);
+        self.fences.get(&from).is_some_and(|lives| lives.iter().any(is_over))
+    }
+}
+
+/// A round that waits until all machines have ended that ran when it asked.
+#[derive(Clone, Copy, Debug)]
+struct SettleWait {
+    round: RoundId,
+    /// The numbers of this process's first machine, and of the first that the round does not wait for.
+    first: u64,
+    before: u64,
+    /// The slots in front of this one hold no machine that is waited for.
+    slot: usize,
+}
+
+/// The rounds that wait for this node to settle, the earliest first.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SettleQueue {
+    waiting: VecDeque<SettleWait>,
+}
+
+impl SettleQueue {
+    /// Adds a round. False if there is no room for it.
+    pub(crate) fn add(&mut self, machines: &Machines, round: RoundId) -> bool {
+        let has_room = self.waiting.len() < limits::RECLAIM_ROUNDS;
+        if has_room {
+            let (first, before) = machines.numbers();
+            self.waiting.push_back(SettleWait { round, first, before, slot: 0 });
+        }
+        has_room
+    }
+
+    /// The next round whose wait is over. Later ones wait for more machines, so it is enough to check the earliest.
+    pub(crate) fn take_settled(
+        &mut self,
+        machines: &Machines,
+        me: NodeId,
+    ) -> Option<(RoundId, Settled)> {
+        let next = self.waiting.front_mut()?;
+        if let Some(slot) = machines.carrier_before(next.before, next.slot) {
+            next.slot = slot;
+            return None;
+        }
+        let SettleWait { round, first, before, .. } = self.waiting.pop_front()?;
+        Some((round, Settled { node: me, first, before }))
+    }
+}
+
+/// The clocks of the tombstones that were removed here last.
+///
+/// A session may list a version that was deleted since, and whose tombstone is gone. An owner without a record cannot tell whether it
+/// removed the tombstone or never had the version, and would have to ask all owners. A version that one of these clocks covers was
+/// deleted on all of them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReclaimedClocks {
+    clocks: BTreeMap<KeyHash, Clock>,
+    oldest_first: VecDeque<KeyHash>,
+    /// Clock entries of all keys.
+    entries: usize,
+}
+
+impl ReclaimedClocks {
+    /// A tombstone with this clock is being removed.
+    pub(crate) fn note(&mut self, key: KeyHash, clock: &Clock) {
+        let known = self.clocks.entry(key).or_default();
+        let (merged, before) = (known.merge(clock), known.len());
+        self.entries += merged.len() - before;
+        *known = merged;
+        if before == 0 {
+            self.oldest_first.push_back(key);
+        }
+        while self.entries > limits::RECLAIMED_ENTRIES
+            && let Some(oldest) = self.oldest_first.pop_front()
+        {
+            self.entries -= self.clocks.remove(&oldest).map_or(0, |clock| clock.len());
+        }
+    }
+
+    /// Whether a version of the key is known to have been deleted, and its tombstone reclaimed.
+    pub(crate) fn covers(&self, key: KeyHash, dot: Dot) -> bool {
+        self.clocks.get(&key).is_some_and(|clock| clock.covers(dot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::{Actor, Clock, Dot, Key, RecordKey, Space};
+    use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
+    use kvorum_store::Now;
+
+    use super::{Promises, ReclaimedClocks};
+    use crate::engine::cluster::view::ClassPartition;
+    use crate::limits::RECLAIMED_ENTRIES;
+    use crate::peer_message::Settled;
+
+    const PARTITION: ClassPartition = (ClassId(0), PartitionId(3));
+    const LEADER: NodeId = NodeId(7);
+
+    fn at(ms: u64) -> Now {
+        Now { mono_ns: ms * 1_000_000, wall_ms: 0 }
+    }
+
+    fn hinted(partition: u32) -> RecordKey {
+        let (bucket, key) = ("b".parse().unwrap(), Key::new("k").unwrap());
+        let partition = PartitionId(partition);
+        RecordKey { space: Space::Hinted, class: ClassId(0), partition, bucket, key }
+    }
+
+    #[test]
+    fn what_is_given_disturbs_a_watch_and_no_second_copy_of_it_mends_that() {
+        let mut promises = Promises::default();
+        assert!(!promises.is_quiet(PARTITION, (LEADER, 1)), "nobody watches");
+        promises.watch(at(0), PARTITION, (LEADER, 1), &[]);
+        promises.given(&hinted(4));
+        assert!(promises.is_quiet(PARTITION, (LEADER, 1)), "another partition");
+        promises.given(&hinted(3));
+        promises.watch(at(1), PARTITION, (LEADER, 1), &[]);
+        assert!(!promises.is_quiet(PARTITION, (LEADER, 1)));
+        promises.watch(at(1), PARTITION, (LEADER, 2), &[]);
+        assert!(
+            promises.is_quiet(PARTITION, (LEADER, 2)) && !promises.is_quiet(PARTITION, (LEADER, 1))
+        );
+        promises.watch(at(1), PARTITION, (LEADER, 3), &[2]);
+        assert!(
+            promises.is_quiet(PARTITION, (LEADER, 2)) && promises.is_quiet(PARTITION, (LEADER, 3))
+        );
+        assert_eq!(promises.watches.len(), 2, "what has ended is forgotten");
+        promises.lose();
+        assert!(!promises.is_quiet(PARTITION, (LEADER, 2)));
+    }
+
+    #[test]
+    fn a_round_is_over_when_its_tombstones_were_asked_for() {
+        let mut promises = Promises::default();
+        promises.watch(at(0), PARTITION, (LEADER, 1), &[]);
+        assert!(!promises.has_rested(at(200), PARTITION, (LEADER, 9), 100), "another round");
+        assert!(!promises.has_rested(at(99), PARTITION, (LEADER, 1), 100), "too early");
+        assert!(!promises.has_rested(at(100), PARTITION, (LEADER, 1), 100), "it was over by then");
+        promises.watch(at(100), PARTITION, (LEADER, 2), &[]);
+        assert!(promises.has_rested(at(200), PARTITION, (LEADER, 2), 100));
+    }
+
+    #[test]
+    fn a_fence_keeps_out_what_was_before_it_and_nothing_of_another_life() {
+        let token = |number: u64| number << 20 | 5;
+        let node = NodeId(2);
+        let last = u64::MAX >> 20;
+        let mut promises = Promises::default();
+        promises.fence(vec![Settled { node, first: last - 1, before: 3 }], None);
+        for (number, is_refused) in [(last - 2, false), (last - 1, true), (2, true), (3, false)] {
+            assert_eq!(promises.refuses(node, token(number)), is_refused, "{number}");
+        }
+        promises.fence(vec![Settled { node, first: last - 1, before: last }], None);
+        assert!(promises.refuses(node, token(2)), "a late copy takes nothing back");
+        promises.fence(vec![Settled { node, first: 1_000, before: 1_010 }], None);
+        assert!(promises.refuses(node, token(2)) && promises.refuses(node, token(1_009)));
+        assert!(!promises.refuses(node, token(1_010)) && !promises.refuses(NodeId(3), token(2)));
+    }
+
+    #[test]
+    fn the_latest_are_remembered_with_all_that_they_deleted() {
+        let mut reclaimed = ReclaimedClocks::default();
+        let key = KeyHash(1);
+        let clock = |actor, counter| Clock::of([(Actor(actor), counter)]);
+        reclaimed.note(key, &clock(1, 5));
+        reclaimed.note(key, &clock(2, 1));
+        for (actor, counter, is_covered) in [(1, 5, true), (2, 1, true), (1, 6, false)] {
+            assert_eq!(reclaimed.covers(key, Dot::new(Actor(actor), counter)), is_covered);
+        }
+        assert!(!reclaimed.covers(KeyHash(2), Dot::new(Actor(1), 5)));
+        for other in 0..RECLAIMED_ENTRIES as u128 {
+            reclaimed.note(KeyHash(2 + other), &clock(3, 1));
+        }
+        assert!(!reclaimed.covers(key, Dot::new(Actor(1), 5)), "the oldest are forgotten");
+        assert_eq!(
+            (reclaimed.entries, reclaimed.clocks.len()),
+            (RECLAIMED_ENTRIES, RECLAIMED_ENTRIES)
+        );
+    }
+}

@@ -1,0 +1,437 @@
+//! What became of an upload: asked by whoever holds fragments of it, before it drops or rebuilds any.
+//!
+//! Every owner's clock tells ([`kvorum_protocol::version`]), so nothing is kept for it:
+//!
+//! ```text
+//!   ask the owners for the key's record
+//!     │   a majority holds durably that the value was replaced  ─>  Replaced
+//!     │   somebody holds it live                                ─>  Open, or Value
+//!     │   all owners have answered, and none has heard of it
+//!     │
+//!   ask the fallbacks, then the owners again: still nobody has  ─>  Unknown
+//! ```
+//!
+//! A wrong yes loses data, a wrong no only keeps a file for longer. So whatever is in doubt is [`Verdict::Unsure`]:
+//!
+//! - Two of three owners, because one alone may be the only one that has heard of a later put, and may lose it with its disk. Not all of them,
+//!   because else one node that is down would keep all space from coming back.
+//! - A word counts while the connection lasts on which it came. Who restarts may have forgotten what it said.
+//! - Fallbacks before owners: what one hands over meanwhile is found at the owner.
+//! - A refilling owner does not know what it has lost.
+//! - An aborted upload may have ended with a value at the same time. So the owners first forget it together, in a round that reclaims.
+//!
+//! And while the layout changes:
+//!
+//! - Words are of one epoch. A later one ends the question.
+//! - Where two layouts serve, either may be the one that stays. So it takes a majority of the owners by each.
+//! - Records are on their way, and may have left the one who is asked next for the one who was asked before. So nothing rests on what
+//!   *everybody* says until the change is over.
+//! - Owners that are gone are not asked. They lower a majority only where fewer are left than it has.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::TaskKind;
+use kvorum_protocol::{Actor, Dot, EncodedSet, Large, Manifest, RecordKey, Space};
+use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
+use kvorum_store::{Now, StoreEvent, StoreRequest};
+
+use crate::engine::Engine;
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::effect::Effect;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::engine::replica::fetch_outcome;
+use crate::limits;
+use crate::peer_message::{FetchOutcome, PeerMessage};
+
+/// A question about an upload.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Judged {
+    /// Comes back with the answer.
+    pub number: u64,
+    /// The record of its key, as owners hold it.
+    pub key: RecordKey,
+    /// The upload.
+    pub upload: Actor,
+    /// Of a value it is to be found out whether everybody holds the same of it.
+    pub thoroughly: bool,
+    /// The work that it is for, which the scheduler paces, and how many bytes that moves. Without any it is answered at once.
+    pub work: Option<(TaskKind, usize)>,
+}
+
+/// What became of an upload.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// It is under way.
+    Open,
+    /// It is a value of the key.
+    Value {
+        /// Where its bytes are.
+        manifest: Manifest,
+        /// All owners hold this, and no fallback holds anything else. Known only if it was asked for.
+        is_agreed: bool,
+    },
+    /// It was a value, and was replaced or deleted: nobody needs its parts.
+    Replaced,
+    /// Nobody has heard of it, or everybody has forgotten it: nobody needs its parts.
+    Unknown,
+    /// It has expired, it was aborted and may still end somewhere, or its replacement is not durable. Keep its parts, and mend none.
+    Ending,
+    /// Too few nodes could be asked, the owners disagree, or the layout is changing. Ask again later.
+    Unsure,
+    /// Nothing was found out, and the work must not begin: it is paused, or the epoch has changed. Ask again.
+    Postponed,
+}
+
+/// Uploads of which nobody can say what became of them before certain nodes are back.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Undecided(BTreeMap<NodeId, BTreeSet<Actor>>);
+
+impl Undecided {
+    /// A question has ended; it waits for these nodes.
+    fn note(&mut self, upload: Actor, away: &[NodeId]) {
+        self.0.retain(|node, uploads| {
+            let _ = !away.contains(node) && uploads.remove(&upload);
+            !uploads.is_empty()
+        });
+        for node in away {
+            let uploads = self.0.entry(*node).or_default();
+            if uploads.len() < limits::UNDECIDED_UPLOADS {
+                uploads.insert(upload);
+            }
+        }
+    }
+
+    /// How many wait for each node.
+    pub(crate) fn away(&self) -> impl Iterator<Item = (NodeId, usize)> {
+        self.0.iter().map(|(node, uploads)| (*node, uploads.len()))
+    }
+}
+
+/// What an owner or fallback holds of an upload.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Word {
+    Open,
+    Value(Manifest),
+    /// Durably replaced.
+    Replaced,
+    /// Aborted, or replaced and not synced yet.
+    Ended,
+    Nothing,
+}
+
+impl Word {
+    fn of(set: &EncodedSet, upload: Actor, synced: bool) -> Word {
+        let live = set.versions().iter().find(|(dot, _)| dot.actor == upload);
+        match live.map(|(_, version)| version.large.as_deref()) {
+            Some(Some(Large::Whole(manifest))) => Word::Value(manifest.clone()),
+            Some(_) => Word::Open,
+            None if synced && set.clock().covers(Dot::new(upload, 2)) => Word::Replaced,
+            None if set.clock().get(upload) > 0 => Word::Ended,
+            None => Word::Nothing,
+        }
+    }
+}
+
+/// How far the question is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// It waits for a step of background work.
+    Waiting,
+    Owners,
+    Fallbacks,
+    /// The owners are asked once more, after the fallbacks.
+    OwnersAgain,
+}
+
+/// See the module's page.
+#[derive(Clone)]
+struct Judge {
+    judged: Judged,
+    phase: Phase,
+    awaited: BTreeSet<NodeId>,
+    words: BTreeMap<NodeId, Word>,
+    /// Somebody has not answered, or went away after it had.
+    lacks_words: bool,
+    /// Somebody holds it as a value whose time to live is over.
+    has_expired: bool,
+    /// When it was asked, in monotonic nanoseconds.
+    asked_ns: u64,
+}
+
+impl Engine {
+    /// Finds out what became of an upload. Answered by [`Effect::Judged`].
+    pub(crate) fn judge(&mut self, now: Now, judged: Judged) {
+        let judge = Judge {
+            judged,
+            phase: Phase::Waiting,
+            awaited: BTreeSet::new(),
+            words: BTreeMap::new(),
+            lacks_words: false,
+            has_expired: false,
+            asked_ns: now.mono_ns,
+        };
+        self.start(now, Box::new(judge), None, Kind::Exchange);
+    }
+}
+
+impl Judge {
+    fn end(&self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        let RecordKey { class, partition, .. } = self.judged.key;
+        let is_undecided = matches!(verdict, Verdict::Unsure | Verdict::Ending);
+        if is_undecided && self.words.values().any(|word| *word == Word::Ended) {
+            self.have_pruned(turn);
+        }
+        let mut away = match is_undecided {
+            true => turn.view.owners(class, partition),
+            false => Owners::new(),
+        };
+        if !away.is_empty() {
+            away.extend(turn.view.fallbacks(class, partition));
+        }
+        away.retain(|node| !turn.reaches(*node));
+        turn.undecided.note(self.judged.upload, &away);
+        turn.effects.push_back(Effect::Judged { number: self.judged.number, verdict });
+        Progress::Done
+    }
+
+    fn postpone(&self, turn: &mut Turn<'_>) -> Progress {
+        let (number, verdict) = (self.judged.number, Verdict::Postponed);
+        turn.effects.push_back(Effect::Judged { number, verdict });
+        Progress::Done
+    }
+
+    /// An aborted upload may still end somewhere, until everybody has forgotten it.
+    fn have_pruned(&self, turn: &mut Turn<'_>) {
+        let key = &self.judged.key;
+        for node in turn.view.owners(key.class, key.partition) {
+            if node == turn.me {
+                turn.reclaims.prune(key.clone());
+            } else if turn.reaches(node) {
+                turn.send(node, PeerMessage::Prune { key: key.clone() });
+            }
+        }
+    }
+
+    fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some((kind, bytes)) = self.judged.work {
+            if let Err(at_ns) = turn.begin_step(kind, None) {
+                // The asker does one thing at a time, and may have something more urgent than the work that is paused.
+                let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
+                if turn.scheduler.is_paused(kind) && waited_ms >= limits::JUDGE_DEADLINE_MS.into() {
+                    return self.postpone(turn);
+                }
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            turn.charge(kind, bytes);
+        }
+        turn.wake_at(turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into()));
+        self.ask(turn, Phase::Owners)
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, phase: Phase) -> Progress {
+        let RecordKey { class, partition, .. } = self.judged.key;
+        let (nodes, space) = match phase {
+            Phase::Fallbacks => (turn.view.fallbacks(class, partition), Space::Hinted),
+            _ => (turn.view.owners(class, partition), Space::Owned),
+        };
+        self.phase = phase;
+        self.words.clear();
+        let deadline_ms = limits::JUDGE_DEADLINE_MS;
+        for node in nodes {
+            let (token, key) = (turn.token, self.judged.key.clone().in_space(space));
+            if node == turn.me {
+                turn.store(StoreRequest::Read { token, key });
+            } else if turn.reaches(node) {
+                turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
+            } else {
+                self.lacks_words |= !turn.has_planted(Planted::UnreachableKnowsNothing);
+                continue;
+            }
+            self.awaited.insert(node);
+        }
+        self.conclude(turn)
+    }
+
+    fn hear(
+        &mut self,
+        turn: &Turn<'_>,
+        node: NodeId,
+        outcome: &FetchOutcome,
+        (refilling, synced): (bool, bool),
+    ) {
+        if !self.awaited.remove(&node) {
+            return;
+        }
+        let refilling = refilling && !turn.has_planted(Planted::RefillingCounts);
+        let synced = synced || turn.has_planted(Planted::MemoryCounts);
+        if let FetchOutcome::Held { set } = outcome {
+            let live = set.versions().iter().find(|(dot, _)| dot.actor == self.judged.upload);
+            let expires_at_ms = live.and_then(|(_, version)| version.expires_at_ms);
+            self.has_expired |= expires_at_ms.is_some_and(|at_ms| at_ms <= turn.now.wall_ms);
+        }
+        let word = match outcome {
+            _ if refilling => None,
+            FetchOutcome::Held { set } => match Word::of(set, self.judged.upload, synced) {
+                Word::Ended if synced && turn.has_planted(Planted::AbortedCountsAsReplaced) => {
+                    Some(Word::Replaced)
+                }
+                word => Some(word),
+            },
+            FetchOutcome::Absent => Some(Word::Nothing),
+            _ => None,
+        };
+        match word {
+            Some(word) => drop(self.words.insert(node, word)),
+            None => self.lacks_words = true,
+        }
+    }
+
+    fn lose(&mut self, turn: &Turn<'_>, node: NodeId) {
+        if turn.has_planted(Planted::RestartsIgnored) && !self.awaited.contains(&node) {
+            return;
+        }
+        let has_answered = self.words.remove(&node).is_some();
+        self.lacks_words |= self.awaited.remove(&node) || has_answered;
+        // Who has answered before this phase may have restarted, too.
+        self.lacks_words |= self.phase != Phase::Owners;
+    }
+
+    /// Goes on once nobody is awaited any more.
+    fn conclude(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !self.awaited.is_empty() {
+            return Progress::Waiting;
+        }
+        let verdict = match self.phase {
+            Phase::Owners => self.verdict(turn),
+            Phase::Fallbacks => match self.all_say(|word| *word == Word::Nothing) {
+                true if turn.has_planted(Planted::OwnersFirst) && !self.judged.thoroughly => {
+                    Some(Verdict::Unknown)
+                }
+                true => return self.ask(turn, Phase::OwnersAgain),
+                false => Some(Verdict::Unsure),
+            },
+            Phase::OwnersAgain => Some(self.last_verdict()),
+            Phase::Waiting => return Progress::Waiting,
+        };
+        match verdict {
+            Some(verdict) => self.end(turn, verdict),
+            None => self.ask(turn, Phase::Fallbacks),
+        }
+    }
+
+    fn all_say(&self, what: impl Fn(&Word) -> bool) -> bool {
+        !self.lacks_words && self.words.values().all(what)
+    }
+
+    /// What the owners' words mean. `None` if the fallbacks have to be asked, too.
+    fn verdict(&self, turn: &Turn<'_>) -> Option<Verdict> {
+        if self.is_replaced(turn) {
+            return Some(Verdict::Replaced);
+        }
+        if self.has_expired {
+            return Some(Verdict::Ending);
+        }
+        if self.words.values().any(|word| matches!(word, Word::Replaced | Word::Ended)) {
+            // An owner that holds the upload live may have acknowledged a value, which outlives an abort.
+            let is_over = self.all_say(|word| !matches!(word, Word::Open | Word::Value(_)));
+            return Some(if is_over { Verdict::Ending } else { Verdict::Unsure });
+        }
+        let is_resting = turn.view.epoch.is_resting() || turn.has_planted(Planted::UnknownInChange);
+        let value = self.words.values().find_map(|word| match word {
+            Word::Value(manifest) => Some(manifest.clone()),
+            _ => None,
+        });
+        if let Some(manifest) = value {
+            let may_agree = is_resting && self.judged.thoroughly && self.agree_on(&manifest);
+            return (!may_agree).then_some(Verdict::Value { manifest, is_agreed: false });
+        }
+        if self.words.values().any(|word| *word == Word::Open) {
+            return Some(Verdict::Open);
+        }
+        (!is_resting || !self.all_say(|word| *word == Word::Nothing)).then_some(Verdict::Unsure)
+    }
+
+    /// Whether enough owners by each layout that serves hold durably that the value was replaced.
+    fn is_replaced(&self, turn: &Turn<'_>) -> bool {
+        let rows = turn.view.rows(self.judged.key.class, self.judged.key.partition);
+        let agrees = |row: &Owners| {
+            let say = row.iter().filter(|node| self.words.get(node) == Some(&Word::Replaced));
+            let left = row.iter().filter(|node| !rows.gone.contains(node));
+            say.count() >= left.count().min(row.len() / 2 + 1)
+        };
+        let is_enough =
+            agrees(&rows.serving) && (agrees(&rows.next) || turn.has_planted(Planted::OldRowDrops));
+        self.words.values().any(|word| *word == Word::Replaced)
+            && (is_enough || turn.has_planted(Planted::OneWordDrops))
+    }
+
+    fn agree_on(&self, manifest: &Manifest) -> bool {
+        self.all_say(|word| matches!(word, Word::Value(other) if other == manifest))
+    }
+
+    /// What everybody's words mean.
+    fn last_verdict(&self) -> Verdict {
+        match self.words.values().next() {
+            Some(Word::Value(manifest)) if self.agree_on(manifest) => {
+                Verdict::Value { manifest: manifest.clone(), is_agreed: true }
+            }
+            Some(Word::Nothing) if self.all_say(|word| *word == Word::Nothing) => Verdict::Unknown,
+            _ => Verdict::Unsure,
+        }
+    }
+}
+
+impl Machine for Judge {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.begin(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Read { result, refilling, synced, .. } => {
+                let me = turn.me;
+                self.hear(turn, me, &fetch_outcome(result), (refilling, synced));
+                self.conclude(turn)
+            }
+            StoreEvent::Refused { .. } => {
+                let me = turn.me;
+                self.lose(turn, me);
+                self.conclude(turn)
+            }
+            StoreEvent::Poisoned { .. } => self.end(turn, Verdict::Unsure),
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        if let PeerMessage::Fetched { outcome, refilling, synced, .. } = message {
+            self.hear(turn, from, &outcome, (refilling, synced));
+        }
+        self.conclude(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.lose(turn, node);
+        self.conclude(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.postpone(turn)
+    }
+
+    /// It writes nothing, so no round that reclaims has to wait for it.
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.phase {
+            Phase::Waiting => self.begin(turn),
+            _ => self.end(turn, Verdict::Unsure),
+        }
+    }
+}

@@ -1,0 +1,774 @@
+//! The scheduler of all background work: it limits how much is done, so that clients do not notice it.
+//!
+//! Background work comes in steps of about the same cost: one hint delivered, one key repaired. A machine asks before each step:
+//!
+//! ```text
+//! if let Err(at_ns) = turn.begin_step(TaskKind::Hints, Some(owner)) {
+//!     turn.wake_at(at_ns);
+//!     return Progress::Waiting;
+//! }
+//! ```
+//!
+//! Steps do not have to be ended, so work that breaks off needs no cleanup. A step that moves more than a small record is
+//! [charged](Scheduler::charge) for it when the size is known.
+//!
+//! - **Pace.** All kinds of work share one rate limit ([`Pace`]), evenly among those that asked lately. It falls when clients' requests
+//!   take longer, but not below a minimum. Paused kinds wait, and so does work that goes to an overloaded node.
+//! - **Work for peers.** The same pace limits how many steps a peer may have in flight here ([`Scheduler::credit`]).
+//! - **Upkeep.** The store compacts and scrubs by itself, and is told how much it may do ([`Scheduler::upkeep`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::{Request, TaskKind, TaskState, Way};
+use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
+use kvorum_store::{Now, Upkeep};
+
+use crate::engine::Engine;
+use crate::engine::cluster::peers::Latency;
+use crate::engine::effect::Effect;
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+/// A task: a kind of work, and the peer that it concerns, if it is a certain one.
+pub(crate) type TaskName = (TaskKind, Option<NodeId>);
+
+/// The share of one kind of work.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lane {
+    /// When its next step may begin.
+    next_ns: u64,
+    /// When it last asked for one.
+    asked_ns: u64,
+    /// While it waits because of a large step: the nanoseconds for each step by which that wait was reckoned.
+    charged_ns: Option<u64>,
+}
+
+impl Lane {
+    /// Reckons what is left of that wait by the present pace. A part of a large value is thousands of steps, and the pace may be many times
+    /// higher or lower before they are paid off.
+    fn reckon(&mut self, now: Now, interval_ns: u64) {
+        let left_ns = self.next_ns.saturating_sub(now.mono_ns);
+        let Some(charged_ns) = self.charged_ns.take().filter(|_| left_ns > 0) else { return };
+        let left_ns = left_ns.saturating_mul(interval_ns) / charged_ns.max(1);
+        (self.next_ns, self.charged_ns) = (now.mono_ns.saturating_add(left_ns), Some(interval_ns));
+    }
+}
+
+/// Decides when each step of background work may start.
+#[derive(Clone, Debug)]
+pub(crate) struct Scheduler {
+    pub(crate) pace: Pace,
+    /// A planted bug: work that has to wait loses the step that it waits for.
+    loses_turns: bool,
+    lanes: BTreeMap<TaskKind, Lane>,
+    paused: BTreeSet<TaskKind>,
+    /// Overloaded nodes, and until when they get no background work.
+    spared: BTreeMap<NodeId, u64>,
+    meters: BTreeMap<TaskName, Meter>,
+    steps: BTreeMap<TaskKind, u64>,
+    /// Steps that had to wait.
+    waits: u64,
+}
+
+impl Scheduler {
+    pub(crate) fn new(options: PaceOptions, loses_turns: bool) -> Scheduler {
+        Scheduler {
+            pace: Pace::new(options),
+            loses_turns,
+            lanes: BTreeMap::new(),
+            paused: BTreeSet::new(),
+            spared: BTreeMap::new(),
+            meters: BTreeMap::new(),
+            steps: BTreeMap::new(),
+            waits: 0,
+        }
+    }
+
+    /// Starts a step, or returns when to ask again, in monotonic nanoseconds.
+    pub(crate) fn begin(&mut self, now: Now, name: TaskName) -> Result<(), u64> {
+        let (kind, peer) = name;
+        let begun = self.may_begin(now, kind, peer);
+        let meter = self.meters.entry(name).or_insert_with(|| Meter::new(now.mono_ns));
+        meter.touch(now.mono_ns, u64::from(begun.is_ok()));
+        match begun {
+            Ok(()) => *self.steps.entry(kind).or_default() += 1,
+            Err(_) => self.waits += 1,
+        }
+        // The pace may rise meanwhile, so no wait is long.
+        begun.map_err(|at_ns| at_ns.clamp(now.after_ms(1), now.after_ms(limits::LONGEST_TURN_MS)))
+    }
+
+    fn may_begin(&mut self, now: Now, kind: TaskKind, peer: Option<NodeId>) -> Result<(), u64> {
+        if self.is_paused(kind) {
+            return Err(now.after_ms(limits::LONGEST_TURN_MS));
+        }
+        if let Some(until_ns) = peer.and_then(|peer| self.spared.get(&peer)).copied()
+            && until_ns > now.mono_ns
+        {
+            return Err(until_ns);
+        }
+        self.pace.adjust(now);
+        if let Some(until_ns) = self.pace.rests_until(now) {
+            return Err(until_ns);
+        }
+        let interval_ns = self.interval_ns(now);
+        let lane = self.lanes.entry(kind).or_default();
+        lane.asked_ns = now.mono_ns;
+        lane.reckon(now, interval_ns);
+        let due_ns = lane.next_ns.max(now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS));
+        if due_ns > now.mono_ns {
+            self.pace.fall_short();
+            if self.loses_turns {
+                lane.next_ns = due_ns.saturating_add(interval_ns);
+            }
+            return Err(due_ns);
+        }
+        lane.next_ns = due_ns.saturating_add(interval_ns);
+        Ok(())
+    }
+
+    /// Nanoseconds from one step of a kind to its next.
+    fn interval_ns(&self, now: Now) -> u64 {
+        let since_ns = now.mono_ns.saturating_sub(limits::ASKED_LATELY_MS * NS_PER_MS);
+        let sharing = self.lanes.values().filter(|lane| lane.asked_ns >= since_ns).count() as u64;
+        (1_000_000_000 * sharing.max(1)).checked_div(self.pace.per_s()).unwrap_or(u64::MAX)
+    }
+
+    /// The last step of a kind has moved so many bytes, and counts as several if they are many.
+    pub(crate) fn charge(&mut self, now: Now, kind: TaskKind, bytes: usize) {
+        let more = bytes as u64 / limits::STEP_BYTES;
+        let interval_ns = self.interval_ns(now);
+        if let Some(lane) = self.lanes.get_mut(&kind).filter(|_| more > 0) {
+            lane.reckon(now, interval_ns);
+            lane.charged_ns = Some(interval_ns);
+            lane.next_ns = lane.next_ns.saturating_add(interval_ns.saturating_mul(more));
+        }
+    }
+
+    /// How many steps a peer may have in flight here, at `most`. If it `brings` one now, the pace may rise.
+    pub(crate) fn credit(&mut self, now: Now, most: u32, brings: bool) -> u32 {
+        if brings {
+            self.pace.fall_short();
+        }
+        let by_pace = match self.pace.rests_until(now) {
+            Some(_) => 1,
+            None => (self.pace.per_s() / limits::CREDIT_SHARE).max(1),
+        };
+        by_pace.min(most.into()) as u32
+    }
+
+    /// A node is overloaded, and gets no background work for so long.
+    pub(crate) fn spare(&mut self, now: Now, node: NodeId, for_ms: u32) {
+        self.spared.retain(|_, until_ns| *until_ns > now.mono_ns);
+        self.spared.insert(node, now.after_ms(for_ms.into()));
+    }
+
+    /// Pauses a kind of work, or resumes it.
+    pub(crate) fn pause(&mut self, kind: TaskKind, paused: bool) {
+        if paused {
+            self.paused.insert(kind);
+        } else {
+            self.paused.remove(&kind);
+        }
+    }
+
+    pub(crate) fn is_paused(&self, kind: TaskKind) -> bool {
+        self.paused.contains(&kind)
+    }
+
+    /// Steps that had to wait.
+    pub(crate) fn waits(&self) -> u64 {
+        self.waits
+    }
+
+    /// Steps of a kind since the start.
+    pub(crate) fn steps(&self, kind: TaskKind) -> u64 {
+        self.steps.get(&kind).copied().unwrap_or(0)
+    }
+
+    /// All tasks, by kind and peer. A kind that has nothing to do is listed once. The `waiting` ones wait for nodes that are down, and
+    /// have done so much of so much.
+    pub(crate) fn figures(
+        &self,
+        now: Now,
+        waiting: impl Iterator<Item = (TaskName, u64, u64)>,
+    ) -> Vec<TaskFigures> {
+        let waiting = waiting.map(|((kind, peer), done, total)| {
+            let state = if self.is_paused(kind) { TaskState::Paused } else { TaskState::Waiting };
+            let reading = Reading { done, total, ..Reading::default() };
+            TaskFigures { kind, peer, state, reading }
+        });
+        let mut tasks: Vec<TaskFigures> = waiting.collect();
+        let is_new = |name: &TaskName| !tasks.iter().any(|task| (task.kind, task.peer) == *name);
+        let running = self.meters.iter().filter(|(_, meter)| meter.runs(now.mono_ns));
+        let running: Vec<TaskFigures> = running
+            .filter(|(name, _)| is_new(name))
+            .map(|((kind, peer), meter)| {
+                let state = match self.is_paused(*kind) {
+                    true => TaskState::Paused,
+                    false if self.pace.is_yielding(now) => TaskState::Yielding,
+                    false => TaskState::Running,
+                };
+                TaskFigures { kind: *kind, peer: *peer, state, reading: meter.read(now.mono_ns) }
+            })
+            .collect();
+        tasks.extend(running);
+        for kind in TaskKind::ALL {
+            if !tasks.iter().any(|task| task.kind == kind) {
+                let state = if self.is_paused(kind) { TaskState::Paused } else { TaskState::Idle };
+                let reading = Reading::default();
+                tasks.push(TaskFigures { kind, peer: None, state, reading });
+            }
+        }
+        tasks.sort_by_key(|task| (task.kind, task.peer));
+        tasks
+    }
+
+    /// Notes the progress of a task, in its own unit.
+    pub(crate) fn reach(&mut self, now: Now, name: TaskName, done: u64, total: u64) {
+        let meter = self.meters.entry(name).or_insert_with(|| Meter::new(now.mono_ns));
+        meter.touch(now.mono_ns, 0);
+        meter.reach(done, total);
+    }
+
+    /// How much of its own work the store may do now.
+    ///
+    /// Scrubs are slowed while other background work yields to clients. Compaction is not: clients' writes cause it, and putting it off
+    /// would fill the disk.
+    pub(crate) fn upkeep(&self, now: Now) -> Upkeep {
+        let scrub_percent = match self.is_paused(TaskKind::Scrubs) {
+            true => 0,
+            false if self.pace.is_yielding(now) => limits::YIELDING_SCRUB_PERCENT,
+            false => 100,
+        };
+        Upkeep { compacts: !self.is_paused(TaskKind::Compactions), scrub_percent }
+    }
+
+    /// When [`Scheduler::upkeep`] changes after this answer.
+    pub(crate) fn upkeep_until_ns(&self, upkeep: Upkeep) -> Option<u64> {
+        let is_slow = upkeep.scrub_percent == limits::YIELDING_SCRUB_PERCENT;
+        self.pace.yields_until_ns().filter(|_| is_slow)
+    }
+}
+
+/// Work whose duration clients notice. The pace follows the durations of each kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Foreground {
+    /// A read that is coordinated here.
+    Read,
+    /// A write that is coordinated here.
+    Write,
+    /// A replica write for another coordinator.
+    Copy,
+}
+
+impl Foreground {
+    pub(crate) fn of_request(request: &Request) -> Option<Foreground> {
+        match request {
+            Request::Get(_) => Some(Foreground::Read),
+            Request::Put(_) | Request::Delete(_) | Request::Update(_) => Some(Foreground::Write),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn of_message(message: &PeerMessage) -> Option<Foreground> {
+        match message {
+            PeerMessage::Replicate { way: Way::Write, .. } => Some(Foreground::Copy),
+            _ => None,
+        }
+    }
+}
+
+/// The settings of a pace. The defaults are for production; [`PaceOptions::small`] is for simulations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PaceOptions {
+    /// The least number of steps in a second.
+    pub least_per_s: u64,
+    /// The number at the start.
+    pub first_per_s: u64,
+    /// The largest number.
+    pub most_per_s: u64,
+    /// Milliseconds from one rest to the next; 0 for none.
+    pub rest_every_ms: u64,
+    /// Milliseconds of one rest.
+    pub rest_ms: u64,
+    /// Milliseconds between two adjustments.
+    pub look_ms: u64,
+    /// Requests of a kind that have to be measured in rests before the others are compared with them.
+    pub samples: u32,
+}
+
+impl Default for PaceOptions {
+    fn default() -> PaceOptions {
+        PaceOptions {
+            least_per_s: limits::STEPS_LEAST_PER_S,
+            first_per_s: limits::STEPS_FIRST_PER_S,
+            most_per_s: limits::STEPS_MOST_PER_S,
+            rest_every_ms: limits::REST_EVERY_MS,
+            rest_ms: limits::REST_MS,
+            look_ms: limits::LOOK_MS,
+            samples: limits::LATENCY_SAMPLES,
+        }
+    }
+}
+
+impl PaceOptions {
+    /// So slow that a few keys have to wait, and so sensitive that a few requests lower the pace.
+    pub fn small() -> PaceOptions {
+        PaceOptions {
+            least_per_s: 20,
+            first_per_s: 40,
+            most_per_s: 400,
+            rest_every_ms: 200,
+            rest_ms: 40,
+            look_ms: 20,
+            samples: 4,
+        }
+    }
+
+    /// No limit that a test would notice, and no rests.
+    pub fn unfelt() -> PaceOptions {
+        let most_per_s = 1_000_000_000;
+        let (least_per_s, first_per_s) = (most_per_s, most_per_s);
+        PaceOptions {
+            least_per_s,
+            first_per_s,
+            most_per_s,
+            rest_every_ms: 0,
+            ..PaceOptions::default()
+        }
+    }
+}
+
+/// How many steps of background work may start in a second.
+///
+/// The pace is adjusted several times a second. It is halved if more than one in twenty requests took clearly longer than requests do
+/// without background work. It rises, at most to double in a second, if they did not and more steps were wanted.
+///
+/// To measure requests without background work, all of it rests for a moment every few seconds. The rests follow wall clocks, so that
+/// they coincide on all nodes. Their length is measured by the monotonic clock, so a wall clock that stands still stops no work.
+///
+/// Yielding by measured delay is the idea of LEDBAT (RFC 6817), and the rests are that of BBR.
+#[derive(Clone, Debug)]
+pub(crate) struct Pace {
+    options: PaceOptions,
+    per_s: u64,
+    /// How often it was lowered, and when last.
+    yields: u64,
+    yielded_ns: Option<u64>,
+    /// Durations of requests in rests, by [`Foreground`].
+    calm: [Latency; 3],
+    /// Requests that take longer than this are late, in microseconds. `None` until enough were measured in rests.
+    longest_us: [Option<u64>; 3],
+    /// Requests since the last adjustment: all that could be judged, the late ones among them, and those that could not.
+    judged: u32,
+    late: u32,
+    unknown: u32,
+    adjusted_ns: u64,
+    /// More steps were wanted since then than were allowed.
+    is_short: bool,
+    /// The current or last rest, and when the next may begin.
+    rest_from_ns: u64,
+    rest_until_ns: u64,
+    next_rest_ns: u64,
+}
+
+impl Pace {
+    pub(crate) fn new(options: PaceOptions) -> Pace {
+        Pace {
+            options,
+            per_s: options.first_per_s,
+            yields: 0,
+            yielded_ns: None,
+            calm: Default::default(),
+            longest_us: [None; 3],
+            judged: 0,
+            late: 0,
+            unknown: 0,
+            adjusted_ns: 0,
+            is_short: false,
+            rest_from_ns: 0,
+            rest_until_ns: 0,
+            next_rest_ns: 0,
+        }
+    }
+
+    /// Steps that may begin in a second.
+    pub(crate) fn per_s(&self) -> u64 {
+        self.per_s
+    }
+
+    /// How often the pace was lowered.
+    pub(crate) fn yields(&self) -> u64 {
+        self.yields
+    }
+
+    /// Whether it was lowered lately.
+    pub(crate) fn is_yielding(&self, now: Now) -> bool {
+        self.yields_until_ns().is_some_and(|until_ns| now.mono_ns < until_ns)
+    }
+
+    /// Until when [`Pace::is_yielding`] holds.
+    pub(crate) fn yields_until_ns(&self) -> Option<u64> {
+        self.yielded_ns.map(|yielded_ns| yielded_ns.saturating_add(limits::YIELDING_MS * NS_PER_MS))
+    }
+
+    /// More steps are wanted than allowed.
+    pub(crate) fn fall_short(&mut self) {
+        self.is_short = true;
+    }
+
+    /// The end of the current rest, in monotonic nanoseconds.
+    pub(crate) fn rests_until(&mut self, now: Now) -> Option<u64> {
+        let PaceOptions { rest_every_ms, rest_ms, .. } = self.options;
+        let into_ms = now.wall_ms.checked_rem(rest_every_ms)?;
+        if into_ms < rest_ms && now.mono_ns >= self.next_rest_ns {
+            self.rest_from_ns = now.mono_ns;
+            self.rest_until_ns = now.after_ms(rest_ms - into_ms);
+            self.next_rest_ns = now.after_ms(rest_every_ms / 2);
+        }
+        (now.mono_ns < self.rest_until_ns).then_some(self.rest_until_ns)
+    }
+
+    /// Work that clients notice has ended.
+    pub(crate) fn note(&mut self, now: Now, what: Foreground, began_ns: u64) {
+        let took_ns = now.mono_ns.saturating_sub(began_ns);
+        if self.rests_until(now).is_some() {
+            // Steps that were in flight when the rest began still delay the first requests.
+            let settled_ns = self.rest_from_ns + self.options.rest_ms * NS_PER_MS / 5;
+            if began_ns >= settled_ns {
+                self.calm[what as usize].note(took_ns);
+            }
+            return;
+        }
+        match self.longest_us[what as usize] {
+            Some(longest_us) => {
+                self.judged += 1;
+                self.late += u32::from(took_ns / 1_000 > longest_us);
+            }
+            None => self.unknown += 1,
+        }
+        self.adjust(now);
+    }
+
+    /// Adjusts the pace, if it is time to.
+    fn adjust(&mut self, now: Now) {
+        let passed_ms = now.mono_ns.saturating_sub(self.adjusted_ns) / NS_PER_MS;
+        let is_few = (1..self.options.samples / 2).contains(&self.judged);
+        if passed_ms < self.options.look_ms || is_few && passed_ms < 10 * self.options.look_ms {
+            return;
+        }
+        if self.late * 20 > self.judged {
+            let floor = self.options.least_per_s;
+            self.yields += u64::from(self.per_s > floor);
+            self.yielded_ns = Some(now.mono_ns);
+            self.per_s = (self.per_s / 2).max(floor);
+        } else if self.is_short && self.unknown < self.options.samples {
+            let more = self.per_s * passed_ms.min(1_000) / 1_000;
+            self.per_s = (self.per_s + more).min(self.options.most_per_s);
+        }
+        for (longest_us, calm) in self.longest_us.iter_mut().zip(&self.calm) {
+            let calm_us = calm.p95_us_of(self.options.samples);
+            // The percentile itself is rounded up by up to a quarter, so the limit is at most half above it.
+            *longest_us = calm_us.map(|calm_us| calm_us + calm_us / 4 + limits::UNFELT_US);
+        }
+        (self.judged, self.late, self.unknown, self.is_short) = (0, 0, 0, false);
+        self.adjusted_ns = now.mono_ns;
+    }
+}
+
+/// The progress and rate of one task. One that has not asked for a step for some time has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Meter {
+    began_ns: u64,
+    asked_ns: u64,
+    steps: u64,
+    /// Steps of the current measurement, when it began, and the rate of the one before.
+    recent: u64,
+    span_ns: u64,
+    per_s: Option<u64>,
+    /// What was already done when it first reported its progress.
+    before: Option<u64>,
+    done: u64,
+    total: u64,
+}
+
+/// What a meter shows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Reading {
+    /// In the task's own unit.
+    pub done: u64,
+    /// Of that, what was done before this run of the task.
+    pub before: u64,
+    /// The whole; 0 while it is not known.
+    pub total: u64,
+    /// Steps since it began.
+    pub steps: u64,
+    /// Steps in a second, lately.
+    pub per_s: u64,
+    /// For how long it has been at work, in milliseconds.
+    pub running_ms: u64,
+}
+
+/// A task of background work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TaskFigures {
+    /// What it does.
+    pub kind: TaskKind,
+    /// The peer that it concerns, if it is a certain one.
+    pub peer: Option<NodeId>,
+    /// What it is doing.
+    pub state: TaskState,
+    /// How far it is.
+    pub reading: Reading,
+}
+
+impl Reading {
+    /// The estimated time until it is done, in milliseconds.
+    pub fn left_ms(&self) -> Option<u64> {
+        let left = self.total.checked_sub(self.done).filter(|_| self.total > 0)?;
+        let left_ms = u128::from(self.running_ms) * u128::from(left);
+        let done = self.done.saturating_sub(self.before);
+        left_ms.checked_div(done.into()).and_then(|left_ms| u64::try_from(left_ms).ok())
+    }
+}
+
+impl Meter {
+    pub(crate) fn new(now_ns: u64) -> Meter {
+        Meter {
+            began_ns: now_ns,
+            asked_ns: now_ns,
+            steps: 0,
+            recent: 0,
+            span_ns: now_ns,
+            per_s: None,
+            before: None,
+            done: 0,
+            total: 0,
+        }
+    }
+
+    pub(crate) fn runs(&self, now_ns: u64) -> bool {
+        now_ns.saturating_sub(self.asked_ns) < limits::TASK_MEMORY_MS * NS_PER_MS
+    }
+
+    /// The task has asked for a step, and started so many.
+    pub(crate) fn touch(&mut self, now_ns: u64, steps: u64) {
+        if !self.runs(now_ns) {
+            *self = Meter::new(now_ns);
+        }
+        if now_ns.saturating_sub(self.span_ns) >= limits::RATE_MS * NS_PER_MS {
+            self.per_s = Some(rate(self.recent, now_ns - self.span_ns));
+            (self.recent, self.span_ns) = (0, now_ns);
+        }
+        self.asked_ns = now_ns;
+        self.steps += steps;
+        self.recent += steps;
+    }
+
+    /// The task reports its progress.
+    pub(crate) fn reach(&mut self, done: u64, total: u64) {
+        self.before.get_or_insert(done);
+        (self.done, self.total) = (done, total);
+    }
+
+    pub(crate) fn read(&self, now_ns: u64) -> Reading {
+        let span_ns = now_ns.saturating_sub(self.span_ns);
+        Reading {
+            done: self.done,
+            before: self.before.unwrap_or(0),
+            total: self.total,
+            steps: self.steps,
+            per_s: self.per_s.unwrap_or_else(|| rate(self.recent, span_ns)),
+            running_ms: now_ns.saturating_sub(self.began_ns) / NS_PER_MS,
+        }
+    }
+}
+
+/// Steps in a second.
+fn rate(steps: u64, in_ns: u64) -> u64 {
+    let per_s = u128::from(steps) * 1_000_000_000 / u128::from(in_ns.max(1_000_000));
+    u64::try_from(per_s).unwrap_or(u64::MAX)
+}
+
+impl Engine {
+    /// How much work of its own the store may do.
+    pub fn upkeep(&self) -> Upkeep {
+        self.upkeep
+    }
+
+    /// Pauses a kind of background work, or resumes it.
+    pub(crate) fn pause(&mut self, now: Now, kind: TaskKind, paused: bool) {
+        self.scheduler.pause(kind, paused);
+        match kind {
+            TaskKind::Hints => {
+                self.peers.all_up().into_iter().for_each(|target| self.deliver_hints(now, target));
+            }
+            TaskKind::Exchanges => self.exchanges.pause(paused),
+            TaskKind::Reclaims => self.reclaims.pause(now, paused),
+            _ => {}
+        }
+    }
+
+    /// Tells the store if that has changed.
+    pub(crate) fn keep_up(&mut self, now: Now) {
+        let upkeep = self.scheduler.upkeep(now);
+        if std::mem::replace(&mut self.upkeep, upkeep) != upkeep {
+            self.effects.push_back(Effect::KeepUp(upkeep));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::TaskKind;
+    use kvorum_store::Now;
+    use kvorum_store::clock::NS_PER_MS;
+
+    use super::{Foreground, Meter, Pace, PaceOptions, Reading, Scheduler};
+    use crate::limits;
+
+    #[test]
+    fn a_task_tells_its_rate_and_when_it_will_be_done() {
+        let mut meter = Meter::new(0);
+        meter.reach(500, 4_000);
+        for ms in 1..=10_000 {
+            meter.touch(ms * NS_PER_MS, 2);
+        }
+        meter.reach(1_500, 4_000);
+        let reading = meter.read(10_000 * NS_PER_MS);
+        assert_eq!(reading.steps, 20_000);
+        assert!((1_900..=2_100).contains(&reading.per_s), "{reading:?}");
+        assert_eq!(reading.left_ms(), Some(25_000));
+        assert_eq!(Reading::default().left_ms(), None);
+    }
+
+    #[test]
+    fn a_task_that_asked_for_nothing_lately_has_ended() {
+        let mut meter = Meter::new(0);
+        meter.touch(0, 5);
+        let later_ns = limits::TASK_MEMORY_MS * NS_PER_MS;
+        assert!(meter.runs(later_ns - 1) && !meter.runs(later_ns));
+        meter.touch(later_ns, 1);
+        assert_eq!(meter.read(later_ns).steps, 1);
+    }
+
+    /// Requests in a millisecond.
+    const REQUESTS: u64 = 5;
+
+    /// A model of a node: its requests take longer the more background work it does.
+    struct Node {
+        now: Now,
+        pace: Pace,
+        /// What a request takes while nothing else is done, in microseconds.
+        calm_us: u64,
+        /// Steps in a second that double that.
+        feels_per_s: u64,
+        /// Whether its wall clock goes.
+        has_clock: bool,
+    }
+
+    impl Node {
+        fn new(calm_us: u64) -> Node {
+            let now = Now { mono_ns: 0, wall_ms: 1_700_000_001_234 };
+            let pace = Pace::new(PaceOptions::default());
+            Node { now, pace, calm_us, feels_per_s: 8_000, has_clock: true }
+        }
+
+        /// Lets time pass while background work takes all it gets. Gives the mean steps in a second, and of requests their usual time
+        /// in microseconds.
+        fn run(&mut self, for_ms: u64) -> (u64, u64) {
+            let (mut steps, mut took_us) = (0, Vec::new());
+            for _ in 0..for_ms {
+                self.now.mono_ns += NS_PER_MS;
+                self.now.wall_ms += u64::from(self.has_clock);
+                let is_resting = self.pace.rests_until(self.now).is_some();
+                let per_s = if is_resting { 0 } else { self.pace.per_s() };
+                self.pace.fall_short();
+                steps += per_s;
+                for number in 0..REQUESTS {
+                    // Some take longer for reasons of their own.
+                    let own_us = self.calm_us + self.calm_us * number / REQUESTS / 2;
+                    let us = own_us + own_us * per_s / self.feels_per_s;
+                    took_us.push(us);
+                    let began_ns = self.now.mono_ns.saturating_sub(us * 1_000);
+                    self.pace.note(self.now, Foreground::Write, began_ns);
+                }
+            }
+            took_us.sort_unstable();
+            (steps / for_ms, took_us[took_us.len() * 99 / 100])
+        }
+    }
+
+    #[test]
+    fn requests_take_less_than_twice_as_long_and_background_work_gets_what_they_leave() {
+        let mut node = Node::new(3_000);
+        node.run(20_000);
+        let (per_s, p99_us) = node.run(60_000);
+        assert!(per_s > 2_000, "{per_s} steps a second");
+        assert!(p99_us < 2 * 4_200, "{p99_us} us");
+        assert!(node.pace.yields() > 0 && node.pace.is_yielding(node.now));
+    }
+
+    #[test]
+    fn a_scrub_goes_slowly_while_the_pace_falls_and_never_ends_for_it() {
+        let mut node = Node::new(3_000);
+        let mut tasks = Scheduler::new(PaceOptions::default(), false);
+        assert_eq!(tasks.upkeep(node.now).scrub_percent, 100);
+        node.feels_per_s = 1;
+        node.run(20_000);
+        tasks.pace = node.pace;
+        assert_eq!(tasks.upkeep(node.now).scrub_percent, 25);
+        node.now.mono_ns = tasks.pace.yields_until_ns().expect("it fell");
+        assert_eq!(tasks.upkeep(node.now).scrub_percent, 100);
+    }
+
+    #[test]
+    fn a_large_step_is_paid_off_as_fast_as_the_pace_rises() {
+        let took_ms = |most_per_s| {
+            let options = PaceOptions { most_per_s, ..PaceOptions::default() };
+            let (mut tasks, mut now) = (Scheduler::new(options, false), Now::default());
+            for _ in 0..9 {
+                while let Err(at_ns) = tasks.begin(now, (TaskKind::Mendings, None)) {
+                    now = Now { mono_ns: at_ns, wall_ms: at_ns / NS_PER_MS };
+                }
+                tasks.charge(now, TaskKind::Mendings, 64 << 20);
+            }
+            now.mono_ns / NS_PER_MS
+        };
+        let (rising_ms, steady_ms) = (took_ms(limits::STEPS_MOST_PER_S), took_ms(1_000));
+        assert!(rising_ms < 7_000 && steady_ms > 65_000, "{rising_ms} and {steady_ms} ms");
+    }
+
+    #[test]
+    fn where_nobody_feels_it_background_work_gets_all() {
+        let mut node = Node::new(3_000);
+        node.feels_per_s = u64::MAX;
+        node.run(20_000);
+        assert_eq!(node.pace.per_s(), PaceOptions::default().most_per_s);
+        assert_eq!(node.pace.yields(), 0);
+    }
+
+    #[test]
+    fn requests_that_take_longer_by_themselves_hold_it_back_for_a_while_only() {
+        let mut node = Node::new(1_000);
+        node.run(20_000);
+        node.calm_us = 8_000;
+        let (per_s, _) = node.run(3_000);
+        assert!(per_s < 2_000, "{per_s} steps a second, before it is known that this is calm");
+        node.run(60_000);
+        let (per_s, _) = node.run(20_000);
+        assert!(per_s > 2_000, "{per_s} steps a second after that");
+    }
+
+    #[test]
+    fn there_is_a_floor_and_a_clock_that_stands_still_ends_nothing() {
+        let mut node = Node::new(1_000);
+        (node.feels_per_s, node.has_clock) = (1, false);
+        node.now.wall_ms = 1_700_000_000_000;
+        let (per_s, _) = node.run(30_000);
+        let floor = PaceOptions::default().least_per_s;
+        assert!(per_s >= floor * 8 / 10, "{per_s} steps a second");
+    }
+}

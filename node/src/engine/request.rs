@@ -1,0 +1,16 @@
+//! Coordination of client requests.
+
+pub(super) mod batch;
+pub(super) mod forward;
+pub(super) mod get;
+pub(super) mod list;
+pub(super) mod lww_clock_check;
+pub(super) mod put;
+pub(super) mod replay_guard;
+pub(super) mod resolve;
+pub(super) mod resumed_write;
+pub(super) mod retry_lookup;
+pub(super) mod route;
+pub(super) mod session;
+pub(super) mod sloppy_quorum;
+pub(super) mod why;

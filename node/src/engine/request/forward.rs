@@ -1,0 +1,358 @@
+//! Passing a request on to a node that can coordinate it.
+//!
+//! An owner coordinates whatever reaches it. Any other node passes the request to the first owner that it can reach, or else to the first
+//! fallback, and passes the reply back. Clients that know the layout never come this way.
+//!
+//! - **A read** is tried at the next owner when one is lost or slow. It is also *hedged*: when an owner has taken longer than 95 of 100
+//!   reads take there, the next one is asked as well, and the first good answer counts ("The Tail at Scale", Dean and Barroso 2013). A
+//!   small budget bounds that, so that a cluster that is slow as a whole is not asked twice.
+//! - **A write** is sent to one owner only: an owner that is lost with it may have minted it. The client is told that the outcome is
+//!   unknown, and retries under the same operation id, which the next coordinator looks up first.
+//! - **A refusal for the owner's own reason** (its disk is full, its clock is wrong, it is stopping) applied nothing, and the next owner is
+//!   tried, for writes too. Where all owners refuse, that is the reply: fallbacks stand in for owners that are away, and what they took
+//!   could not be handed over. An owner that coordinates a write and has to refuse it passes it on in the same way.
+//! - **An owner that failed again and again** is tried last (`breaker.rs`).
+
+use std::collections::VecDeque;
+
+use kvorum_protocol::OperationId;
+use kvorum_protocol::message::{OwnerCause, OwnerFailure, Request, RequestError, Response};
+use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
+
+use crate::engine::cluster::breaker;
+use crate::engine::cluster::peers::Asking;
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms};
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+/// A request that may be passed on.
+#[derive(Clone, Debug)]
+pub(crate) struct Relay {
+    pub(crate) request: Request,
+    /// How often it has been passed on, the next time included.
+    pub(crate) hops: u8,
+}
+
+/// An owner that has the request and has not answered.
+#[derive(Clone, Copy)]
+struct Asked {
+    node: NodeId,
+    /// When it was asked, in monotonic nanoseconds.
+    at_ns: u64,
+    /// It has had its share of the time, and its breaker knows.
+    is_late: bool,
+}
+
+/// A request on its way to an owner.
+#[derive(Clone)]
+pub(crate) struct Forward {
+    relay: Relay,
+    /// Of a write.
+    operation: Option<OperationId>,
+    deadline_ns: u64,
+    /// Answers that the request needs, for the error.
+    needed: u8,
+    /// Owners still to try.
+    untried: VecDeque<NodeId>,
+    /// Who is tried when none of them is left.
+    fallbacks: Owners,
+    /// The owners that have it, the last one asked last. A write is only ever at one.
+    asked: Vec<Asked>,
+    /// When the next owner is tried, whatever the budget.
+    patience_ns: u64,
+    failures: Vec<OwnerFailure>,
+    /// What the last owner said that refused for a reason of its own.
+    refusal: Option<RequestError>,
+    /// The last error of an owner while another one had the request, too.
+    error: Option<RequestError>,
+    answered: bool,
+}
+
+impl Forward {
+    /// A request for the first of the owners that can be reached, or else of the fallbacks.
+    pub(crate) fn new(
+        relay: Relay,
+        deadline_ns: u64,
+        needed: u8,
+        (owners, fallbacks): (&[NodeId], Owners),
+    ) -> Forward {
+        let options = relay.request.options().filter(|_| relay.request.is_write());
+        Forward {
+            operation: options.map(|options| options.operation),
+            relay,
+            deadline_ns,
+            needed,
+            untried: owners.iter().copied().collect(),
+            fallbacks,
+            asked: Vec::new(),
+            patience_ns: deadline_ns,
+            failures: Vec::new(),
+            refusal: None,
+            error: None,
+            answered: false,
+        }
+    }
+
+    /// The same, after the owner `me` refused the request for a reason of its own.
+    pub(crate) fn after(mut self, me: NodeId, refusal: RequestError) -> Forward {
+        self.untried.retain(|node| *node != me);
+        self.note_refusal(me, refusal);
+        self
+    }
+
+    fn note_refusal(&mut self, node: NodeId, refusal: RequestError) {
+        let cause = own_reason(&refusal).expect("a refusal for a reason of its own");
+        self.failures.push(OwnerFailure { node, cause });
+        self.refusal = Some(refusal);
+    }
+
+    /// Whether every owner could be asked, and refused for a reason of its own that lasts.
+    fn is_refused_by_all(&self) -> bool {
+        let lasts = |cause| matches!(cause, OwnerCause::DiskFull | OwnerCause::ClockSkew);
+        !self.failures.is_empty() && self.failures.iter().all(|failure| lasts(failure.cause))
+    }
+
+    /// Sends the request to the next owner that can be reached. If there is none, those that have it are waited for.
+    fn try_next(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.now.mono_ns >= self.deadline_ns {
+            self.untried.clear();
+            self.fallbacks.clear();
+        }
+        let mut next = self.next(turn);
+        if next.is_none() && self.asked.is_empty() && !self.is_refused_by_all() {
+            if self.refusal.is_some() {
+                // That owner can be reached, and a fallback would pass the request back to it.
+                self.relay.hops = limits::MAX_HOPS;
+            }
+            self.untried.extend(std::mem::take(&mut self.fallbacks));
+            next = self.next(turn);
+        }
+        if let Some(node) = next {
+            self.ask(turn, node);
+            return Progress::Waiting;
+        }
+        if self.asked.is_empty() {
+            return self.refuse(turn);
+        }
+        self.patience_ns = self.deadline_ns;
+        turn.wake_at(self.deadline_ns);
+        Progress::Waiting
+    }
+
+    /// Takes the owner to try next: the first that is preferred, or else the first that can be reached. Those before it that
+    /// cannot be reached are given up.
+    fn next(&mut self, turn: &mut Turn<'_>) -> Option<NodeId> {
+        let preferred = self.untried.iter().position(|node| turn.prefers(*node));
+        let place = preferred.or_else(|| self.untried.iter().position(|node| turn.reaches(*node)));
+        let mut spared = 0;
+        for _ in 0..place.unwrap_or(self.untried.len()) {
+            if turn.reaches(self.untried[spared]) {
+                spared += 1;
+            } else if let Some(node) = self.untried.remove(spared) {
+                self.failures.push(OwnerFailure { node, cause: OwnerCause::Unreachable });
+            }
+        }
+        turn.stats.passed_over += u64::from(spared > 0);
+        self.untried.remove(spared)
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, node: NodeId) {
+        self.send(turn, node);
+        turn.stats.forwarded += 1;
+        let now_ns = turn.now.mono_ns;
+        turn.peers.ask(node, now_ns, self.deadline_ns);
+        self.asked.push(Asked { node, at_ns: now_ns, is_late: false });
+        let mut wake_ns = self.deadline_ns;
+        if self.operation.is_none() {
+            // Each owner may take its share of what is left; before that the next one is asked as a hedge.
+            turn.peers.earn_hedge();
+            let left_ns = self.deadline_ns.saturating_sub(now_ns);
+            self.patience_ns = now_ns + left_ns / (self.untried.len() as u64 + 1);
+            let has_hedge = self.untried.iter().any(|node| turn.prefers(*node));
+            let usual_us = turn.peers.p95_us(node, Asking::Read).filter(|_| has_hedge);
+            let slow_ns = usual_us.map(|us| now_ns.saturating_add(us.saturating_mul(1_000)));
+            wake_ns = slow_ns.map_or(self.patience_ns, |slow_ns| slow_ns.min(self.patience_ns));
+        }
+        turn.wake_at(wake_ns);
+    }
+
+    fn send(&self, turn: &mut Turn<'_>, node: NodeId) {
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        let Relay { request, hops } = &self.relay;
+        let (hops, request) = (*hops, Box::new(request.clone()));
+        let stamp = turn.peers.stamp(node);
+        turn.send(node, PeerMessage::Forward { hops, request, deadline_ms, stamp });
+    }
+
+    /// An owner has not begun, because the request may have been on its way for long. It is sent again with a new stamp.
+    fn send_again(&self, turn: &mut Turn<'_>, node: NodeId) {
+        let is_wanted = !self.answered && turn.now.mono_ns < self.deadline_ns;
+        if is_wanted && self.asked.iter().any(|asked| asked.node == node) {
+            self.send(turn, node);
+        }
+    }
+
+    /// An owner answered. What comes after the first good answer is only looked at for its time.
+    fn hear(&mut self, turn: &mut Turn<'_>, from: NodeId, response: Response) -> Progress {
+        let Some(asked) = self.asked.iter().position(|asked| asked.node == from) else {
+            return Progress::Waiting;
+        };
+        let asked = self.asked.remove(asked);
+        self.note_time(turn, asked);
+        match breaker::is_failure(&response) {
+            _ if asked.is_late => {}
+            true => turn.peers.fail(from, asked.at_ns, turn.now.mono_ns),
+            false => turn.peers.serve(from),
+        }
+        if self.answered {
+            return self.go_on(turn);
+        }
+        match response {
+            Response::Error { error } if own_reason(&error).is_some() => {
+                self.note_refusal(from, error.of_attempt().clone());
+                self.go_on(turn)
+            }
+            // The other owner that has the request may do better.
+            Response::Error { error } if !self.asked.is_empty() => {
+                self.error = Some(error);
+                Progress::Waiting
+            }
+            response => {
+                turn.answer(response);
+                self.answered = true;
+                self.untried.clear();
+                turn.wake_at(self.deadline_ns);
+                self.go_on(turn)
+            }
+        }
+    }
+
+    /// An owner is down, and had the request.
+    fn lose(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.asked.retain(|asked| asked.node != node);
+        if let Some(operation) = self.operation {
+            return self.fail(turn, RequestError::OutcomeUnknown { operation });
+        }
+        self.failures.push(OwnerFailure { node, cause: OwnerCause::Unreachable });
+        self.go_on(turn)
+    }
+
+    /// One owner fewer has the request.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match (self.asked.is_empty(), self.answered) {
+            (true, true) => Progress::Done,
+            (true, false) => self.try_next(turn),
+            (false, _) => Progress::Waiting,
+        }
+    }
+
+    /// Nobody is left who could serve it.
+    fn refuse(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let refusal = self.refusal.take().filter(|_| self.is_refused_by_all());
+        let (needed, causes) = (self.needed, std::mem::take(&mut self.failures));
+        let unavailable = RequestError::Unavailable { needed, got: 0, causes };
+        let error = self.error.take().or(refusal).unwrap_or(unavailable);
+        let error = self.relay.request.refused(error);
+        self.fail(turn, error)
+    }
+
+    fn fail(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
+        turn.answer(Response::Error { error });
+        Progress::Done
+    }
+
+    /// Counts how long an owner took for a read, or was waited for.
+    fn note_time(&self, turn: &mut Turn<'_>, asked: Asked) {
+        if self.operation.is_none() {
+            let took_ns = turn.now.mono_ns.saturating_sub(asked.at_ns);
+            turn.peers.note(asked.node, Asking::Read, took_ns);
+        }
+    }
+
+    /// Counts owners that have had their share of the time as failed, each once.
+    fn blame(&mut self, turn: &mut Turn<'_>) {
+        let now_ns = turn.now.mono_ns;
+        for asked in self.asked.iter_mut().filter(|asked| !asked.is_late) {
+            let given_ns = now_ns.min(self.deadline_ns).saturating_sub(asked.at_ns);
+            if given_ns >= limits::BREAKER_PATIENCE_MS * NS_PER_MS {
+                asked.is_late = true;
+                turn.peers.fail(asked.node, asked.at_ns, now_ns);
+            }
+        }
+    }
+
+    /// The deadline has passed.
+    fn expire(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.blame(turn);
+        for asked in std::mem::take(&mut self.asked) {
+            self.note_time(turn, asked);
+            self.failures.push(OwnerFailure { node: asked.node, cause: OwnerCause::TimedOut });
+        }
+        match (self.answered, self.operation) {
+            (true, _) => Progress::Done,
+            (false, None) => self.refuse(turn),
+            (false, Some(operation)) => self.fail(turn, RequestError::OutcomeUnknown { operation }),
+        }
+    }
+}
+
+/// Why an owner refused, if the reason is its own and another owner may take the request. This attempt has then applied nothing.
+fn own_reason(error: &RequestError) -> Option<OwnerCause> {
+    match error.of_attempt() {
+        RequestError::Stopping => Some(OwnerCause::Stopping),
+        RequestError::DiskFull => Some(OwnerCause::DiskFull),
+        RequestError::ClockSkew { .. } => Some(OwnerCause::ClockSkew),
+        _ => None,
+    }
+}
+
+/// Whether an owner that has to refuse a write with this error passes it on. One that is stopping says so: its clients leave it anyway.
+pub(crate) fn may_yield(error: &RequestError) -> bool {
+    own_reason(error).is_some_and(|cause| cause != OwnerCause::Stopping)
+}
+
+impl Machine for Forward {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.try_next(turn)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Forwarded { response, .. } => self.hear(turn, from, *response),
+            PeerMessage::Stamped { .. } => {
+                self.send_again(turn, from);
+                Progress::Waiting
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        match self.asked.iter().any(|asked| asked.node == node) {
+            true => self.lose(turn, node),
+            false => Progress::Waiting,
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let now_ns = turn.now.mono_ns;
+        if now_ns >= self.deadline_ns {
+            return self.expire(turn);
+        }
+        if now_ns < self.patience_ns && !turn.peers.spend_hedge() {
+            turn.wake_at(self.patience_ns);
+            return Progress::Waiting;
+        }
+        match now_ns < self.patience_ns {
+            true => turn.stats.hedged += 1,
+            false => self.blame(turn),
+        }
+        self.try_next(turn)
+    }
+}

@@ -1,0 +1,873 @@
+//! One get, from its start to its end.
+//!
+//! ```text
+//!   read the own record, ask the other owners for digests of theirs
+//!     │     a digest that differs: ask for the record itself
+//!     │
+//!   R owners have answered
+//!     │     nothing found, or too few owners: ask the fallbacks, too
+//!     │     nothing found, and a hint was handed over meanwhile: read the owners again
+//!     │
+//!   strict, or in a session: have enough nodes hold the merge durably
+//!     │
+//!   reply with the live versions of the merge, and a context that covers exactly the merge
+//!     │
+//!   until every owner has answered, or the deadline: repair those that are behind
+//! ```
+//!
+//! A damaged record does not count for R, nor does "nothing" from an owner that lost records and is being refilled: neither says what
+//! was written. An answer that comes after the reply is repaired with, but no context covers it, because the client has not seen it.
+//!
+//! Repair does not wait for an owner that may be down. A coordinator that has just come back and answered with what others hold must not
+//! mint its next write over its own old record.
+//!
+//! # Strict gets
+//! A later strict get must not see less. So n - r + 1 owners hold the merge durably before the reply: any r owners include one
+//! of them. Answers of a refilling owner do not count at all, because a record that came after the loss may lack what the lost one had.
+//!
+//! A strict "not found" is complete once n - W + 1 owners said so, W being the bucket's: every write that W owners acknowledged is held
+//! by one of these. Strict writes cannot ask for less than W; a write that is not strict can, and gives this up.
+//!
+//! # Fallbacks
+//! Writes that were acknowledged while owners were down may be with fallbacks alone. A fallback's answer counts in the place of an owner
+//! that has not answered, never beside all of them. Fallbacks are sent no repair: they hold only what they were given for an owner. A strict get
+//! never asks them.
+//!
+//! A hint may be handed over while it is looked for: the owner answers before it arrives, the fallback after it left. Both answers
+//! are right, and the record is missed. An owner that is read after the fallback has answered has it. Every fallback counts its handovers
+//! and says the count with its answer. If that was known before the owners were read, there was none since, and they are not read again.
+
+use kvorum_protocol::message::{
+    Get as GetRequest, GetDone, GetValue, Happened, MergeRule, MergedDone, OwnerCause,
+    OwnerFailure, Request, RequestError, RequestOptions, Response, Way,
+};
+use kvorum_protocol::{Clock, EncodedSet, OperationId, SetDigest, Space};
+use kvorum_ring::NodeId;
+use kvorum_store::{Hint, StoreEvent, StoreRequest, StoreWrite};
+use smallvec::SmallVec;
+
+use crate::engine::cluster::peers::Asking;
+use crate::engine::cluster::quorum::Quorum;
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
+use crate::engine::planted::Planted;
+use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
+use crate::engine::request::resolve::{self, Shown};
+use crate::engine::request::route::Desk;
+use crate::engine::request::session::KeySession;
+use crate::engine::sync::read_repair::{Holdings, give};
+use crate::limits;
+use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
+
+/// What a reply tells of what was read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Look {
+    /// What it shows.
+    Shown,
+    /// The same without the bytes of values.
+    About,
+    /// What is stored.
+    Stored,
+}
+
+/// What a client wants to read, checked.
+#[derive(Clone, Debug)]
+pub(crate) struct Read {
+    pub(crate) place: Place,
+    /// The bucket's.
+    pub(crate) rule: MergeRule,
+    pub(crate) look: Look,
+    /// Answers to wait for.
+    pub(crate) r: usize,
+    /// Durable copies that the bucket's writes wait for.
+    pub(crate) bucket_w: usize,
+    pub(crate) strict: bool,
+    /// Fallbacks may answer in the place of owners.
+    pub(crate) sloppy: bool,
+    pub(crate) session: Option<KeySession>,
+}
+
+/// How far a get is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// Owners, and fallbacks if need be, are asked what they hold.
+    Reading,
+    /// Nothing was found, and a hint may have been handed over meanwhile: the owners are read again.
+    Rereading,
+    /// The merge is made durable before it is replied.
+    Confirming,
+    /// The client has its reply. Owners that are behind are repaired.
+    Repairing,
+}
+
+/// Whether a record may have moved from a fallback to an owner between their answers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Handover {
+    None,
+    Possible,
+    /// A record may have been missed, and reading the owners again did not rule that out, or could not.
+    Unknown,
+}
+
+/// What the digests of the other owners are compared with.
+#[derive(Clone)]
+enum Own {
+    Awaited,
+    Holds(EncodedSet),
+    /// There is no record, it cannot be read, or it took too long.
+    Nothing,
+}
+
+/// A digest that came before the own record was read.
+#[derive(Clone, Copy)]
+struct EarlyDigest {
+    node: NodeId,
+    digest: SetDigest,
+    refilling: bool,
+}
+
+/// A get at its coordinator.
+#[derive(Clone)]
+pub(crate) struct Get {
+    read: Read,
+    deadline_ns: u64,
+    phase: Phase,
+    /// When the owners were asked, in monotonic nanoseconds.
+    asked_ns: u64,
+    /// Owners whose answers count.
+    owners: Quorum,
+    /// The same of fallbacks, once they are asked.
+    fallbacks: Option<Quorum>,
+    handover: Handover,
+    holdings: Holdings,
+    own: Own,
+    early_digests: SmallVec<[EarlyDigest; 2]>,
+    /// Owners that were asked for the record itself, because their digest differed.
+    asked_whole: SmallVec<[NodeId; 2]>,
+    /// There is an alarm for the own record.
+    watches_own: bool,
+    /// Something that was read is not known to be on a disk.
+    is_volatile: bool,
+    /// What is made durable before the reply, and who has it.
+    confirmed: Option<(EncodedSet, Quorum)>,
+    /// The client's request, to be begun again in another epoch.
+    request: Request,
+}
+
+impl Get {
+    /// A get that has not begun, at one of the key's owners or fallbacks.
+    pub(crate) fn new(read: Read, deadline_ns: u64, desk: &Desk<'_>, request: Request) -> Get {
+        Get {
+            deadline_ns,
+            phase: Phase::Reading,
+            asked_ns: 0,
+            owners: read.place.quorum(read.r, |node| desk.reaches(node)),
+            fallbacks: None,
+            handover: Handover::None,
+            holdings: Holdings::default(),
+            own: Own::Awaited,
+            early_digests: SmallVec::new(),
+            asked_whole: SmallVec::new(),
+            watches_own: false,
+            is_volatile: false,
+            confirmed: None,
+            read,
+            request,
+        }
+    }
+
+    fn is_answered(&self) -> bool {
+        self.phase == Phase::Repairing
+    }
+
+    fn answer(&mut self, turn: &mut Turn<'_>, response: Response) {
+        self.phase = Phase::Repairing;
+        turn.answer(response);
+    }
+
+    /// A node said what it holds.
+    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, outcome: FetchOutcome, refilling: bool) {
+        if !self.owners.awaits(node) {
+            return self.hear_fallback(turn, node, outcome, refilling);
+        }
+        let is_absent = matches!(outcome, FetchOutcome::Absent);
+        match outcome {
+            FetchOutcome::Held { set } => {
+                if let Err(cause) = self.holdings.holds(node, set) {
+                    return self.owners.fail(node, cause);
+                }
+            }
+            FetchOutcome::Digest { digest } => {
+                return self.compare(turn, EarlyDigest { node, digest, refilling });
+            }
+            FetchOutcome::Absent => self.holdings.holds_nothing(node),
+            FetchOutcome::Damaged => {
+                self.holdings.is_damaged(node);
+                return self.owners.fail(node, OwnerCause::Damaged);
+            }
+            FetchOutcome::Refused { reason } => return self.owners.fail(node, cause_of(reason)),
+        }
+        let is_strict = self.read.strict && !turn.has_planted(Planted::StrictCountsRefilling);
+        match refilling && (is_absent || is_strict || self.read.session.is_some()) {
+            true => self.owners.fail(node, OwnerCause::Refilling),
+            false => self.owners.count(node),
+        }
+        if refilling && self.handover == Handover::None {
+            self.handover = Handover::Unknown;
+        }
+    }
+
+    /// Goes on as far as the answers allow.
+    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if matches!(self.phase, Phase::Reading | Phase::Rereading) {
+            let (rule, wall_ms) = (self.read.rule, turn.now.wall_ms);
+            let is_found = self.holdings.is_found(|set| resolve::finds(set, rule, wall_ms));
+            if !(is_found && self.has_enough()) && self.wants_fallbacks() {
+                self.ask_fallbacks(turn);
+            }
+            let is_certain = is_found || self.knows_nothing(turn);
+            if self.is_kept_back(turn) {
+                // The session has seen more, or an owner that knows it may still answer.
+            } else if self.has_enough() && is_certain && (is_found || !self.reads_again(turn)) {
+                self.conclude(turn);
+            } else if self.is_settled() && !self.has_enough() {
+                self.fail(turn);
+            }
+        }
+        if self.is_answered() {
+            self.holdings.repair(turn, &self.read.place.key);
+        }
+        self.watch_own(turn);
+        if self.is_answered() && self.is_settled() { Progress::Done } else { Progress::Waiting }
+    }
+
+    /// Whether "not found" may be said: nobody is left to ask, or nobody who is left could contradict a strict get.
+    fn knows_nothing(&self, turn: &Turn<'_>) -> bool {
+        self.is_settled() || (self.read.strict && self.is_complete(turn))
+    }
+
+    /// Whether "not found" is certain.
+    fn is_complete(&self, turn: &Turn<'_>) -> bool {
+        match self.read.strict {
+            false => self.all_have_answered(turn) && self.handover == Handover::None,
+            true => self
+                .owners
+                .would_reach((self.read.place.n() + 1).saturating_sub(self.read.bucket_w)),
+        }
+    }
+
+    /// A node will not answer.
+    fn lose(&mut self, node: NodeId, cause: OwnerCause) {
+        self.owners.fail(node, cause);
+        if let Some(asked) = &mut self.fallbacks {
+            asked.fail(node, cause);
+        }
+    }
+
+    /// Counts how long a peer took, or how long it was waited for.
+    fn note_time(&self, turn: &mut Turn<'_>, node: NodeId) {
+        if node != turn.me {
+            let took_ns = turn.now.mono_ns.saturating_sub(self.asked_ns);
+            turn.peers.note(node, Asking::Fetch, took_ns);
+        }
+    }
+}
+
+/// Digests: in a healthy cluster all owners hold the same, so one record is read and the others are only compared.
+impl Get {
+    /// A digest equal to that of the own record counts as that record. Any other has its owner asked for the record itself.
+    fn compare(&mut self, turn: &mut Turn<'_>, early: EarlyDigest) {
+        let EarlyDigest { node, digest, refilling } = early;
+        if !self.owners.awaits(node) || self.asked_whole.contains(&node) {
+            return;
+        }
+        match &self.own {
+            Own::Awaited => {
+                if !self.has_early_digest(node) {
+                    self.early_digests.push(early);
+                }
+            }
+            Own::Holds(set) if set.digest() == digest => {
+                let set = set.clone();
+                turn.stats.digests_agreed += 1;
+                self.hear(turn, node, FetchOutcome::Held { set }, refilling);
+            }
+            Own::Holds(_) => {
+                turn.stats.digests_differed += 1;
+                self.ask_whole(turn, node);
+            }
+            Own::Nothing => self.ask_whole(turn, node),
+        }
+    }
+
+    fn has_early_digest(&self, node: NodeId) -> bool {
+        self.early_digests.iter().any(|early| early.node == node)
+    }
+
+    /// The own record was read, or is not waited for any longer.
+    fn compare_with(&mut self, turn: &mut Turn<'_>, own: Own) {
+        if !matches!(self.own, Own::Awaited) {
+            return;
+        }
+        self.own = own;
+        for early in std::mem::take(&mut self.early_digests) {
+            self.compare(turn, early);
+        }
+    }
+
+    /// Sets an alarm for the own record once only that is missing: other owners can serve the read while the own disk is slow.
+    fn watch_own(&mut self, turn: &mut Turn<'_>) {
+        let is_last = matches!(self.own, Own::Awaited)
+            && !self.early_digests.is_empty()
+            && self.owners.got() + self.early_digests.len() >= self.owners.needed();
+        if is_last && !std::mem::replace(&mut self.watches_own, true) {
+            let patience_ns = turn.now.after_ms(limits::OWN_READ_PATIENCE_MS.into());
+            turn.wake_at(patience_ns.min(self.deadline_ns));
+        }
+    }
+
+    fn ask_whole(&mut self, turn: &mut Turn<'_>, node: NodeId) {
+        if !turn.reaches(node) {
+            return self.owners.fail(node, OwnerCause::Unreachable);
+        }
+        self.asked_whole.push(node);
+        let key = self.read.place.key.clone();
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
+    }
+}
+
+/// Fallbacks, and hints that are handed over meanwhile.
+impl Get {
+    /// Whether the owners are too few, or all of them have been heard.
+    fn wants_fallbacks(&self) -> bool {
+        let is_time = !self.owners.is_reachable() || self.owners.is_settled();
+        self.read.sloppy && self.fallbacks.is_none() && is_time
+    }
+
+    fn ask_fallbacks(&mut self, turn: &mut Turn<'_>) {
+        let key = self.read.place.key.clone().in_space(Space::Hinted);
+        let all = turn.view.holders(key.class, key.partition);
+        if turn.view.has_owned(turn.me, key.class, key.partition) {
+            // Only its hints are read here, and not what it has yet to hand over.
+            self.handover = Handover::Unknown;
+        }
+        let asked = Quorum::new(0, &all, |node| turn.reaches(node));
+        turn.stats.fallbacks_asked += u64::from(!all.is_empty());
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        for node in asked.awaited() {
+            let key = key.clone();
+            if node == turn.me {
+                turn.store(StoreRequest::Read { token: turn.token, key });
+            } else {
+                turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
+            }
+        }
+        self.fallbacks = Some(asked);
+    }
+
+    fn hear_fallback(
+        &mut self,
+        turn: &Turn<'_>,
+        node: NodeId,
+        outcome: FetchOutcome,
+        refilling: bool,
+    ) {
+        let Some(asked) = self.fallbacks.as_mut().filter(|asked| asked.awaits(node)) else {
+            return;
+        };
+        // What this node hands over after its own answer, the owners had been asked for before.
+        let may_hide =
+            node != turn.me && turn.peers.may_have_handed_over_after(node, self.asked_ns);
+        if may_hide && self.handover == Handover::None {
+            self.handover = Handover::Possible;
+        }
+        match outcome {
+            FetchOutcome::Held { set } => match self.holdings.adds(&set) {
+                Ok(()) => asked.count(node),
+                Err(cause) => asked.fail(node, cause),
+            },
+            FetchOutcome::Absent if refilling => asked.fail(node, OwnerCause::Refilling),
+            FetchOutcome::Absent => asked.count(node),
+            // Nobody asked for a digest.
+            FetchOutcome::Damaged | FetchOutcome::Digest { .. } => {
+                asked.fail(node, OwnerCause::Damaged);
+            }
+            FetchOutcome::Refused { reason } => asked.fail(node, cause_of(reason)),
+        }
+    }
+
+    /// Fallbacks whose answers count. Those that were asked for the session alone do not.
+    fn at_fallbacks(&self) -> usize {
+        let asked = self.fallbacks.as_ref().filter(|_| self.read.sloppy);
+        asked.map_or(0, |asked| asked.counted().len())
+    }
+
+    /// Whether as many nodes have answered as the get needs. A fallback stands for one owner that has not.
+    fn has_enough(&self) -> bool {
+        let places = self.owners.missing().len();
+        self.owners.got() + self.at_fallbacks().min(places) >= self.owners.needed()
+    }
+
+    /// Whether as many could answer.
+    fn could_have_enough(&self, turn: &Turn<'_>) -> bool {
+        if self.owners.is_reachable() {
+            return true;
+        }
+        let key = &self.read.place.key;
+        let fallbacks = match self.read.sloppy {
+            true => turn.view.fallbacks(key.class, key.partition),
+            false => SmallVec::new(),
+        };
+        let fallbacks = fallbacks.into_iter().filter(|node| turn.reaches(*node)).count();
+        self.owners.possible() + fallbacks >= self.owners.needed()
+    }
+
+    /// Whether nobody is awaited any more.
+    fn is_settled(&self) -> bool {
+        self.owners.is_settled() && self.fallbacks.as_ref().is_none_or(Quorum::is_settled)
+    }
+
+    /// Whether every owner and every fallback has said what it holds.
+    fn all_have_answered(&self, turn: &Turn<'_>) -> bool {
+        let key = &self.read.place.key;
+        self.owners.is_complete()
+            && match &self.fallbacks {
+                Some(asked) => asked.is_complete(),
+                None => turn.view.holders(key.class, key.partition).is_empty(),
+            }
+    }
+
+    /// Reads the owners again, if that would make "not found" complete. Returns whether they are being read.
+    ///
+    /// That is a get of its own, of owners only, so that no answer to the first questions counts for it.
+    fn reads_again(&mut self, turn: &mut Turn<'_>) -> bool {
+        if self.handover == Handover::Possible
+            && self.phase == Phase::Reading
+            && self.all_have_answered(turn)
+        {
+            self.phase = Phase::Rereading;
+            turn.stats.second_looks += 1;
+            let key = &self.read.place.key;
+            let options = RequestOptions {
+                r: Some(1),
+                sloppy: false,
+                ..RequestOptions::new(OperationId(turn.token.0.into()))
+            };
+            let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
+            let (request, deadline_ns) = (Request::Get(get), self.deadline_ns);
+            turn.begin(Part { index: 0, request, deadline_ns });
+        }
+        self.phase == Phase::Rereading
+    }
+
+    /// The owners were read again, or could not be.
+    fn hear_again(&mut self, turn: &mut Turn<'_>, response: Response) {
+        if self.phase != Phase::Rereading {
+            return;
+        }
+        self.phase = Phase::Reading;
+        let heard = small(self.owners.counted().len());
+        let fallbacks = small(self.at_fallbacks());
+        let needed = small(self.owners.needed());
+        let (is_found, owners, response) = match response {
+            Response::Get(done) => {
+                let (is_found, owners) = (done.is_found(), done.owners);
+                let done = GetDone { owners: heard, fallbacks, needed, ..done };
+                (is_found, owners, Response::Get(done))
+            }
+            Response::Merged(done) => {
+                let (is_found, owners) = (done.value.is_some(), done.owners);
+                let done = MergedDone { owners: heard, fallbacks, needed, ..done };
+                (is_found, owners, Response::Merged(done))
+            }
+            other => (false, 0, other),
+        };
+        match is_found {
+            // The answer does not say which versions it shows, and the session has to list them. A retry will.
+            true if self.read.session.is_some() => self.fail_unmet(turn),
+            true => self.answer(turn, response),
+            false if owners == small(self.read.place.owners.len()) => {
+                self.handover = Handover::None;
+            }
+            false => self.handover = Handover::Unknown,
+        }
+    }
+}
+
+/// What has to be durable before the reply, so that later reads see no less.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lasting {
+    /// Nothing more.
+    Enough,
+    /// A copy at this node.
+    Here,
+    /// Copies at so many owners.
+    AtOwners(usize),
+}
+
+impl Get {
+    /// Enough was heard.
+    fn conclude(&mut self, turn: &mut Turn<'_>) {
+        let Some(merged) = self.holdings.merged().cloned() else { return self.succeed(turn, None) };
+        match self.lasting(&merged) {
+            Lasting::Enough => self.succeed(turn, Some(&merged)),
+            Lasting::Here => self.confirm_here(turn, merged),
+            Lasting::AtOwners(needed) => self.confirm(turn, merged, needed),
+        }
+    }
+
+    /// The same at the deadline, when there is no time to make anything durable.
+    fn conclude_late(&mut self, turn: &mut Turn<'_>) {
+        let merged = self.holdings.merged().cloned();
+        let lasts = merged.as_ref().is_none_or(|merged| self.lasting(merged) == Lasting::Enough)
+            || turn.has_planted(Planted::LateGetUnconfirmed);
+        match self.has_enough() {
+            true if self.is_behind() => self.fail_unmet(turn),
+            true if lasts => self.succeed(turn, merged.as_ref()),
+            _ => self.fail(turn),
+        }
+    }
+
+    fn lasting(&self, merged: &EncodedSet) -> Lasting {
+        let Read { strict, bucket_w, .. } = self.read;
+        match &self.read.session {
+            None if strict => Lasting::AtOwners(
+                (self.read.place.n() + 1).saturating_sub(self.owners.needed()).max(1),
+            ),
+            None => Lasting::Enough,
+            // Every strict read has to meet what the token does not list, whatever its r.
+            Some(session)
+                if strict || !(self.is_everywhere() || session.has_room(merged.tips().len())) =>
+            {
+                Lasting::AtOwners(bucket_w)
+            }
+            Some(_) if self.is_volatile => Lasting::Here,
+            Some(_) => Lasting::Enough,
+        }
+    }
+
+    /// Whether every owner holds exactly the merge, durably.
+    fn is_everywhere(&self) -> bool {
+        self.owners.is_complete() && !self.is_volatile && self.holdings.agree()
+    }
+
+    fn confirm(&mut self, turn: &mut Turn<'_>, merged: EncodedSet, needed: usize) {
+        let place = &self.read.place;
+        let copies = place.quorum(needed, |node| turn.reaches(node));
+        for node in copies.awaited() {
+            give(turn, node, &place.key, &merged, (Way::ReadRepair, self.deadline_ns));
+        }
+        (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
+        self.judge_copies(turn);
+    }
+
+    /// Keeps the merge in the own record, or as a hint for the owners.
+    fn confirm_here(&mut self, turn: &mut Turn<'_>, merged: EncodedSet) {
+        let (me, Place { key, owners, .. }) = (turn.me, &self.read.place);
+        if owners.contains(&me) {
+            give(turn, me, key, &merged, (Way::ReadRepair, self.deadline_ns));
+        } else {
+            let (token, key) = (turn.token, key.clone().in_space(Space::Hinted));
+            let hint = Some(Hint { targets: self.owners.all().to_vec(), spare: false });
+            let write = StoreWrite::Merge { set: merged.clone() };
+            turn.store(StoreRequest::Write { token, key, hint, write });
+        }
+        let copies = Quorum::new(1, &[me], |_| true);
+        (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
+    }
+
+    /// A hint that this node keeps is handed over like any other.
+    fn hand_over_kept(&self, turn: &mut Turn<'_>) {
+        if self.confirmed.is_some() && !self.owners.has(turn.me) {
+            turn.hinted(&self.owners.all());
+        }
+    }
+
+    fn confirmed_at(&mut self, turn: &mut Turn<'_>, node: NodeId) {
+        let first = self.confirmed.as_mut().filter(|(_, copies)| copies.awaits(node));
+        if let Some((merged, copies)) = first {
+            copies.count(node);
+            self.holdings.was_given(node, merged);
+        }
+        self.judge_copies(turn);
+    }
+
+    fn unconfirmed_at(&mut self, turn: &mut Turn<'_>, node: NodeId, cause: OwnerCause) {
+        if let Some((_, copies)) = &mut self.confirmed {
+            copies.fail(node, cause);
+        }
+        self.judge_copies(turn);
+    }
+
+    fn judge_copies(&mut self, turn: &mut Turn<'_>) {
+        let Some((merged, copies)) = &self.confirmed else { return };
+        if self.is_answered() {
+            return;
+        }
+        if copies.is_reached() {
+            let merged = merged.clone();
+            self.succeed(turn, Some(&merged));
+        } else if !copies.is_reachable() {
+            self.fail(turn);
+        }
+    }
+}
+
+/// Replies.
+impl Get {
+    fn succeed(&mut self, turn: &mut Turn<'_>, merged: Option<&EncodedSet>) {
+        let (hash, keys) = (self.read.place.hash, &turn.view.context_keys);
+        let seen = merged.map(|set| set.visible_clock()).filter(|clock| !clock.is_empty());
+        let context = seen.map(|clock| keys.seal(hash, &clock));
+        let Read { look, rule, .. } = self.read;
+        let shown = match look {
+            Look::Stored => resolve::stored(merged, rule, turn.now.wall_ms),
+            Look::Shown | Look::About => resolve::shown(merged, rule, turn.now.wall_ms),
+        };
+        let shown = match shown {
+            Ok(shown) => shown,
+            Err(error) => return self.answer(turn, Response::Error { error }),
+        };
+        let complete = shown.is_found() || self.is_complete(turn);
+        let (owners, fallbacks) = (small(self.owners.counted().len()), small(self.at_fallbacks()));
+        let needed = small(self.owners.needed());
+        let response = match shown {
+            Shown::Values(mut values) => {
+                if look == Look::About {
+                    values.iter_mut().for_each(GetValue::leave_out);
+                }
+                let done = GetDone { values, context, complete, owners, fallbacks, needed };
+                if look == Look::Stored { Response::Stored(done) } else { Response::Get(done) }
+            }
+            Shown::Merged(value) => {
+                let written_ms = merged.and_then(|set| set.written_ms());
+                Response::Merged(MergedDone {
+                    value,
+                    context,
+                    complete,
+                    owners,
+                    fallbacks,
+                    needed,
+                    written_ms,
+                })
+            }
+        };
+        let is_everywhere = self.is_everywhere()
+            || turn.has_planted(Planted::SessionIgnoresDisagreement)
+                && self.owners.is_complete()
+                && !self.is_volatile;
+        let response = match &mut self.read.session {
+            Some(session) => {
+                session.read(merged, is_everywhere, self.read.strict);
+                session.answer(response)
+            }
+            None => response,
+        };
+        self.answer(turn, response);
+    }
+
+    /// Says "damaged" if no owner has anything else, or else "unavailable".
+    fn fail(&mut self, turn: &mut Turn<'_>) {
+        let quorum = match &self.confirmed {
+            Some((_, copies)) => copies,
+            None => &self.owners,
+        };
+        let causes = quorum.failures();
+        let is_damaged = |failure: &OwnerFailure| failure.cause == OwnerCause::Damaged;
+        let owners = self.read.place.owners.len();
+        let error = match causes.len() == owners && causes.iter().all(is_damaged) {
+            true => RequestError::Damaged,
+            false => {
+                let (needed, got) = (small(quorum.needed()), small(quorum.got()));
+                RequestError::Unavailable { needed, got, causes }
+            }
+        };
+        self.answer(turn, Response::Error { error });
+    }
+}
+
+/// Sessions: the reply shows everything that the session has seen of the key, or what replaced it.
+///
+/// If the owners that were heard know less, the others and the fallbacks are asked. When somebody who might know it does not answer, the
+/// client is told so, and not given an older value. When all have answered and nobody knows it, it was deleted and reclaimed.
+impl Get {
+    /// Whether the session may have seen more than was heard.
+    fn is_behind(&self) -> bool {
+        let Some(session) = &self.read.session else { return false };
+        let nothing = Clock::EMPTY;
+        let clock = self.holdings.merged().map_or(&nothing, |merged| merged.clock());
+        session.is_ahead_of(clock) || (session.needs_owner() && self.owners.got() == 0)
+    }
+
+    /// Whether the session holds back a reply that could be given without it.
+    fn is_kept_back(&mut self, turn: &mut Turn<'_>) -> bool {
+        let hash = self.read.place.hash;
+        let Some(session) = self.read.session.as_mut() else { return false };
+        // What was reclaimed here had been deleted on all owners: nobody can show it.
+        session.forget(|dot| turn.reclaims.reclaimed.covers(hash, dot));
+        if !self.has_enough() {
+            return false;
+        }
+        let is_heard = self.owners.is_settled() || !self.lingers(turn);
+        if !self.is_behind() {
+            return !is_heard;
+        }
+        if is_heard && self.fallbacks.is_none() {
+            self.ask_fallbacks(turn);
+        }
+        let is_forgotten =
+            |get: &Get| get.all_have_answered(turn) && get.handover == Handover::None;
+        if !self.is_settled() || is_forgotten(self) {
+            return !self.is_settled();
+        }
+        self.fail_unmet(turn);
+        true
+    }
+
+    fn lingers(&mut self, turn: &mut Turn<'_>) -> bool {
+        let session = self.read.session.as_mut();
+        session.is_some_and(|session| session.lingers(turn, self.deadline_ns))
+    }
+
+    /// The session has seen more than can be shown now.
+    fn fail_unmet(&mut self, turn: &mut Turn<'_>) {
+        let asked = self.fallbacks.as_ref();
+        let mut causes = self.owners.failures();
+        causes.extend(asked.map(Quorum::failures).unwrap_or_default());
+        let heard = self.owners.counted().len() + asked.map_or(0, |asked| asked.counted().len());
+        let of = self.owners.all().len() + asked.map_or(0, |asked| asked.all().len());
+        let error = RequestError::SessionUnmet { heard: small(heard), of: small(of), causes };
+        turn.stats.sessions_unmet += 1;
+        self.answer(turn, Response::Error { error });
+    }
+}
+
+impl Machine for Get {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.wake_at(self.deadline_ns);
+        if self.read.sloppy && !self.owners.has(turn.me) {
+            self.ask_fallbacks(turn);
+        }
+        if !self.could_have_enough(turn) {
+            self.fail(turn);
+            return Progress::Done;
+        }
+        self.asked_ns = turn.now.mono_ns;
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        for node in self.owners.awaited() {
+            let key = self.read.place.key.clone();
+            if node == turn.me {
+                turn.store(StoreRequest::Read { token: turn.token, key });
+            } else {
+                turn.send(node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
+            }
+        }
+        self.judge(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Read { result, refilling, synced, .. } => {
+                self.is_volatile |= !synced;
+                let outcome = fetch_outcome(result);
+                let own = match &outcome {
+                    FetchOutcome::Held { set } => Own::Holds(set.clone()),
+                    _ => Own::Nothing,
+                };
+                self.hear(turn, turn.me, outcome, refilling);
+                self.compare_with(turn, own);
+            }
+            StoreEvent::Applied { set, changed: true, .. } => {
+                let live = set.live();
+                let (from, way) = (turn.me, Way::ReadRepair);
+                turn.note(self.read.place.hash, Happened::Merged { from, way, live });
+            }
+            StoreEvent::Durable { .. } => {
+                self.hand_over_kept(turn);
+                self.confirmed_at(turn, turn.me);
+            }
+            StoreEvent::Refused { reason, .. } => {
+                let cause = cause_of(refusal_of(reason));
+                self.lose(turn.me, cause);
+                self.compare_with(turn, Own::Nothing);
+                self.unconfirmed_at(turn, turn.me, cause);
+            }
+            StoreEvent::Poisoned { .. } => {
+                self.lose(turn.me, OwnerCause::Stopping);
+                self.unconfirmed_at(turn, turn.me, OwnerCause::Stopping);
+            }
+            _ => {}
+        }
+        self.judge(turn)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Fetched { outcome, refilling, synced, .. } => {
+                self.is_volatile |= !synced && !turn.has_planted(Planted::PeerReadAssumedSynced);
+                // A second answer says nothing about how quickly the peer answers.
+                if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
+                    self.note_time(turn, from);
+                }
+                self.hear(turn, from, outcome, refilling);
+            }
+            PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => {
+                self.confirmed_at(turn, from);
+            }
+            PeerMessage::Replicated { outcome: ReplicateOutcome::Refused { reason }, .. } => {
+                self.unconfirmed_at(turn, from, cause_of(reason));
+            }
+            _ => {}
+        }
+        self.judge(turn)
+    }
+
+    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        self.hear_again(turn, response);
+        self.judge(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.hand_over_kept(turn);
+        match self.is_answered() {
+            true => Progress::Done,
+            false => turn.again(self.request.clone(), self.deadline_ns),
+        }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        // A digest that waits for the own record is an answer.
+        if !self.has_early_digest(node) {
+            self.lose(node, OwnerCause::Unreachable);
+        }
+        self.unconfirmed_at(turn, node, OwnerCause::Unreachable);
+        self.judge(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.now.mono_ns < self.deadline_ns {
+            // The own disk is slow, or the session has waited for long enough.
+            turn.wake_at(self.deadline_ns);
+            self.compare_with(turn, Own::Nothing);
+            return self.judge(turn);
+        }
+        for node in self.owners.awaited() {
+            self.note_time(turn, node);
+        }
+        self.owners.expire();
+        if let Some(asked) = &mut self.fallbacks {
+            asked.expire();
+        }
+        // It may still become durable.
+        self.hand_over_kept(turn);
+        if let Some((_, copies)) = &mut self.confirmed {
+            copies.expire();
+        }
+        if !self.is_answered() {
+            self.conclude_late(turn);
+        }
+        self.holdings.repair(turn, &self.read.place.key);
+        Progress::Done
+    }
+}

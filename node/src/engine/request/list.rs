@@ -1,0 +1,479 @@
+//! One listing: a bucket's keys in order, from one owner of each partition or from a quorum.
+//!
+//! Keys are spread over partitions by their hash, so a page needs every partition. One owner of each is asked: this node
+//! where it can be, or else an owner that can be reached, in turn. Their pages are merged by key.
+//!
+//! One owner is no quorum: on an owner that is behind, a key that was written a moment ago may be missing, and one that was deleted a moment ago may
+//! be there. Tombstones are not listed. An owner that is being refilled does not list. One that is silent for half of the time is replaced,
+//! if another owner can be asked.
+//!
+//! A listing from a quorum asks several owners of each partition. A key that all of them hold alike is listed as it is. Any other that one of them has live is
+//! *disputed*, and a strict get decides. With a delimiter owners tell of one key for each prefix: see [`kvorum_protocol::rollup`].
+
+mod merge;
+mod page;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kvorum_protocol::message::{
+    Get, List as ListRequest, MergeRule, Request, RequestError, RequestOptions, Response,
+};
+use kvorum_protocol::{BucketName, Key, OperationId, Rollup};
+use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
+use kvorum_store::{StoreEvent, StoreRequest, Wanted};
+
+use self::merge::Pages;
+use self::page::{NoCursor, Page};
+use crate::engine::cluster::quorum::{Owners, Quorum};
+use crate::engine::epochs::survey::Survey;
+use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
+use crate::engine::replica::{scan_outcome, store_range};
+use crate::limits;
+use crate::peer_message::{PeerMessage, PeerPage, PeerScan, ScanOutcome};
+
+/// What a client wants listed, checked.
+#[derive(Clone, Debug)]
+pub(crate) struct Listing {
+    pub(crate) class: ClassId,
+    pub(crate) rule: MergeRule,
+    pub(crate) bucket: BucketName,
+    pub(crate) prefix: Bytes,
+    pub(crate) delimiter: Bytes,
+    pub(crate) after: Option<Key>,
+    /// Keys on the page, at least 1.
+    pub(crate) limit: usize,
+    /// Whether a page with gaps will do.
+    pub(crate) partial: bool,
+    /// Which keys.
+    pub(crate) wanted: Wanted,
+    /// Whether it is to show every write that was acknowledged.
+    pub(crate) is_quorum: bool,
+    /// Owners of each partition that are asked.
+    pub(crate) r: usize,
+}
+
+impl Listing {
+    fn rollup(&self) -> Rollup {
+        Rollup::new(&self.prefix, &self.delimiter, self.after.as_ref())
+    }
+
+    fn partition_of(&self, turn: &Turn<'_>, key: &Key) -> PartitionId {
+        let hash = KeyHash::of(self.bucket.as_bytes(), key.as_bytes());
+        turn.view.layout().partitions().partition_of(hash)
+    }
+}
+
+/// One node's share of the partitions. Its number is its place in the list of scans.
+#[derive(Clone)]
+struct Scan {
+    node: NodeId,
+    /// Ascending.
+    partitions: Vec<PartitionId>,
+}
+
+/// A listing under way.
+#[derive(Clone)]
+pub(crate) struct List {
+    listing: Listing,
+    /// The client's, to begin again with in another epoch.
+    options: RequestOptions,
+    deadline_ns: u64,
+    /// Of a quorum while the data is copied: asks the new owners whether they are still in this epoch, before anything is scanned.
+    survey: Option<Survey>,
+    scans: Vec<Scan>,
+    pages: Pages,
+    /// Nodes that failed a scan; they are not asked again.
+    failed: Vec<NodeId>,
+    /// Partitions that too few can be asked for.
+    uncovered: BTreeSet<PartitionId>,
+    asked: usize,
+    /// The page, and how many gets of its disputed keys have yet to answer.
+    disputed: Option<(Page, usize)>,
+}
+
+impl List {
+    /// A listing that has not begun.
+    pub(crate) fn new(mut listing: Listing, options: RequestOptions, deadline_ns: u64) -> List {
+        let rollup = listing.rollup();
+        if let Some(shown) = listing.after.as_mut().filter(|after| rollup.is_prefix(after)) {
+            *shown = Rollup::end_of(shown);
+        }
+        let pages = Pages::new(listing.limit, listing.wanted, rollup);
+        let (scans, failed, uncovered) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (survey, disputed) = (None, None);
+        List {
+            listing,
+            options,
+            deadline_ns,
+            survey,
+            scans,
+            pages,
+            failed,
+            uncovered,
+            asked: 0,
+            disputed,
+        }
+    }
+
+    /// Old owners alone are scanned. They have every write that was acknowledged, unless the new layout serves alone somewhere by now. It does
+    /// not if so many of its owners are still in this epoch that one of them would have each such write.
+    fn await_survey(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(survey) = &self.survey {
+            let lacks = |partition: &PartitionId| {
+                let rows = turn.view.rows(self.listing.class, *partition);
+                let mut quorum = Quorum::of_rows(self.listing.r, &rows, |_| true);
+                let heard = rows.next.iter().filter(|node| survey.duty(**node).is_some());
+                let old = rows.serving.iter().filter(|node| !rows.next.contains(node));
+                heard.chain(old).for_each(|node| quorum.count(*node));
+                !quorum.is_reached()
+            };
+            let mut lacking = turn.view.layout().partitions().partitions().filter(lacks);
+            match survey.is_over() {
+                true => self.uncovered.extend(lacking),
+                false if lacking.next().is_some() => return Progress::Waiting,
+                false => {}
+            }
+        }
+        self.survey = None;
+        turn.wake_at(turn.now.mono_ns.midpoint(self.deadline_ns));
+        self.scan_all(turn)
+    }
+
+    /// Asks for the keys of all partitions.
+    fn scan_all(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // Under other rules there are neither siblings nor uploads.
+        if self.listing.wanted == Wanted::Keys || self.listing.rule == MergeRule::Siblings {
+            let all = turn.view.layout().partitions().partitions();
+            let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
+            self.cover(turn, each.collect(), self.listing.after.clone());
+        }
+        self.judge(turn)
+    }
+
+    /// Divides partitions among nodes and asks each for its keys behind `after`.
+    fn cover(&mut self, turn: &mut Turn<'_>, partitions: Vec<PartitionId>, after: Option<Key>) {
+        let first = self.scans.len();
+        for partition in partitions {
+            match self.choose(turn, partition) {
+                None => drop(self.uncovered.insert(partition)),
+                Some(node) => match self.scans[first..].iter_mut().find(|scan| scan.node == node) {
+                    Some(scan) => scan.partitions.push(partition),
+                    None => self.scans.push(Scan { node, partitions: vec![partition] }),
+                },
+            }
+        }
+        for scan in first..self.scans.len() {
+            self.pages.add(after.clone());
+            self.ask(turn, scan);
+        }
+    }
+
+    fn choose(&self, turn: &Turn<'_>, partition: PartitionId) -> Option<NodeId> {
+        let owners = self.owners(turn, partition);
+        if owners.contains(&turn.me) {
+            return Some(turn.me);
+        }
+        let turns = owners.len().max(1);
+        owners.get(partition.0 as usize % turns).copied()
+    }
+
+    /// The owners of a partition that can be asked, and have not been.
+    fn owners(&self, turn: &Turn<'_>, partition: PartitionId) -> Owners {
+        let mut owners = turn.view.rows(self.listing.class, partition).serving;
+        let is_asked = |node: NodeId| {
+            self.scans
+                .iter()
+                .any(|scan| scan.node == node && scan.partitions.binary_search(&partition).is_ok())
+        };
+        owners
+            .retain(|node| turn.reaches(*node) && !self.failed.contains(node) && !is_asked(*node));
+        owners
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, scan: usize) {
+        self.asked += 1;
+        let Scan { node, partitions } = &self.scans[scan];
+        let range = PeerScan {
+            class: self.listing.class,
+            partitions: partitions.clone(),
+            bucket: self.listing.bucket.clone(),
+            prefix: self.listing.prefix.clone(),
+            after: self.pages.position(scan).cloned(),
+            limit: turn.shrink.size(self.listing.limit) as u32,
+            siblings_only: self.listing.wanted == Wanted::Siblings,
+            // Elsewhere versions that live side by side are one value.
+            unexpired_only: self.listing.rule == MergeRule::Siblings,
+            uploads_only: self.listing.wanted == Wanted::Uploads,
+            delimiter: self.listing.delimiter.clone(),
+            digests: self.listing.r > 1,
+        };
+        if *node == turn.me {
+            turn.store(StoreRequest::Scan { token: turn.token, range: store_range(range) });
+        } else {
+            let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+            let scan = scan as u32;
+            turn.send(*node, PeerMessage::Scan { scan, range: Box::new(range), deadline_ms });
+        }
+    }
+
+    /// A scan brought a page, or failed.
+    fn hear(&mut self, turn: &mut Turn<'_>, scan: usize, outcome: ScanOutcome) -> Progress {
+        if !self.pages.awaits(scan) {
+            return Progress::Waiting;
+        }
+        match outcome {
+            ScanOutcome::Page(page) if self.is_sound(scan, &page) => self.pages.take(scan, page),
+            _ => self.lose(turn, self.scans[scan].node),
+        }
+        self.judge(turn)
+    }
+
+    /// Whether a page is what was asked for: no longer, in order, behind what came before, and with the prefix. Out of order it
+    /// would hide keys of other nodes.
+    fn is_sound(&self, scan: usize, page: &PeerPage) -> bool {
+        let keys = || page.entries.iter().map(|entry| &entry.key);
+        let starts_behind =
+            keys().next().is_none_or(|first| Some(first) > self.pages.position(scan));
+        let end = page.through.as_ref();
+        let goes_on = end.is_none_or(|end| {
+            Some(end) > self.pages.position(scan) && keys().last().is_none_or(|last| last <= end)
+        });
+        page.entries.len() <= self.listing.limit
+            && starts_behind
+            && goes_on
+            && keys().is_sorted_by(|left, right| left < right)
+            && keys().all(|key| key.as_bytes().starts_with(&self.listing.prefix))
+    }
+
+    /// Half of the time is over: nodes that have not answered are replaced, where others own the same.
+    fn replace_silent(&mut self, turn: &mut Turn<'_>) -> Progress {
+        for scan in 0..self.scans.len() {
+            let node = self.scans[scan].node;
+            if self.pages.awaits(scan) && self.can_do_without(turn, node) {
+                self.lose(turn, node);
+            }
+        }
+        self.judge(turn)
+    }
+
+    fn can_do_without(&self, turn: &Turn<'_>, node: NodeId) -> bool {
+        let scans = self.scans.iter().enumerate();
+        let open = scans.filter(|(scan, of)| of.node == node && self.pages.is_open(*scan));
+        let mut partitions = open.flat_map(|(_, scan)| &scan.partitions);
+        partitions.all(|partition| !self.owners(turn, *partition).is_empty())
+    }
+
+    /// A node will not answer: other owners take over what its scans have not brought.
+    fn lose(&mut self, turn: &mut Turn<'_>, node: NodeId) {
+        self.failed.push(node);
+        for scan in 0..self.scans.len() {
+            if self.scans[scan].node == node && self.pages.is_open(scan) {
+                let (partitions, after) =
+                    (self.scans[scan].partitions.clone(), self.pages.close(scan));
+                self.cover(turn, partitions, after);
+            }
+        }
+    }
+
+    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.disputed.is_some() {
+            return Progress::Waiting;
+        }
+        if !self.uncovered.is_empty() && !self.listing.partial {
+            return self.fail(turn);
+        }
+        if let Some(page) = self.pages.finished() {
+            return self.confirm(turn, page);
+        }
+        let scans = self.pages.held_up_by();
+        if !scans.is_empty() && self.asked >= turn.shrink.size(self.most_scans()) {
+            let page = self.pages.cut_short();
+            return self.confirm(turn, page);
+        }
+        for scan in scans {
+            self.pages.go_on(scan);
+            self.ask(turn, scan);
+        }
+        Progress::Waiting
+    }
+
+    fn most_scans(&self) -> usize {
+        match self.listing.wanted {
+            Wanted::Keys if self.listing.delimiter.is_empty() => limits::MAX_LIST_SCANS,
+            _ => limits::MAX_RARE_KEY_SCANS,
+        }
+    }
+
+    /// Ends the scans, and has gets decide about the disputed keys of their page.
+    fn confirm(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
+        for scan in 0..self.scans.len() {
+            self.pages.close(scan);
+            self.scans[scan].partitions.clear();
+        }
+        let options = RequestOptions {
+            r: Some(small(self.listing.r)),
+            strict: true,
+            ..RequestOptions::new(OperationId(turn.token.0.into()))
+        };
+        let mut gets = 0;
+        let entries = page.entries.iter().enumerate();
+        for (index, found) in entries.filter(|(_, found)| found.agreeing < self.listing.r) {
+            let partition = self.listing.partition_of(turn, &found.entry.key);
+            if turn.now.mono_ns >= self.deadline_ns {
+                self.uncovered.insert(partition);
+            }
+            if !self.uncovered.contains(&partition) {
+                let (bucket, key) = (self.listing.bucket.clone(), found.entry.key.clone());
+                let get = Get { bucket, key, options: options.clone(), about_only: true };
+                turn.begin(Part {
+                    index,
+                    request: Request::Get(get),
+                    deadline_ns: self.deadline_ns,
+                });
+                gets += 1;
+            }
+        }
+        self.await_gets(turn, page, gets)
+    }
+
+    fn await_gets(&mut self, turn: &mut Turn<'_>, page: Page, gets: usize) -> Progress {
+        if gets > 0 {
+            self.disputed = Some((page, gets));
+            return Progress::Waiting;
+        }
+        match self.uncovered.is_empty() || self.listing.partial {
+            true => self.answer(turn, page),
+            false => self.fail(turn),
+        }
+    }
+
+    fn answer(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
+        let (rule, uncovered) = (self.listing.rule, self.uncovered.iter().copied().collect());
+        let response = match self.listing.wanted {
+            Wanted::Keys => page.keys(rule, uncovered).map(Response::List),
+            Wanted::Siblings => page.keys(rule, uncovered).map(Response::Conflicts),
+            Wanted::Uploads => Ok(Response::Uploads(page.uploads(uncovered))),
+        };
+        match response {
+            Ok(response) => turn.answer(response),
+            Err(_) if turn.now.mono_ns >= self.deadline_ns => {
+                turn.answer(Response::Error { error: RequestError::DeadlineExceeded });
+            }
+            Err(NoCursor(key)) => {
+                self.listing.after = Some(key);
+                self.pages.begin_anew(self.listing.rollup());
+                return self.scan_all(turn);
+            }
+        }
+        Progress::Done
+    }
+
+    fn fail(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let partitions =
+            u32::try_from(self.uncovered.len()).expect("a layout has at most 65,536 partitions");
+        turn.answer(Response::Error { error: RequestError::Uncovered { partitions } });
+        Progress::Done
+    }
+}
+
+impl Machine for List {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.listing.is_quorum && turn.view.epoch.target().is_some() {
+            let until_ns = turn.now.mono_ns.midpoint(self.deadline_ns);
+            self.survey = Some(Survey::start(turn, turn.view.epoch.people(), until_ns));
+        }
+        self.await_survey(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Listing { bucket, prefix, delimiter, after, limit, partial, wanted, is_quorum, .. } =
+            self.listing.clone();
+        let (limit, options, quorum) = (limit as u32, self.options.clone(), is_quorum);
+        let list =
+            ListRequest { bucket, prefix, after, limit, partial, options, delimiter, quorum };
+        let request = match wanted {
+            Wanted::Keys => Request::List(list),
+            Wanted::Siblings => Request::Conflicts(list),
+            Wanted::Uploads => Request::Uploads(list),
+        };
+        turn.again(request, self.deadline_ns)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        // This node is asked for all that it owns at once, so only its last scan is open.
+        let Some(scan) = self.scans.iter().rposition(|scan| scan.node == turn.me) else {
+            return Progress::Waiting;
+        };
+        match event {
+            StoreEvent::Scanned { result, refilling, .. } => {
+                self.hear(turn, scan, scan_outcome(result, refilling))
+            }
+            StoreEvent::Refused { .. } | StoreEvent::Poisoned { .. } => {
+                self.hear(turn, scan, ScanOutcome::Damaged)
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        if let Some(survey) = &mut self.survey {
+            survey.hear(from, message);
+            return self.await_survey(turn);
+        }
+        match message {
+            PeerMessage::Scanned { scan, outcome, .. } => {
+                let scan = scan as usize;
+                match self.scans.get(scan).is_some_and(|asked| asked.node == from) {
+                    true => self.hear(turn, scan, outcome),
+                    false => Progress::Waiting,
+                }
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+        let Some((mut page, gets)) = self.disputed.take() else { return Progress::Waiting };
+        let found = &mut page.entries[index];
+        if found.correct(response).is_err() {
+            self.uncovered.insert(self.listing.partition_of(turn, &found.entry.key));
+        }
+        self.await_gets(turn, page, gets - 1)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        if let Some(survey) = &mut self.survey {
+            survey.lose(node);
+            return self.await_survey(turn);
+        }
+        self.lose(turn, node);
+        self.judge(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(survey) = &mut self.survey {
+            survey.ask(turn);
+            return self.await_survey(turn);
+        }
+        if turn.now.mono_ns < self.deadline_ns {
+            turn.wake_at(self.deadline_ns);
+            return self.replace_silent(turn);
+        }
+        // The gets have the same deadline, and each answers by then.
+        if self.disputed.is_some() {
+            return Progress::Waiting;
+        }
+        for scan in 0..self.scans.len() {
+            if self.pages.awaits(scan) {
+                self.uncovered.extend(&self.scans[scan].partitions);
+                self.pages.close(scan);
+            }
+        }
+        if self.listing.partial {
+            let page = self.pages.cut_short();
+            return self.confirm(turn, page);
+        }
+        self.fail(turn)
+    }
+}

@@ -1,0 +1,921 @@
+//! One put, delete or operation, or what begins or ends an upload, from its start to its end.
+//!
+//! An owner of the key coordinates it, or a fallback while no owner can be reached.
+//!
+//! ```text
+//!   lossy-lww? ask the owners for their clocks (clock_check.rs)
+//!     │
+//!   a retry? look for an earlier attempt (recall.rs) ─── found ──┐
+//!     │                                                          │
+//!   the own store mints a dot                    the own store merges what was found
+//!     │   └─ nothing to delete or end here?                      │
+//!     │      get what others hold, then mint                     │
+//!     │                                                          │
+//!   replicate: send the record to the other owners <─────────────┘
+//!     │
+//!   count durable copies; reply at W
+//!     │
+//!   every owner has answered, or the deadline has passed: leave hints for those that lack the write
+//! ```
+//!
+//! The record is sent while the own disk still syncs. That is safe because a dot is never minted twice, whatever this node
+//! forgets in a crash (`actor_rule.rs`). Only durable copies count, the own one included.
+//!
+//! "Not applied" is replied only while nothing was handed to the store. After that the reply is "applied", "applied at k of w"
+//! or "unknown". A retry says "not applied" of itself alone: the attempt before it may have been applied.
+//!
+//! When the epoch changes, a write that has no reply yet is begun again: as it came if nothing was handed to the store, else as a retry.
+//!
+//! # Fallbacks
+//! A copy at a fallback has to be moved to its owner later, so fallbacks are called in as late as possible:
+//!
+//! - when fewer owners can be reached than the write needs;
+//! - after a quarter of the write's time, also for owners that are silent; and again after a quarter of the rest, for owners
+//!   whose fallback is silent, too;
+//! - at once, when a fallback coordinates because all owners are silent;
+//! - at the end, for every owner that lacks the write. Nobody waits for these copies.
+//!
+//! An owner that is silent about this write but has acknowledged another one since is slow, not down. Replacing slow owners
+//! would send every write of an overloaded cluster to fallbacks as well, so a node's writes share a small budget for that. An
+//! owner that says that it is overloaded is not replaced at all.
+
+use kvorum_protocol::limits as bounds;
+use kvorum_protocol::mergeable::Joined;
+use kvorum_protocol::message::{
+    ArgumentKind, Get as GetRequest, Happened, LimitKind, MergeRule, OwnerCause, PutDone, Request,
+    RequestError, RequestOptions, Response, UpdateDone, Way, WriteMode,
+};
+use kvorum_protocol::{
+    About, Change, Clock, Dot, EncodedSet, Found, MintRefusal, OperationId, Replaces, Space,
+    Version,
+};
+use kvorum_ring::NodeId;
+use kvorum_store::{Hint, MintedDot, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
+
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::machine::{
+    Machine, Part, Progress, Turn, error_of, remaining_ms, small,
+};
+use crate::engine::planted::Planted;
+use crate::engine::replica::cause_of;
+use crate::engine::request::forward::{self, Forward, Relay};
+use crate::engine::request::lww_clock_check::ClockCheck;
+use crate::engine::request::resolve;
+use crate::engine::request::retry_lookup::{Recall, Recalled, Sought};
+use crate::engine::request::route::Desk;
+use crate::engine::request::session::KeySession;
+use crate::engine::request::sloppy_quorum::Copies;
+use crate::limits;
+use crate::peer_message::{PeerHold, PeerMessage, ReplicateOutcome};
+
+/// What a client wants written, checked.
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    pub(crate) place: Place,
+    /// The bucket's.
+    pub(crate) rule: MergeRule,
+    pub(crate) replaces: Replaces,
+    pub(crate) change: Change,
+    pub(crate) operation: OperationId,
+    /// What is known about the value.
+    pub(crate) about: About,
+    /// Durable copies to wait for.
+    pub(crate) w: usize,
+    /// Those that the bucket's writes wait for.
+    pub(crate) bucket_w: usize,
+    /// An earlier attempt may have been applied.
+    pub(crate) retry: bool,
+    /// Copies at fallbacks count.
+    pub(crate) sloppy: bool,
+    pub(crate) session: Option<KeySession>,
+}
+
+/// How far a write is.
+#[derive(Clone)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "every write gets to the largest one, and a box for it would cost more"
+)]
+enum Phase {
+    /// The owners are asked for their clocks.
+    CheckingClock(ClockCheck),
+    /// Owners and fallbacks are asked for an earlier attempt.
+    Recalling(Recall),
+    /// The own store mints a dot, or merges what an earlier attempt left with another node.
+    Applying { earlier: Option<Found> },
+    /// The own store lacks what is to be deleted or ended. This node is being given what others hold.
+    Searching,
+    /// The own store holds the write. Durable copies are counted.
+    Replicating(Applied),
+}
+
+/// A write that the own store holds.
+#[derive(Clone)]
+struct Applied {
+    /// What every owner is to merge.
+    set: EncodedSet,
+    /// When it was sent, in monotonic nanoseconds.
+    sent_ns: u64,
+    dot: Dot,
+    replaced: Vec<Dot>,
+    /// A clock that covers exactly the write and what it replaced, if there is one.
+    context: Option<Clock>,
+    /// Of a counter: what it is now.
+    value: Option<Joined>,
+}
+
+/// A put, delete or operation at its coordinator.
+#[derive(Clone)]
+pub(crate) struct Put {
+    write: Write,
+    /// The reply is that of an operation, not of a put or delete.
+    is_operation: bool,
+    deadline_ns: u64,
+    phase: Phase,
+    /// What is known to be durable where.
+    copies: Copies,
+    /// Owners that fallbacks stand in for because they are silent.
+    silent: Owners,
+    /// It is certain whether an earlier attempt was applied.
+    retry_checked: bool,
+    /// Others were asked, because this node lacked what is to be deleted or ended.
+    has_searched: bool,
+    answered: bool,
+    /// The client's request: to be passed on if this owner has to refuse it for a reason of its own, or begun again in another epoch.
+    request: Option<Relay>,
+}
+
+impl Put {
+    /// A write that has not begun, at one of the key's owners or fallbacks.
+    pub(crate) fn new(write: Write, deadline_ns: u64, desk: &Desk<'_>, request: Relay) -> Put {
+        let mut owners = write.place.quorum(write.w, |node| desk.reaches(node));
+        owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(desk.planted);
+        let mut copies = match write.place.owners.contains(&desk.me) {
+            true => Copies::new(owners, write.sloppy),
+            false => Copies::at_fallback(owners, desk.me, desk.fallbacks(&write.place)),
+        };
+        copies.counts_twice = Planted::FallbackCountsTwice.is_armed(desk.planted);
+        Put {
+            is_operation: matches!(write.change, Change::Operation(_)),
+            write,
+            deadline_ns,
+            phase: Phase::Applying { earlier: None },
+            copies,
+            silent: Owners::new(),
+            retry_checked: true,
+            has_searched: false,
+            answered: false,
+            request: Some(request),
+        }
+    }
+
+    /// The clocks agree, or were not asked.
+    fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.write.retry {
+            let sought = Sought::Operation(self.write.operation, self.write.rule);
+            let recall = Recall::start(turn, &self.write.place, sought, self.deadline_ns);
+            self.phase = Phase::Recalling(recall);
+            return Progress::Waiting;
+        }
+        turn.wake_at(self.patience_ns(turn));
+        self.mint(turn)
+    }
+
+    /// Follows what was found out about an earlier attempt.
+    fn follow(&mut self, turn: &mut Turn<'_>, recalled: Recalled) -> Progress {
+        if matches!(recalled, Recalled::Searching) {
+            return Progress::Waiting;
+        }
+        turn.wake_at(self.patience_ns(turn).max(turn.now.mono_ns + 1));
+        match recalled {
+            Recalled::Searching => Progress::Waiting,
+            Recalled::Found { set, .. } if self.has_searched => {
+                self.phase = Phase::Searching;
+                self.apply(turn, StoreWrite::Merge { set });
+                Progress::Waiting
+            }
+            Recalled::NotFound { certain } if self.has_searched => {
+                let error = match &self.phase {
+                    Phase::Recalling(recall) if !certain => recall.unavailable(),
+                    _ => RequestError::NoSuchUpload,
+                };
+                self.fail(turn, error)
+            }
+            Recalled::Found { set, found } => {
+                self.phase = Phase::Applying { earlier: Some(found) };
+                self.apply(turn, StoreWrite::Merge { set });
+                Progress::Waiting
+            }
+            Recalled::NotFound { certain } => {
+                self.retry_checked = certain;
+                self.mint(turn)
+            }
+        }
+    }
+
+    /// Has the own store mint a dot. From here on the write may take effect.
+    fn mint(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.now.mono_ns >= self.deadline_ns {
+            return self.fail(turn, RequestError::DeadlineExceeded);
+        }
+        if !self.could_reach(turn) {
+            let (needed, got) = (self.copies.needed(), self.copies.owners().awaited().len());
+            let (needed, got, causes) = (small(needed), small(got), self.copies.failures());
+            return self.fail(turn, RequestError::Unavailable { needed, got, causes });
+        }
+        self.phase = Phase::Applying { earlier: None };
+        // Only deletes and ends of uploads are minted a second time.
+        let kept = match self.write.change.is_of_upload() {
+            true => self.write.change.clone(),
+            false => Change::Delete,
+        };
+        let change = std::mem::replace(&mut self.write.change, kept);
+        let Write { replaces, operation, about, .. } = &self.write;
+        let (replaces, operation, about) = (replaces.clone(), *operation, about.clone());
+        self.apply(turn, StoreWrite::Update { replaces, change, operation, about });
+        Progress::Waiting
+    }
+
+    /// Has the own store change its record: that of an owner, or a hint for all owners.
+    fn apply(&self, turn: &mut Turn<'_>, write: StoreWrite) {
+        let key = self.write.place.key.clone();
+        let (key, hint) = match self.is_owner(turn) {
+            true => (key, None),
+            false => {
+                let targets = self.copies.owners().all().to_vec();
+                (key.in_space(Space::Hinted), Some(Hint { targets, spare: false }))
+            }
+        };
+        turn.store(StoreRequest::Write { token: turn.token, key, hint, write });
+    }
+
+    /// The own store changed nothing.
+    fn refused(&mut self, turn: &mut Turn<'_>, reason: StoreRefusal) -> Progress {
+        let Phase::Applying { earlier } = &self.phase else { return Progress::Waiting };
+        if self.answered {
+            return Progress::Done;
+        }
+        let finds_nothing = reason == StoreRefusal::NothingToDelete;
+        if (finds_nothing || reason == StoreRefusal::NoSuchUpload) && !self.has_searched {
+            return self.search(turn);
+        }
+        if earlier.is_some() && reason != StoreRefusal::DiskFull {
+            // The earlier attempt was applied. (Where the disk is full, another owner can spread it, and is asked to.)
+            let operation = self.write.operation;
+            return self.fail(turn, RequestError::OutcomeUnknown { operation });
+        }
+        if finds_nothing && self.write.replaces == Replaces::Latest {
+            // Another owner holds something, and this one was not given it yet. A later attempt may find it.
+            let owners = small(self.copies.owners().missing().len());
+            let (got, causes) = (owners.saturating_sub(1), Vec::new());
+            return self.fail(turn, RequestError::Unavailable { needed: owners, got, causes });
+        }
+        self.fail(turn, refusal_of(reason))
+    }
+
+    /// A delete of the latest found nothing here, where this owner may have been away or lost its record. An ordinary get reads
+    /// the other owners, and its repair gives this one what they hold. It may take half of the time that is left.
+    ///
+    /// The end of an upload that is unknown here asks fallbacks, too, and one that coordinates is given the record as a hint.
+    ///
+    /// Nothing else searches. A put that finds nothing here adds a version beside what others hold, and loses nothing.
+    fn search(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.has_searched = true;
+        if let Some(dot) = self.write.change.end_dot() {
+            let (place, sought) = (&self.write.place, Sought::Upload(dot.actor));
+            self.phase = Phase::Recalling(Recall::start(turn, place, sought, self.deadline_ns));
+            return Progress::Waiting;
+        }
+        self.phase = Phase::Searching;
+        let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
+        let key = &self.write.place.key;
+        let options = RequestOptions::new(self.write.operation);
+        let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
+        let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
+        turn.begin(Part { index: 0, request, deadline_ns });
+        Progress::Waiting
+    }
+
+    /// The own store holds the write. It goes to the other owners, the same bytes to each.
+    fn replicate(
+        &mut self,
+        turn: &mut Turn<'_>,
+        set: EncodedSet,
+        minted: Option<MintedDot>,
+        changed: bool,
+    ) -> Progress {
+        let Phase::Applying { earlier } = self.phase else { return Progress::Waiting };
+        self.note_applied(turn, &set, minted.as_ref(), changed);
+        let (dot, replaced, context) = match minted {
+            Some(MintedDot { dot, replaced }) => {
+                self.forget_replaced(&set);
+                (dot, replaced, exact_context(&self.write.replaces, dot, &set, turn.planted))
+            }
+            None => {
+                // An earlier attempt minted it. What that replaced, and so what a context may cover, is not known any more.
+                let (rule, operation) = (self.write.rule, self.write.operation);
+                let found = || earlier.or_else(|| resolve::find_operation(&set, rule, operation));
+                let minted = || dot_of(found().expect("an update mints or is known"));
+                // An operation may have been applied by another upload.
+                let ended = self.write.change.end_dot().filter(|dot| set.clock().covers(*dot));
+                (ended.unwrap_or_else(minted), Vec::new(), None)
+            }
+        };
+        let value = match self.is_operation {
+            true => resolve::counter_value(&set, self.write.rule),
+            false => None,
+        };
+        if !self.is_owner(turn) {
+            // All owners are silent: their fallbacks are called in at once.
+            let is_silent = |node: &NodeId| turn.peers.is_silent(*node, turn.now.mono_ns);
+            self.silent = self.copies.owners().awaited().into_iter().filter(is_silent).collect();
+        }
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        for node in self.copies.owners().awaited() {
+            if node != turn.me {
+                let (key, set, way) = (self.write.place.key.clone(), set.clone(), Way::Write);
+                turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way });
+            }
+        }
+        turn.peers.earn_stand_in();
+        let sent_ns = turn.now.mono_ns;
+        self.phase = Phase::Replicating(Applied { set, sent_ns, dot, replaced, context, value });
+        self.judge(turn)
+    }
+
+    /// Replies as soon as the outcome is certain, and ends when every node has answered.
+    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !matches!(self.phase, Phase::Replicating(_)) {
+            return Progress::Waiting;
+        }
+        if !self.answered && !self.copies.is_reached() {
+            self.replace_missing(turn);
+        }
+        if !self.answered {
+            if self.copies.is_reached() {
+                if !self.lingers(turn) {
+                    self.succeed(turn);
+                }
+            } else if self.copies.is_settled() {
+                self.fall_short(turn);
+            }
+        }
+        if self.copies.is_settled() { self.finish(turn) } else { Progress::Waiting }
+    }
+
+    /// Whether the reply waits for the remaining owners, so that the session need not list the write.
+    fn lingers(&mut self, turn: &mut Turn<'_>) -> bool {
+        let is_awaited = !self.copies.owners().is_settled();
+        let session = self.write.session.as_mut().filter(|_| is_awaited);
+        session.is_some_and(|session| session.lingers(turn, self.deadline_ns))
+    }
+
+    /// Enough copies are durable.
+    fn succeed(&mut self, turn: &mut Turn<'_>) {
+        let Phase::Replicating(applied) = &mut self.phase else { return };
+        let (copies, retry_checked) = (&self.copies, self.retry_checked);
+        let (acked_owners, acked_fallbacks) =
+            (small(copies.at_owners()), small(copies.at_fallbacks()));
+        let (dot, needed) = (applied.dot, small(copies.needed()));
+        let response = match self.is_operation {
+            true => {
+                let value = applied.value.take();
+                Response::Update(UpdateDone {
+                    dot,
+                    acked_owners,
+                    acked_fallbacks,
+                    needed,
+                    retry_checked,
+                    value,
+                })
+            }
+            false => {
+                let (hash, keys) = (self.write.place.hash, &turn.view.context_keys);
+                Response::Put(PutDone {
+                    context: applied.context.as_ref().map(|clock| keys.seal(hash, clock)),
+                    dot,
+                    replaced: std::mem::take(&mut applied.replaced),
+                    acked_owners,
+                    acked_fallbacks,
+                    needed,
+                    retry_checked,
+                })
+            }
+        };
+        turn.stats.writes_applied += 1;
+        turn.stats.writes_with_fallbacks += u64::from(!copies.has_enough_owners());
+        let response = match &mut self.write.session {
+            Some(session) => {
+                session.wrote(turn, applied.dot, &applied.set, copies.owners().is_complete());
+                session.answer(response)
+            }
+            None => response,
+        };
+        self.answer(turn, response);
+    }
+
+    /// The write was handed to the store, and will not have the copies that it asked for.
+    fn fall_short(&mut self, turn: &mut Turn<'_>) {
+        let operation = self.write.operation;
+        let error = match self.copies.got() {
+            0 => RequestError::OutcomeUnknown { operation },
+            got => RequestError::AppliedBelowW {
+                needed: small(self.copies.needed()),
+                got: small(got),
+                operation,
+                causes: self.copies.failures(),
+            },
+        };
+        self.answer(turn, Response::Error { error });
+    }
+
+    /// Ends a write of which this attempt has applied nothing. Another owner may take it, if the reason is this node's own.
+    fn fail(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
+        let may_yield = self.is_owner(turn) && forward::may_yield(&error);
+        if let Some(request) = self.request.take_if(|it| may_yield && it.hops <= limits::MAX_HOPS) {
+            let Write { place, sloppy, .. } = &self.write;
+            let mut fallbacks = turn.view.fallbacks(place.key.class, place.key.partition);
+            fallbacks.retain(|node| *sloppy && *node != turn.me);
+            let nodes = (place.coordinators(), fallbacks);
+            let needed = small(self.copies.needed());
+            let forward = Forward::new(request, self.deadline_ns, needed, nodes);
+            return turn.go_on_as(Box::new(forward.after(turn.me, error)));
+        }
+        let error = match self.write.retry {
+            true => error.of_retry(self.write.operation),
+            false => error,
+        };
+        self.answer(turn, Response::Error { error });
+        Progress::Done
+    }
+
+    fn answer(&mut self, turn: &mut Turn<'_>, response: Response) {
+        self.answered = true;
+        turn.answer(response);
+    }
+
+    /// Time is up, or the own store has stopped. A reply that is still owed says what is known.
+    fn give_up(&mut self, turn: &mut Turn<'_>) {
+        self.copies.expire();
+        if !self.answered && self.copies.is_reached() {
+            self.succeed(turn);
+        } else if !self.answered {
+            self.fall_short(turn);
+        }
+    }
+
+    /// The end: owners that lack the write are left to hints.
+    fn finish(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !self.copies.owners().is_complete() {
+            turn.stats.writes_left_behind += 1;
+            self.note_left_behind(turn);
+            let mut away = self.away();
+            away.retain(|node| !turn.view.epoch.gone.contains(node));
+            if !away.is_empty() {
+                self.call_in(turn, &away);
+            }
+        }
+        if matches!(self.phase, Phase::Replicating(_)) && !self.is_owner(turn) {
+            // This node holds a hint for all owners, and those that have the write do not know of it.
+            turn.hinted(&self.copies.owners().all());
+        }
+        Progress::Done
+    }
+}
+
+/// Fallbacks in the place of owners.
+impl Put {
+    fn is_owner(&self, turn: &Turn<'_>) -> bool {
+        self.copies.owners().has(turn.me)
+    }
+
+    /// Whether enough nodes can be reached to begin.
+    fn could_reach(&self, turn: &Turn<'_>) -> bool {
+        if self.copies.owners_suffice() {
+            return true;
+        }
+        let key = &self.write.place.key;
+        let fallbacks = turn.view.fallbacks(key.class, key.partition);
+        let others = fallbacks.iter().filter(|node| **node != turn.me && turn.reaches(**node));
+        self.copies.could_reach(others.count())
+    }
+
+    /// When owners that have not answered are looked at.
+    fn patience_ns(&self, turn: &Turn<'_>) -> u64 {
+        let key = &self.write.place.key;
+        if !turn.view.has_fallbacks(key.class, key.partition) {
+            return self.deadline_ns;
+        }
+        let now_ns = turn.now.mono_ns;
+        now_ns + self.deadline_ns.saturating_sub(now_ns) / limits::STAND_IN_SHARE
+    }
+
+    /// Calls fallbacks in for owners that have been silent for too long.
+    fn lose_patience(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let again_ns = self.patience_ns(turn).max(turn.now.after_ms(limits::STAND_IN_AGAIN_MS));
+        turn.wake_at(again_ns.min(self.deadline_ns));
+        let Phase::Replicating(Applied { sent_ns, .. }) = self.phase else {
+            return Progress::Waiting;
+        };
+        if self.copies.is_reached() {
+            // The reply waited for the session's sake.
+            return self.judge(turn);
+        }
+        if !self.copies.counts_fallbacks() {
+            return Progress::Waiting;
+        }
+        for owner in self.copies.owners().awaited() {
+            if self.silent.contains(&owner) {
+                continue;
+            }
+            let is_slow = turn.peers.has_acknowledged_after(owner, sent_ns);
+            if !is_slow || turn.peers.spend_stand_in() {
+                self.silent.push(owner);
+            } else {
+                turn.stats.slow_owners_spared += 1;
+            }
+        }
+        self.copies.lose_patience();
+        self.judge(turn)
+    }
+
+    /// Calls fallbacks in if too few owners are left, or some of them are silent.
+    fn replace_missing(&mut self, turn: &mut Turn<'_>) {
+        let is_needed = !self.copies.owners_suffice() || !self.silent.is_empty();
+        if self.copies.counts_fallbacks() && is_needed {
+            let mut missing = self.away();
+            let awaited = self.copies.owners().awaited();
+            missing.extend(awaited.into_iter().filter(|owner| self.silent.contains(owner)));
+            self.call_in(turn, &missing);
+        }
+    }
+
+    /// Owners that are down or cannot write. An overloaded owner is neither.
+    fn away(&self) -> Owners {
+        let is_away = |cause: OwnerCause| {
+            matches!(
+                cause,
+                OwnerCause::Unreachable
+                    | OwnerCause::TimedOut
+                    | OwnerCause::Stopping
+                    | OwnerCause::DiskFull
+            )
+        };
+        let failures = self.copies.owners().failures();
+        failures.iter().filter(|one| is_away(one.cause)).map(|one| one.node).collect()
+    }
+
+    /// Has fallbacks hold the write for these owners.
+    fn call_in(&mut self, turn: &mut Turn<'_>, missing: &Owners) {
+        let Phase::Replicating(Applied { set, .. }) = &self.phase else { return };
+        let (view, me, place) = (turn.view, turn.me, &self.write.place);
+        let spare = self.copies.has_enough_owners();
+        let calls = self.copies.call_in(
+            missing,
+            || view.fallbacks(place.key.class, place.key.partition),
+            |node| node != me && turn.reaches(node),
+        );
+        // The request's deadline may have passed.
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns).max(limits::REPAIR_DEADLINE_MS);
+        for (node, targets) in calls {
+            let (key, set) = (place.key.clone().in_space(Space::Hinted), set.clone());
+            let held = Box::new(PeerHold { key, set, targets, spare });
+            turn.stats.called_in += 1;
+            turn.send(node, PeerMessage::Hold { held, deadline_ms });
+        }
+    }
+}
+
+/// What `kv key why` and the client's session are told.
+impl Put {
+    fn note_applied(
+        &self,
+        turn: &mut Turn<'_>,
+        set: &EncodedSet,
+        minted: Option<&MintedDot>,
+        changed: bool,
+    ) {
+        if let Change::Abort { .. } = self.write.change {
+            // It ends an event that was told when it was minted, and adds none.
+            return;
+        }
+        let (live, hash) = (set.live(), self.write.place.hash);
+        if let Some(MintedDot { dot, replaced }) = minted {
+            let mode = match &self.write.replaces {
+                Replaces::Latest => WriteMode::Latest,
+                Replaces::Nothing => WriteMode::Beside,
+                Replaces::Context { .. } => WriteMode::Context,
+            };
+            let minted = Happened::Minted {
+                dot: *dot,
+                operation: self.write.operation,
+                mode,
+                replaced: u32::try_from(replaced.len()).unwrap_or(u32::MAX),
+                live,
+                within_ms: remaining_ms(turn.now, self.deadline_ns),
+                stands_in: !self.is_owner(turn),
+            };
+            turn.note(hash, minted);
+        } else if changed {
+            turn.note(hash, Happened::Merged { from: turn.me, way: Way::Retry, live });
+        }
+    }
+
+    fn note_left_behind(&self, turn: &mut Turn<'_>) {
+        let (hash, operation) = (self.write.place.hash, self.write.operation);
+        let failures = self.copies.owners().failures();
+        let (dot, found) = match &self.phase {
+            Phase::Replicating(_) if failures.is_empty() => return,
+            Phase::Replicating(Applied { dot, set, .. }) => {
+                (*dot, resolve::find_operation(set, self.write.rule, operation))
+            }
+            Phase::Applying { earlier: Some(found) } => (dot_of(*found), Some(*found)),
+            _ => return turn.note(hash, Happened::Unanswered { operation }),
+        };
+        if found == Some(Found::Superseded { by: dot }) {
+            // The dot is that of a later write, which has its own story.
+            return;
+        }
+        for failure in failures {
+            let (node, cause) = (failure.node, failure.cause);
+            turn.note(hash, Happened::LeftBehind { node, cause, dot });
+        }
+    }
+
+    /// The session need not be shown what the write has replaced.
+    fn forget_replaced(&mut self, set: &EncodedSet) {
+        let Some(session) = &mut self.write.session else { return };
+        let replaced = match &self.write.replaces {
+            Replaces::Latest => set.clock(),
+            Replaces::Context { context: clock } => clock,
+            Replaces::Nothing => &Clock::EMPTY,
+        };
+        session.forget(|dot| replaced.covers(dot));
+    }
+}
+
+impl Machine for Put {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match &self.write.change {
+            Change::Stamped(stamping) => {
+                let (place, sloppy) = (&self.write.place, self.write.sloppy);
+                let deadline_ns = self.deadline_ns;
+                let check = ClockCheck::start(turn, stamping.wall_ms, place, sloppy, deadline_ns);
+                self.phase = Phase::CheckingClock(check);
+                self.judge_clock(turn)
+            }
+            _ => self.begin(turn),
+        }
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match (&mut self.phase, event) {
+            (Phase::Applying { .. } | Phase::Replicating(_), StoreEvent::Poisoned { .. }) => {
+                self.give_up(turn);
+                self.finish(turn)
+            }
+            (_, StoreEvent::Poisoned { .. }) => self.fail(turn, RequestError::Stopping),
+            (Phase::Searching, StoreEvent::Durable { .. }) => {
+                if !self.is_owner(turn) {
+                    turn.hinted(&self.copies.owners().all());
+                }
+                self.mint(turn)
+            }
+            (Phase::Searching, StoreEvent::Refused { reason, .. }) => {
+                self.fail(turn, refusal_of(reason))
+            }
+            (Phase::Recalling(recall), event) => {
+                let recalled = recall.hear_own(turn, event);
+                self.follow(turn, recalled)
+            }
+            (_, StoreEvent::Applied { set, minted, changed, .. }) => {
+                self.replicate(turn, set, minted, changed)
+            }
+            (_, StoreEvent::Durable { .. }) => {
+                self.copies.count_own(turn.me);
+                self.judge(turn)
+            }
+            (_, StoreEvent::Refused { reason, .. }) => self.refused(turn, reason),
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match (&mut self.phase, message) {
+            (Phase::CheckingClock(check), PeerMessage::Clock { wall_ms }) => {
+                check.hear(from, wall_ms, turn.now.mono_ns);
+                self.judge_clock(turn)
+            }
+            (Phase::Recalling(recall), PeerMessage::Fetched { outcome, refilling, .. }) => {
+                recall.note_handovers(turn, from);
+                let recalled = recall.hear(from, outcome, refilling);
+                self.follow(turn, recalled)
+            }
+            (Phase::Replicating(_), PeerMessage::Replicated { outcome, held_for }) => {
+                match outcome {
+                    ReplicateOutcome::Durable => self.copies.count(from, held_for),
+                    ReplicateOutcome::Refused { reason } => {
+                        self.copies.fail(from, held_for, cause_of(reason));
+                    }
+                }
+                self.judge(turn)
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.copies.fail(node, 0, OwnerCause::Unreachable);
+        match &mut self.phase {
+            Phase::CheckingClock(check) => {
+                check.lose(node, OwnerCause::Unreachable);
+                self.judge_clock(turn)
+            }
+            Phase::Recalling(recall) => {
+                let recalled = recall.lose(node, OwnerCause::Unreachable);
+                self.follow(turn, recalled)
+            }
+            _ => self.judge(turn),
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let is_applying = matches!(self.phase, Phase::Applying { .. });
+        if is_applying && turn.has_planted(Planted::MintsLate) {
+            return turn.move_on();
+        }
+        let is_out = is_applying || matches!(self.phase, Phase::Replicating(_));
+        let owed = self.request.take().filter(|_| !self.answered);
+        if let Some(Relay { mut request, .. }) = owed {
+            request.options_mut().into_iter().for_each(|options| options.retry |= is_out);
+            turn.again(request, self.deadline_ns);
+            turn.again.iter_mut().for_each(|it| it.retry_checked = self.retry_checked || !is_out);
+        }
+        self.answered = true;
+        self.copies.expire();
+        match self.phase {
+            // What the store makes of it may have to be handed over.
+            Phase::Applying { .. } => Progress::Waiting,
+            Phase::Replicating(_) => self.finish(turn),
+            Phase::CheckingClock(_) | Phase::Recalling(_) | Phase::Searching => Progress::Done,
+        }
+    }
+
+    /// The other owners were read for something to delete. "Nothing" is certain only if every one of them said so.
+    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        let (is_found, is_complete, got) = match response {
+            Response::Get(done) => (done.is_found(), done.complete, done.owners),
+            Response::Merged(done) => (done.value.is_some(), done.complete, done.owners),
+            other => return self.fail(turn, error_of(other)),
+        };
+        if is_found {
+            return self.mint(turn);
+        }
+        let needed = small(self.copies.owners().missing().len());
+        let argument = ArgumentKind::NothingToDelete;
+        self.fail(
+            turn,
+            match is_complete {
+                true => RequestError::InvalidArgument { argument },
+                false => RequestError::Unavailable { needed, got, causes: Vec::new() },
+            },
+        )
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let is_over = turn.now.mono_ns >= self.deadline_ns;
+        match &mut self.phase {
+            Phase::CheckingClock(check) => {
+                check.expire();
+                self.judge_clock(turn)
+            }
+            Phase::Recalling(recall) if !is_over => {
+                let recalled = recall.lose_patience(turn);
+                self.follow(turn, recalled)
+            }
+            _ if !is_over => self.lose_patience(turn),
+            Phase::Recalling(_) | Phase::Searching => {
+                self.fail(turn, RequestError::DeadlineExceeded)
+            }
+            Phase::Applying { .. } => {
+                self.give_up(turn);
+                match self.is_owner(turn) {
+                    true => self.finish(turn),
+                    // What the own store is holding for the owners has to be handed over, however late it is applied.
+                    false => Progress::Waiting,
+                }
+            }
+            Phase::Replicating(_) => {
+                self.give_up(turn);
+                self.finish(turn)
+            }
+        }
+    }
+}
+
+impl Put {
+    fn judge_clock(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Phase::CheckingClock(check) = &mut self.phase else { return Progress::Waiting };
+        match check.verdict(turn) {
+            None => Progress::Waiting,
+            Some(Ok(())) => self.begin(turn),
+            Some(Err(error)) => self.fail(turn, error),
+        }
+    }
+}
+
+/// The dot that stands for an earlier attempt.
+fn dot_of(found: Found) -> Dot {
+    match found {
+        Found::Live(dot) | Found::Deleted(dot) => dot,
+        Found::Superseded { by } => by,
+    }
+}
+
+/// Why the own store changed nothing.
+fn refusal_of(reason: StoreRefusal) -> RequestError {
+    match reason {
+        StoreRefusal::Overloaded { retry_after_ms } => RequestError::Overloaded { retry_after_ms },
+        StoreRefusal::DiskFull => RequestError::DiskFull,
+        StoreRefusal::MemoryFull => RequestError::MemoryFull,
+        StoreRefusal::HintsFull => {
+            RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS }
+        }
+        StoreRefusal::TooManySiblings => RequestError::TooManySiblings,
+        StoreRefusal::NothingToDelete => MintRefusal::NothingToDelete.into(),
+        StoreRefusal::NoSuchUpload => MintRefusal::NoSuchUpload.into(),
+        StoreRefusal::TooManyUploads => MintRefusal::TooManyUploads.into(),
+        StoreRefusal::Operation(refusal) => refusal.into(),
+        StoreRefusal::Oversized => RequestError::TooLarge {
+            what: LimitKind::Record,
+            size: bounds::CLOCK_ENTRIES as u64 + 1,
+            limit: bounds::CLOCK_ENTRIES as u64,
+        },
+        StoreRefusal::Closing => RequestError::Stopping,
+        StoreRefusal::Changed => unreachable!("no update says what a record has to be"),
+    }
+}
+
+/// A clock that covers exactly the write and what it replaced, if there is one.
+///
+/// A clock counts the first n dots of each actor; it cannot say "the 1st and the 3rd". If the actor has minted a dot since the client
+/// read, every clock that covers the new dot also covers that one, which the client has not seen, and its next put would erase it. Then
+/// there is no context, and the client has to read.
+///
+/// An open upload has none, because a put with it would end the upload. Of one that has ended its client knows all events.
+fn exact_context(
+    replaces: &Replaces,
+    dot: Dot,
+    set: &EncodedSet,
+    planted: Option<Planted>,
+) -> Option<Clock> {
+    let version = set.version(dot);
+    if version.is_some_and(Version::is_open) {
+        return None;
+    }
+    let is_large = version.is_some_and(|version| version.manifest().is_some());
+    let seen = match replaces {
+        // What was written during an upload stays beside it.
+        Replaces::Latest if is_large && set.values().count() > 1 => return None,
+        Replaces::Latest => return Some(set.visible_clock()),
+        Replaces::Context { context: clock } => clock,
+        Replaces::Nothing => &Clock::EMPTY,
+    };
+    let skips_gap = Planted::ContextSkipsGap.is_armed(planted) && seen.get(dot.actor) == 0;
+    if seen.get(dot.actor) + 1 != dot.counter && !is_large && !skips_gap {
+        return None;
+    }
+    let mut clock = seen.clone();
+    clock.raise(dot);
+    Some(clock)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::{Actor, Clock, Dot, EncodedSet, Replaces, VersionSet};
+
+    use super::exact_context;
+
+    const A: Actor = Actor(1);
+
+    fn context(seen: &[(Actor, u64)], counter: u64) -> Option<Clock> {
+        let replaces = Replaces::Context { context: Clock::of(seen.iter().copied()) };
+        exact_context(&replaces, Dot::new(A, counter), &EncodedSet::new(&VersionSet::empty()), None)
+    }
+
+    #[test]
+    fn a_context_never_covers_a_write_that_its_client_has_not_seen() {
+        let read = [(A, 1), (Actor(2), 7)];
+        assert_eq!(context(&read, 2), Some(Clock::of([(A, 2), (Actor(2), 7)])));
+        assert_eq!(context(&read, 3), None, "the actor's 2nd write is somebody else's");
+        assert_eq!(context(&[], 1), Some(Clock::of([(A, 1)])));
+        let nothing = exact_context(
+            &Replaces::Nothing,
+            Dot::new(A, 2),
+            &EncodedSet::new(&VersionSet::empty()),
+            None,
+        );
+        assert_eq!(nothing, None);
+    }
+}

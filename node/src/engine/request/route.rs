@@ -1,0 +1,534 @@
+//! Admission: a request is checked before anything happens, and gets its machine.
+//!
+//! Whatever can be known to be wrong is found here: a bucket that does not exist, a request that its merge rule does not take, a quorum out of
+//! range, a value too large, a context that this cluster has not sealed for this key. A request refused here has changed nothing and cost nobody
+//! a message. Of a retried write that is said of this attempt only, because the one before may have been applied.
+
+use std::sync::Arc;
+
+use kvorum_protocol::message::{
+    ArgumentKind, BatchGet, BatchPut, BeginUpload, BucketSettings, Delete, Features, FinishUpload,
+    Get as GetRequest, LimitKind, List as ListRequest, MergeRule, Put as PutRequest, Repair,
+    RepairTarget, Request, RequestError, RequestOptions, Update, UploadRequest,
+};
+use kvorum_protocol::{
+    About, Change, Context, Finish, Manifest, Replaces, Session, SessionToken, Stamping,
+    limits as bounds,
+};
+use kvorum_ring::{KeyHash, NodeId, PartitionId};
+use kvorum_store::{Now, Wanted};
+
+use crate::engine::cluster::clocks::Clocks;
+use crate::engine::cluster::peers::Peers;
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::cluster::view::{ClusterView, Place};
+use crate::engine::epochs::status::Status;
+use crate::engine::kernel::machine::{Machine, small};
+use crate::engine::planted::Planted;
+use crate::engine::request::batch::Batch;
+use crate::engine::request::forward::{Forward, Relay};
+use crate::engine::request::get::{Get, Look, Read};
+use crate::engine::request::list::{List, Listing};
+use crate::engine::request::put::{Put, Write};
+use crate::engine::request::session::KeySession;
+use crate::engine::request::why::Why;
+use crate::engine::sync::repair::RepairKey;
+use crate::engine::sync::repair::partition::{RepairPartition, RepairRange};
+use crate::limits;
+
+/// A request, and what it brings from where it came from.
+pub(crate) struct Arrival {
+    pub(crate) request: Request,
+    /// How often it has been passed on.
+    pub(crate) hops: u8,
+    /// The deadline of whoever passed it on; the request's own counts if there is none.
+    pub(crate) deadline_ns: Option<u64>,
+}
+
+/// What the engine knows when it admits a request.
+pub(crate) struct Desk<'a> {
+    pub(crate) now: Now,
+    pub(crate) me: NodeId,
+    pub(crate) view: &'a Arc<ClusterView>,
+    pub(crate) peers: &'a Peers,
+    pub(crate) clocks: &'a Clocks,
+    pub(crate) planted: Option<Planted>,
+}
+
+/// A checked request for one key.
+enum Task {
+    Write(Write),
+    Read(Read),
+}
+
+impl Desk<'_> {
+    /// Whether a node can be asked: this one, or a peer that is believed up.
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+        node == self.me || self.peers.is_up(node)
+    }
+
+    /// The nodes that stand in for the owners of a key.
+    pub(crate) fn fallbacks(&self, place: &Place) -> Owners {
+        self.view.fallbacks(place.key.class, place.key.partition)
+    }
+
+    /// The machine that carries a request, here or by passing it on.
+    pub(crate) fn admit(&self, arrival: Arrival) -> Result<Box<dyn Machine>, RequestError> {
+        let deadline_ns = self.deadline_ns(&arrival)?;
+        let Arrival { request, hops, .. } = arrival;
+        let task = match request {
+            Request::Put(ref put) => Task::Write(self.check_put(put)?),
+            Request::Delete(ref delete) => Task::Write(self.check_delete(delete)?),
+            Request::Update(ref update) => Task::Write(self.check_update(update)?),
+            Request::BeginUpload(ref begin) => Task::Write(self.check_begin(begin)?),
+            Request::FinishUpload(ref finish) => Task::Write(self.check_finish(finish)?),
+            Request::AbortUpload(ref abort) => Task::Write(self.check_abort(abort)?),
+            Request::Get(ref get) => Task::Read(self.check_get(get)?),
+            Request::GetStored(ref get) => {
+                Task::Read(Read { look: Look::Stored, ..self.check_get(get)? })
+            }
+            Request::InSession { session, request } => {
+                return self.in_session(session, *request, hops, deadline_ns);
+            }
+            Request::List(list) => return self.list(list, Wanted::Keys, deadline_ns),
+            Request::Conflicts(list) => return self.list(list, Wanted::Siblings, deadline_ns),
+            Request::Uploads(list) => return self.list(list, Wanted::Uploads, deadline_ns),
+            Request::BatchPut(batch) => {
+                self.check_batch_put(&batch)?;
+                return Ok(Box::new(Batch::of_puts(batch, deadline_ns)));
+            }
+            Request::BatchGet(batch) => {
+                self.check_batch_get(&batch)?;
+                return Ok(Box::new(Batch::of_gets(batch, deadline_ns)));
+            }
+            Request::Repair(repair) => return self.repair(repair, hops, deadline_ns),
+            Request::Why(why) => {
+                let place = self.view.place(&why.bucket, &why.key)?;
+                let holders = self.view.holders(place.key.class, place.key.partition);
+                return Ok(Box::new(Why::new(place, holders, deadline_ns)));
+            }
+            Request::Cluster(ask) => return Ok(Box::new(Status::new(ask, deadline_ns))),
+            Request::Change(order) => return self.order(order, deadline_ns),
+            // Cluster facts are the runtime's business.
+            _ => return Err(invalid(ArgumentKind::UnknownRequest)),
+        };
+        self.carry(task, request, hops, deadline_ns)
+    }
+
+    /// An owner coordinates whatever reaches it, also if another one stands before it in the preference list: sending the request there
+    /// would add a hop, and would hang if that owner died a moment ago. A fallback coordinates if no owner can be reached, or if none of
+    /// them says anything. Any other node passes the request on.
+    fn carry(
+        &self,
+        task: Task,
+        request: Request,
+        hops: u8,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let (place, needed, sloppy) = match &task {
+            Task::Write(write) => (&write.place, write.w, write.sloppy),
+            Task::Read(read) => (&read.place, read.r, read.sloppy),
+        };
+        let owners = place.coordinators();
+        let is_owner = owners.contains(&self.me);
+        let is_last_resort = || {
+            let speaks = |node: &NodeId| self.peers.speaks(*node, self.now.mono_ns);
+            let is_alone = hops >= limits::MAX_HOPS || !owners.iter().any(speaks);
+            sloppy && is_alone && self.view.stands_in(self.me, place.key.class, place.key.partition)
+        };
+        if !is_owner && !is_last_resort() {
+            let mut fallbacks = if sloppy { self.fallbacks(place) } else { Owners::new() };
+            fallbacks.retain(|node| *node != self.me);
+            return self.pass_on(request, (owners, fallbacks), hops, deadline_ns, needed);
+        }
+        Ok(match task {
+            Task::Read(read) => Box::new(Get::new(read, deadline_ns, self, request)),
+            Task::Write(write) => {
+                let relay = Relay { request, hops: hops.saturating_add(1) };
+                Box::new(Put::new(write, deadline_ns, self, relay))
+            }
+        })
+    }
+
+    fn pass_on(
+        &self,
+        request: Request,
+        (owners, fallbacks): (&[NodeId], Owners),
+        hops: u8,
+        deadline_ns: u64,
+        needed: usize,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        if hops >= limits::MAX_HOPS {
+            return Err(RequestError::WrongLayout);
+        }
+        let relay = Relay { request, hops: hops + 1 };
+        Ok(Box::new(Forward::new(relay, deadline_ns, small(needed), (owners, fallbacks))))
+    }
+
+    /// A request of a session. The session says only what it has seen; what follows for quorums is decided here. In a strict
+    /// session reads are strict and meet every write that as many owners hold as the bucket's w, whatever r the request asks for. A write
+    /// for which the token has no room is replicated so that such reads meet it.
+    fn in_session(
+        &self,
+        token: SessionToken,
+        request: Request,
+        hops: u8,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let session = Session::open(&token).map_err(|_| invalid(ArgumentKind::Session))?;
+        let mut task = match request {
+            Request::Put(ref put) => Task::Write(self.check_put(put)?),
+            Request::Delete(ref delete) => Task::Write(self.check_delete(delete)?),
+            Request::Update(ref update) => Task::Write(self.check_update(update)?),
+            Request::Get(ref get) => Task::Read(self.check_get(get)?),
+            Request::BatchPut(batch) => {
+                self.check_batch_put(&batch)?;
+                return Ok(Box::new(Batch::of_puts(batch, deadline_ns).in_session(session)));
+            }
+            Request::BatchGet(batch) => {
+                self.check_batch_get(&batch)?;
+                return Ok(Box::new(Batch::of_gets(batch, deadline_ns).in_session(session)));
+            }
+            _ => return Err(invalid(ArgumentKind::Session)),
+        };
+        match &mut task {
+            Task::Write(write) => {
+                if !session.has_room(1) {
+                    (write.w, write.sloppy) = (write.w.max(write.bucket_w), false);
+                }
+                write.session = Some(KeySession::new(session, write.place.hash));
+            }
+            Task::Read(read) => {
+                if session.is_strict() {
+                    let meeting = (read.place.n() + 1).saturating_sub(read.bucket_w);
+                    (read.r, read.strict, read.sloppy) = (read.r.max(meeting), true, false);
+                }
+                read.session = Some(KeySession::new(session, read.place.hash));
+            }
+        }
+        let request = Request::InSession { session: token, request: Box::new(request) };
+        self.carry(task, request, hops, deadline_ns)
+    }
+
+    fn check_put(&self, put: &PutRequest) -> Result<Write, RequestError> {
+        let mut place = self.view.place(&put.bucket, &put.key)?;
+        if let Some(former) = self.view.epoch.former()
+            && Planted::SetsPileUp.is_armed(self.planted)
+            && let Some(row) = former.preference(place.key.class, place.key.partition)
+        {
+            place = place.piled_up(row.owners().collect());
+        }
+        check_size(LimitKind::Value, put.value.len(), bounds::INLINE_VALUE_BYTES)?;
+        let settings = self.view.bucket(&put.bucket)?;
+        let expires_at_ms =
+            self.expires_at_ms(settings, (put.expires_at_ms, put.ttl_ms), &put.options)?;
+        let bytes = put.value.clone();
+        let change = match settings.rule {
+            MergeRule::Siblings => Change::Value { bytes, expires_at_ms },
+            MergeRule::LossyLww => {
+                let wall_ms = self.clocks.stamp_ms(self.now);
+                Change::Stamped(Box::new(Stamping { bytes, wall_ms, expires_at_ms }))
+            }
+            // A put would replace what operations that it never saw have made of the value.
+            MergeRule::Counter | MergeRule::Set | MergeRule::Map | MergeRule::Register => {
+                return Err(invalid(ArgumentKind::Rule));
+            }
+        };
+        let about = self.about(&put.about)?;
+        let write = self.check_write(place, &put.replaces, change, &put.options)?;
+        Ok(Write { about, ..write })
+    }
+
+    /// What is known about a value that is written now.
+    fn about(&self, about: &About) -> Result<About, RequestError> {
+        if !about.is_valid() {
+            return Err(invalid(ArgumentKind::About));
+        }
+        if !about.is_empty() {
+            self.view.knows(Features::ABOUT)?;
+        }
+        let written_ms = about.written_ms.or_else(|| Some(self.clocks.written_ms(self.now)));
+        Ok(About { written_ms, ..about.clone() })
+    }
+
+    /// When a value expires that is written now.
+    fn expires_at_ms(
+        &self,
+        settings: &BucketSettings,
+        (expires_at_ms, ttl_ms): (Option<u64>, Option<u64>),
+        options: &RequestOptions,
+    ) -> Result<Option<u64>, RequestError> {
+        // A retry may come after the expiry of what its first attempt wrote.
+        let is_expired = expires_at_ms.is_some_and(|at_ms| at_ms <= self.now.wall_ms);
+        if is_expired && !options.retry {
+            return Err(invalid(ArgumentKind::Expired));
+        }
+        let ttl_ms = ttl_ms.or(settings.ttl_ms).filter(|ttl_ms| *ttl_ms > 0);
+        let after_ttl =
+            || ttl_ms.map(|ttl_ms| self.clocks.written_ms(self.now).saturating_add(ttl_ms));
+        Ok(expires_at_ms.or_else(after_ttl))
+    }
+
+    /// Under other rules than siblings a value is part of what the store computes, and has to be in the record.
+    fn check_begin(&self, begin: &BeginUpload) -> Result<Write, RequestError> {
+        let place = self.view.place(&begin.bucket, &begin.key)?;
+        let settings = self.view.bucket(&begin.bucket)?;
+        if settings.rule != MergeRule::Siblings {
+            return Err(invalid(ArgumentKind::Rule));
+        }
+        if settings.n().is_some_and(|n| n < bounds::LARGE_VALUE_COPIES) {
+            return Err(invalid(ArgumentKind::Copies));
+        }
+        self.view.knows(Features::LARGE_VALUES)?;
+        let change = Change::Begin { begun_ms: self.clocks.written_ms(self.now) };
+        self.check_write(place, &Replaces::Nothing, change, &begin.options)
+    }
+
+    /// The parts were looked at where the request came in.
+    fn check_finish(&self, finish: &FinishUpload) -> Result<Write, RequestError> {
+        let place = self.view.place(&finish.bucket, &finish.key)?;
+        let expiry = (finish.expires_at_ms, finish.ttl_ms);
+        let settings = self.view.bucket(&finish.bucket)?;
+        let expires_at_ms = self.expires_at_ms(settings, expiry, &finish.options)?;
+        let (upload, manifest) = (finish.upload, Manifest { parts: finish.parts.clone() });
+        let change = Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms }));
+        // The upload knows when it was begun.
+        let about = About { written_ms: finish.about.written_ms, ..self.about(&finish.about)? };
+        let write = self.check_write(place, &finish.replaces, change, &finish.options)?;
+        Ok(Write { about, ..write })
+    }
+
+    fn check_abort(&self, abort: &UploadRequest) -> Result<Write, RequestError> {
+        let place = self.view.place(&abort.bucket, &abort.key)?;
+        let change = Change::Abort { upload: abort.upload };
+        self.check_write(place, &Replaces::Nothing, change, &abort.options)
+    }
+
+    fn check_delete(&self, delete: &Delete) -> Result<Write, RequestError> {
+        let place = self.view.place(&delete.bucket, &delete.key)?;
+        if delete.replaces == Replaces::Nothing {
+            return Err(invalid(ArgumentKind::NothingToDelete));
+        }
+        self.check_write(place, &delete.replaces, Change::Delete, &delete.options)
+    }
+
+    fn check_update(&self, update: &Update) -> Result<Write, RequestError> {
+        let place = self.view.place(&update.bucket, &update.key)?;
+        if !self.view.bucket(&update.bucket)?.rule.takes(&update.change) {
+            return Err(invalid(ArgumentKind::Rule));
+        }
+        let change = Change::Operation(Box::new(update.change.clone()));
+        let about = self.about(&update.about)?;
+        let write = self.check_write(place, &Replaces::Latest, change, &update.options)?;
+        Ok(Write { about, ..write })
+    }
+
+    fn check_write(
+        &self,
+        place: Place,
+        replaces: &Replaces<Context>,
+        change: Change,
+        options: &RequestOptions,
+    ) -> Result<Write, RequestError> {
+        let settings = self.view.bucket(&place.key.bucket)?;
+        let quorums = quorums(settings, options, &place)?;
+        if options.strict && quorums.w < quorums.bucket_w {
+            return Err(invalid(ArgumentKind::StrictWriteQuorum));
+        }
+        let replaces = match self.replaces(place.hash, replaces)? {
+            _ if change.replaces_latest() => Replaces::Latest,
+            replaces => replaces,
+        };
+        let (operation, retry, rule) = (options.operation, options.retry, settings.rule);
+        let (sloppy, session) = (is_sloppy(options), None);
+        let Quorums { w, bucket_w, .. } = quorums;
+        Ok(Write {
+            place,
+            rule,
+            replaces,
+            change,
+            operation,
+            about: About::default(),
+            w,
+            bucket_w,
+            retry,
+            sloppy,
+            session,
+        })
+    }
+
+    fn replaces(
+        &self,
+        key: KeyHash,
+        replaces: &Replaces<Context>,
+    ) -> Result<Replaces, RequestError> {
+        Ok(match replaces {
+            Replaces::Latest => Replaces::Latest,
+            Replaces::Nothing => Replaces::Nothing,
+            Replaces::Context { context } => {
+                Replaces::Context { context: self.view.context_keys.open(key, context)? }
+            }
+        })
+    }
+
+    fn check_get(&self, get: &GetRequest) -> Result<Read, RequestError> {
+        let place = self.view.place(&get.bucket, &get.key)?;
+        let settings = self.view.bucket(&get.bucket)?;
+        let Quorums { r, bucket_w, .. } = quorums(settings, &get.options, &place)?;
+        let (strict, sloppy) = (get.options.strict, is_sloppy(&get.options));
+        let (rule, session) = (settings.rule, None);
+        let look = if get.about_only { Look::About } else { Look::Shown };
+        Ok(Read { place, rule, look, r, bucket_w, strict, sloppy, session })
+    }
+
+    fn list(
+        &self,
+        list: ListRequest,
+        wanted: Wanted,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let BucketSettings { class, rule, w, .. } = *self.view.bucket(&list.bucket)?;
+        let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
+        if limit == 0 {
+            return Err(invalid(ArgumentKind::Empty));
+        }
+        check_size(LimitKind::Page, limit, bounds::LIST_PAGE_ITEMS)?;
+        if !list.is_plain() {
+            if wanted != Wanted::Keys {
+                return Err(invalid(ArgumentKind::Malformed));
+            }
+            self.view.knows(Features::LISTINGS)?;
+        }
+        let ListRequest { bucket, prefix, delimiter, after, partial, quorum, options, .. } = list;
+        // Any n - W + 1 owners include one of the W that have a write.
+        let n = self.view.rows(class, PartitionId(0)).serving.len();
+        let w = w.map_or(n / 2 + 1, usize::from).max(1);
+        let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
+        let listing = Listing {
+            class,
+            rule,
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+            partial,
+            wanted,
+            is_quorum: quorum,
+            r,
+        };
+        Ok(Box::new(List::new(listing, options, deadline_ns)))
+    }
+
+    fn check_batch_put(&self, batch: &BatchPut) -> Result<(), RequestError> {
+        self.view.bucket(&batch.bucket)?;
+        check_batch(batch.items.len())
+    }
+
+    fn check_batch_get(&self, batch: &BatchGet) -> Result<(), RequestError> {
+        self.view.bucket(&batch.bucket)?;
+        check_batch(batch.keys.len())
+    }
+
+    /// The repair of a key is passed on to an owner. That of a partition only begins at one, because it comes in steps that belong together.
+    fn repair(
+        &self,
+        repair: Repair,
+        hops: u8,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let Repair { target, options } = repair;
+        match target {
+            RepairTarget::Key { bucket, key } => {
+                let place = self.view.place(&bucket, &key)?;
+                if !place.owners.contains(&self.me) {
+                    let target = RepairTarget::Key { bucket, key };
+                    let request = Request::Repair(Repair { target, options });
+                    let (owners, needed) = (&place.owners[..], place.owners.len());
+                    let nodes = (owners, Owners::new());
+                    return self.pass_on(request, nodes, hops, deadline_ns, needed);
+                }
+                let fallbacks = self.fallbacks(&place);
+                Ok(Box::new(RepairKey::new(place, &fallbacks, deadline_ns)))
+            }
+            RepairTarget::Partition { class, partition, from } => {
+                let owners = self.view.owners(class, partition);
+                if owners.is_empty() {
+                    return Err(invalid(ArgumentKind::Class));
+                }
+                if !owners.contains(&self.me) {
+                    return Err(RequestError::WrongLayout);
+                }
+                let range = RepairRange { class, partition, from, owners, options };
+                Ok(Box::new(RepairPartition::new(self.me, range, deadline_ns)))
+            }
+        }
+    }
+
+    /// The earlier of the request's own deadline and that of whoever passed it on.
+    fn deadline_ns(&self, arrival: &Arrival) -> Result<u64, RequestError> {
+        let options = arrival.request.options().ok_or(invalid(ArgumentKind::UnknownRequest))?;
+        if !(1..=bounds::DEADLINE_MAX_MS).contains(&options.deadline_ms) {
+            return Err(invalid(ArgumentKind::Deadline));
+        }
+        let own_ns = self.now.after_ms(options.deadline_ms.into());
+        let deadline_ns = arrival.deadline_ns.map_or(own_ns, |given_ns| given_ns.min(own_ns));
+        match deadline_ns <= self.now.mono_ns {
+            true => Err(RequestError::DeadlineExceeded),
+            false => Ok(deadline_ns),
+        }
+    }
+}
+
+/// The answers and copies that a request waits for.
+struct Quorums {
+    r: usize,
+    w: usize,
+    /// Copies that the bucket's writes wait for unless they say otherwise.
+    bucket_w: usize,
+}
+
+/// What a request asks for must be possible. A bucket's own setting may ask for more owners than the cluster has members; then its requests
+/// are unavailable.
+fn quorums(
+    settings: &BucketSettings,
+    options: &RequestOptions,
+    place: &Place,
+) -> Result<Quorums, RequestError> {
+    let owners = place.n();
+    let majority = small(owners / 2 + 1);
+    let range = 1..=small(owners);
+    if options.r.is_some_and(|r| !range.contains(&r)) {
+        return Err(invalid(ArgumentKind::ReadQuorum));
+    }
+    if options.w.is_some_and(|w| !range.contains(&w)) {
+        return Err(invalid(ArgumentKind::WriteQuorum));
+    }
+    let bucket_w = settings.w.unwrap_or(majority).max(1);
+    let r = options.r.or(settings.r).unwrap_or(majority).max(1);
+    let w = options.w.unwrap_or(bucket_w);
+    Ok(Quorums { r: r.into(), w: w.into(), bucket_w: bucket_w.into() })
+}
+
+/// Whether fallbacks may stand in for owners.
+fn is_sloppy(options: &RequestOptions) -> bool {
+    options.sloppy && !options.strict
+}
+
+fn check_batch(items: usize) -> Result<(), RequestError> {
+    match items {
+        0 => Err(invalid(ArgumentKind::Empty)),
+        _ => check_size(LimitKind::Batch, items, bounds::BATCH_ITEMS),
+    }
+}
+
+fn check_size(what: LimitKind, size: usize, limit: usize) -> Result<(), RequestError> {
+    match size > limit {
+        true => Err(RequestError::TooLarge { what, size: size as u64, limit: limit as u64 }),
+        false => Ok(()),
+    }
+}
+
+fn invalid(argument: ArgumentKind) -> RequestError {
+    RequestError::InvalidArgument { argument }
+}

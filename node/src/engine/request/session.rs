@@ -1,0 +1,91 @@
+//! The session of a request for one key, at the request's coordinator.
+//!
+//! The session's token lists versions that some owner may lack. A get has to show them, or what replaced them. A write adds its
+//! own, unless every owner has it durably. In a healthy cluster the last owner answers a moment after the quorum, so a reply in a session
+//! waits that moment for it, and the token stays empty.
+
+use kvorum_protocol::message::Response;
+use kvorum_protocol::{Clock, Dot, EncodedSet, Session};
+use kvorum_ring::KeyHash;
+
+use crate::engine::kernel::machine::Turn;
+use crate::engine::planted::Planted;
+use crate::limits;
+
+/// A session, as far as it concerns one key.
+#[derive(Clone, Debug)]
+pub(crate) struct KeySession {
+    session: Session,
+    key: KeyHash,
+    /// Until when the reply waits for owners that only the session needs.
+    patience_ns: Option<u64>,
+}
+
+impl KeySession {
+    pub(crate) fn new(session: Session, key: KeyHash) -> KeySession {
+        KeySession { session, key, patience_ns: None }
+    }
+
+    /// Whether so many versions can be listed beside those of other keys.
+    pub(crate) fn has_room(&self, versions: usize) -> bool {
+        self.session.has_room(versions.saturating_sub(self.session.of(self.key).count()))
+    }
+
+    /// Whether an owner has to answer, because what all owners hold is not listed.
+    pub(crate) fn needs_owner(&self) -> bool {
+        self.session.needs_owner()
+    }
+
+    /// Whether the session has seen a version of the key that this clock does not count.
+    pub(crate) fn is_ahead_of(&self, clock: &Clock) -> bool {
+        self.session.of(self.key).any(|dot| !clock.covers(dot))
+    }
+
+    /// Whether the reply waits a little longer. The first call begins the wait; the machine is woken at its end.
+    pub(crate) fn lingers(&mut self, turn: &mut Turn<'_>, deadline_ns: u64) -> bool {
+        let until_ns = turn.now.after_ms(limits::SESSION_PATIENCE_MS);
+        let until_ns = *self.patience_ns.get_or_insert(until_ns);
+        let lingers = turn.now.mono_ns < until_ns && until_ns < deadline_ns;
+        if lingers {
+            turn.wake_at(until_ns);
+        }
+        lingers
+    }
+
+    /// Versions of the key need not be listed any more.
+    pub(crate) fn forget(&mut self, is_done: impl Fn(Dot) -> bool) {
+        self.session.forget(self.key, is_done);
+    }
+
+    /// The session has written `dot`, which left `set`. It is listed unless every owner has it.
+    pub(crate) fn wrote(
+        &mut self,
+        turn: &Turn<'_>,
+        dot: Dot,
+        set: &EncodedSet,
+        is_everywhere: bool,
+    ) {
+        if is_everywhere || turn.has_planted(Planted::SessionForgetsEarly) {
+            self.forget(|dot| set.clock().covers(dot));
+            self.session.settle();
+        } else {
+            self.session.add(self.key, &[dot]);
+        }
+    }
+
+    /// The session has read this. It is listed unless every owner holds it, or every later read is strict and finds it.
+    pub(crate) fn read(&mut self, merged: Option<&EncodedSet>, is_everywhere: bool, strict: bool) {
+        self.forget(|_| true);
+        let is_met = is_everywhere || strict && self.session.is_strict();
+        match merged {
+            Some(merged) if !is_met => self.session.add(self.key, &merged.tips()),
+            Some(_) => self.session.settle(),
+            None => {}
+        }
+    }
+
+    /// The reply, with the token that the session goes on with.
+    pub(crate) fn answer(&self, response: Response) -> Response {
+        Response::InSession { session: self.session.token(), response: Box::new(response) }
+    }
+}

@@ -1,0 +1,338 @@
+//! `kv key why`: collects what all owners and fallbacks of a key know about it.
+//!
+//! The coordinator ([`Why`]) asks each of them, itself included. Each reads its store, its hash tree and its memory of events
+//! ([`OwnTestimony`]), and replies ([`Explain`]). A node that does not answer in time is named as silent.
+//!
+//! Nothing is changed, no value is sent, and nothing is concluded here: the client does that with `kvorum_protocol::explain`.
+
+use kvorum_antientropy::leaf_of;
+use kvorum_protocol::message::{
+    KeptCopy, KeptDeletion, KeptRecord, KeptVersion, LayoutHash, LayoutLabel, LeafSum, LogPlace,
+    OwnerCause, OwnerFailure, Response, Testimony, WhyDone,
+};
+use kvorum_protocol::{Record, RecordKey, RequestError, Space, limits};
+use kvorum_ring::{KeyHash, NodeId};
+use kvorum_store::clock::NS_PER_MS;
+use kvorum_store::{Inspected, Inspection, Now, StoreEvent, StoreRequest};
+
+use crate::engine::Engine;
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::events::Remembered;
+use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::replica::{cause_of, refusal_of};
+use crate::peer_message::PeerMessage;
+
+/// A question at its coordinator.
+#[derive(Clone)]
+pub(crate) struct Why {
+    key: RecordKey,
+    owners: Owners,
+    fallbacks: Owners,
+    deadline_ns: u64,
+    asked_ns: u64,
+    own: OwnTestimony,
+    /// Nodes that have not answered.
+    awaited: Owners,
+    testimonies: Vec<Testimony>,
+    silent: Vec<OwnerFailure>,
+}
+
+impl Why {
+    pub(crate) fn new(place: Place, fallbacks: Owners, deadline_ns: u64) -> Why {
+        let Place { key, hash, owners, .. } = place;
+        Why {
+            own: OwnTestimony::new(key.clone(), hash),
+            key,
+            owners,
+            fallbacks,
+            deadline_ns,
+            asked_ns: 0,
+            awaited: Owners::new(),
+            testimonies: Vec::new(),
+            silent: Vec::new(),
+        }
+    }
+
+    fn all(&self) -> Owners {
+        self.owners.iter().chain(&self.fallbacks).copied().collect()
+    }
+
+    fn fail(&mut self, node: NodeId, cause: OwnerCause) {
+        if let Some(place) = self.awaited.iter().position(|awaited| *awaited == node) {
+            self.awaited.remove(place);
+            self.silent.push(OwnerFailure { node, cause });
+        }
+    }
+
+    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !self.awaited.is_empty() {
+            return Progress::Waiting;
+        }
+        let took_ns = turn.now.mono_ns.saturating_sub(self.asked_ns);
+        let order = self.all();
+        let place = |node: NodeId| order.iter().position(|other| *other == node);
+        self.testimonies.sort_by_key(|testimony| place(testimony.node));
+        self.silent.sort_by_key(|failure| place(failure.node));
+        turn.answer(Response::Why(WhyDone {
+            partition: self.key.partition,
+            owners: self.owners.to_vec(),
+            fallbacks: self.fallbacks.to_vec(),
+            testimonies: std::mem::take(&mut self.testimonies),
+            silent: std::mem::take(&mut self.silent),
+            took_ms: u32::try_from(took_ns.div_ceil(NS_PER_MS)).unwrap_or(u32::MAX),
+            unchanged_ms: turn.epochs.unchanged_ms(turn.now, &turn.view.epoch),
+        }));
+        Progress::Done
+    }
+}
+
+impl Machine for Why {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let left_ms = remaining_ms(turn.now, self.deadline_ns);
+        let deadline_ms = (left_ms / 2).clamp(1, limits::WHY_PATIENCE_MS);
+        turn.wake_at(turn.now.after_ms(deadline_ms.into()));
+        self.asked_ns = turn.now.mono_ns;
+        self.awaited = self.all();
+        for node in self.all() {
+            if node == turn.me {
+                self.own.start(turn);
+            } else if turn.reaches(node) {
+                let key = self.key.clone();
+                turn.send(node, PeerMessage::Explain { key, deadline_ms });
+            } else {
+                self.fail(node, OwnerCause::Unreachable);
+            }
+        }
+        self.judge(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        if let StoreEvent::Poisoned { .. } = event {
+            turn.answer(Response::Error { error: RequestError::Stopping });
+            return Progress::Done;
+        }
+        if self.own.hear(event) {
+            let testimony = self.own.testimony(turn, &self.all());
+            self.testimonies.push(testimony);
+            self.awaited.retain(|node| *node != turn.me);
+        }
+        self.judge(turn)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Explained { testimony, .. } if self.awaited.contains(&from) => {
+                self.awaited.retain(|node| *node != from);
+                // A node can testify only for itself.
+                self.testimonies.push(Testimony { node: from, ..*testimony });
+            }
+            PeerMessage::NotExplained { reason, .. } => self.fail(from, cause_of(reason)),
+            _ => {}
+        }
+        self.judge(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.fail(node, OwnerCause::Unreachable);
+        self.judge(turn)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        for node in self.awaited.clone() {
+            self.fail(node, OwnerCause::TimedOut);
+        }
+        self.judge(turn)
+    }
+}
+
+impl Engine {
+    /// A peer asks what this node knows about a key.
+    pub(crate) fn explain(&mut self, now: Now, from: NodeId, token: u64, key: RecordKey) {
+        match self.replica_room() {
+            Ok(()) => {
+                let explain = Box::new(Explain::new(from, token, key));
+                self.start(now, explain, None, Kind::Replica);
+            }
+            Err(reason) => self.send(from, token, PeerMessage::NotExplained { reason }),
+        }
+    }
+}
+
+/// Answers a peer that asks.
+#[derive(Clone)]
+pub(crate) struct Explain {
+    from: NodeId,
+    token: u64,
+    key: RecordKey,
+    witness: OwnTestimony,
+}
+
+impl Explain {
+    pub(crate) fn new(from: NodeId, token: u64, key: RecordKey) -> Explain {
+        let witness = OwnTestimony::new(key.clone(), key.key_hash());
+        Explain { from, token, key, witness }
+    }
+}
+
+impl Machine for Explain {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.witness.start(turn);
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        if let StoreEvent::Poisoned { .. } = event {
+            return Progress::Done;
+        }
+        if !self.witness.hear(event) {
+            return Progress::Waiting;
+        }
+        let mut others = turn.view.owners(self.key.class, self.key.partition);
+        others.extend(turn.view.holders(self.key.class, self.key.partition));
+        let testimony = Box::new(self.witness.testimony(turn, &others));
+        turn.reply(self.from, self.token, PeerMessage::Explained { testimony });
+        Progress::Done
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        // It sets no alarm: the store answers every request.
+        Progress::Waiting
+    }
+}
+
+/// What this node knows about a key: what its store answers, and the events that the engine remembers.
+#[derive(Clone)]
+struct OwnTestimony {
+    key: RecordKey,
+    hash: KeyHash,
+    owned: KeptCopy,
+    hinted: KeptCopy,
+    leaf: Option<LeafSum>,
+    refilling: bool,
+    /// How many answers of the store are missing.
+    awaited: u8,
+}
+
+impl OwnTestimony {
+    fn new(key: RecordKey, hash: KeyHash) -> OwnTestimony {
+        let unread = KeptCopy::Unread { cause: OwnerCause::Stopping };
+        let (owned, hinted) = (unread.clone(), unread);
+        OwnTestimony { key, hash, owned, hinted, leaf: None, refilling: false, awaited: 0 }
+    }
+
+    fn start(&mut self, turn: &mut Turn<'_>) {
+        let token = turn.token;
+        for space in [Space::Owned, Space::Hinted] {
+            self.awaited += 1;
+            turn.store(StoreRequest::Inspect { token, key: self.key.clone().in_space(space) });
+        }
+        let RecordKey { class, partition, .. } = self.key;
+        if turn.view.owns(turn.me, class, partition) {
+            self.awaited += 1;
+            turn.store(StoreRequest::Leaves { token, class, partition });
+        }
+    }
+
+    /// Takes an answer of the store. Returns whether it was the last one.
+    fn hear(&mut self, event: StoreEvent) -> bool {
+        match event {
+            StoreEvent::Inspected { inspection, refilling, .. } => {
+                self.refilling = refilling;
+                match inspection.space {
+                    Space::Owned => self.owned = kept(*inspection),
+                    Space::Hinted => self.hinted = kept(*inspection),
+                }
+            }
+            StoreEvent::Leaves { leaves, .. } => {
+                self.leaf = leaves.map(|leaves| LeafSum(leaves[leaf_of(self.hash)].0));
+            }
+            StoreEvent::Refused { reason, .. } => {
+                let refused = KeptCopy::Unread { cause: cause_of(refusal_of(reason)) };
+                for copy in [&mut self.owned, &mut self.hinted] {
+                    if matches!(copy, KeptCopy::Unread { .. }) {
+                        *copy = refused.clone();
+                    }
+                }
+            }
+            _ => return false,
+        }
+        self.awaited = self.awaited.saturating_sub(1);
+        self.awaited == 0
+    }
+
+    /// The testimony, with how this node has seen the `others`.
+    fn testimony(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
+        let Remembered { events, remembers_ms, up_ms } = turn.remembered(self.hash);
+        let others = others.iter().filter(|node| **node != turn.me);
+        let name = turn.view.layout().name();
+        Testimony {
+            node: turn.me,
+            now_ms: turn.now.wall_ms,
+            up_ms,
+            remembers_ms,
+            layout: LayoutLabel {
+                lineage: name.lineage,
+                version: name.version,
+                hash: LayoutHash(name.hash),
+            },
+            // A wiped node may not know yet that it is an owner.
+            refilling: self.refilling || turn.epochs.kept().lacks,
+            owned: self.owned.clone(),
+            hinted: self.hinted.clone(),
+            leaf: self.leaf,
+            peers: others.map(|node| turn.sight(*node)).collect(),
+            events,
+        }
+    }
+}
+
+fn kept(inspection: Inspection) -> KeptCopy {
+    let sequence = inspection.sequence.unwrap_or(0);
+    let place = inspection.location.map(|location| LogPlace {
+        segment: location.segment.0,
+        offset: location.offset,
+        length: location.length,
+    });
+    match &inspection.found {
+        Inspected::Absent => KeptCopy::Absent,
+        Inspected::Removed => KeptCopy::Removed { sequence },
+        Inspected::Damaged => KeptCopy::Damaged { sequence, place },
+        Inspected::Record(record) => KeptCopy::Record(record_of(record, &inspection, place)),
+    }
+}
+
+fn record_of(record: &Record, inspection: &Inspection, place: Option<LogPlace>) -> KeptRecord {
+    let set = &record.set;
+    let version = |(dot, version): &(kvorum_protocol::Dot, kvorum_protocol::Version)| KeptVersion {
+        dot: *dot,
+        operation: version.operation,
+        bytes: version.size(),
+        expires_at_ms: version.expires_at_ms,
+        open: version.is_open(),
+    };
+    let deletions = set.deletions().iter();
+    KeptRecord {
+        clock: set.clock().clone(),
+        versions: set.versions().iter().take(limits::WHY_VERSIONS).map(version).collect(),
+        live: u32::try_from(set.versions().len()).unwrap_or(u32::MAX),
+        deletions: deletions
+            .map(|(dot, deletion)| KeptDeletion { dot: *dot, operation: deletion.operation })
+            .collect(),
+        digest: LeafSum(set.live_digest().0),
+        sequence: inspection.sequence.unwrap_or(0),
+        synced: inspection.is_synced,
+        in_memory: inspection.was_in_memory,
+        place,
+        indexed: inspection.is_indexed,
+        actor: record.mark.map(|mark| mark.actor),
+        held_for: record.hinted_for.clone(),
+        spare: record.spare,
+        held_ms: inspection.held_ms,
+    }
+}

@@ -1,0 +1,765 @@
+//! Exchange (anti-entropy): two owners of the same partitions compare what they hold, and repair the keys that differ.
+//!
+//! Of each pair of owners the one with the lower id starts the exchanges, one for each class. [`PeerExchange`] drives
+//! [`kvorum_antientropy::Exchange`]: it compares the hash trees of the partitions that both own, then the keys below the leaves that
+//! differ. The peer answers each question from its store (`answer.rs`). [`PairRepair`] repairs one key: each owner merges what it
+//! lacks.
+//!
+//! - **When** ([`Exchanges`]): at an interval that grows with the number of such pairs; sooner after an exchange that found something or
+//!   was broken off, and when the peer comes up.
+//! - **No difference is repaired twice.** A node compares a partition in detail with one other owner at a time. A third owner is
+//!   refused as busy, and skips the partition.
+//! - **Limits.** One exchange for each peer and class, one partition at a time in each, and a number of repairs in flight for the whole
+//!   node. A slow or silent peer delays only its own exchange.
+
+pub(crate) mod answer;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use kvorum_antientropy::{
+    Answer, End, Exchange, KeyRepair, LeafKey, Leaves, Listed, Question, Refusal, Step, Sum,
+    limits as exchange,
+};
+use kvorum_protocol::message::{Happened, Nothing, RequestError, Response, TaskKind, Way};
+use kvorum_protocol::{Clock, EncodedSet, RecordKey, Space};
+use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
+use kvorum_store::{ContentsKey, ContentsPage, ContentsRange, Now, StoreEvent, StoreRequest};
+
+use crate::engine::Engine;
+use crate::engine::cluster::peers::stretched_ms;
+use crate::engine::cluster::view::{ClassPartition, ClusterView};
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::engine::replica::wrong_place;
+use crate::limits;
+use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
+
+impl Engine {
+    /// Starts the exchanges that are due.
+    pub(crate) fn start_exchanges(&mut self, now: Now) {
+        while let Some((peer, class)) = self.exchanges.take_due(now) {
+            let shared = self.exchanges.shared(&self.view, class, (self.me, peer));
+            if shared.is_empty() {
+                self.exchanges.compared(peer, class, &[]);
+            }
+            if shared.is_empty() || self.refill.awaits(peer) {
+                self.exchanges.end(now, peer, class, !shared.is_empty());
+            } else {
+                let exchange = PeerExchange::new(peer, class, scope(&self.view), shared.to_vec());
+                self.start(now, Box::new(exchange), None, Kind::Exchange);
+            }
+        }
+    }
+}
+
+/// When the next exchange of a class with a peer is due.
+#[derive(Clone, Copy, Debug, Default)]
+struct ExchangeTime {
+    next_ns: u64,
+    is_running: bool,
+}
+
+/// A peer compares a partition with this node in detail.
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    partition: ClassPartition,
+    until_ns: u64,
+}
+
+/// The state that all exchanges of this node share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Exchanges {
+    /// Milliseconds between two exchanges of owners that hold the same; 0 for no exchanges.
+    every_ms: u64,
+    is_paused: bool,
+    /// When the exchanges with each peer are due.
+    times: BTreeMap<(NodeId, ClassId), ExchangeTime>,
+    /// Partitions that no exchange has compared since the peer came up; `None` for all.
+    uncompared: BTreeMap<(NodeId, ClassId), Option<BTreeSet<PartitionId>>>,
+    /// Partitions that exchanges of this node compare in detail.
+    own_claims: BTreeMap<(NodeId, ClassId), ClassPartition>,
+    /// Partitions that exchanges of peers compare in detail.
+    claims: BTreeMap<NodeId, Claim>,
+    /// Keys that are being repaired.
+    repairing: BTreeSet<RecordKey>,
+    /// When the next exchange is due.
+    next_ns: Option<u64>,
+    /// The partitions that each peer and this node both own: kept, because every question needs them.
+    shared: BTreeMap<(NodeId, ClassId), Arc<[PartitionId]>>,
+}
+
+impl Exchanges {
+    pub(crate) fn new(every_ms: u64) -> Exchanges {
+        Exchanges { every_ms, ..Exchanges::default() }
+    }
+
+    /// The partitions of a class that this node owns together with a peer, ascending.
+    pub(crate) fn shared(
+        &mut self,
+        view: &ClusterView,
+        class: ClassId,
+        (me, peer): (NodeId, NodeId),
+    ) -> Arc<[PartitionId]> {
+        let make = || shared_partitions(view, class, me, peer).into();
+        self.shared.entry((peer, class)).or_insert_with(make).clone()
+    }
+
+    /// The layout may have changed.
+    pub(crate) fn forget_shared(&mut self) {
+        self.shared.clear();
+    }
+
+    /// Changes the interval.
+    pub(crate) fn set_every(
+        &mut self,
+        now: Now,
+        (me, view): (NodeId, &ClusterView),
+        every_ms: u64,
+        up: Vec<NodeId>,
+    ) {
+        self.every_ms = every_ms;
+        self.times.retain(|_, time| time.is_running);
+        for node in up {
+            self.rise(now, me, view, node);
+        }
+        self.update_next();
+    }
+
+    /// When [`Exchanges::take_due`] has something to give, in monotonic nanoseconds.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        self.next_ns
+    }
+
+    /// A peer is up. The next exchange with it is soon, because either may have missed writes.
+    pub(crate) fn rise(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
+        if self.every_ms == 0 || node < me {
+            return;
+        }
+        let next_ns = now.after_ms(self.soon_ms());
+        for class in view.layout().classes() {
+            self.times.entry((node, class.id())).or_default().next_ns = next_ns;
+            self.uncompared.insert((node, class.id()), None);
+        }
+        self.update_next();
+    }
+
+    /// The interval after an exchange that found something.
+    fn soon_ms(&self) -> u64 {
+        self.every_ms / limits::EXCHANGES_SOONER
+    }
+
+    /// The interval after an exchange that found nothing.
+    fn rest_ms(&self, class: ClassId) -> u64 {
+        let of_class = self.shared.iter().filter(|((_, of), _)| *of == class);
+        stretched_ms(self.every_ms, of_class.filter(|(_, shared)| !shared.is_empty()).count())
+    }
+
+    /// Starts no exchange from now on, or does so again.
+    pub(crate) fn pause(&mut self, paused: bool) {
+        self.is_paused = paused;
+        self.update_next();
+    }
+
+    fn update_next(&mut self) {
+        let waiting = self.times.values().filter(|time| !time.is_running && !self.is_paused);
+        self.next_ns = waiting.map(|time| time.next_ns).min();
+    }
+
+    /// An exchange that is due, and counts as running from now on.
+    pub(crate) fn take_due(&mut self, now: Now) -> Option<(NodeId, ClassId)> {
+        if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
+            return None;
+        }
+        let due = |time: &ExchangeTime| !time.is_running && time.next_ns <= now.mono_ns;
+        let first = self.times.iter_mut().find(|(_, time)| due(time));
+        let found = first.map(|(of, time)| {
+            time.is_running = true;
+            *of
+        });
+        self.update_next();
+        found
+    }
+
+    /// A peer is down. A running exchange with it ends by itself.
+    pub(crate) fn fall(&mut self, node: NodeId) {
+        self.times.retain(|(peer, _), time| *peer != node || time.is_running);
+        self.update_next();
+    }
+
+    /// An exchange has ended because the peer is down.
+    pub(crate) fn break_off(&mut self, peer: NodeId, class: ClassId) {
+        self.own_claims.remove(&(peer, class));
+        self.times.remove(&(peer, class));
+        self.update_next();
+    }
+
+    /// An exchange repaired all that it found. The partitions that it skipped are left to the next ones.
+    pub(crate) fn compared(&mut self, peer: NodeId, class: ClassId, passed_over: &[PartitionId]) {
+        let Some(left) = self.uncompared.get_mut(&(peer, class)) else { return };
+        let passed_over: BTreeSet<PartitionId> = passed_over.iter().copied().collect();
+        let still = left.as_ref().map_or(passed_over.clone(), |left| left & &passed_over);
+        if still.is_empty() {
+            self.uncompared.remove(&(peer, class));
+        } else {
+            *left = Some(still);
+        }
+    }
+
+    /// Whether some partition was not compared with a peer since it came up. Only the node that starts the exchanges knows.
+    pub(crate) fn is_uncompared(&self, peer: NodeId) -> bool {
+        self.uncompared.keys().any(|(node, _)| *node == peer)
+    }
+
+    /// An exchange has ended. The next one with that peer comes after the interval, or soon if there is more to do.
+    pub(crate) fn end(&mut self, now: Now, peer: NodeId, class: ClassId, is_soon: bool) {
+        self.own_claims.remove(&(peer, class));
+        let pause_ms = if is_soon { self.soon_ms() } else { self.rest_ms(class) };
+        if self.every_ms == 0 {
+            self.times.remove(&(peer, class));
+        } else {
+            let time = ExchangeTime { next_ns: now.after_ms(pause_ms), is_running: false };
+            self.times.insert((peer, class), time);
+        }
+        self.update_next();
+    }
+
+    /// Lets an exchange of this node compare a partition in detail, unless another exchange does.
+    pub(crate) fn claim(&mut self, now: Now, peer: NodeId, partition: ClassPartition) -> bool {
+        self.own_claims.remove(&(peer, partition.0));
+        let is_free = !self.is_claimed(now, None, partition) && !self.is_claimed_here(partition);
+        if is_free {
+            self.own_claims.insert((peer, partition.0), partition);
+        }
+        is_free
+    }
+
+    fn is_claimed_here(&self, partition: ClassPartition) -> bool {
+        self.own_claims.values().any(|claimed| *claimed == partition)
+    }
+
+    /// Lets a peer compare a partition in detail, unless another exchange does.
+    pub(crate) fn claim_for(&mut self, now: Now, peer: NodeId, partition: ClassPartition) -> bool {
+        let is_free =
+            !self.is_claimed(now, Some(peer), partition) && !self.is_claimed_here(partition);
+        if is_free {
+            let until_ns = now.after_ms(limits::EXCHANGE_SILENCE_MS);
+            self.claims.insert(peer, Claim { partition, until_ns });
+        }
+        is_free
+    }
+
+    fn is_claimed(&self, now: Now, but_by: Option<NodeId>, partition: ClassPartition) -> bool {
+        let mut others = self.claims.iter().filter(|(peer, _)| Some(**peer) != but_by);
+        others.any(|(_, claim)| claim.partition == partition && claim.until_ns > now.mono_ns)
+    }
+
+    /// A peer repairs keys of the partition that it has compared.
+    pub(crate) fn renew(&mut self, now: Now, peer: NodeId) {
+        let until_ns = now.after_ms(limits::EXCHANGE_SILENCE_MS);
+        self.claims.entry(peer).and_modify(|claim| claim.until_ns = until_ns);
+    }
+
+    /// A peer compares no partition in detail any more.
+    pub(crate) fn release(&mut self, peer: NodeId) {
+        self.claims.remove(&peer);
+    }
+
+    /// Whether this node may repair one more key at the same time.
+    pub(crate) fn may_repair(&self) -> bool {
+        self.repairing.len() < limits::EXCHANGE_REPAIRS
+    }
+
+    /// Claims a key for a repair. False if it is being repaired.
+    pub(crate) fn begin_repair(&mut self, key: &RecordKey) -> bool {
+        self.repairing.insert(key.clone())
+    }
+
+    /// The repair of a key has ended.
+    pub(crate) fn end_repair(&mut self, key: &RecordKey) {
+        self.repairing.remove(key);
+    }
+}
+
+/// The partitions of a class that both own, ascending.
+fn shared_partitions(
+    view: &ClusterView,
+    class: ClassId,
+    one: NodeId,
+    other: NodeId,
+) -> Vec<PartitionId> {
+    let is_shared = |partition: &PartitionId| {
+        let preference = view.layout().preference(class, *partition);
+        preference.is_some_and(|owners| owners.is_owner(one) && owners.is_owner(other))
+    };
+    view.layout().partitions().partitions().filter(is_shared).collect()
+}
+
+/// Identifies the hash trees and the layout of a node. Two owners compare their records only if both have the same.
+pub(crate) fn scope(view: &ClusterView) -> u64 {
+    let key = LeafKey::derived_from(&view.context_keys.current).id();
+    let layout = view.layout().name();
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&key.to_be_bytes());
+    hasher.update(layout.to_string().as_bytes());
+    let mut scope = [0; 8];
+    hasher.finalize_xof().fill(&mut scope);
+    u64::from_be_bytes(scope)
+}
+
+/// Checks that two nodes own a partition, and that the other one has the same scope.
+pub(crate) fn check_shared(
+    view: &ClusterView,
+    both: (NodeId, NodeId),
+    (class, partition): ClassPartition,
+    theirs: u64,
+) -> Result<(), Refusal> {
+    if theirs != scope(view) {
+        return Err(Refusal::OtherScope);
+    }
+    let owns = |node| view.owns(node, class, partition);
+    if owns(both.0) && owns(both.1) { Ok(()) } else { Err(Refusal::NotShared) }
+}
+
+/// The keys of a page that have live versions, and the last hash that the page covers.
+pub(crate) fn list_live(page: ContentsPage) -> (Vec<Listed>, KeyHash) {
+    let ContentsPage { keys, more } = page;
+    let last = keys.last().map(|last| last.hash);
+    let through = last.filter(|_| more).unwrap_or(KeyHash(u128::MAX));
+    let live = keys
+        .into_iter()
+        .filter_map(|ContentsKey { hash, key, tag }| Some(Listed { hash, tag: tag?, key }));
+    (live.collect(), through)
+}
+
+/// How far an exchange is.
+#[derive(Clone)]
+enum ExchangePhase {
+    /// The store or the peer was asked.
+    Comparing,
+    /// Trees differ. Writes in flight have time to arrive before the keys are compared.
+    Settling,
+    Repairing {
+        keys: VecDeque<KeyRepair>,
+        in_flight: usize,
+    },
+}
+
+/// An exchange with one peer, of all partitions of a class that both own.
+#[derive(Clone)]
+pub(crate) struct PeerExchange {
+    peer: NodeId,
+    class: ClassId,
+    exchange: Exchange,
+    phase: ExchangePhase,
+    /// The number of the last question. Answers to earlier ones are ignored.
+    question: u32,
+    /// Repairs that failed.
+    failed: u64,
+}
+
+impl PeerExchange {
+    fn new(peer: NodeId, class: ClassId, scope: u64, shared: Vec<PartitionId>) -> PeerExchange {
+        PeerExchange {
+            peer,
+            class,
+            exchange: Exchange::new(class, scope, shared),
+            phase: ExchangePhase::Comparing,
+            question: 0,
+            failed: 0,
+        }
+    }
+
+    /// Does the next steps, until one has to wait.
+    fn follow(&mut self, turn: &mut Turn<'_>, mut step: Step) -> Progress {
+        self.phase = ExchangePhase::Comparing;
+        let (token, class) = (turn.token, self.class);
+        loop {
+            match step {
+                Step::OwnRoots(partitions) => {
+                    turn.store(StoreRequest::Roots { token, class, partitions });
+                    return Progress::Waiting;
+                }
+                Step::Ask(question) => return self.ask(turn, question),
+                Step::Settle => {
+                    self.phase = ExchangePhase::Settling;
+                    turn.wake_at(
+                        turn.now.after_ms(turn.shrink.interval_ms(limits::EXCHANGE_SETTLE_MS)),
+                    );
+                    return Progress::Waiting;
+                }
+                Step::OwnLeaves(partition) => {
+                    self.tell_progress(turn, partition);
+                    if turn.exchanges.claim(turn.now, self.peer, (class, partition)) {
+                        turn.store(StoreRequest::Leaves { token, class, partition });
+                        return Progress::Waiting;
+                    }
+                    step = self.exchange.pass_over();
+                }
+                Step::OwnContents(partition, leaves, from) => {
+                    let range = self.range(turn, partition, leaves, from);
+                    turn.store(StoreRequest::Contents { token, range });
+                    return Progress::Waiting;
+                }
+                Step::Repair(repairs) => {
+                    self.phase = ExchangePhase::Repairing { keys: repairs.into(), in_flight: 0 };
+                    return self.repair_more(turn);
+                }
+                Step::End(end) => return self.end(turn, end == End::Compared),
+            }
+        }
+    }
+
+    /// Reports how many partitions come before this one.
+    fn tell_progress(&self, turn: &mut Turn<'_>, partition: PartitionId) {
+        let shared = self.exchange.shared();
+        let done = shared.partition_point(|other| *other < partition) as u64;
+        let name = (TaskKind::Exchanges, Some(self.peer));
+        turn.scheduler.reach(turn.now, name, done, shared.len() as u64);
+    }
+
+    fn range(
+        &self,
+        turn: &Turn<'_>,
+        partition: PartitionId,
+        leaves: Leaves,
+        from: KeyHash,
+    ) -> ContentsRange {
+        let (class, through) = (self.class, KeyHash(u128::MAX));
+        let limit = turn.shrink.size(exchange::PAGE_KEYS) as u32;
+        ContentsRange { class, partition, leaves, from, through, limit }
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, question: Question) -> Progress {
+        self.question += 1;
+        let (number, question) = (self.question, Box::new(question));
+        turn.send(self.peer, PeerMessage::Ask { number, question });
+        turn.wake_at(turn.now.after_ms(limits::EXCHANGE_SILENCE_MS));
+        Progress::Waiting
+    }
+
+    /// Starts as many repairs as may be in flight, and continues after the last.
+    fn repair_more(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let ExchangePhase::Repairing { keys, in_flight } = &mut self.phase else {
+            return Progress::Waiting;
+        };
+        if !turn.reaches(self.peer) {
+            keys.clear();
+            if *in_flight == 0 {
+                return self.end(turn, false);
+            }
+        }
+        // The peer's credit applies, and so does the limit of this node. One repair may always start, or an exchange would never
+        // continue that finds the whole limit used by others.
+        let most = turn.shrink.size(limits::EXCHANGE_REPAIRS).min(turn.peers.credit(self.peer));
+        while *in_flight == 0 || turn.exchanges.may_repair() && *in_flight < most {
+            if keys.is_empty() {
+                break;
+            }
+            if let Err(at_ns) = turn.begin_step(TaskKind::Exchanges, Some(self.peer)) {
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            let Some(repair) = keys.pop_front() else { break };
+            *in_flight += 1;
+            turn.start(0, Kind::Exchange, Box::new(PairRepair::new(self.peer, repair)));
+        }
+        if *in_flight > 0 {
+            // Each repair has a timeout of its own, and renews this node's claim at the peer.
+            turn.wake_at(turn.now.after_ms(limits::EXCHANGE_PATIENCE_MS));
+            return Progress::Waiting;
+        }
+        let step = self.exchange.repaired();
+        self.follow(turn, step)
+    }
+
+    fn end(&mut self, turn: &mut Turn<'_>, is_compared: bool) -> Progress {
+        turn.stats.exchanges += u64::from(is_compared);
+        if is_compared {
+            turn.note_compared(self.peer);
+        }
+        if is_compared && self.failed == 0 {
+            turn.exchanges.compared(self.peer, self.class, self.exchange.passed_over());
+        }
+        // A repair that failed would fail again in a second, so it is no reason to come back soon.
+        let has_more =
+            !self.exchange.passed_over().is_empty() || self.exchange.differing() > self.failed;
+        let is_soon = !is_compared || has_more;
+        if turn.reaches(self.peer) {
+            turn.exchanges.end(turn.now, self.peer, self.class, is_soon);
+        } else {
+            turn.exchanges.break_off(self.peer, self.class);
+        }
+        Progress::Done
+    }
+}
+
+impl Machine for PeerExchange {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.exchange.limit_suspects(turn.shrink.size(exchange::SUSPECTS));
+        let step = self.exchange.start();
+        self.follow(turn, step)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        let step = match event {
+            StoreEvent::Roots { roots, .. } => self.exchange.on_roots(roots),
+            StoreEvent::Leaves { leaves, .. } => {
+                self.exchange.on_leaves(leaves.map(|leaves| *leaves))
+            }
+            StoreEvent::Contents { result: Ok(page), .. } => {
+                let (listed, through) = list_live(page);
+                self.exchange.on_contents(listed, through)
+            }
+            StoreEvent::Contents { result: Err(_), .. } | StoreEvent::Refused { .. } => {
+                return self.end(turn, false);
+            }
+            StoreEvent::Poisoned { .. } => return Progress::Done,
+            _ => return Progress::Waiting,
+        };
+        self.follow(turn, step)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Answered { number, answer, .. }
+                if from == self.peer && number == self.question =>
+            {
+                // The same answer may arrive twice.
+                self.question += 1;
+                let is_refusal = matches!(*answer, Answer::Refused { .. });
+                turn.stats.exchange_refusals += u64::from(is_refusal);
+                let step = self.exchange.on_answer(*answer);
+                self.follow(turn, step)
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    /// A repair has ended.
+    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        if let ExchangePhase::Repairing { in_flight, .. } = &mut self.phase {
+            *in_flight -= 1;
+        }
+        self.failed += u64::from(matches!(response, Response::Error { .. }));
+        self.repair_more(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        let is_repairing =
+            matches!(self.phase, ExchangePhase::Repairing { in_flight, .. } if in_flight > 0);
+        match node == self.peer && !is_repairing {
+            true => self.end(turn, false),
+            false => Progress::Waiting,
+        }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match turn.peers.is_up(self.peer) {
+            true => turn.exchanges.end(turn.now, self.peer, self.class, true),
+            false => turn.exchanges.break_off(self.peer, self.class),
+        }
+        Progress::Done
+    }
+
+    fn carries_records(&self) -> bool {
+        // Its repairs do.
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.phase {
+            ExchangePhase::Comparing => self.end(turn, false),
+            ExchangePhase::Settling => {
+                let step = self.exchange.settled();
+                self.follow(turn, step)
+            }
+            ExchangePhase::Repairing { .. } => self.repair_more(turn),
+        }
+    }
+}
+
+/// How far the repair of a key is.
+#[derive(Clone)]
+enum PairPhase {
+    /// The own record is being read.
+    Reading,
+    /// The peer was sent the clock of this record. Its answer brings what is lacking here, and says whether it lacks anything.
+    Offered(Option<EncodedSet>),
+    /// What was lacking here is being merged. The peer gets the result if it `wants` it.
+    Taking { wants: bool },
+    /// What each lacked is not durable there yet.
+    Syncing { awaits_store: bool, awaits_peer: bool },
+}
+
+/// Repairs one key at two owners: each merges what it lacks. So no concurrent write is lost.
+///
+/// A record that cannot be repaired (refused, unreadable at both, too large when merged) counts as failed. The next exchange tries
+/// again.
+#[derive(Clone)]
+struct PairRepair {
+    peer: NodeId,
+    key: RecordKey,
+    /// The peer has no record.
+    is_lacking: bool,
+    /// The key is claimed for this repair. Another exchange may be repairing it.
+    is_claimed: bool,
+    phase: PairPhase,
+}
+
+impl PairRepair {
+    fn new(peer: NodeId, repair: KeyRepair) -> PairRepair {
+        let KeyRepair { key, is_lacking } = repair;
+        PairRepair { peer, key, is_lacking, is_claimed: false, phase: PairPhase::Reading }
+    }
+
+    fn end(&self, turn: &mut Turn<'_>, response: Response) -> Progress {
+        let keeps_claim = turn.has_planted(Planted::FailedRepairKeepsClaim)
+            && matches!(response, Response::Error { .. });
+        if self.is_claimed && !keeps_claim {
+            turn.exchanges.end_repair(&self.key);
+        }
+        turn.answer(response);
+        Progress::Done
+    }
+
+    fn fail(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.stats.exchange_failures += 1;
+        self.end(turn, Response::Error { error: RequestError::Other(0) })
+    }
+
+    /// The peer is overloaded: it gets no background work for some time.
+    fn spare(&self, turn: &mut Turn<'_>, for_ms: u32) -> Progress {
+        turn.scheduler.spare(turn.now, self.peer, for_ms);
+        self.fail(turn)
+    }
+
+    /// The own record was read. There is none, or none that can be read, if `held` is `None`.
+    fn offer(&mut self, turn: &mut Turn<'_>, held: Option<EncodedSet>) -> Progress {
+        if self.is_lacking {
+            // It may have been deleted since it was listed.
+            return self.give(turn, held.filter(|set| !set.is_tombstone()), false);
+        }
+        let clock = held.as_ref().map_or(Clock::EMPTY, |set| set.clock().clone());
+        let digest = Sum(held.as_ref().map_or(0, |set| set.live_digest().0));
+        let question = Box::new(Question::Offer { key: self.key.clone(), clock, digest });
+        turn.send(self.peer, PeerMessage::Ask { number: 0, question });
+        self.phase = PairPhase::Offered(held);
+        Progress::Waiting
+    }
+
+    /// Sends the peer what it lacks, and ends when nothing is to become durable.
+    fn give(
+        &mut self,
+        turn: &mut Turn<'_>,
+        set: Option<EncodedSet>,
+        awaits_store: bool,
+    ) -> Progress {
+        self.phase = PairPhase::Syncing { awaits_store, awaits_peer: set.is_some() };
+        if let Some(set) = set {
+            turn.charge(TaskKind::Exchanges, set.encoded().len());
+            let (key, deadline_ms) = (self.key.clone(), limits::REPAIR_DEADLINE_MS);
+            let way = Way::Exchange;
+            turn.send(self.peer, PeerMessage::Deliver { key, set, deadline_ms, way });
+        }
+        self.sync(turn)
+    }
+
+    fn sync(&self, turn: &mut Turn<'_>) -> Progress {
+        match self.phase {
+            PairPhase::Syncing { awaits_store: false, awaits_peer: false } => {
+                self.end(turn, Response::Done(Nothing {}))
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn hear_offered(&mut self, turn: &mut Turn<'_>, answer: Answer) -> Progress {
+        let PairPhase::Offered(held) = &mut self.phase else { return Progress::Waiting };
+        match answer {
+            Answer::Offered { set: None, wants } => {
+                let held = held.take().filter(|_| wants);
+                self.give(turn, held, false)
+            }
+            Answer::Offered { set: Some(set), wants } => {
+                self.phase = PairPhase::Taking { wants };
+                turn.merge(self.key.clone(), set);
+                Progress::Waiting
+            }
+            Answer::Refused { reason: Refusal::Overloaded } => {
+                self.spare(turn, limits::RETRY_AFTER_MS)
+            }
+            _ => self.fail(turn),
+        }
+    }
+}
+
+impl Machine for PairRepair {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // The peer may have listed a key under a partition that it does not belong to.
+        if wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]).is_some() {
+            return self.fail(turn);
+        }
+        self.is_claimed = turn.exchanges.begin_repair(&self.key);
+        if !self.is_claimed {
+            return self.end(turn, Response::Done(Nothing {}));
+        }
+        turn.wake_at(turn.now.after_ms(limits::EXCHANGE_SILENCE_MS));
+        turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match (&mut self.phase, event) {
+            (_, StoreEvent::Read { result, .. }) => self.offer(turn, result.unwrap_or_default()),
+            (PairPhase::Taking { wants }, StoreEvent::Applied { set, changed, .. }) => {
+                let wants = *wants;
+                if changed {
+                    turn.stats.exchange_taken += 1;
+                    let live = set.live();
+                    let (from, way) = (self.peer, Way::Exchange);
+                    turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
+                }
+                self.give(turn, Some(set).filter(|_| wants), true)
+            }
+            (PairPhase::Syncing { awaits_store, .. }, StoreEvent::Durable { .. }) => {
+                *awaits_store = false;
+                self.sync(turn)
+            }
+            (_, StoreEvent::Refused { .. }) => self.fail(turn),
+            (_, StoreEvent::Poisoned { .. }) => {
+                self.end(turn, Response::Error { error: RequestError::Stopping })
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match (&mut self.phase, message) {
+            _ if from != self.peer => Progress::Waiting,
+            (_, PeerMessage::Answered { answer, .. }) => self.hear_offered(turn, *answer),
+            (_, PeerMessage::Delivered { outcome: ReplicateOutcome::Refused { reason }, .. }) => {
+                match reason {
+                    ReplicaRefusal::Overloaded { retry_after_ms } => {
+                        self.spare(turn, retry_after_ms)
+                    }
+                    _ => self.fail(turn),
+                }
+            }
+            (PairPhase::Syncing { awaits_peer, .. }, PeerMessage::Delivered { .. }) => {
+                turn.stats.exchange_given += u64::from(std::mem::take(awaits_peer));
+                self.sync(turn)
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        if node == self.peer { self.fail(turn) } else { Progress::Waiting }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.fail(turn)
+    }
+}

@@ -1,0 +1,211 @@
+//! The asked side of an exchange: one question, one read of the store, one answer.
+
+use kvorum_antientropy::exchange::{Held, answer_contents, answer_leaves, answer_range};
+use kvorum_antientropy::limits::EXTRA_KEYS;
+use kvorum_antientropy::{Answer, Leaves, Question, Refusal, Sum, Transfer};
+use kvorum_protocol::{Clock, EncodedSet, Space};
+use kvorum_ring::{ClassId, NodeId, PartitionId};
+use kvorum_store::{
+    ContentsKey, ContentsRange, Now, ReadError, RecordsRange, StoreEvent, StoreRefusal,
+    StoreRequest, limits,
+};
+
+use crate::engine::Engine;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::replica::wrong_place;
+use crate::engine::sync::anti_entropy::{check_shared, scope};
+use crate::engine::sync::rebuild::page::RefillPage;
+use crate::peer_message::{PeerMessage, ReplicaRefusal};
+
+impl Engine {
+    /// Answers a peer's question: one of an exchange, or one of a refill.
+    pub(crate) fn answer_question(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        (token, number): (u64, u32),
+        question: Question,
+    ) {
+        if let Err(reason) = self.replica_room() {
+            let reason = match reason {
+                ReplicaRefusal::Stopping => Refusal::Stopping,
+                _ => Refusal::Overloaded,
+            };
+            let answer = Box::new(Answer::Refused { reason });
+            return self.send(from, token, PeerMessage::Answered { number, answer, credit: 1 });
+        }
+        let credit = self.credit(now, matches!(question, Question::Offer { .. }));
+        let asker = Asker { node: from, token, number, credit };
+        let machine: Box<dyn Machine> = match question {
+            Question::Records { class, partition, scope, after, through, held, sync_first } => {
+                let range = RecordsRange { class, partition, after, through };
+                Box::new(RefillPage::new(asker, range, scope, held, sync_first))
+            }
+            question => Box::new(ExchangeAnswer { asker, question }),
+        };
+        self.start(now, machine, None, Kind::Replica);
+    }
+}
+
+/// The peer that asked a question.
+#[derive(Clone, Copy)]
+pub(crate) struct Asker {
+    pub(crate) node: NodeId,
+    /// Its machine, and the number of the question there.
+    token: u64,
+    number: u32,
+    /// How many steps of background work it may have in flight here.
+    credit: u32,
+}
+
+impl Asker {
+    /// Answers the question.
+    pub(crate) fn answer(self, turn: &mut Turn<'_>, answer: Answer) -> Progress {
+        let Asker { node, token, number, credit } = self;
+        let answer = Box::new(answer);
+        turn.reply(node, token, PeerMessage::Answered { number, answer, credit });
+        Progress::Done
+    }
+
+    /// Refuses to answer it.
+    pub(crate) fn refuse(self, turn: &mut Turn<'_>, reason: Refusal) -> Progress {
+        self.answer(turn, Answer::Refused { reason })
+    }
+}
+
+/// The answer to a question of an exchange.
+#[derive(Clone)]
+struct ExchangeAnswer {
+    asker: Asker,
+    question: Question,
+}
+
+impl ExchangeAnswer {
+    /// What the store is to read for the answer.
+    fn request(&self, turn: &mut Turn<'_>) -> Result<StoreRequest, Refusal> {
+        let token = turn.token;
+        match &self.question {
+            Question::Range { class, scope: theirs, first, count, .. } => {
+                // The peer has ended its last detailed comparison.
+                turn.exchanges.release(self.asker.node);
+                if turn.refill.awaits(self.asker.node) {
+                    // The refill brings what is lacking here.
+                    return Err(Refusal::Busy);
+                }
+                if *theirs != scope(turn.view) {
+                    return Err(Refusal::OtherScope);
+                }
+                let pair = (turn.me, self.asker.node);
+                let shared = turn.exchanges.shared(turn.view, *class, pair);
+                let range = usize::try_from(*first).ok().zip(usize::try_from(*count).ok());
+                let partitions = range.and_then(|(first, count)| {
+                    shared.get(first..first.checked_add(count)?).map(<[PartitionId]>::to_vec)
+                });
+                let partitions = partitions.ok_or(Refusal::NotShared)?;
+                Ok(StoreRequest::Roots { token, class: *class, partitions })
+            }
+            Question::Leaves { class, partition, scope, .. } => {
+                self.claim(turn, *class, *partition, *scope)?;
+                Ok(StoreRequest::Leaves { token, class: *class, partition: *partition })
+            }
+            Question::Contents { class, partition, scope, leaves, from, through, .. } => {
+                self.claim(turn, *class, *partition, *scope)?;
+                let (class, partition, leaves) = (*class, *partition, Leaves(*leaves));
+                let (from, through) = (*from, *through);
+                let limit = turn.shrink.size(limits::CONTENTS_KEYS as usize) as u32;
+                let range = ContentsRange { class, partition, leaves, from, through, limit };
+                Ok(StoreRequest::Contents { token, range })
+            }
+            Question::Offer { key, .. } => {
+                turn.exchanges.renew(turn.now, self.asker.node);
+                match wrong_place(turn.me, turn.view, key, &[Space::Owned]) {
+                    Some(_) => Err(Refusal::NotShared),
+                    None => Ok(StoreRequest::Read { token, key: key.clone() }),
+                }
+            }
+            // `RefillPage` answers it.
+            Question::Records { .. } => Err(Refusal::Busy),
+        }
+    }
+
+    /// Lets the peer compare a partition in detail.
+    fn claim(
+        &self,
+        turn: &mut Turn<'_>,
+        class: ClassId,
+        partition: PartitionId,
+        theirs: u64,
+    ) -> Result<(), Refusal> {
+        check_shared(turn.view, (turn.me, self.asker.node), (class, partition), theirs)?;
+        let is_free = turn.exchanges.claim_for(turn.now, self.asker.node, (class, partition));
+        if is_free { Ok(()) } else { Err(Refusal::Busy) }
+    }
+
+    fn answer(&self, turn: &Turn<'_>, event: StoreEvent) -> Option<Answer> {
+        let refused = |reason| Answer::Refused { reason };
+        Some(match (&self.question, event) {
+            (Question::Range { sum, .. }, StoreEvent::Roots { roots, .. }) => {
+                answer_range(roots.as_deref(), *sum)
+            }
+            (Question::Leaves { leaves: theirs, .. }, StoreEvent::Leaves { leaves, .. }) => {
+                answer_leaves(leaves.map(|leaves| *leaves), theirs)
+            }
+            (
+                Question::Contents { keys, through, .. },
+                StoreEvent::Contents { result: Ok(page), .. },
+            ) => {
+                let held =
+                    page.keys.into_iter().map(|ContentsKey { hash, key, tag }| (hash, tag, key));
+                let most_extra = turn.shrink.size(EXTRA_KEYS);
+                answer_contents(&held.collect::<Vec<Held>>(), page.more, keys, *through, most_extra)
+            }
+            (Question::Offer { clock, digest, .. }, StoreEvent::Read { result, .. }) => {
+                offered(result, clock, *digest)
+            }
+            (_, StoreEvent::Contents { result: Err(_), .. }) => refused(Refusal::Damaged),
+            (_, StoreEvent::Refused { reason, .. }) => refused(match reason {
+                StoreRefusal::Closing => Refusal::Stopping,
+                _ => Refusal::Overloaded,
+            }),
+            _ => return None,
+        })
+    }
+}
+
+/// The answer to an offer, by what was read of the key here.
+fn offered(result: Result<Option<EncodedSet>, ReadError>, clock: &Clock, digest: Sum) -> Answer {
+    let Ok(held) = result else {
+        return Answer::Offered { set: None, wants: Transfer::of_damaged(clock).wants };
+    };
+    let set = held.as_ref().map(EncodedSet::set);
+    let Transfer { gives, wants } = Transfer::of(set, clock, digest);
+    Answer::Offered { set: held.filter(|_| gives), wants }
+}
+
+impl Machine for ExchangeAnswer {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.request(turn) {
+            Ok(request) => {
+                turn.store(request);
+                Progress::Waiting
+            }
+            Err(reason) => self.asker.refuse(turn, reason),
+        }
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        if let StoreEvent::Poisoned { .. } = event {
+            return Progress::Done;
+        }
+        match self.answer(turn, event) {
+            Some(answer) => self.asker.answer(turn, answer),
+            None => Progress::Waiting,
+        }
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        // It sets no alarm: the store answers every request.
+        Progress::Waiting
+    }
+}

@@ -1,0 +1,387 @@
+//! Healing of damaged records: the store reports a record that it cannot read, and the engine replaces it by the merge of what the
+//! other owners hold.
+//!
+//! An acknowledged write may have been in the damaged record and at one other owner. So the record counts as damaged until *every*
+//! other owner has answered: the answer of a third one alone could hide that write. What some of them hold is merged at once all the
+//! same, as one more copy. An owner whose own record is damaged, or that lost its log, has answered. One that cannot be reached, or
+//! cannot read its record at the moment, is asked again.
+//!
+//! If no owner holds anything, the fallbacks are asked for hints, and then the owners again: what is handed over meanwhile is found there.
+//! A record that nobody holds stays damaged. Its writes were acknowledged here, perhaps by this owner alone, so it must not count as
+//! absent. That holds of a tombstone which the others have reclaimed, too. The next write of the key ends it; a delete finds nothing to delete.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::{Happened, OwnerCause, TaskKind};
+use kvorum_protocol::{EncodedSet, RecordKey, Space, VersionSet};
+use kvorum_ring::NodeId;
+use kvorum_store::{DamageNotice, Now, StoreEvent, StoreRequest, StoreWrite};
+
+use crate::engine::Engine;
+use crate::engine::cluster::quorum::Quorum;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::options::Shrink;
+use crate::engine::sync::read_repair::Holdings;
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+impl Engine {
+    /// The store found damage. Hints are not healed: no owner holds a copy of them.
+    pub(crate) fn hear_damage(&mut self, now: Now, notice: &DamageNotice) {
+        match notice {
+            DamageNotice::Record { key, .. } | DamageNotice::Doubt { key } => {
+                if key.space == Space::Owned && self.damaged.add(now, key) {
+                    self.events.note(now, key.key_hash(), Happened::FoundDamaged);
+                }
+            }
+            DamageNotice::Unreadable { .. }
+            | DamageNotice::Segment { .. }
+            | DamageNotice::IndexRebuildStarted
+            | DamageNotice::IndexRebuilt { .. }
+            | DamageNotice::Tree { .. } => {}
+        }
+    }
+
+    /// Starts the attempts that are due.
+    pub(crate) fn start_healing(&mut self, now: Now) {
+        while let Some(key) = self.damaged.take_due(now) {
+            let heal = HealRecord { key, phase: HealPhase::Waiting };
+            self.start(now, Box::new(heal), None, Kind::Exchange);
+        }
+    }
+}
+
+/// How far the healing of a record is.
+#[derive(Clone)]
+enum HealPhase {
+    /// It waits for a step of background work.
+    Waiting,
+    /// Other nodes are being asked.
+    Asking { asked: Asked, nodes: Quorum, holdings: Holdings },
+    /// The merge of their records is being written.
+    Writing {
+        /// Every other owner has answered.
+        is_complete: bool,
+        /// No owner has a record, this one included.
+        is_absent: bool,
+    },
+}
+
+/// Who is asked, in this order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    Owners,
+    Fallbacks,
+    OwnersAgain,
+}
+
+/// One attempt to heal a record.
+#[derive(Clone)]
+struct HealRecord {
+    key: RecordKey,
+    phase: HealPhase,
+}
+
+impl HealRecord {
+    fn end(&self, turn: &mut Turn<'_>, outcome: HealOutcome) -> Progress {
+        turn.stats.healed += u64::from(outcome == HealOutcome::Healed);
+        turn.damaged.end(turn.now, &self.key, outcome);
+        let (done, total) = turn.damaged.progress();
+        turn.scheduler.reach(turn.now, (TaskKind::Healings, None), done, total);
+        Progress::Done
+    }
+
+    /// Asks the other owners, if the scheduler allows it.
+    fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // A former owner removes it. Healed, it might come back behind the handover.
+        if !turn.view.owners(self.key.class, self.key.partition).contains(&turn.me) {
+            return self.end(turn, HealOutcome::Hopeless);
+        }
+        if let Err(at_ns) = turn.begin_step(TaskKind::Healings, None) {
+            turn.wake_at(at_ns);
+            return Progress::Waiting;
+        }
+        self.ask(turn, Asked::Owners, Holdings::default())
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, asked: Asked, holdings: Holdings) -> Progress {
+        let RecordKey { class, partition, .. } = self.key;
+        let (mut nodes, space) = match asked {
+            Asked::Fallbacks => (turn.view.fallbacks(class, partition), Space::Hinted),
+            _ => (turn.view.owners(class, partition), Space::Owned),
+        };
+        let deadline_ms = limits::HEAL_DEADLINE_MS;
+        turn.wake_at(turn.now.after_ms(deadline_ms.into()));
+        nodes.retain(|node| *node != turn.me);
+        let nodes = Quorum::new(nodes.len(), &nodes, |node| turn.reaches(node));
+        for node in nodes.awaited() {
+            let key = self.key.clone().in_space(space);
+            turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
+        }
+        self.phase = HealPhase::Asking { asked, nodes, holdings };
+        self.write(turn)
+    }
+
+    /// Writes the merge once nobody is awaited any more.
+    fn write(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let HealPhase::Asking { asked, nodes, holdings } = &self.phase else {
+            return Progress::Waiting;
+        };
+        if !nodes.is_settled() {
+            return Progress::Waiting;
+        }
+        let is_complete = nodes.is_complete();
+        let has_fallbacks = || !turn.view.fallbacks(self.key.class, self.key.partition).is_empty();
+        let next = match asked {
+            Asked::Owners if holdings.merged().is_none() && has_fallbacks() => {
+                Some(Asked::Fallbacks)
+            }
+            Asked::Fallbacks => Some(Asked::OwnersAgain),
+            _ => None,
+        };
+        if let Some(next) = next.filter(|_| is_complete) {
+            return self.ask(turn, next, holdings.clone());
+        }
+        let write = match (holdings.merged().cloned(), is_complete) {
+            (None, false) => return self.end(turn, HealOutcome::Unfinished),
+            // The record is healed by what was written here since it was damaged, if anything was.
+            (None, true) => StoreWrite::Heal { set: EncodedSet::new(&VersionSet::empty()) },
+            (Some(set), false) => StoreWrite::Merge { set },
+            (Some(set), true) => StoreWrite::Heal { set },
+        };
+        self.phase = HealPhase::Writing { is_complete, is_absent: false };
+        let (token, key) = (turn.token, self.key.clone());
+        turn.store(StoreRequest::Write { token, key, hint: None, write });
+        Progress::Waiting
+    }
+}
+
+impl Machine for HealRecord {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.begin(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match (&mut self.phase, event) {
+            (HealPhase::Writing { is_absent, .. }, StoreEvent::Applied { set, .. }) => {
+                *is_absent = set.is_empty();
+                Progress::Waiting
+            }
+            (HealPhase::Writing { is_complete, is_absent }, StoreEvent::Durable { .. }) => {
+                let outcome = match (*is_complete, *is_absent) {
+                    (false, _) => HealOutcome::Unfinished,
+                    (true, true) => HealOutcome::Hopeless,
+                    (true, false) => HealOutcome::Healed,
+                };
+                self.end(turn, outcome)
+            }
+            (_, StoreEvent::Refused { .. }) => self.end(turn, HealOutcome::Unfinished),
+            (_, StoreEvent::Poisoned { .. }) => Progress::Done,
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        if let (
+            HealPhase::Asking { nodes, holdings, .. },
+            PeerMessage::Fetched { outcome, transient, .. },
+        ) = (&mut self.phase, message)
+            && nodes.awaits(from)
+        {
+            match holdings.take(from, outcome) {
+                Ok(()) if transient => nodes.fail(from, OwnerCause::Damaged),
+                Ok(()) => nodes.count(from),
+                Err(cause) => nodes.fail(from, cause),
+            }
+        }
+        self.write(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        if let HealPhase::Asking { nodes, .. } = &mut self.phase {
+            nodes.fail(node, OwnerCause::Unreachable);
+        }
+        self.write(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match &mut self.phase {
+            HealPhase::Waiting => return self.begin(turn),
+            HealPhase::Asking { nodes, .. } => nodes.expire(),
+            HealPhase::Writing { .. } => {}
+        }
+        self.write(turn)
+    }
+}
+
+/// How an attempt to heal a record ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum HealOutcome {
+    /// The merge of all other owners is durable here.
+    Healed,
+    /// Another attempt would change nothing: nobody has a record, or this node is no owner any more.
+    Hopeless,
+    /// A node did not answer, or the store refused the write.
+    Unfinished,
+}
+
+/// A damaged record.
+#[derive(Clone, Copy, Debug)]
+struct DamagedRecord {
+    /// The pause after the next unfinished attempt.
+    pause_ms: u64,
+    /// When the next attempt is due; `None` while one is running.
+    due_ns: Option<u64>,
+    /// The store reported it again during the attempt, so there may be a record that can be healed.
+    is_reported_again: bool,
+}
+
+impl DamagedRecord {
+    fn due(now: Now) -> DamagedRecord {
+        DamagedRecord {
+            pause_ms: limits::HEAL_REST_MS,
+            due_ns: Some(now.mono_ns),
+            is_reported_again: false,
+        }
+    }
+}
+
+/// All damaged records of this node that are known.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DamagedRecords {
+    records: BTreeMap<RecordKey, DamagedRecord>,
+    due: BTreeSet<(u64, RecordKey)>,
+    /// Running attempts.
+    in_flight: usize,
+    /// Records that were removed from the list since it was last empty.
+    done: usize,
+    shrink: Shrink,
+}
+
+impl DamagedRecords {
+    pub(crate) fn new(shrink: Shrink) -> DamagedRecords {
+        DamagedRecords { shrink, ..DamagedRecords::default() }
+    }
+
+    /// Adds a record, and returns whether it is new. If the list is full, the next scrub finds the record again.
+    pub(crate) fn add(&mut self, now: Now, key: &RecordKey) -> bool {
+        if let Some(record) = self.records.get_mut(key) {
+            record.is_reported_again = record.due_ns.is_none();
+            return false;
+        }
+        if self.records.is_empty() {
+            self.done = 0;
+        }
+        if self.records.len() < limits::HEALS {
+            self.records.insert(key.clone(), DamagedRecord::due(now));
+            self.due.insert((now.mono_ns, key.clone()));
+        }
+        true
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    /// How many records were removed since the list was last empty, and how many it has had since.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        (self.done as u64, (self.done + self.records.len()) as u64)
+    }
+
+    /// When the next attempt may start, in monotonic nanoseconds.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        let has_room = self.in_flight < self.shrink.size(limits::HEALS_AT_ONCE);
+        self.due.first().map(|(due_ns, _)| *due_ns).filter(|_| has_room)
+    }
+
+    /// The next record for which an attempt is due, and counts as running from now on.
+    pub(crate) fn take_due(&mut self, now: Now) -> Option<RecordKey> {
+        self.next_ns().filter(|next_ns| *next_ns <= now.mono_ns)?;
+        let (_, key) = self.due.pop_first()?;
+        if let Some(record) = self.records.get_mut(&key) {
+            record.due_ns = None;
+        }
+        self.in_flight += 1;
+        Some(key)
+    }
+
+    /// An attempt has ended.
+    pub(crate) fn end(&mut self, now: Now, key: &RecordKey, outcome: HealOutcome) {
+        self.in_flight -= 1;
+        match (outcome, self.records.get_mut(key)) {
+            (HealOutcome::Unfinished, Some(record)) => {
+                let due_ns = now.after_ms(self.shrink.interval_ms(record.pause_ms));
+                record.due_ns = Some(due_ns);
+                record.pause_ms = (record.pause_ms * 2).min(limits::HEAL_REST_LONGEST_MS);
+                self.due.insert((due_ns, key.clone()));
+            }
+            (HealOutcome::Hopeless, Some(record)) if record.is_reported_again => {
+                *record = DamagedRecord::due(now);
+                self.due.insert((now.mono_ns, key.clone()));
+            }
+            _ => self.done += usize::from(self.records.remove(key).is_some()),
+        }
+    }
+
+    /// A peer is up. It may be the one that was missing, so all pauses end.
+    pub(crate) fn rise(&mut self, now: Now) {
+        for (_, key) in std::mem::take(&mut self.due) {
+            if let Some(record) = self.records.get_mut(&key) {
+                *record = DamagedRecord::due(now);
+                self.due.insert((now.mono_ns, key));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::{Key, RecordKey};
+    use kvorum_ring::{ClassId, PartitionCount};
+    use kvorum_store::Now;
+
+    use super::{DamagedRecords, HealOutcome};
+    use crate::limits;
+
+    fn key(number: usize) -> RecordKey {
+        let key = Key::new(number.to_be_bytes().to_vec()).unwrap();
+        RecordKey::new(ClassId(0), PartitionCount::default(), "b".parse().unwrap(), key)
+    }
+
+    #[test]
+    fn few_are_tried_at_once_and_what_comes_to_nothing_rests_longer_and_longer() {
+        let (mut records, mut now) = (DamagedRecords::default(), Now::default());
+        for number in 0..limits::HEALS + 9 {
+            records.add(now, &key(number));
+        }
+        records.add(now, &key(0));
+        assert_eq!(records.len(), limits::HEALS, "bounded, and each once");
+        let taken: Vec<RecordKey> = std::iter::from_fn(|| records.take_due(now)).collect();
+        assert_eq!((taken.len(), records.next_ns()), (limits::HEALS_AT_ONCE, None));
+        taken[1..].iter().for_each(|key| records.end(now, key, HealOutcome::Healed));
+        assert_eq!(records.len(), limits::HEALS - taken.len() + 1);
+        while let Some(key) = records.take_due(now) {
+            records.end(now, &key, HealOutcome::Hopeless);
+        }
+        assert_eq!(records.len(), 1);
+        // What is said to be damaged once more while it is asked for may be there by now.
+        records.add(now, &taken[0]);
+        records.end(now, &taken[0], HealOutcome::Hopeless);
+        assert_eq!(records.take_due(now).as_ref(), Some(&taken[0]));
+        let mut rests = Vec::new();
+        for _ in 0..20 {
+            records.end(now, &taken[0], HealOutcome::Unfinished);
+            assert_eq!(records.take_due(now), None);
+            let due_ns = records.next_ns().unwrap();
+            rests.push(due_ns - now.mono_ns);
+            now.mono_ns = due_ns;
+            assert_eq!(records.take_due(now).as_ref(), Some(&taken[0]));
+        }
+        assert!(rests.is_sorted() && rests[1] > rests[0]);
+        assert_eq!(rests[19], limits::HEAL_REST_LONGEST_MS * 1_000_000);
+        records.end(now, &taken[0], HealOutcome::Unfinished);
+        records.rise(now);
+        assert_eq!(records.take_due(now).as_ref(), Some(&taken[0]), "a peer is back");
+    }
+}

@@ -1,0 +1,416 @@
+//! Hint delivery: a fallback writes each of its hints to the owner that it is for, and then deletes it here.
+//!
+//! A hint is the copy of a write that a fallback holds for an owner that lacked it. Delivery to an owner starts when the owner comes
+//! up, when a hint for it is stored here, and when a damaged hint can be read again. Hints are on disk, so a restart resumes their
+//! delivery.
+//!
+//! ```text
+//!   OwnerDelivery   lists the hints for one owner, a page at a time in the order of their keys
+//!     └─ HintDelivery   for each: read it, send it, wait until it is durable at the owner, delete it here
+//! ```
+//!
+//! The owner limits how many deliveries are in flight: each of its answers carries a credit. The scheduler (`pace.rs`) limits how many
+//! start in a second. After a pass over the list that delivered something comes another one, because hints may have been added behind
+//! it. Delivery ends with a pass that finds nothing.
+//!
+//! - **A hint fails** because of its record: it stays in the list, and the others are delivered. A later pass tries it again, after a
+//!   pause that doubles until something is delivered. A record that cannot be read leaves the list until the store can read it.
+//! - **The owner fails**: it is full, overloaded or silent. Then the hint that it refused is sent again after each pause, and nothing
+//!   else until it is durable there. New hints do not shorten this pause. They shorten the pause after a hint that failed.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kvorum_protocol::message::{
+    Happened, Nothing, OwnerCause, RequestError, Response, TaskKind, Way,
+};
+use kvorum_protocol::{EncodedSet, RecordKey, Space};
+use kvorum_ring::NodeId;
+use kvorum_store::{Now, ReadError, StoreEvent, StoreRequest};
+
+use crate::engine::Engine;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::engine::replica::cause_of;
+use crate::limits;
+use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
+
+impl Engine {
+    /// Delivers the hints for an owner, if it is up.
+    pub(crate) fn deliver_hints(&mut self, now: Now, target: NodeId) {
+        if self.view.epoch.gone.contains(&target) {
+            return self.strays.look_soon(now);
+        }
+        if self.stopped || self.scheduler.is_paused(TaskKind::Hints) || !self.peers.is_up(target) {
+            return;
+        }
+        let delivery = self.hint_deliveries.get(&target).filter(|token| self.machines.has(**token));
+        if let Some(token) = delivery.copied() {
+            return self.turn(now, token, |machine, turn| machine.on_hinted(turn));
+        }
+        let delivery = Box::new(OwnerDelivery::new(target));
+        let token = self.start(now, delivery, None, Kind::Delivery);
+        self.hint_deliveries.insert(target, token);
+    }
+}
+
+/// What is known of the list of hints.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum HintList {
+    /// The store is reading a page.
+    Reading,
+    /// There are more hints behind the page.
+    More,
+    /// The page is the last one.
+    Ended,
+}
+
+/// Delivers all hints for one owner.
+#[derive(Clone)]
+pub(crate) struct OwnerDelivery {
+    target: NodeId,
+    /// Listed hints that are not in flight yet.
+    page: VecDeque<RecordKey>,
+    /// The last key that was listed.
+    after: Option<RecordKey>,
+    list: HintList,
+    /// The list may be incomplete: the store has not read all of its hints since it was opened.
+    is_incomplete: bool,
+    /// By the number of the delivery.
+    in_flight: BTreeMap<usize, RecordKey>,
+    /// Deliveries of this pass: those that were started, and those that failed because of their record.
+    started: usize,
+    failed: usize,
+    is_pausing: bool,
+    /// The owner refused its last delivery, or did not answer it.
+    is_refused: bool,
+    /// The length of the next pause.
+    pause_ms: u64,
+}
+
+impl OwnerDelivery {
+    pub(crate) fn new(target: NodeId) -> OwnerDelivery {
+        OwnerDelivery {
+            target,
+            page: VecDeque::new(),
+            after: None,
+            list: HintList::Reading,
+            is_incomplete: false,
+            in_flight: BTreeMap::new(),
+            started: 0,
+            failed: 0,
+            is_pausing: false,
+            is_refused: false,
+            pause_ms: limits::DELIVERY_REST_MS,
+        }
+    }
+
+    fn list_next(&mut self, turn: &mut Turn<'_>) {
+        self.list = HintList::Reading;
+        let (token, target, after) = (turn.token, self.target, self.after.clone());
+        let limit = turn.shrink.size(limits::HINT_PAGE);
+        turn.store(StoreRequest::Hints { token, target, after, limit });
+    }
+
+    fn begin_pass(&mut self, turn: &mut Turn<'_>) {
+        (self.started, self.failed, self.after) = (0, 0, None);
+        self.list_next(turn);
+    }
+
+    fn pause(&mut self, turn: &mut Turn<'_>, at_least_ms: u64) {
+        self.is_pausing = true;
+        let pause_ms = turn.shrink.interval_ms(self.pause_ms).max(at_least_ms);
+        turn.wake_at(turn.now.after_ms(pause_ms));
+        self.pause_ms = (self.pause_ms * 2).min(limits::DELIVERY_REST_LONGEST_MS);
+    }
+
+    /// Starts as many deliveries as the owner takes now.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.scheduler.is_paused(TaskKind::Hints) || !turn.reaches(self.target) {
+            // Deliveries in flight end by themselves.
+            return Progress::Done;
+        }
+        if self.is_pausing {
+            return Progress::Waiting;
+        }
+        let credit = if self.is_refused { 1 } else { turn.peers.credit(self.target) };
+        while self.in_flight.len() < credit && !self.page.is_empty() {
+            if let Err(at_ns) = turn.begin_step(TaskKind::Hints, Some(self.target)) {
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            let Some(key) = self.page.pop_front() else { break };
+            self.in_flight.insert(self.started, key.clone());
+            let delivery = Box::new(HintDelivery::new(self.target, key));
+            turn.start(self.started, Kind::Delivery, delivery);
+            self.started += 1;
+        }
+        match self.list {
+            HintList::More if self.page.is_empty() && turn.has_planted(Planted::FirstPageAlone) => {
+                return Progress::Done;
+            }
+            HintList::More if self.page.is_empty() => self.list_next(turn),
+            HintList::Ended if self.is_page_done() => return self.end_pass(turn),
+            HintList::Reading | HintList::More | HintList::Ended => {}
+        }
+        Progress::Waiting
+    }
+
+    /// Whether every listed hint was delivered or has failed.
+    fn is_page_done(&self) -> bool {
+        self.page.is_empty() && self.in_flight.is_empty()
+    }
+
+    fn fail(&mut self, turn: &mut Turn<'_>, key: RecordKey, error: &RequestError) {
+        turn.stats.hints_undelivered += 1;
+        let at_least_ms = match error {
+            RequestError::Overloaded { retry_after_ms } => u64::from(*retry_after_ms),
+            RequestError::DeadlineExceeded | RequestError::DiskFull | RequestError::Stopping => 0,
+            // Because of the record, which stays in the list.
+            _ => {
+                self.failed += 1;
+                return;
+            }
+        };
+        self.page.push_front(key);
+        self.is_refused = true;
+        if !self.is_pausing {
+            self.pause(turn, at_least_ms);
+        }
+    }
+
+    fn end_pass(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let is_last = self.failed == 0 && turn.has_planted(Planted::SingleHintPass);
+        if (self.started == 0 || is_last) && !self.is_incomplete {
+            return Progress::Done;
+        }
+        match self.failed > 0 || self.started == 0 {
+            true => self.pause(turn, 0),
+            false => self.begin_pass(turn),
+        }
+        Progress::Waiting
+    }
+}
+
+impl Machine for OwnerDelivery {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.begin_pass(turn);
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Hints { keys, more, unread, .. } => {
+                if let Some(last) = keys.last() {
+                    self.after = Some(last.clone());
+                }
+                self.page.extend(keys);
+                self.list = if more { HintList::More } else { HintList::Ended };
+                self.is_incomplete = unread;
+                self.go_on(turn)
+            }
+            StoreEvent::Refused { .. } => {
+                self.list = HintList::More;
+                self.pause(turn, 0);
+                Progress::Waiting
+            }
+            StoreEvent::Poisoned { .. } => Progress::Done,
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, _node: NodeId) -> Progress {
+        self.go_on(turn)
+    }
+
+    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+        let key = self.in_flight.remove(&index).expect("a delivery ends once");
+        match response {
+            Response::Error { error } => self.fail(turn, key, &error),
+            _ => (self.pause_ms, self.is_refused) = (limits::DELIVERY_REST_MS, false),
+        }
+        self.go_on(turn)
+    }
+
+    fn on_hinted(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.is_pausing && !self.is_refused {
+            let soon_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::DELIVERY_REST_MS));
+            turn.wake_at(turn.alarm_ns.map_or(soon_ns, |alarm_ns| alarm_ns.min(soon_ns)));
+        }
+        Progress::Waiting
+    }
+
+    fn carries_records(&self) -> bool {
+        // Its deliveries do.
+        false
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.move_on()
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_pausing = false;
+        if self.list == HintList::Ended && self.is_page_done() {
+            self.begin_pass(turn);
+            return Progress::Waiting;
+        }
+        self.go_on(turn)
+    }
+}
+
+/// How far the delivery of a hint is.
+#[derive(Clone)]
+enum DeliveryPhase {
+    Reading,
+    /// The owner has not answered.
+    Sent(EncodedSet),
+    /// It is durable at the owner.
+    Deleting,
+}
+
+/// Delivers one hint to one owner.
+#[derive(Clone)]
+pub(crate) struct HintDelivery {
+    target: NodeId,
+    key: RecordKey,
+    phase: DeliveryPhase,
+}
+
+impl HintDelivery {
+    pub(crate) fn new(target: NodeId, key: RecordKey) -> HintDelivery {
+        HintDelivery { target, key, phase: DeliveryPhase::Reading }
+    }
+
+    fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
+        if !turn.reaches(self.target) {
+            return end(turn, Some(RequestError::Stopping));
+        }
+        if !turn.view.owns(self.target, self.key.class, self.key.partition) {
+            // It goes to the owners of today.
+            turn.strays.look_soon(turn.now);
+            return end(turn, Some(RequestError::WrongLayout));
+        }
+        turn.charge(TaskKind::Hints, set.encoded().len());
+        let deadline_ms = limits::DELIVERY_DEADLINE_MS;
+        let key = self.key.clone().in_space(Space::Owned);
+        let way = Way::Hint;
+        let deliver = PeerMessage::Deliver { key, set: set.clone(), deadline_ms, way };
+        turn.send(self.target, deliver);
+        turn.wake_at(turn.now.after_ms(deadline_ms.into()));
+        match turn.has_planted(Planted::HintForgottenEarly) {
+            true => self.delete(turn, set),
+            false => self.phase = DeliveryPhase::Sent(set),
+        }
+        Progress::Waiting
+    }
+
+    /// The owner has it durably. Until then this may be the only copy. What was merged into the hint since it was sent stays, and is
+    /// delivered later.
+    fn delete(&mut self, turn: &mut Turn<'_>, set: EncodedSet) {
+        self.phase = DeliveryPhase::Deleting;
+        turn.peers.hand_over();
+        let (token, key, target) = (turn.token, self.key.clone(), self.target);
+        turn.store(match turn.has_planted(Planted::DeliveryRemovesHint) {
+            true => StoreRequest::Remove { token, key },
+            false => StoreRequest::EndHint { token, key, target, set },
+        });
+    }
+
+    fn refused(&self, turn: &mut Turn<'_>, reason: ReplicaRefusal) -> Progress {
+        self.note_undelivered(turn, cause_of(reason));
+        let error = match reason {
+            ReplicaRefusal::Overloaded { retry_after_ms } => {
+                RequestError::Overloaded { retry_after_ms }
+            }
+            ReplicaRefusal::Late => RequestError::DeadlineExceeded,
+            ReplicaRefusal::DiskFull => RequestError::DiskFull,
+            ReplicaRefusal::Stopping => RequestError::Stopping,
+            _ => RequestError::WrongLayout,
+        };
+        end(turn, Some(error))
+    }
+
+    fn note_undelivered(&self, turn: &mut Turn<'_>, cause: OwnerCause) {
+        let to = self.target;
+        turn.note(self.key.key_hash(), Happened::HintUndelivered { to, cause });
+    }
+}
+
+/// Ends a delivery, which has failed if there is an error.
+fn end(turn: &mut Turn<'_>, error: Option<RequestError>) -> Progress {
+    turn.answer(match error {
+        Some(error) => Response::Error { error },
+        None => Response::Done(Nothing {}),
+    });
+    Progress::Done
+}
+
+impl Machine for HintDelivery {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match (&self.phase, event) {
+            (DeliveryPhase::Reading, StoreEvent::Read { result, .. }) => match result {
+                Ok(Some(set)) => self.send(turn, set),
+                // It was delivered or dropped meanwhile.
+                Ok(None) => end(turn, None),
+                // It may be readable later, so it stays.
+                Err(ReadError::Damaged | ReadError::IndexDamaged | ReadError::Unreadable) => {
+                    end(turn, Some(RequestError::Damaged))
+                }
+            },
+            (DeliveryPhase::Deleting, StoreEvent::Durable { .. }) => end(turn, None),
+            (_, StoreEvent::Refused { .. }) => {
+                end(turn, Some(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS }))
+            }
+            (_, StoreEvent::Poisoned { .. }) => end(turn, Some(RequestError::Stopping)),
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        let (DeliveryPhase::Sent(set), PeerMessage::Delivered { outcome, .. }) =
+            (&self.phase, message)
+        else {
+            return Progress::Waiting;
+        };
+        match outcome {
+            _ if from != self.target => {}
+            ReplicateOutcome::Refused { reason } => return self.refused(turn, reason),
+            ReplicateOutcome::Durable => {
+                turn.stats.hints_delivered += 1;
+                turn.note(self.key.key_hash(), Happened::HintDelivered { to: self.target });
+                let set = set.clone();
+                self.delete(turn, set);
+            }
+        }
+        Progress::Waiting
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        match node == self.target && matches!(self.phase, DeliveryPhase::Sent(_)) {
+            true => {
+                self.note_undelivered(turn, OwnerCause::Unreachable);
+                end(turn, Some(RequestError::Stopping))
+            }
+            false => Progress::Waiting,
+        }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.phase {
+            DeliveryPhase::Sent(_) => {
+                // The owner is slow, or does not receive what is sent. One delivery at a time shows which.
+                turn.peers.grant(self.target, 1);
+                self.note_undelivered(turn, OwnerCause::TimedOut);
+                end(turn, Some(RequestError::DeadlineExceeded))
+            }
+            // The store answers every request.
+            DeliveryPhase::Reading | DeliveryPhase::Deleting => Progress::Waiting,
+        }
+    }
+}

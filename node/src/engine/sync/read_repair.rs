@@ -1,0 +1,160 @@
+//! What each owner holds of a key, as far as it said, and the merge of it all.
+
+use kvorum_protocol::message::{OwnerCause, Way};
+use kvorum_protocol::{EncodedSet, RecordKey, VersionSet};
+use kvorum_ring::NodeId;
+
+use crate::engine::kernel::machine::{Turn, remaining_ms};
+use crate::engine::replica::cause_of;
+use crate::limits;
+use crate::peer_message::{FetchOutcome, PeerMessage};
+
+/// What one owner holds.
+#[derive(Clone)]
+pub(crate) enum Holding {
+    Nothing,
+    Damaged,
+    Set(EncodedSet),
+}
+
+impl Holding {
+    /// Whether the owner lacks something of the merge.
+    ///
+    /// A bare tombstone is nothing that an owner without a record lacks. It may have reclaimed that very tombstone, and would get it
+    /// back with every repair.
+    pub(crate) fn is_behind(&self, merged: &EncodedSet) -> bool {
+        match self {
+            Holding::Nothing => !merged.is_tombstone(),
+            Holding::Damaged => true,
+            Holding::Set(set) => set != merged,
+        }
+    }
+}
+
+/// See the module's page.
+#[derive(Clone, Default)]
+pub(crate) struct Holdings {
+    answers: Vec<(NodeId, Holding)>,
+    merged: Option<EncodedSet>,
+}
+
+impl Holdings {
+    /// Takes what an owner answered when it was asked for its record.
+    ///
+    /// # Errors
+    /// It refused, or the merge would not fit into one record. The owner is then not counted among those that answered.
+    pub(crate) fn take(&mut self, node: NodeId, outcome: FetchOutcome) -> Result<(), OwnerCause> {
+        match outcome {
+            FetchOutcome::Held { set } => return self.holds(node, set),
+            FetchOutcome::Absent => self.holds_nothing(node),
+            FetchOutcome::Damaged => self.is_damaged(node),
+            FetchOutcome::Refused { reason } => return Err(cause_of(reason)),
+            // It was not asked for a digest.
+            FetchOutcome::Digest { .. } => return Err(OwnerCause::Damaged),
+        }
+        Ok(())
+    }
+
+    /// An owner holds this set.
+    ///
+    /// # Errors
+    /// The merge would not fit into one record. The owner is then not counted among those that answered.
+    pub(crate) fn holds(&mut self, node: NodeId, set: EncodedSet) -> Result<(), OwnerCause> {
+        self.adds(&set)?;
+        self.answers.push((node, Holding::Set(set)));
+        Ok(())
+    }
+
+    /// A fallback holds this set.
+    ///
+    /// # Errors
+    /// As above.
+    pub(crate) fn adds(&mut self, set: &EncodedSet) -> Result<(), OwnerCause> {
+        self.merged = Some(match &self.merged {
+            None => set.clone(),
+            Some(merged) if merged == set => set.clone(),
+            Some(merged) => {
+                EncodedSet::bounded(&merged.merge(set)).map_err(|_| OwnerCause::Oversized)?
+            }
+        });
+        Ok(())
+    }
+
+    /// An owner has no record.
+    pub(crate) fn holds_nothing(&mut self, node: NodeId) {
+        self.answers.push((node, Holding::Nothing));
+    }
+
+    /// An owner cannot read its record.
+    pub(crate) fn is_damaged(&mut self, node: NodeId) {
+        self.answers.push((node, Holding::Damaged));
+    }
+
+    /// An owner holds what it was sent. Told once for each owner: a second time would undo what [`Holdings::repair`] noted since.
+    pub(crate) fn was_given(&mut self, node: NodeId, given: &EncodedSet) {
+        self.answers.retain(|(owner, _)| *owner != node);
+        self.answers.push((node, Holding::Set(given.clone())));
+    }
+
+    /// Whether every owner that answered holds exactly the merge.
+    pub(crate) fn agree(&self) -> bool {
+        let holds_all = |holding: &Holding| match (holding, &self.merged) {
+            (Holding::Set(set), Some(merged)) => set == merged,
+            (holding, merged) => matches!(holding, Holding::Nothing) && merged.is_none(),
+        };
+        self.answers.iter().all(|(_, holding)| holds_all(holding))
+    }
+
+    /// The merge; `None` when nobody has a record.
+    pub(crate) fn merged(&self) -> Option<&EncodedSet> {
+        self.merged.as_ref()
+    }
+
+    /// The owners that answered, in the order of their answers.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = (NodeId, &Holding)> {
+        self.answers.iter().map(|(node, holding)| (*node, holding))
+    }
+
+    /// Replaces the merge by a tombstone if all its values had expired by this time, in milliseconds since 1970.
+    pub(crate) fn expire(&mut self, by_ms: u64) {
+        if let Some(tombstone) = self.merged().and_then(|merged| merged.set().expired(by_ms)) {
+            self.merged = Some(EncodedSet::new(&tombstone));
+        }
+    }
+
+    /// Whether the merge shows anything.
+    pub(crate) fn is_found(&self, finds: impl Fn(&VersionSet) -> bool) -> bool {
+        self.merged.as_ref().is_some_and(|merged| finds(merged))
+    }
+
+    /// Read repair: sends the merge to every owner that is behind. Nobody waits for the answers, and nobody is sent the same merge
+    /// twice. A repair has a deadline of its own, because the last answer may come at the deadline of the get.
+    pub(crate) fn repair(&mut self, turn: &mut Turn<'_>, key: &RecordKey) {
+        let Some(merged) = &self.merged else { return };
+        let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
+        for (node, holding) in &mut self.answers {
+            if holding.is_behind(merged) && turn.reaches(*node) {
+                turn.stats.repairs += 1;
+                give(turn, *node, key, merged, (Way::ReadRepair, deadline_ns));
+                *holding = Holding::Set(merged.clone());
+            }
+        }
+    }
+}
+
+/// Has one owner, which may be this node, merge a set.
+pub(crate) fn give(
+    turn: &mut Turn<'_>,
+    node: NodeId,
+    key: &RecordKey,
+    set: &EncodedSet,
+    (way, deadline_ns): (Way, u64),
+) {
+    let (key, set) = (key.clone(), set.clone());
+    if node == turn.me {
+        turn.merge(key, set);
+    } else {
+        let deadline_ms = remaining_ms(turn.now, deadline_ns);
+        turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way });
+    }
+}

@@ -1,0 +1,125 @@
+//! An owner's side of handing over: it says which of a page of records it lacks.
+//!
+//! It reads the same range in the order of its index, which costs a fraction of looking each key up. The reading counts as background work
+//! here, because the former owner does not see this node's clients.
+
+use std::collections::BTreeMap;
+
+use kvorum_protocol::SetDigest;
+use kvorum_protocol::message::TaskKind;
+use kvorum_ring::NodeId;
+use kvorum_store::{Now, RecordsRange, StoreEvent, StoreRequest};
+
+use crate::engine::Engine;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::sync::rebuild::page::effort;
+use crate::peer_message::{OfferedPage, PeerMessage};
+
+/// Who offers: the node, its machine, and the number of the offer there.
+type Offerer = (NodeId, u64, u32);
+
+impl Engine {
+    /// Answers a former owner.
+    pub(in crate::engine) fn answer_offer(&mut self, now: Now, from: Offerer, page: OfferedPage) {
+        let OfferedPage { class, partition, after, through, records } = page;
+        let is_paused = self.scheduler.is_paused(TaskKind::Moves);
+        if self.replica_room().is_err() || is_paused || !self.view.owns(self.me, class, partition) {
+            return self.send(
+                from.0,
+                from.1,
+                PeerMessage::Lacking { number: from.2, places: None },
+            );
+        }
+        let range = Some(RecordsRange { class, partition, after, through });
+        let count = records.len();
+        let places = records.into_iter().zip(0..);
+        let lacking: BTreeMap<_, _> =
+            places.map(|((hash, it), place)| (hash, (place, it))).collect();
+        if lacking.len() < count {
+            // Two keys with one hash are not told apart here.
+            let places = Some((0..).take(count).collect());
+            return self.send(from.0, from.1, PeerMessage::Lacking { number: from.2, places });
+        }
+        let answer = OfferAnswer { from, range, lacking, read: 0 };
+        self.start(now, Box::new(answer), None, Kind::Replica);
+    }
+}
+
+/// See the module's page.
+#[derive(Clone)]
+struct OfferAnswer {
+    from: Offerer,
+    /// What is still to be read.
+    range: Option<RecordsRange>,
+    /// What was offered and not found yet, each with its place in the page.
+    lacking: BTreeMap<u128, (u32, SetDigest)>,
+    /// Bytes of work for which no step was taken yet.
+    read: usize,
+}
+
+impl OfferAnswer {
+    /// Reads on, or waits until what was read is durable.
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.is_step(self.read) {
+            if let Err(at_ns) = turn.begin_step(TaskKind::Moves, Some(self.from.0)) {
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            turn.charge(TaskKind::Moves, std::mem::take(&mut self.read));
+        }
+        let token = turn.token;
+        turn.store(match self.range.clone() {
+            Some(range) => StoreRequest::Records { token, range },
+            None => StoreRequest::Sync { token },
+        });
+        Progress::Waiting
+    }
+
+    fn answer(&self, turn: &mut Turn<'_>, places: Option<Vec<u32>>) -> Progress {
+        let (node, token, number) = self.from;
+        turn.reply(node, token, PeerMessage::Lacking { number, places });
+        Progress::Done
+    }
+}
+
+impl Machine for OfferAnswer {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.go_on(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Records { result: Ok(page), .. } => {
+                self.read += effort(&page.records);
+                for (key, set) in &page.records {
+                    let hash = key.key_hash().0;
+                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == set.digest()) {
+                        self.lacking.remove(&hash);
+                    }
+                }
+                let rest = self.range.take().filter(|range| page.through != range.through);
+                let rest = rest.zip(page.through);
+                self.range = rest.map(|(range, last)| RecordsRange { after: Some(last), ..range });
+                self.go_on(turn)
+            }
+            StoreEvent::Durable { .. } => {
+                self.answer(turn, Some(self.lacking.values().map(|(place, _)| *place).collect()))
+            }
+            StoreEvent::Poisoned { .. } => Progress::Done,
+            _ => self.answer(turn, None),
+        }
+    }
+
+    fn on_epoch(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Done
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.go_on(turn)
+    }
+}

@@ -1,0 +1,147 @@
+//! One stray on its way to the owners that lack it, and its removal here.
+
+use kvorum_protocol::message::{Happened, Nothing, RequestError, Response, TaskKind, Way};
+use kvorum_protocol::{EncodedSet, RecordKey, Space};
+use kvorum_ring::NodeId;
+use kvorum_store::{ReadError, StoreEvent, StoreRequest};
+
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::planted::Planted;
+use crate::limits;
+use crate::peer_message::{PeerMessage, ReplicateOutcome};
+
+/// See the module's page.
+#[derive(Clone)]
+pub(super) struct Handing {
+    key: RecordKey,
+    /// None until it was read.
+    set: Option<EncodedSet>,
+    /// Owners that do not have it durably yet.
+    awaited: Owners,
+    /// One of them will not, so it stays here.
+    has_failed: bool,
+}
+
+impl Handing {
+    pub(super) fn new(key: RecordKey, set: Option<EncodedSet>, to: Owners) -> Handing {
+        Handing { key, set, awaited: to, has_failed: false }
+    }
+
+    /// Those who can be reached get it, whether or not all can.
+    fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
+        self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node))
+            && !turn.has_planted(Planted::HandoverSkipsUnreachable);
+        self.awaited.retain(|node| turn.reaches(*node));
+        let way = if self.key.space == Space::Owned { Way::HandOver } else { Way::Hint };
+        let deadline_ms = limits::DELIVERY_DEADLINE_MS;
+        for node in &self.awaited {
+            let (key, set) = (self.key.clone().in_space(Space::Owned), set.clone());
+            turn.charge(TaskKind::Moves, set.encoded().len());
+            match *node == turn.me {
+                true => turn.merge(key, set),
+                false => turn.send(*node, PeerMessage::Deliver { key, set, deadline_ms, way }),
+            }
+        }
+        if !self.awaited.is_empty() && !self.awaited.contains(&turn.me) {
+            turn.wake_at(turn.now.after_ms(deadline_ms.into()));
+        }
+        self.set = Some(set);
+        self.judge(turn)
+    }
+
+    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, is_durable: bool) -> Progress {
+        if self.set.is_none() || !self.awaited.contains(&node) {
+            return Progress::Waiting;
+        }
+        self.awaited.retain(|other| *other != node);
+        self.has_failed |= !is_durable;
+        if is_durable && node != turn.me && self.key.space == Space::Hinted {
+            turn.note(self.key.key_hash(), Happened::HintDelivered { to: node });
+        }
+        self.judge(turn)
+    }
+
+    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
+        let Some(set) = self.set.as_ref().filter(|_| self.awaited.is_empty()) else {
+            return Progress::Waiting;
+        };
+        if self.has_failed || turn.is_behind() {
+            return end(turn, false);
+        }
+        turn.alarm_ns = None;
+        turn.peers.hand_over();
+        let (token, key, digest) = (turn.token, self.key.clone(), set.digest());
+        turn.store(StoreRequest::Release { token, key, digest });
+        Progress::Waiting
+    }
+
+    fn removed(&self, turn: &mut Turn<'_>) -> Progress {
+        match self.key.space {
+            Space::Owned => turn.stats.handed_over += 1,
+            Space::Hinted => turn.stats.hints_readdressed += 1,
+        }
+        turn.epochs.count(self.set.as_ref().map_or(0, |set| set.encoded().len()));
+        end(turn, true)
+    }
+}
+
+fn end(turn: &mut Turn<'_>, is_removed: bool) -> Progress {
+    turn.answer(match is_removed {
+        true => Response::Done(Nothing {}),
+        false => Response::Error { error: RequestError::Moved },
+    });
+    Progress::Done
+}
+
+impl Machine for Handing {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.set.take() {
+            Some(set) => self.send(turn, set),
+            None => {
+                turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
+                Progress::Waiting
+            }
+        }
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Read { result: Ok(Some(set)), .. } => self.send(turn, set),
+            // It was delivered meanwhile.
+            StoreEvent::Read { result: Ok(None), .. } => end(turn, true),
+            // Nothing is left of it that could be handed over.
+            StoreEvent::Read { result: Err(ReadError::Damaged), .. }
+                if self.key.space == Space::Owned =>
+            {
+                self.awaited.clear();
+                turn.store(StoreRequest::Remove { token: turn.token, key: self.key.clone() });
+                Progress::Waiting
+            }
+            StoreEvent::Applied { set, changed: true, .. } => {
+                let merged = Happened::Merged { from: turn.me, way: Way::Hint, live: set.live() };
+                turn.note(self.key.key_hash(), merged);
+                Progress::Waiting
+            }
+            StoreEvent::Durable { .. } if self.awaited.is_empty() => self.removed(turn),
+            StoreEvent::Durable { .. } => self.hear(turn, turn.me, true),
+            StoreEvent::Read { result: Err(_), .. }
+            | StoreEvent::Refused { .. }
+            | StoreEvent::Poisoned { .. } => end(turn, false),
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        let PeerMessage::Delivered { outcome, .. } = message else { return Progress::Waiting };
+        self.hear(turn, from, outcome == ReplicateOutcome::Durable)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.hear(turn, node, false)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        end(turn, false)
+    }
+}

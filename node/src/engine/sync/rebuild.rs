@@ -1,0 +1,473 @@
+//! Reading everything that other nodes hold of some partitions. A node does so for two reasons.
+//!
+//! - **Refill.** It lost records, and cannot tell which. Until it has read the other owners, its "no record" counts for no quorum, or a
+//!   damaged log would hide acknowledged writes. The store reports the loss, again at every start until the refill has ended.
+//! - **Copying.** A new layout gives it partitions. It reads their old owners, and has done its duty then.
+//!
+//! ```text
+//!   RefillWalk     one for each other node (`sources.rs`); its steps are [`kvorum_antientropy::Walk`]
+//!     ├─ RefillPage     at that node: reads a page of records, and returns those that the asking node lacks
+//!     └─ RefillRecord   merges one of them here
+//!   RefillEnd      after the last walk: waits for the disk, and tells the store that its absences count again
+//! ```
+//!
+//! *Every* source is read, tombstones included, each at its own pace. The walk with one that is away continues from the same place when
+//! it is back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins a
+//! refill anew, too, but transfers only what is still lacking. Copying goes on where it was a few seconds before.
+//!
+//! During a refill no exchange runs with an owner whose walk has not ended: it would transfer the same records again.
+//!
+//! # When a source loses data, all sources are read again
+//! Sources are read at different times. A record can reach a source that was read already, and then disappear from one that was not. So
+//! all walks start over when this node learns that a source may have lost records which it has not read yet:
+//!
+//! - **The source is declared lost** before its walk has ended.
+//! - **The source is being rebuilt**, and its page is the first one to report that rebuild.
+//! - **The source answers a refill for the first time.** It may have coordinated a write that this node acknowledged before its own loss,
+//!   and dropped its unsynced copy in a crash. It syncs before this answer, so later crashes drop no such write. Copying does not need
+//!   this, because the new epoch has ended all earlier writes.
+//!
+//! No node waits for another's rebuild, so two owners can refill from each other. A repeated walk transfers only missing records.
+
+pub(crate) mod page;
+mod sources;
+mod walk;
+
+use std::collections::BTreeMap;
+
+use kvorum_antientropy::Walk;
+use kvorum_protocol::Run;
+use kvorum_protocol::message::TaskKind;
+use kvorum_ring::NodeId;
+use kvorum_store::Now;
+
+use crate::engine::Engine;
+use crate::engine::cluster::view::ClassPartition;
+use crate::engine::kernel::registry::Kind;
+use crate::engine::options::Shrink;
+use crate::engine::planted::Planted;
+use crate::engine::sync::anti_entropy::scope;
+use crate::engine::sync::rebuild::sources::{Reason, sources};
+use crate::engine::sync::rebuild::walk::{Bookmark, RefillEnd, RefillWalk};
+use crate::epoch::Walked;
+use crate::limits;
+
+impl Engine {
+    /// The store lost records, and cannot tell which.
+    pub(crate) fn begin_refilling(&mut self, now: Now, run: Run) {
+        self.refill.run = Some(run);
+        self.epochs.lose(self.view.epoch.has_owner(self.me));
+        self.plan_walks(now);
+        if self.view.epoch.number > 0 {
+            self.strays.look(now);
+        }
+    }
+
+    /// Begins the walks anew, unless they are still for the same purpose.
+    pub(crate) fn plan_walks(&mut self, now: Now) {
+        let (epoch, run) = (&self.view.epoch, self.refill.run);
+        let has_to_copy = epoch.target().is_some() && !self.epochs.kept().is_done();
+        let purpose = (run.is_some() || has_to_copy).then(|| Purpose {
+            run,
+            scope: scope(&self.view),
+            since: epoch.since,
+            is_resting: epoch.is_resting(),
+        });
+        self.refill.is_outdated = false;
+        if purpose == self.refill.purpose {
+            let is_planted = Planted::CountsIncompleteSource.is_armed(self.options.planted);
+            let mut lost = self.refill.others.iter().filter(|(node, _)| epoch.gone.contains(node));
+            if lost.any(|(_, owner)| owner.state != WalkState::Done) && !is_planted {
+                self.refill.start_over();
+            }
+            return self.refill.others.retain(|node, _| !epoch.gone.contains(node));
+        }
+        let skips_former = Planted::RefillsOwnRow.is_armed(self.options.planted);
+        let reason = purpose.map(|_| match run {
+            None => Reason::Copying,
+            Some(_) if epoch.former().is_some() && !skips_former => Reason::LostFromFormer,
+            Some(_) => Reason::Lost,
+        });
+        self.refill.purpose = purpose;
+        self.begin_walks(now, reason);
+    }
+
+    fn begin_walks(&mut self, now: Now, reason: Option<Reason>) {
+        let of = |reason| sources(&self.view, self.me, reason, self.options.planted);
+        let (kept, sources) = (self.epochs.kept(), reason.map(of).unwrap_or_default());
+        let is_same_copy =
+            reason == Some(Reason::Copying) && kept.epoch.since == self.view.epoch.since;
+        // A bookmark is void if one of its sources was declared lost since.
+        let has_sources = kept.walked.iter().all(|walked| sources.contains_key(&walked.node))
+            || Planted::CountsIncompleteSource.is_armed(self.options.planted);
+        let walked = if is_same_copy && has_sources { &kept.walked[..] } else { &[] };
+        self.refill.answers.clear();
+        self.refill.begin(now, reason, (sources, walked), &self.peers.all_up());
+    }
+
+    /// Reads all sources again from their first partitions. What their answers have reported stays known.
+    fn repeat_walks(&mut self, now: Now, reason: Reason) {
+        let sources = sources(&self.view, self.me, reason, self.options.planted);
+        self.refill.begin(now, Some(reason), (sources, &[]), &self.peers.all_up());
+    }
+
+    /// Starts the walks that are due, and what follows the last.
+    pub(crate) fn start_refill(&mut self, now: Now) {
+        if self.refill.is_outdated {
+            self.plan_walks(now);
+        }
+        if let Some(reason) = self.refill.reason.filter(|_| self.refill.must_start_over) {
+            self.repeat_walks(now, reason);
+        }
+        let is_early = Planted::RefilledByOne.is_armed(self.options.planted);
+        if self.refill.reason == Some(Reason::LostFromFormer) && self.refill.take_end(is_early) {
+            self.begin_walks(now, Some(Reason::Lost));
+        }
+        while let Some(due) = self.refill.take_due(now) {
+            self.start(
+                now,
+                Box::new(RefillWalk::new(due, self.refill.kind())),
+                None,
+                Kind::Exchange,
+            );
+        }
+        if let Some(walked) = self.refill.take_walked(now) {
+            let bookmark = Bookmark { attempt: self.refill.attempt, walked };
+            self.start(now, Box::new(bookmark), None, Kind::Exchange);
+        }
+        if self.refill.take_end(is_early) {
+            let end = RefillEnd { attempt: self.refill.attempt, run: self.refill.run };
+            self.start(now, Box::new(end), None, Kind::Exchange);
+        }
+    }
+}
+
+/// What walks are made for. When it changes, they begin anew.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Purpose {
+    run: Option<Run>,
+    /// Of the layout by which partitions were assigned.
+    scope: u64,
+    /// Of the epoch.
+    since: u64,
+    is_resting: bool,
+}
+
+/// Where the walk with one owner stands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum WalkState {
+    /// The owner is down.
+    Away,
+    /// It starts or resumes at this time, in monotonic nanoseconds.
+    Due(u64),
+    Running,
+    /// Everything that the owner holds is here.
+    Done,
+}
+
+/// The refill from one owner.
+#[derive(Clone, Debug)]
+struct OwnerRefill {
+    state: WalkState,
+    /// Where the walk resumes after a break. The pages before are here again, and later writes arrive as usual.
+    walk: Walk,
+    /// Where in the list of its partitions it began.
+    first: u32,
+    /// How many were done when it first put one off, and so left that order.
+    in_order: Option<usize>,
+}
+
+impl OwnerRefill {
+    /// Partitions that were read.
+    fn done(&self) -> usize {
+        if self.state == WalkState::Done { self.walk.total() } else { self.walk.done() }
+    }
+}
+
+/// A walk that is due.
+#[derive(Clone, Debug)]
+struct DueWalk {
+    attempt: u64,
+    peer: NodeId,
+    walk: Walk,
+}
+
+/// The walks of this node, if there are any.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Refill {
+    shrink: Shrink,
+    /// Counts the times that they began. Earlier ones end.
+    attempt: u64,
+    /// The run of the store that began with a loss. `None` if it has all its records.
+    run: Option<Run>,
+    purpose: Option<Purpose>,
+    reason: Option<Reason>,
+    others: BTreeMap<NodeId, OwnerRefill>,
+    /// The sources that have answered, each with the last rebuild that it has reported.
+    answers: BTreeMap<NodeId, Option<u64>>,
+    /// A source may have lost records. The walks start over at the end of the engine's turn.
+    must_start_over: bool,
+    /// All are complete, and the store is waited for.
+    is_ending: bool,
+    /// They have ended, and there may be another purpose.
+    is_outdated: bool,
+    /// When it is next kept how far the copying is, in monotonic nanoseconds.
+    bookmark_ns: u64,
+}
+
+impl Refill {
+    pub(crate) fn new(shrink: Shrink) -> Refill {
+        Refill { shrink, ..Refill::default() }
+    }
+
+    fn begin(
+        &mut self,
+        now: Now,
+        reason: Option<Reason>,
+        (sources, walked): (BTreeMap<NodeId, Vec<ClassPartition>>, &[Walked]),
+        up: &[NodeId],
+    ) {
+        let (count, scope) = (sources.len(), self.purpose.map_or(0, |purpose| purpose.scope));
+        let others = sources.into_iter().enumerate().map(|(number, (node, mut places))| {
+            // Each walk begins elsewhere, so that the owners seldom send the same records.
+            let anew = Walked { node, first: (places.len() * number / count) as u32, count: 0 };
+            let fits = |it: &&Walked| it.node == node && (it.first as usize) < places.len();
+            let Walked { first, count, .. } = *walked.iter().find(fits).unwrap_or(&anew);
+            places.rotate_left(first as usize);
+            let walk = Walk::new(scope, places.into()).behind(count as usize);
+            let state =
+                if up.contains(&node) { WalkState::Due(now.mono_ns) } else { WalkState::Away };
+            (node, OwnerRefill { state, walk, first, in_order: None })
+        });
+        self.others = others.collect();
+        self.bookmark_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
+        (self.attempt, self.reason, self.is_ending) = (self.attempt + 1, reason, false);
+        self.must_start_over = false;
+    }
+
+    /// Voids the running walks and all that they have read.
+    fn start_over(&mut self) {
+        (self.attempt, self.must_start_over) = (self.attempt + 1, true);
+    }
+
+    /// Whether a source needs no first answer, or has given it.
+    fn has_answered(&self, source: NodeId) -> bool {
+        !self.is_refilling() || self.answers.contains_key(&source)
+    }
+
+    /// A source has sent a page, during a `rebuild` of its own or not. See the module's page.
+    fn note_answer(&mut self, source: NodeId, rebuild: Option<u64>) {
+        let is_first = !self.has_answered(source);
+        let known = self.answers.entry(source).or_default();
+        let is_new_rebuild = rebuild.is_some() && std::mem::replace(known, rebuild) != rebuild;
+        // While a source has not answered, the walks have to start over later anyway.
+        if (is_first || is_new_rebuild) && self.others.keys().all(|node| self.has_answered(*node)) {
+            self.start_over();
+        }
+    }
+
+    /// Whether a walk of this attempt is to continue.
+    fn is_current(&self, attempt: u64) -> bool {
+        self.attempt == attempt
+    }
+
+    /// Whether the store may lack records that it had.
+    pub(crate) fn is_refilling(&self) -> bool {
+        self.run.is_some()
+    }
+
+    /// The same, and it is not being told the opposite.
+    pub(crate) fn will_refill(&self) -> bool {
+        self.is_refilling() && !self.is_ending
+    }
+
+    /// What the walks count as.
+    pub(crate) fn kind(&self) -> TaskKind {
+        if self.is_refilling() { TaskKind::Refills } else { TaskKind::Moves }
+    }
+
+    /// Whether records that this owner holds may have been lost here.
+    pub(crate) fn awaits(&self, node: NodeId) -> bool {
+        let owner = self.others.get(&node).filter(|_| self.is_refilling());
+        owner.is_some_and(|owner| owner.state != WalkState::Done)
+    }
+
+    /// An owner is up.
+    pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
+        if let Some(OwnerRefill { state: state @ WalkState::Away, .. }) = self.others.get_mut(&node)
+        {
+            *state = WalkState::Due(now.mono_ns);
+        }
+    }
+
+    /// An owner is down. A running walk with it ends by itself.
+    pub(crate) fn fall(&mut self, node: NodeId) {
+        if let Some(OwnerRefill { state: state @ WalkState::Due(_), .. }) =
+            self.others.get_mut(&node)
+        {
+            *state = WalkState::Away;
+        }
+    }
+
+    /// When the next walk is due, in monotonic nanoseconds.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        let due = self.others.values().filter_map(|owner| match owner.state {
+            WalkState::Due(at_ns) => Some(at_ns),
+            _ => None,
+        });
+        due.min()
+    }
+
+    /// The next walk that is due, and counts as running from now on.
+    fn take_due(&mut self, now: Now) -> Option<DueWalk> {
+        let is_due =
+            |state: WalkState| matches!(state, WalkState::Due(at_ns) if at_ns <= now.mono_ns);
+        let (peer, owner) = self.others.iter_mut().find(|(_, owner)| is_due(owner.state))?;
+        owner.state = WalkState::Running;
+        Some(DueWalk { attempt: self.attempt, peer: *peer, walk: owner.walk.clone() })
+    }
+
+    /// Keeps the place at which a walk resumes.
+    fn save(&mut self, peer: NodeId, walk: &Walk) {
+        if let Some(owner) = self.others.get_mut(&peer) {
+            owner.walk = walk.clone();
+        }
+    }
+
+    /// A walk puts a partition off.
+    fn postpone(&mut self, peer: NodeId) {
+        if let Some(owner) = self.others.get_mut(&peer) {
+            owner.in_order.get_or_insert(owner.walk.done());
+        }
+    }
+
+    /// How far the copying is, if it is time to keep that.
+    fn take_walked(&mut self, now: Now) -> Option<Vec<Walked>> {
+        if self.reason != Some(Reason::Copying) || now.mono_ns < self.bookmark_ns {
+            return None;
+        }
+        self.bookmark_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
+        let walked = |(node, owner): (&NodeId, &OwnerRefill)| {
+            let count = owner.in_order.unwrap_or(owner.done()) as u32;
+            Walked { node: *node, first: owner.first, count }
+        };
+        Some(self.others.iter().map(walked).collect())
+    }
+
+    /// A walk is complete.
+    fn end_walk(&mut self, peer: NodeId) {
+        if let Some(owner) = self.others.get_mut(&peer) {
+            owner.state = WalkState::Done;
+        }
+    }
+
+    /// A walk was broken off.
+    fn break_off(&mut self, now: Now, peer: NodeId, is_up: bool) {
+        if let Some(owner) = self.others.get_mut(&peer) {
+            owner.state = match is_up {
+                true => {
+                    WalkState::Due(now.after_ms(self.shrink.interval_ms(limits::REFILL_REST_MS)))
+                }
+                false => WalkState::Away,
+            };
+        }
+    }
+
+    /// True once, when all walks are complete. With `is_early`, a planted bug, one is enough.
+    fn take_end(&mut self, is_early: bool) -> bool {
+        if self.reason.is_none() || self.is_ending {
+            return false;
+        }
+        let are_done = || self.others.values().map(|owner| owner.state == WalkState::Done);
+        self.is_ending = are_done().all(|it| it) || is_early && are_done().any(|it| it);
+        self.is_ending
+    }
+
+    /// The store has everything on its disk, and has ended this run's refill.
+    fn end(&mut self, run: Option<Run>) {
+        self.run.take_if(|own| Some(*own) == run);
+        self.is_outdated = true;
+    }
+
+    /// Owners that are down and still to be read, each with the number of partitions read and of all.
+    pub(crate) fn away(&self) -> impl Iterator<Item = (NodeId, usize, usize)> {
+        let away = self.others.iter().filter(|(_, owner)| owner.state == WalkState::Away);
+        away.map(|(node, owner)| (*node, owner.walk.done(), owner.walk.total()))
+    }
+
+    /// Partitions that were read and all that are to be, each counted once for every source.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        self.others.values().fold((0, 0), |(done, all), owner| {
+            (done + owner.done() as u64, all + owner.walk.total() as u64)
+        })
+    }
+
+    /// Those that a refill has still to read.
+    pub(crate) fn left(&self) -> usize {
+        let (done, all) = self.progress();
+        if self.is_refilling() { (all - done) as usize } else { 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_antientropy::{Walk, WalkStep};
+    use kvorum_protocol::Run;
+    use kvorum_ring::{ClassId, NodeId, PartitionId};
+    use kvorum_store::Now;
+
+    use super::{OwnerRefill, Reason, Refill, WalkState};
+    use crate::limits;
+
+    const RUN: Run = Run(7);
+    const ONE: NodeId = NodeId(1);
+    const OTHER: NodeId = NodeId(2);
+
+    /// A refill from two owners, the first of which can be reached.
+    fn refill() -> Refill {
+        let places = (0..4).map(|number| (ClassId(0), PartitionId(number)));
+        let walk = Walk::new(7, places.collect());
+        let owner = |state| OwnerRefill { state, walk: walk.clone(), first: 0, in_order: None };
+        let others = [(ONE, owner(WalkState::Due(0))), (OTHER, owner(WalkState::Away))];
+        let (run, reason) = (Some(RUN), Some(Reason::Lost));
+        Refill { attempt: 1, run, reason, others: others.into(), ..Refill::default() }
+    }
+
+    #[test]
+    fn it_is_over_when_every_other_owner_was_gone_through() {
+        let (mut refill, now) = (refill(), Now::default());
+        let due = refill.take_due(now).unwrap();
+        assert_eq!((due.peer, due.walk.done(), refill.next_ns()), (ONE, 0, None));
+        refill.end_walk(ONE);
+        assert_eq!((refill.awaits(ONE), refill.awaits(OTHER), refill.left()), (false, true, 4));
+        assert!(!refill.take_end(false));
+        assert_eq!(refill.away().collect::<Vec<_>>(), [(OTHER, 0, 4)]);
+        refill.rise(now, OTHER);
+        assert_eq!(refill.take_due(now).unwrap().peer, OTHER);
+        refill.end_walk(OTHER);
+        assert_eq!((refill.take_end(false), refill.take_end(false)), (true, false), "once");
+        refill.end(Some(Run(8)));
+        assert!(refill.is_refilling(), "that was another loss");
+        refill.end(Some(RUN));
+        assert!(!refill.is_refilling() && !refill.awaits(OTHER));
+    }
+
+    #[test]
+    fn a_walk_that_was_broken_off_goes_on_where_it_was() {
+        let (mut refill, mut now) = (refill(), Now::default());
+        let mut walk = refill.take_due(now).unwrap().walk;
+        assert!(matches!(walk.taken(), WalkStep::Own(_, PartitionId(1), None)));
+        refill.save(ONE, &walk);
+        refill.break_off(now, ONE, true);
+        assert_eq!(refill.take_due(now).map(|due| due.peer), None, "it rests");
+        now.mono_ns = now.after_ms(limits::REFILL_REST_MS);
+        assert_eq!(refill.take_due(now).unwrap().walk.done(), 1);
+        refill.break_off(now, ONE, false);
+        assert_eq!(refill.next_ns(), None, "it is away");
+        refill.rise(now, ONE);
+        refill.fall(ONE);
+        assert_eq!(refill.next_ns(), None);
+        refill.rise(now, ONE);
+        assert_eq!(refill.take_due(now).unwrap().walk.done(), 1);
+    }
+}

@@ -1,0 +1,56 @@
+//! Whom a node has to read, and of which partitions.
+
+use std::collections::BTreeMap;
+
+use kvorum_ring::NodeId;
+
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::cluster::view::{ClassPartition, ClusterView};
+use crate::engine::planted::Planted;
+
+/// Why a node walks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Reason {
+    /// It is an owner by a new layout. It reads every old owner, because any one of them may have missed a write. An owner that stays does
+    /// so only if the row becomes shorter: otherwise a read of the new row asks no fewer owners than one of the old.
+    Copying,
+    /// It lost records while others are handing over, and reads the former owners first. What they have removed by then, the owners have.
+    LostFromFormer,
+    /// It lost records, and reads all other owners.
+    Lost,
+}
+
+/// The nodes to read, each with its partitions.
+pub(super) fn sources(
+    view: &ClusterView,
+    me: NodeId,
+    reason: Reason,
+    planted: Option<Planted>,
+) -> BTreeMap<NodeId, Vec<ClassPartition>> {
+    let mut sources: BTreeMap<NodeId, Vec<ClassPartition>> = BTreeMap::new();
+    for (class, partition) in view.partitions() {
+        if !view.owns(me, class, partition) {
+            continue;
+        }
+        let rows = view.rows(class, partition);
+        let mut nodes = match reason {
+            Reason::Copying => {
+                let shrinks =
+                    rows.next.len() < rows.serving.len() && !Planted::GainersOnly.is_armed(planted);
+                let copies = rows.next.contains(&me) && (shrinks || !rows.serving.contains(&me));
+                if copies { rows.serving } else { Owners::new() }
+            }
+            Reason::LostFromFormer => {
+                let mut holders = view.holders(class, partition);
+                holders.retain(|node| view.has_owned(*node, class, partition));
+                holders
+            }
+            Reason::Lost => rows.owners(),
+        };
+        nodes.retain(|node| *node != me && !view.epoch.gone.contains(node));
+        nodes
+            .into_iter()
+            .for_each(|node| sources.entry(node).or_default().push((class, partition)));
+    }
+    sources
+}

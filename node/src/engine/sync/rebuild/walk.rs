@@ -1,0 +1,364 @@
+//! The walk through all that one other node holds of some partitions, and what ends the last of them.
+
+use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep};
+use kvorum_protocol::message::{Happened, Nothing, Response, TaskKind, Way};
+use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
+use kvorum_ring::NodeId;
+use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::engine::replica::wrong_place;
+use crate::engine::sync::rebuild::DueWalk;
+use crate::engine::sync::rebuild::page::effort;
+use crate::epoch::Walked;
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+/// What a walk is doing.
+#[derive(Clone)]
+enum WalkPhase {
+    /// The store or the owner was asked for a page.
+    Reading,
+    /// Until the alarm. Then the page is read again.
+    Pausing,
+    /// Records that the owner sent are being merged.
+    Merging { records: Vec<(RecordKey, EncodedSet)>, in_flight: usize },
+}
+
+/// Reads the partitions that this node needs of another one, a page at a time.
+#[derive(Clone)]
+pub(super) struct RefillWalk {
+    kind: TaskKind,
+    attempt: u64,
+    peer: NodeId,
+    walk: Walk,
+    phase: WalkPhase,
+    /// The number of the last question. Answers to earlier ones are ignored.
+    question: u32,
+    /// Bytes read here for which no step was taken yet.
+    read: usize,
+}
+
+impl RefillWalk {
+    pub(super) fn new(due: DueWalk, kind: TaskKind) -> RefillWalk {
+        let DueWalk { attempt, peer, walk } = due;
+        RefillWalk { kind, attempt, peer, walk, phase: WalkPhase::Reading, question: 0, read: 0 }
+    }
+
+    /// Does the next step of the walk.
+    fn follow(&mut self, turn: &mut Turn<'_>, step: WalkStep) -> Progress {
+        if !turn.refill.is_current(self.attempt) {
+            return Progress::Done;
+        }
+        self.phase = WalkPhase::Reading;
+        let token = turn.token;
+        match step {
+            WalkStep::Own(class, partition, after) => {
+                self.tell_progress(turn);
+                if let Err(at_ns) = self.pay(turn) {
+                    return self.pause_until(turn, at_ns);
+                }
+                let range = RecordsRange { class, partition, after, through: None };
+                turn.store(StoreRequest::Records { token, range });
+                Progress::Waiting
+            }
+            WalkStep::Ask(question) => {
+                self.question += 1;
+                let (number, question) = (self.question, Box::new(question));
+                turn.send(self.peer, PeerMessage::Ask { number, question });
+                turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
+                Progress::Waiting
+            }
+            WalkStep::Take(records) => {
+                self.phase = WalkPhase::Merging { records, in_flight: 0 };
+                self.merge_more(turn)
+            }
+            WalkStep::End => {
+                self.tell_progress(turn);
+                turn.refill.end_walk(self.peer);
+                Progress::Done
+            }
+        }
+    }
+
+    fn tell_progress(&self, turn: &mut Turn<'_>) {
+        turn.refill.save(self.peer, &self.walk);
+        let (done, total) = (self.walk.done() as u64, self.walk.total() as u64);
+        turn.scheduler.reach(turn.now, (self.kind, Some(self.peer)), done, total);
+    }
+
+    /// Takes steps of background work for what was read here, or says when to ask again. Even if two owners hold the same, both read
+    /// all of it.
+    fn pay(&mut self, turn: &mut Turn<'_>) -> Result<(), u64> {
+        if !turn.is_step(self.read) && !turn.scheduler.is_paused(self.kind) {
+            return Ok(());
+        }
+        turn.begin_step(self.kind, Some(self.peer))?;
+        turn.charge(self.kind, std::mem::take(&mut self.read));
+        Ok(())
+    }
+
+    /// Merges as many records as may be in flight, and continues after the last.
+    fn merge_more(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let WalkPhase::Merging { records, in_flight } = &mut self.phase else {
+            return Progress::Waiting;
+        };
+        while *in_flight < turn.shrink.size(limits::REFILL_RECORDS) && !records.is_empty() {
+            if let Err(at_ns) = turn.begin_step(self.kind, Some(self.peer)) {
+                turn.wake_at(at_ns);
+                return Progress::Waiting;
+            }
+            let Some((key, set)) = records.pop() else { break };
+            turn.charge(self.kind, set.encoded().len());
+            *in_flight += 1;
+            let record = RefillRecord { from: self.peer, key, set };
+            turn.start(0, Kind::Exchange, Box::new(record));
+        }
+        if *in_flight > 0 {
+            turn.wake_at(turn.now.after_ms(limits::EXCHANGE_PATIENCE_MS));
+            return Progress::Waiting;
+        }
+        let step = self.walk.taken();
+        self.follow(turn, step)
+    }
+
+    fn pause_until(&mut self, turn: &mut Turn<'_>, at_ns: u64) -> Progress {
+        self.phase = WalkPhase::Pausing;
+        turn.wake_at(at_ns);
+        Progress::Waiting
+    }
+
+    /// This node or the owner is overloaded. The page is read again after a pause.
+    fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_REST_MS));
+        self.pause_until(turn, at_ns)
+    }
+
+    /// The partition cannot be read completely, here or at the owner. The others come first.
+    fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.refill.is_current(self.attempt) {
+            turn.refill.postpone(self.peer);
+        }
+        self.walk.postpone();
+        self.pause(turn)
+    }
+
+    fn break_off(&self, turn: &mut Turn<'_>) -> Progress {
+        if turn.refill.is_current(self.attempt) {
+            let is_up = turn.peers.is_up(self.peer);
+            turn.refill.break_off(turn.now, self.peer, is_up);
+        }
+        Progress::Done
+    }
+}
+
+impl Machine for RefillWalk {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let step = self.walk.go_on();
+        self.follow(turn, step)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Records { result: Ok(page), .. } => {
+                self.read += effort(&page.records);
+                let sync_first = !turn.refill.has_answered(self.peer);
+                let step = self.walk.on_own(&page.records, page.through, sync_first);
+                self.follow(turn, step)
+            }
+            StoreEvent::Records { result: Err(_), .. } => self.postpone(turn),
+            StoreEvent::Refused { .. } => self.pause(turn),
+            StoreEvent::Poisoned { .. } => Progress::Done,
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        let PeerMessage::Answered { number, answer, .. } = message else {
+            return Progress::Waiting;
+        };
+        if from != self.peer || number != self.question {
+            return Progress::Waiting;
+        }
+        // The same answer may arrive twice.
+        self.question += 1;
+        match *answer {
+            Answer::Records { records, through, rebuild } => {
+                if turn.refill.is_current(self.attempt)
+                    && !turn.has_planted(Planted::CountsIncompleteSource)
+                {
+                    turn.refill.note_answer(self.peer, rebuild);
+                }
+                let step = self.walk.on_records(records, through);
+                self.follow(turn, step)
+            }
+            Answer::Refused { reason: Refusal::Damaged } => self.postpone(turn),
+            _ => self.pause(turn),
+        }
+    }
+
+    /// A record has been merged.
+    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, _response: Response) -> Progress {
+        if let WalkPhase::Merging { in_flight, .. } = &mut self.phase {
+            *in_flight -= 1;
+        }
+        self.merge_more(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        // Records that have arrived are merged all the same.
+        if node == self.peer { self.break_off(turn) } else { Progress::Waiting }
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.break_off(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.phase {
+            WalkPhase::Reading => self.break_off(turn),
+            WalkPhase::Merging { .. } => self.merge_more(turn),
+            WalkPhase::Pausing => {
+                let step = self.walk.go_on();
+                self.follow(turn, step)
+            }
+        }
+    }
+}
+
+/// Merges one record that another owner holds.
+#[derive(Clone)]
+struct RefillRecord {
+    from: NodeId,
+    key: RecordKey,
+    set: EncodedSet,
+}
+
+impl RefillRecord {
+    fn merge(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.merge(self.key.clone(), self.set.clone());
+        Progress::Waiting
+    }
+
+    fn end(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.answer(Response::Done(Nothing {}));
+        Progress::Done
+    }
+}
+
+impl Machine for RefillRecord {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // The owner may have listed a key under a partition that it does not belong to.
+        match wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]) {
+            Some(_) => self.end(turn),
+            None => self.merge(turn),
+        }
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Applied { set, changed: true, .. } => {
+                match turn.refill.is_refilling() {
+                    true => turn.stats.refilled += 1,
+                    false => turn.stats.copied += 1,
+                }
+                turn.epochs.count(set.encoded().len());
+                let live = set.live();
+                let way = if turn.refill.is_refilling() { Way::Rebuild } else { Way::Streaming };
+                let from = self.from;
+                turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
+                Progress::Waiting
+            }
+            StoreEvent::Durable { .. } => self.end(turn),
+            // The merge would be too large. There is a record here, so the key does not count as absent.
+            StoreEvent::Refused { reason: StoreRefusal::Oversized, .. } => self.end(turn),
+            StoreEvent::Refused { .. } if turn.has_planted(Planted::RefillSkipsRefused) => {
+                self.end(turn)
+            }
+            StoreEvent::Refused { .. } => {
+                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                Progress::Waiting
+            }
+            StoreEvent::Poisoned { .. } => self.end(turn),
+            _ => Progress::Waiting,
+        }
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.is_behind() { self.end(turn) } else { self.merge(turn) }
+    }
+}
+
+/// Keeps how far the copying is, once all that is durable.
+#[derive(Clone)]
+pub(super) struct Bookmark {
+    pub(super) attempt: u64,
+    pub(super) walked: Vec<Walked>,
+}
+
+impl Machine for Bookmark {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.store(StoreRequest::Sync { token: turn.token });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        if matches!(event, StoreEvent::Durable { .. }) && turn.refill.is_current(self.attempt) {
+            turn.epochs.note_walked(turn.view.epoch.since, std::mem::take(&mut self.walked));
+        }
+        Progress::Done
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Waiting
+    }
+}
+
+/// Makes what the walks have brought count, once all of it is durable: what was here already may not have been synced.
+#[derive(Clone)]
+pub(super) struct RefillEnd {
+    pub(super) attempt: u64,
+    /// Of a refill: the store is told that its absences count again.
+    pub(super) run: Option<Run>,
+}
+
+impl Machine for RefillEnd {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let token = turn.token;
+        turn.store(match self.run {
+            Some(run) => StoreRequest::EndRefilling { token, run },
+            None => StoreRequest::Sync { token },
+        });
+        Progress::Waiting
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Refilled { is_over: true, .. } | StoreEvent::Durable { .. } => {}
+            StoreEvent::Refused { reason: StoreRefusal::Overloaded { .. }, .. } => {
+                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                return Progress::Waiting;
+            }
+            // If more was lost meanwhile, the store has reported it, and a new refill has begun.
+            _ => return Progress::Done,
+        }
+        let epoch = &turn.view.epoch;
+        if turn.refill.is_current(self.attempt) {
+            if self.run.is_some() {
+                turn.epochs.refilled(turn.me, epoch);
+            }
+            if epoch.target().is_some() {
+                turn.epochs.finish(epoch.since);
+            }
+        }
+        turn.stats.refills += u64::from(self.run.is_some());
+        turn.refill.end(self.run);
+        Progress::Done
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.start(turn)
+    }
+}

@@ -1,0 +1,309 @@
+//! Repair of a key that an operator ordered: afterwards all owners that answered hold the same record, durably.
+//!
+//! ```text
+//!   start: read the own record, ask the other owners, and ask the fallbacks for their hints
+//!     │
+//!   all have answered, or half of the time has passed: merge
+//!     │
+//!   write the merge to every owner that answered
+//!     │
+//!   it is durable everywhere, or time is up: report what each owner held, and which has the merge now
+//! ```
+//!
+//! Read repair and exchanges find most differences by themselves. A repair is ordered by somebody who doubts that, so it trusts
+//! nothing: it reads every owner instead of comparing trees, and it writes the merge also to owners that answered with the same record,
+//! which may not be durable there yet. An owner that is away is named in the reply.
+//!
+//! Everything is merged, so a repair that is broken off has done a part of the work, and no harm.
+//!
+//! A reclaim round uses the same machine to confirm a tombstone. `partition.rs` repairs a partition, a page of keys at a time, and
+//! `heal.rs` heals records that were damaged here.
+
+pub(crate) mod partition;
+
+use kvorum_protocol::message::{
+    Happened, OwnerCause, OwnerFailure, RepairDone, RepairHolding, RepairedOwner, RequestError,
+    Response, Way,
+};
+use kvorum_protocol::{EncodedSet, Space};
+use kvorum_ring::NodeId;
+use kvorum_store::{StoreEvent, StoreRequest};
+
+use crate::engine::cluster::quorum::Quorum;
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms, small};
+use crate::engine::planted::Planted;
+use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
+use crate::engine::sync::read_repair::{Holding, Holdings, give};
+use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
+
+/// How far the repair of a key is.
+#[derive(Clone)]
+enum KeyPhase {
+    /// Owners and fallbacks are being asked.
+    Asking,
+    /// The merge is being written. The owners count that have it durably.
+    Writing(Quorum),
+}
+
+/// The repair of a key, at one of its owners.
+#[derive(Clone)]
+pub(crate) struct RepairKey {
+    place: Place,
+    deadline_ns: u64,
+    phase: KeyPhase,
+    /// Owners and fallbacks that have answered count.
+    owners: Quorum,
+    fallbacks: Quorum,
+    holdings: Holdings,
+    /// Set if a reclaim round confirms a tombstone: all owners get it, also those without a record. Values that had expired by this
+    /// time count as deleted.
+    confirms: Option<u64>,
+}
+
+impl RepairKey {
+    pub(crate) fn new(place: Place, fallbacks: &[NodeId], deadline_ns: u64) -> RepairKey {
+        RepairKey {
+            owners: Quorum::new(place.owners.len(), &place.owners, |_| true),
+            fallbacks: Quorum::new(0, fallbacks, |_| true),
+            place,
+            deadline_ns,
+            phase: KeyPhase::Asking,
+            holdings: Holdings::default(),
+            confirms: None,
+        }
+    }
+
+    /// The same for a reclaim round.
+    pub(crate) fn confirming(place: Place, deadline_ns: u64, expired_by_ms: u64) -> RepairKey {
+        RepairKey { confirms: Some(expired_by_ms), ..RepairKey::new(place, &[], deadline_ns) }
+    }
+
+    fn way(&self) -> Way {
+        if self.confirms.is_some() { Way::TombstoneGc } else { Way::Repair }
+    }
+
+    /// The node that `kv key why` names as the sender of what this node merges: another owner that had all of it, or else any that had a record.
+    fn source(&self, me: NodeId) -> NodeId {
+        let is_behind = |it: &Holding| self.holdings.merged().is_some_and(|all| it.is_behind(all));
+        let others = self.holdings.owners().filter(|(node, _)| *node != me);
+        let holders = others.filter(|(_, holding)| matches!(holding, Holding::Set(_)));
+        holders.min_by_key(|(_, holding)| is_behind(holding)).map_or(me, |(node, _)| node)
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>, node: NodeId, space: Space) {
+        let (token, key) = (turn.token, self.place.key.clone().in_space(space));
+        if node == turn.me {
+            turn.store(StoreRequest::Read { token, key });
+        } else if turn.reaches(node) {
+            let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+            turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
+        } else {
+            self.fail(node, OwnerCause::Unreachable);
+        }
+    }
+
+    fn hear(&mut self, node: NodeId, outcome: FetchOutcome) {
+        if !matches!(self.phase, KeyPhase::Asking) {
+            return;
+        }
+        let taken = match outcome {
+            outcome if self.owners.awaits(node) => self.holdings.take(node, outcome),
+            _ if !self.fallbacks.awaits(node) => return,
+            FetchOutcome::Held { set } => self.holdings.adds(&set),
+            FetchOutcome::Refused { reason } => Err(cause_of(reason)),
+            FetchOutcome::Absent | FetchOutcome::Damaged | FetchOutcome::Digest { .. } => Ok(()),
+        };
+        match taken {
+            Err(cause) => self.fail(node, cause),
+            Ok(()) => {
+                self.owners.count(node);
+                self.fallbacks.count(node);
+            }
+        }
+    }
+
+    /// A node does not do what it was asked last.
+    fn fail(&mut self, node: NodeId, cause: OwnerCause) {
+        match &mut self.phase {
+            KeyPhase::Writing(copies) => copies.fail(node, cause),
+            KeyPhase::Asking => {
+                self.owners.fail(node, cause);
+                self.fallbacks.fail(node, cause);
+            }
+        }
+    }
+
+    /// An owner has the merge durably. One that was given up before still counts as failed.
+    fn count(&mut self, node: NodeId) {
+        if let KeyPhase::Writing(copies) = &mut self.phase
+            && copies.awaits(node)
+        {
+            copies.count(node);
+        }
+    }
+
+    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let is_asked = self.owners.is_settled() && self.fallbacks.is_settled();
+        if matches!(self.phase, KeyPhase::Asking) && is_asked {
+            self.write(turn);
+        }
+        match &self.phase {
+            KeyPhase::Writing(copies) if copies.is_settled() => {
+                let failures = copies.failures();
+                self.end(turn, &failures)
+            }
+            _ => Progress::Waiting,
+        }
+    }
+
+    /// Writes the merge to the owners that answered.
+    fn write(&mut self, turn: &mut Turn<'_>) {
+        let mut copies = Quorum::new(0, &self.place.owners, |_| true);
+        for failure in self.owners.failures() {
+            copies.fail(failure.node, failure.cause);
+        }
+        if let Some(by_ms) = self.confirms {
+            self.holdings.expire(by_ms);
+        }
+        let merged = self.holdings.merged();
+        let gives_nothing = self.confirms.is_some() && turn.has_planted(Planted::Unconfirmed);
+        for (node, holding) in self.holdings.owners() {
+            // An equal record is written as well, because it may not be durable.
+            let needs = |merged| matches!(holding, Holding::Set(_)) || holding.is_behind(merged);
+            match merged {
+                Some(_) if gives_nothing => copies.count(node),
+                Some(_) if !turn.reaches(node) => copies.fail(node, OwnerCause::Unreachable),
+                Some(merged) if self.confirms.is_some() || needs(merged) => {
+                    give(turn, node, &self.place.key, merged, (self.way(), self.deadline_ns));
+                }
+                None if matches!(holding, Holding::Damaged) => {
+                    copies.fail(node, OwnerCause::Damaged);
+                }
+                _ => copies.count(node),
+            }
+        }
+        turn.wake_at(self.deadline_ns);
+        self.phase = KeyPhase::Writing(copies);
+    }
+
+    /// Reports what each owner held, and which has the merge now. `failures` are the owners that are not known to have it.
+    fn end(&self, turn: &mut Turn<'_>, failures: &[OwnerFailure]) -> Progress {
+        if self.holdings.owners().next().is_none() {
+            let (needed, causes) = (small(self.place.owners.len()), self.owners.failures());
+            let error = RequestError::Unavailable { needed, got: 0, causes };
+            turn.answer(Response::Error { error });
+            return Progress::Done;
+        }
+        let merged = self.holdings.merged();
+        let lacks = |holding: &Holding| match merged {
+            Some(merged) => holding.is_behind(merged),
+            None => matches!(holding, Holding::Damaged),
+        };
+        let owner = |node: &NodeId| {
+            let held = self.holdings.owners().find(|(owner, _)| owner == node);
+            let held = held.map(|(_, holding)| holding);
+            let cause = failures.iter().find(|failure| failure.node == *node);
+            let cause = cause.map(|failure| failure.cause);
+            let given = merged.filter(|_| cause.is_none() && held.is_some_and(lacks));
+            RepairedOwner {
+                node: *node,
+                before: held.map(told),
+                given: u64::from(given.is_some()),
+                bytes: given.map_or(0, |merged| merged.encoded().len() as u64),
+                cause,
+            }
+        };
+        let owners: Vec<RepairedOwner> = self.place.owners.iter().map(owner).collect();
+        if self.confirms.is_none() {
+            turn.stats.ordered_compared += 1;
+            turn.stats.ordered_given += owners.iter().map(|owner| owner.given).sum::<u64>();
+        }
+        let is_different = self.holdings.owners().any(|(_, holding)| lacks(holding));
+        turn.answer(Response::Repair(RepairDone {
+            after: Some(merged.map_or(RepairHolding::Nothing, told_set)),
+            compared: 1,
+            differing: u64::from(is_different),
+            left: u64::from(owners.iter().any(|owner| owner.cause.is_some())),
+            owners,
+            next: None,
+            large: None,
+        }));
+        Progress::Done
+    }
+}
+
+fn told(holding: &Holding) -> RepairHolding {
+    match holding {
+        Holding::Nothing => RepairHolding::Nothing,
+        Holding::Damaged => RepairHolding::Damaged,
+        Holding::Set(set) => told_set(set),
+    }
+}
+
+fn told_set(set: &EncodedSet) -> RepairHolding {
+    RepairHolding::Record {
+        values: set.live(),
+        bytes: set.encoded().len() as u64,
+        digest: set.digest(),
+    }
+}
+
+impl Machine for RepairKey {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
+        turn.wake_at(turn.now.mono_ns + left_ns / 2);
+        for node in self.owners.awaited() {
+            self.ask(turn, node, Space::Owned);
+        }
+        for node in self.fallbacks.awaited() {
+            self.ask(turn, node, Space::Hinted);
+        }
+        self.go_on(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Read { result, .. } => self.hear(turn.me, fetch_outcome(result)),
+            StoreEvent::Applied { set, changed: true, .. } => {
+                let (from, way, live) = (self.source(turn.me), self.way(), set.live());
+                turn.note(self.place.hash, Happened::Merged { from, way, live });
+            }
+            StoreEvent::Durable { .. } => self.count(turn.me),
+            StoreEvent::Refused { reason, .. } => {
+                self.fail(turn.me, cause_of(refusal_of(reason)));
+            }
+            StoreEvent::Poisoned { .. } => self.fail(turn.me, OwnerCause::Stopping),
+            _ => {}
+        }
+        self.go_on(turn)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Fetched { outcome, .. } => self.hear(from, outcome),
+            PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => self.count(from),
+            PeerMessage::Replicated { outcome: ReplicateOutcome::Refused { reason }, .. } => {
+                self.fail(from, cause_of(reason));
+            }
+            _ => {}
+        }
+        self.go_on(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        self.fail(node, OwnerCause::Unreachable);
+        self.go_on(turn)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match &mut self.phase {
+            KeyPhase::Writing(copies) => copies.expire(),
+            KeyPhase::Asking => {
+                self.owners.expire();
+                self.fallbacks.expire();
+            }
+        }
+        self.go_on(turn)
+    }
+}
