@@ -272,7 +272,7 @@ impl Engine {
             return self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
         };
         let resumed = Box::new(Resumed::new(again, operation));
-        self.start(now, resumed, Some(origin), Kind::Exchange);
+        self.start(now, resumed, Some(origin), Kind::Background);
     }
 
     /// Starts a machine for which no client waits.

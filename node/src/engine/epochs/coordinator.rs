@@ -103,7 +103,7 @@ impl Engine {
     }
 
     fn begin_for_steward(&mut self, now: Now, machine: impl Machine + 'static) {
-        let token = self.start(now, Box::new(machine), None, Kind::Exchange);
+        let token = self.start(now, Box::new(machine), None, Kind::Background);
         self.epochs.steward.machine = Some(token);
     }
 }

@@ -54,7 +54,7 @@ impl Engine {
         let is_searching = self.abandoned.search.is_some_and(|search| self.machines.has(search));
         if is_lowest && !is_searching {
             let search = Search::new(self.view.buckets.keys().rev());
-            self.abandoned.search = Some(self.start(now, Box::new(search), None, Kind::Exchange));
+            self.abandoned.search = Some(self.start(now, Box::new(search), None, Kind::Background));
         }
     }
 }

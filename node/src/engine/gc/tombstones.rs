@@ -74,7 +74,7 @@ impl Engine {
             self.view.epoch.is_resting() || Planted::ReclaimsAcross.is_armed(self.options.planted);
         let due = self.reclaims.take_due(now, self.me, &self.view);
         for (partition, from) in due.into_iter().filter(|_| may_begin) {
-            self.start(now, Box::new(ReclaimRound::new(partition, from)), None, Kind::Exchange);
+            self.start(now, Box::new(ReclaimRound::new(partition, from)), None, Kind::Background);
         }
         while let Some((round, settled)) = self.settle_queue.take_settled(&self.machines, self.me) {
             self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
@@ -635,7 +635,7 @@ impl ReclaimRound {
             let Some(place) = turn.view.place_of(key.clone(), key.key_hash()) else { continue };
             let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
             let confirm = RepairKey::confirming(place, deadline_ns, expired_by_ms);
-            turn.start(self.started, Kind::Exchange, Box::new(confirm));
+            turn.start(self.started, Kind::Background, Box::new(confirm));
             self.in_flight.push((self.started, key));
             self.started += 1;
         }

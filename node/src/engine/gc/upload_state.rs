@@ -173,7 +173,7 @@ impl Engine {
             has_expired: false,
             asked_ns: now.mono_ns,
         };
-        self.start(now, Box::new(judge), None, Kind::Exchange);
+        self.start(now, Box::new(judge), None, Kind::Background);
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) enum Kind {
     /// A hint on its way to its owner.
     Delivery,
     /// Other background work.
-    Exchange,
+    Background,
 }
 
 #[derive(Clone)]

@@ -48,7 +48,7 @@ impl Engine {
                 self.exchanges.end(now, peer, class, !shared.is_empty());
             } else {
                 let exchange = PeerExchange::new(peer, class, scope(&self.view), shared.to_vec());
-                self.start(now, Box::new(exchange), None, Kind::Exchange);
+                self.start(now, Box::new(exchange), None, Kind::Background);
             }
         }
     }
@@ -463,7 +463,7 @@ impl PeerExchange {
             }
             let Some(repair) = keys.pop_front() else { break };
             *in_flight += 1;
-            turn.start(0, Kind::Exchange, Box::new(PairRepair::new(self.peer, repair)));
+            turn.start(0, Kind::Background, Box::new(PairRepair::new(self.peer, repair)));
         }
         if *in_flight > 0 {
             // Each repair has a timeout of its own, and renews this node's claim at the peer.

@@ -47,7 +47,7 @@ impl Engine {
     pub(crate) fn start_healing(&mut self, now: Now) {
         while let Some(key) = self.damaged.take_due(now) {
             let heal = HealRecord { key, phase: HealPhase::Waiting };
-            self.start(now, Box::new(heal), None, Kind::Exchange);
+            self.start(now, Box::new(heal), None, Kind::Background);
         }
     }
 }

@@ -82,6 +82,6 @@ impl Engine {
         self.strays.is_running = true;
         let is_duty = epoch.target().is_none() && !self.epochs.kept().is_done();
         let pass = Pass::new(self.me, &self.view, is_duty);
-        self.start(now, Box::new(pass), None, Kind::Exchange);
+        self.start(now, Box::new(pass), None, Kind::Background);
     }
 }

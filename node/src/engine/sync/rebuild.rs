@@ -128,16 +128,16 @@ impl Engine {
                 now,
                 Box::new(RefillWalk::new(due, self.refill.kind())),
                 None,
-                Kind::Exchange,
+                Kind::Background,
             );
         }
         if let Some(walked) = self.refill.take_walked(now) {
             let bookmark = Bookmark { attempt: self.refill.attempt, walked };
-            self.start(now, Box::new(bookmark), None, Kind::Exchange);
+            self.start(now, Box::new(bookmark), None, Kind::Background);
         }
         if self.refill.take_end(is_early) {
             let end = RefillEnd { attempt: self.refill.attempt, run: self.refill.run };
-            self.start(now, Box::new(end), None, Kind::Exchange);
+            self.start(now, Box::new(end), None, Kind::Background);
         }
     }
 }

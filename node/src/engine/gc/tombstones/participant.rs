@@ -176,7 +176,7 @@ impl DropStep {
     fn drop_more(&mut self, turn: &mut Turn<'_>) -> Progress {
         let room = turn.shrink.size(limits::RECLAIM_DROPS) - self.in_flight;
         for tombstone in self.tombstones.drain(..room.min(self.tombstones.len())) {
-            turn.start(0, Kind::Exchange, Box::new(DropTombstone(tombstone)));
+            turn.start(0, Kind::Background, Box::new(DropTombstone(tombstone)));
             self.in_flight += 1;
         }
         if self.in_flight > 0 {

@@ -88,7 +88,7 @@ impl Pass {
             }
             let Some(handing) = self.to_hand.pop_front() else { break };
             self.in_flight += 1;
-            turn.start(0, Kind::Exchange, Box::new(handing));
+            turn.start(0, Kind::Background, Box::new(handing));
         }
         if self.in_flight > 0 {
             return Progress::Waiting;

@@ -114,7 +114,7 @@ impl RefillWalk {
             turn.charge(self.kind, set.encoded().len());
             *in_flight += 1;
             let record = RefillRecord { from: self.peer, key, set };
-            turn.start(0, Kind::Exchange, Box::new(record));
+            turn.start(0, Kind::Background, Box::new(record));
         }
         if *in_flight > 0 {
             turn.wake_at(turn.now.after_ms(limits::EXCHANGE_PATIENCE_MS));
