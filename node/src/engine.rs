@@ -48,7 +48,7 @@ use crate::engine::gc::tombstones::Reclaims;
 use crate::engine::gc::tombstones::participant::SettleQueue;
 use crate::engine::gc::upload_state::Undecided;
 use crate::engine::kernel::events::Events;
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Part, Progress, Turn};
 use crate::engine::kernel::pace::{Foreground, Scheduler};
 use crate::engine::kernel::registry::{Deadlines, Kind, Machines, Origin, Running};
 use crate::engine::planted::{Edge, Planted};
@@ -64,6 +64,14 @@ use crate::epoch::Kept;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
+/// A result for the machine that started the work.
+#[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "a box would allocate for every item of a batch")]
+enum ToParent {
+    Response(Response),
+    Outcome(ChildOutcome),
+}
+
 /// One shard's engine. See the module's page. A copy goes on by itself from the same state.
 #[derive(Clone)]
 pub struct Engine {
@@ -78,7 +86,7 @@ pub struct Engine {
     clocks: Clocks,
     effects: VecDeque<Effect>,
     /// Answers of parts, on their way to the machine that began them.
-    part_answers: VecDeque<(Token, usize, Response)>,
+    part_answers: VecDeque<(Token, usize, ToParent)>,
     /// The machines that deliver the hints for each owner. Some may have ended.
     hint_deliveries: BTreeMap<NodeId, Token>,
     scheduler: Scheduler,
@@ -193,8 +201,11 @@ impl Engine {
     }
 
     fn hear_parts(&mut self, now: Now) {
-        while let Some((parent, index, response)) = self.part_answers.pop_front() {
-            self.turn(now, parent, |machine, turn| machine.on_part(turn, index, response));
+        while let Some((parent, index, result)) = self.part_answers.pop_front() {
+            self.turn(now, parent, |machine, turn| match result {
+                ToParent::Response(response) => machine.on_part(turn, index, response),
+                ToParent::Outcome(outcome) => machine.on_child(turn, index, outcome),
+            });
         }
     }
 
@@ -337,6 +348,7 @@ impl Engine {
             running.machine = successor;
             progress = running.machine.start(&mut turn);
         }
+        let outcome = turn.outcome;
         let Turn { response, alarm_ns, parts, children, hinted, to_any, again, epoch, .. } = turn;
         if response.is_some() || progress == Progress::Done {
             let felt = running.felt.take();
@@ -345,6 +357,12 @@ impl Engine {
         if let Some(response) = response {
             let origin = running.origin.take().expect("a machine answers once");
             self.reply(origin, response);
+        }
+        if let Some(outcome) = outcome {
+            let Some(Origin::Machine { parent, index }) = running.origin.take() else {
+                unreachable!("only a child machine has an outcome")
+            };
+            self.part_answers.push_back((parent, index, ToParent::Outcome(outcome)));
         }
         let again = again.and_then(|again| running.origin.take().zip(Some(*again)));
         match progress {
@@ -403,6 +421,7 @@ impl Engine {
             undecided: &mut self.undecided,
             events: &mut self.events,
             response: None,
+            outcome: None,
             alarm_ns: running.alarm_ns,
             parts: Vec::new(),
             children: Vec::new(),
@@ -425,7 +444,7 @@ impl Engine {
                 self.send(node, token, PeerMessage::Forwarded { response, stamp });
             }
             Origin::Machine { parent, index } => {
-                self.part_answers.push_back((parent, index, response));
+                self.part_answers.push_back((parent, index, ToParent::Response(response)));
             }
         }
     }

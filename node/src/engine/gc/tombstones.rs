@@ -37,7 +37,7 @@ pub(crate) mod participant;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvorum_protocol::message::{
-    ReclaimState, RepairHolding, Response, TaskKind, TombstonesDone, WaitingTombstones,
+    ReclaimState, RepairHolding, TaskKind, TombstonesDone, WaitingTombstones,
 };
 use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId};
@@ -47,7 +47,7 @@ use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::gc::tombstones::participant::{Promises, ReclaimedClocks};
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::options::EngineOptions;
 use crate::engine::options::Shrink;
@@ -669,25 +669,24 @@ impl ReclaimRound {
         &mut self,
         turn: &mut Turn<'_>,
         index: usize,
-        response: Response,
+        outcome: ChildOutcome,
     ) -> Progress {
         let place = self.in_flight.iter().position(|(number, _)| *number == index);
         let Some(place) = place else { return Progress::Waiting };
         let (_, key) = self.in_flight.swap_remove(place);
-        if let Response::Repair(done) = response {
-            let without = done.owners.iter().find(|owner| owner.cause.is_some());
+        if let ChildOutcome::Repaired { merged, lacking } = outcome {
             let skips_owners = turn.has_planted(Planted::Unconfirmed)
                 || turn.has_planted(Planted::SilentPassedOver);
-            match (done.after, without) {
-                (Some(RepairHolding::Record { values: 0, digest, .. }), None) => {
+            match (merged, lacking) {
+                (RepairHolding::Record { values: 0, digest, .. }, None) => {
                     self.confirmed.push(Tombstone { key, digest, spent: Vec::new() });
                 }
-                (Some(RepairHolding::Record { values: 0, digest, .. }), _) if skips_owners => {
+                (RepairHolding::Record { values: 0, digest, .. }, _) if skips_owners => {
                     self.confirmed.push(Tombstone { key, digest, spent: Vec::new() });
                 }
-                (_, Some(owner)) => self.without = Some(owner.node),
+                (_, Some(owner)) => self.without = Some(owner),
                 // It has live versions.
-                (Some(RepairHolding::Record { digest, .. }), None) => {
+                (RepairHolding::Record { digest, .. }, None) => {
                     self.to_read.push_back((key, digest));
                 }
                 _ => {}
@@ -747,8 +746,8 @@ impl Machine for ReclaimRound {
     }
 
     /// A tombstone was confirmed, or could not be.
-    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
-        self.hear_confirmed(turn, index, response)
+    fn on_child(&mut self, turn: &mut Turn<'_>, index: usize, outcome: ChildOutcome) -> Progress {
+        self.hear_confirmed(turn, index, outcome)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {

@@ -8,7 +8,9 @@
 
 use std::collections::VecDeque;
 
-use kvorum_protocol::message::{Happened, PeerSight, Request, RequestError, Response, TaskKind};
+use kvorum_protocol::message::{
+    Happened, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
+};
 use kvorum_protocol::{EncodedSet, RecordKey};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
@@ -43,6 +45,19 @@ pub(crate) enum Progress {
     Done,
 }
 
+/// How a child machine ended. Only its parent sees this, never a client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum ChildOutcome {
+    /// The work is done, or was no longer needed.
+    Done,
+    /// The work on this record failed. The parent can continue with other records.
+    Failed,
+    /// The peer or the local store accepts no work now. The parent should pause before it retries.
+    Unavailable { retry_after_ms: u32 },
+    /// The replicas of a key were merged. `lacking` is the first owner that is not known to have the result durably.
+    Repaired { merged: RepairHolding, lacking: Option<NodeId> },
+}
+
 /// See the module's page. Every call may be spurious: late, repeated, or meant for an earlier phase.
 pub(crate) trait Machine: Fork + Send {
     /// Begins. Called once, first.
@@ -66,7 +81,13 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// A [`Part`] or machine that this machine started has answered.
+    /// A child machine has ended.
+    fn on_child(&mut self, turn: &mut Turn<'_>, index: usize, outcome: ChildOutcome) -> Progress {
+        let _ = (turn, index, outcome);
+        Progress::Waiting
+    }
+
+    /// A [`Part`] of this machine has been answered.
     fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let _ = (turn, index, response);
         Progress::Waiting
@@ -150,6 +171,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) events: &'a mut Events,
     pub(crate) effects: &'a mut VecDeque<Effect>,
     pub(crate) response: Option<Response>,
+    pub(crate) outcome: Option<ChildOutcome>,
     pub(crate) alarm_ns: Option<u64>,
     pub(crate) parts: Vec<Part>,
     /// Machines that this one starts, each with an index that comes back with its answer.
@@ -267,6 +289,12 @@ impl Turn<'_> {
         self.response = Some(response);
     }
 
+    /// Ends a child machine, and reports the outcome to its parent.
+    pub(crate) fn finish(&mut self, outcome: ChildOutcome) -> Progress {
+        self.outcome = Some(outcome);
+        Progress::Done
+    }
+
     /// Hands the request to another machine, which replies in this one's place.
     pub(crate) fn go_on_as(&mut self, machine: Box<dyn Machine>) -> Progress {
         self.successor = Some(machine);
@@ -298,7 +326,7 @@ impl Turn<'_> {
         self.hinted.extend_from_slice(targets);
     }
 
-    /// Starts another machine, which answers through [`Machine::on_part`].
+    /// Starts a child machine. It must end with [`Turn::finish`], which leads to [`Machine::on_child`] here.
     pub(crate) fn start(&mut self, index: usize, kind: Kind, machine: Box<dyn Machine>) {
         self.children.push((index, kind, machine));
     }

@@ -21,7 +21,7 @@ use kvorum_antientropy::{
     Answer, End, Exchange, KeyRepair, LeafKey, Leaves, Listed, Question, Refusal, Step, Sum,
     limits as exchange,
 };
-use kvorum_protocol::message::{Happened, Nothing, RequestError, Response, TaskKind, Way};
+use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{Clock, EncodedSet, RecordKey, Space};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{ContentsKey, ContentsPage, ContentsRange, Now, StoreEvent, StoreRequest};
@@ -29,7 +29,7 @@ use kvorum_store::{ContentsKey, ContentsPage, ContentsRange, Now, StoreEvent, St
 use crate::engine::Engine;
 use crate::engine::cluster::peers::stretched_ms;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
@@ -538,11 +538,11 @@ impl Machine for PeerExchange {
     }
 
     /// A repair has ended.
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+    fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         if let ExchangePhase::Repairing { in_flight, .. } = &mut self.phase {
             *in_flight -= 1;
         }
-        self.failed += u64::from(matches!(response, Response::Error { .. }));
+        self.failed += u64::from(outcome != ChildOutcome::Done);
         self.repair_more(turn)
     }
 
@@ -614,19 +614,18 @@ impl PairRepair {
         PairRepair { peer, key, is_lacking, is_claimed: false, phase: PairPhase::Reading }
     }
 
-    fn end(&self, turn: &mut Turn<'_>, response: Response) -> Progress {
-        let keeps_claim = turn.has_planted(Planted::FailedRepairKeepsClaim)
-            && matches!(response, Response::Error { .. });
+    fn end(&self, turn: &mut Turn<'_>, outcome: ChildOutcome) -> Progress {
+        let keeps_claim =
+            turn.has_planted(Planted::FailedRepairKeepsClaim) && outcome != ChildOutcome::Done;
         if self.is_claimed && !keeps_claim {
             turn.exchanges.end_repair(&self.key);
         }
-        turn.answer(response);
-        Progress::Done
+        turn.finish(outcome)
     }
 
     fn fail(&self, turn: &mut Turn<'_>) -> Progress {
         turn.stats.exchange_failures += 1;
-        self.end(turn, Response::Error { error: RequestError::Other(0) })
+        self.end(turn, ChildOutcome::Failed)
     }
 
     /// The peer is overloaded: it gets no background work for some time.
@@ -669,7 +668,7 @@ impl PairRepair {
     fn sync(&self, turn: &mut Turn<'_>) -> Progress {
         match self.phase {
             PairPhase::Syncing { awaits_store: false, awaits_peer: false } => {
-                self.end(turn, Response::Done(Nothing {}))
+                self.end(turn, ChildOutcome::Done)
             }
             _ => Progress::Waiting,
         }
@@ -703,7 +702,7 @@ impl Machine for PairRepair {
         }
         self.is_claimed = turn.exchanges.begin_repair(&self.key);
         if !self.is_claimed {
-            return self.end(turn, Response::Done(Nothing {}));
+            return self.end(turn, ChildOutcome::Done);
         }
         turn.wake_at(turn.now.after_ms(limits::EXCHANGE_SILENCE_MS));
         turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
@@ -728,9 +727,7 @@ impl Machine for PairRepair {
                 self.sync(turn)
             }
             (_, StoreEvent::Refused { .. }) => self.fail(turn),
-            (_, StoreEvent::Poisoned { .. }) => {
-                self.end(turn, Response::Error { error: RequestError::Stopping })
-            }
+            (_, StoreEvent::Poisoned { .. }) => self.end(turn, ChildOutcome::Failed),
             _ => Progress::Waiting,
         }
     }

@@ -20,15 +20,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kvorum_protocol::message::{
-    Happened, Nothing, OwnerCause, RequestError, Response, TaskKind, Way,
-};
+use kvorum_protocol::message::{Happened, OwnerCause, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{Now, ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::cause_of;
@@ -161,21 +159,17 @@ impl OwnerDelivery {
         self.page.is_empty() && self.in_flight.is_empty()
     }
 
-    fn fail(&mut self, turn: &mut Turn<'_>, key: RecordKey, error: &RequestError) {
+    fn fail(&mut self, turn: &mut Turn<'_>, key: RecordKey, outcome: ChildOutcome) {
         turn.stats.hints_undelivered += 1;
-        let at_least_ms = match error {
-            RequestError::Overloaded { retry_after_ms } => u64::from(*retry_after_ms),
-            RequestError::DeadlineExceeded | RequestError::DiskFull | RequestError::Stopping => 0,
-            // Because of the record, which stays in the list.
-            _ => {
-                self.failed += 1;
-                return;
-            }
+        let ChildOutcome::Unavailable { retry_after_ms } = outcome else {
+            // The record is the cause. It stays in the list for a later pass.
+            self.failed += 1;
+            return;
         };
         self.page.push_front(key);
         self.is_refused = true;
         if !self.is_pausing {
-            self.pause(turn, at_least_ms);
+            self.pause(turn, retry_after_ms.into());
         }
     }
 
@@ -223,11 +217,13 @@ impl Machine for OwnerDelivery {
         self.go_on(turn)
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+    fn on_child(&mut self, turn: &mut Turn<'_>, index: usize, outcome: ChildOutcome) -> Progress {
         let key = self.in_flight.remove(&index).expect("a delivery ends once");
-        match response {
-            Response::Error { error } => self.fail(turn, key, &error),
-            _ => (self.pause_ms, self.is_refused) = (limits::DELIVERY_REST_MS, false),
+        match outcome {
+            ChildOutcome::Done => {
+                (self.pause_ms, self.is_refused) = (limits::DELIVERY_REST_MS, false)
+            }
+            failure => self.fail(turn, key, failure),
         }
         self.go_on(turn)
     }
@@ -284,12 +280,12 @@ impl HintDelivery {
 
     fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
         if !turn.reaches(self.target) {
-            return end(turn, Some(RequestError::Stopping));
+            return turn.finish(UNAVAILABLE);
         }
         if !turn.view.owns(self.target, self.key.class, self.key.partition) {
             // It goes to the owners of today.
             turn.strays.look_soon(turn.now);
-            return end(turn, Some(RequestError::WrongLayout));
+            return turn.finish(ChildOutcome::Failed);
         }
         turn.charge(TaskKind::Hints, set.encoded().len());
         let deadline_ms = limits::DELIVERY_DEADLINE_MS;
@@ -319,16 +315,15 @@ impl HintDelivery {
 
     fn refused(&self, turn: &mut Turn<'_>, reason: ReplicaRefusal) -> Progress {
         self.note_undelivered(turn, cause_of(reason));
-        let error = match reason {
+        turn.finish(match reason {
             ReplicaRefusal::Overloaded { retry_after_ms } => {
-                RequestError::Overloaded { retry_after_ms }
+                ChildOutcome::Unavailable { retry_after_ms }
             }
-            ReplicaRefusal::Late => RequestError::DeadlineExceeded,
-            ReplicaRefusal::DiskFull => RequestError::DiskFull,
-            ReplicaRefusal::Stopping => RequestError::Stopping,
-            _ => RequestError::WrongLayout,
-        };
-        end(turn, Some(error))
+            ReplicaRefusal::Late | ReplicaRefusal::DiskFull | ReplicaRefusal::Stopping => {
+                UNAVAILABLE
+            }
+            _ => ChildOutcome::Failed,
+        })
     }
 
     fn note_undelivered(&self, turn: &mut Turn<'_>, cause: OwnerCause) {
@@ -337,14 +332,8 @@ impl HintDelivery {
     }
 }
 
-/// Ends a delivery, which has failed if there is an error.
-fn end(turn: &mut Turn<'_>, error: Option<RequestError>) -> Progress {
-    turn.answer(match error {
-        Some(error) => Response::Error { error },
-        None => Response::Done(Nothing {}),
-    });
-    Progress::Done
-}
+/// The owner or the local store is unavailable, and has not said for how long.
+const UNAVAILABLE: ChildOutcome = ChildOutcome::Unavailable { retry_after_ms: 0 };
 
 impl Machine for HintDelivery {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -357,17 +346,19 @@ impl Machine for HintDelivery {
             (DeliveryPhase::Reading, StoreEvent::Read { result, .. }) => match result {
                 Ok(Some(set)) => self.send(turn, set),
                 // It was delivered or dropped meanwhile.
-                Ok(None) => end(turn, None),
+                Ok(None) => turn.finish(ChildOutcome::Done),
                 // It may be readable later, so it stays.
                 Err(ReadError::Damaged | ReadError::IndexDamaged | ReadError::Unreadable) => {
-                    end(turn, Some(RequestError::Damaged))
+                    turn.finish(ChildOutcome::Failed)
                 }
             },
-            (DeliveryPhase::Deleting, StoreEvent::Durable { .. }) => end(turn, None),
-            (_, StoreEvent::Refused { .. }) => {
-                end(turn, Some(RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS }))
+            (DeliveryPhase::Deleting, StoreEvent::Durable { .. }) => {
+                turn.finish(ChildOutcome::Done)
             }
-            (_, StoreEvent::Poisoned { .. }) => end(turn, Some(RequestError::Stopping)),
+            (_, StoreEvent::Refused { .. }) => {
+                turn.finish(ChildOutcome::Unavailable { retry_after_ms: limits::RETRY_AFTER_MS })
+            }
+            (_, StoreEvent::Poisoned { .. }) => turn.finish(UNAVAILABLE),
             _ => Progress::Waiting,
         }
     }
@@ -395,7 +386,7 @@ impl Machine for HintDelivery {
         match node == self.target && matches!(self.phase, DeliveryPhase::Sent(_)) {
             true => {
                 self.note_undelivered(turn, OwnerCause::Unreachable);
-                end(turn, Some(RequestError::Stopping))
+                turn.finish(UNAVAILABLE)
             }
             false => Progress::Waiting,
         }
@@ -407,7 +398,7 @@ impl Machine for HintDelivery {
                 // The owner is slow, or does not receive what is sent. One delivery at a time shows which.
                 turn.peers.grant(self.target, 1);
                 self.note_undelivered(turn, OwnerCause::TimedOut);
-                end(turn, Some(RequestError::DeadlineExceeded))
+                turn.finish(UNAVAILABLE)
             }
             // The store answers every request.
             DeliveryPhase::Reading | DeliveryPhase::Deleting => Progress::Waiting,

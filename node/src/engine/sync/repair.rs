@@ -31,7 +31,7 @@ use kvorum_store::{StoreEvent, StoreRequest};
 
 use crate::engine::cluster::quorum::Quorum;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms, small};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, remaining_ms, small};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
 use crate::engine::sync::read_repair::{Holding, Holdings, give};
@@ -190,6 +190,9 @@ impl RepairKey {
     /// Reports what each owner held, and which has the merge now. `failures` are the owners that are not known to have it.
     fn end(&self, turn: &mut Turn<'_>, failures: &[OwnerFailure]) -> Progress {
         if self.holdings.owners().next().is_none() {
+            if self.confirms.is_some() {
+                return turn.finish(ChildOutcome::Failed);
+            }
             let (needed, causes) = (small(self.place.owners.len()), self.owners.failures());
             let error = RequestError::Unavailable { needed, got: 0, causes };
             turn.answer(Response::Error { error });
@@ -215,13 +218,16 @@ impl RepairKey {
             }
         };
         let owners: Vec<RepairedOwner> = self.place.owners.iter().map(owner).collect();
-        if self.confirms.is_none() {
-            turn.stats.ordered_compared += 1;
-            turn.stats.ordered_given += owners.iter().map(|owner| owner.given).sum::<u64>();
+        let after = merged.map_or(RepairHolding::Nothing, told_set);
+        if self.confirms.is_some() {
+            let lacking = owners.iter().find(|owner| owner.cause.is_some()).map(|owner| owner.node);
+            return turn.finish(ChildOutcome::Repaired { merged: after, lacking });
         }
+        turn.stats.ordered_compared += 1;
+        turn.stats.ordered_given += owners.iter().map(|owner| owner.given).sum::<u64>();
         let is_different = self.holdings.owners().any(|(_, holding)| lacks(holding));
         turn.answer(Response::Repair(RepairDone {
-            after: Some(merged.map_or(RepairHolding::Nothing, told_set)),
+            after: Some(after),
             compared: 1,
             differing: u64::from(is_different),
             left: u64::from(owners.iter().any(|owner| owner.cause.is_some())),

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kvorum_protocol::message::{Happened, Nothing, RequestError, Response};
+use kvorum_protocol::message::Happened;
 use kvorum_protocol::{Clock, Dot, RecordKey, Space};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{Now, Obsolete, StoreEvent, StoreRequest, Token};
 
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClassPartition;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::kernel::registry::{Kind, Machines, number_of, since};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{refusal_of, wrong_place};
@@ -204,9 +204,9 @@ impl Machine for DropStep {
     }
 
     /// A tombstone was removed, or stays.
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+    fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         self.in_flight -= 1;
-        self.dropped += u32::from(matches!(response, Response::Done(_)));
+        self.dropped += u32::from(outcome == ChildOutcome::Done);
         self.drop_more(turn)
     }
 
@@ -238,7 +238,7 @@ impl Machine for DropTombstone {
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        let response = match event {
+        let outcome = match event {
             StoreEvent::Reclaiming { clock, .. } => {
                 let hash = self.0.key.key_hash();
                 turn.reclaims.reclaimed.note(hash, &clock);
@@ -248,18 +248,16 @@ impl Machine for DropTombstone {
             }
             StoreEvent::Durable { .. } => {
                 turn.stats.reclaimed += 1;
-                Response::Done(Nothing {})
+                ChildOutcome::Done
             }
             StoreEvent::Refused { .. } => {
                 // The key was written again, or the store is busy. The next round finds the tombstone if it is still there.
-                let retry_after_ms = limits::RETRY_AFTER_MS;
-                Response::Error { error: RequestError::Overloaded { retry_after_ms } }
+                ChildOutcome::Failed
             }
-            StoreEvent::Poisoned { .. } => Response::Error { error: RequestError::Stopping },
+            StoreEvent::Poisoned { .. } => ChildOutcome::Failed,
             _ => return Progress::Waiting,
         };
-        turn.answer(response);
-        Progress::Done
+        turn.finish(outcome)
     }
 
     fn carries_records(&self) -> bool {

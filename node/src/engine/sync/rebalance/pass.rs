@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 
 use kvorum_antientropy::walk::Named;
-use kvorum_protocol::message::{Response, TaskKind};
+use kvorum_protocol::message::TaskKind;
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{RecordsPage, RecordsRange, StoreEvent, StoreRequest};
 
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
@@ -258,10 +258,10 @@ impl Machine for Pass {
         self.judge_offer(turn)
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+    fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         self.in_flight -= 1;
-        self.has_left_some |= matches!(response, Response::Error { .. })
-            && !turn.has_planted(Planted::FailedHandoverForgotten);
+        self.has_left_some |=
+            outcome != ChildOutcome::Done && !turn.has_planted(Planted::FailedHandoverForgotten);
         self.go_on(turn)
     }
 

@@ -1,12 +1,12 @@
 //! One stray on its way to the owners that lack it, and its removal here.
 
-use kvorum_protocol::message::{Happened, Nothing, RequestError, Response, TaskKind, Way};
+use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::cluster::quorum::Owners;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
@@ -67,7 +67,7 @@ impl Handing {
             return Progress::Waiting;
         };
         if self.has_failed || turn.is_behind() {
-            return end(turn, false);
+            return turn.finish(ChildOutcome::Failed);
         }
         turn.alarm_ns = None;
         turn.peers.hand_over();
@@ -82,16 +82,8 @@ impl Handing {
             Space::Hinted => turn.stats.hints_readdressed += 1,
         }
         turn.epochs.count(self.set.as_ref().map_or(0, |set| set.encoded().len()));
-        end(turn, true)
+        turn.finish(ChildOutcome::Done)
     }
-}
-
-fn end(turn: &mut Turn<'_>, is_removed: bool) -> Progress {
-    turn.answer(match is_removed {
-        true => Response::Done(Nothing {}),
-        false => Response::Error { error: RequestError::Moved },
-    });
-    Progress::Done
 }
 
 impl Machine for Handing {
@@ -109,7 +101,7 @@ impl Machine for Handing {
         match event {
             StoreEvent::Read { result: Ok(Some(set)), .. } => self.send(turn, set),
             // It was delivered meanwhile.
-            StoreEvent::Read { result: Ok(None), .. } => end(turn, true),
+            StoreEvent::Read { result: Ok(None), .. } => turn.finish(ChildOutcome::Done),
             // Nothing is left of it that could be handed over.
             StoreEvent::Read { result: Err(ReadError::Damaged), .. }
                 if self.key.space == Space::Owned =>
@@ -127,7 +119,7 @@ impl Machine for Handing {
             StoreEvent::Durable { .. } => self.hear(turn, turn.me, true),
             StoreEvent::Read { result: Err(_), .. }
             | StoreEvent::Refused { .. }
-            | StoreEvent::Poisoned { .. } => end(turn, false),
+            | StoreEvent::Poisoned { .. } => turn.finish(ChildOutcome::Failed),
             _ => Progress::Waiting,
         }
     }
@@ -142,6 +134,6 @@ impl Machine for Handing {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        end(turn, false)
+        turn.finish(ChildOutcome::Failed)
     }
 }

@@ -1,12 +1,12 @@
 //! The walk through all that one other node holds of some partitions, and what ends the last of them.
 
 use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep};
-use kvorum_protocol::message::{Happened, Nothing, Response, TaskKind, Way};
+use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
@@ -200,7 +200,7 @@ impl Machine for RefillWalk {
     }
 
     /// A record has been merged.
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, _response: Response) -> Progress {
+    fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, _outcome: ChildOutcome) -> Progress {
         if let WalkPhase::Merging { in_flight, .. } = &mut self.phase {
             *in_flight -= 1;
         }
@@ -243,8 +243,7 @@ impl RefillRecord {
     }
 
     fn end(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.answer(Response::Done(Nothing {}));
-        Progress::Done
+        turn.finish(ChildOutcome::Done)
     }
 }
 
