@@ -48,7 +48,7 @@ use crate::engine::gc::tombstones::Reclaims;
 use crate::engine::gc::tombstones::participant::SettleQueue;
 use crate::engine::gc::upload_state::Undecided;
 use crate::engine::kernel::events::Events;
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Part, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Guarded, Machine, Part, Progress, Turn};
 use crate::engine::kernel::pace::{Foreground, Scheduler};
 use crate::engine::kernel::registry::{Deadlines, Kind, Machines, Origin, Running};
 use crate::engine::planted::{Edge, Planted};
@@ -406,20 +406,20 @@ impl Engine {
             token,
             view: &self.view,
             epoch: running.epoch,
-            epochs: &mut self.epochs,
-            strays: &mut self.strays,
+            epochs: Guarded::new(&mut self.epochs),
+            strays: Guarded::new(&mut self.strays),
             clocks: &self.clocks,
-            peers: &mut self.peers,
+            peers: Guarded::new(&mut self.peers),
             planted: self.options.planted,
             shrink: self.options.shrink,
-            effects: &mut self.effects,
+            effects: Guarded::new(&mut self.effects),
             stats: &mut self.stats,
-            exchanges: &mut self.exchanges,
-            damaged: &mut self.damaged,
-            refill: &mut self.refill,
-            reclaims: &mut self.reclaims,
-            undecided: &mut self.undecided,
-            events: &mut self.events,
+            exchanges: Guarded::new(&mut self.exchanges),
+            damaged: Guarded::new(&mut self.damaged),
+            refill: Guarded::new(&mut self.refill),
+            reclaims: Guarded::new(&mut self.reclaims),
+            undecided: Guarded::new(&mut self.undecided),
+            events: Guarded::new(&mut self.events),
             response: None,
             outcome: None,
             alarm_ns: running.alarm_ns,
@@ -428,7 +428,7 @@ impl Engine {
             hinted: Vec::new(),
             successor: None,
             again: None,
-            scheduler: &mut self.scheduler,
+            scheduler: Guarded::new(&mut self.scheduler),
             to_any: Vec::new(),
         }
     }

@@ -15,7 +15,8 @@ use kvorum_store::{
 };
 
 use crate::engine::cluster::view::ClusterView;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
+use crate::engine::sync::anti_entropy::Exchanges;
 use crate::peer_message::{
     FetchOutcome, PeerEntry, PeerHold, PeerMessage, PeerPage, PeerScan, ReplicaRefusal,
     ReplicateOutcome, ScanOutcome,
@@ -297,10 +298,12 @@ fn wrong_range(me: NodeId, view: &ClusterView, range: &PeerScan) -> Option<Repli
     range.partitions.iter().any(not_owned).then_some(ReplicaRefusal::NotAnOwner)
 }
 
+impl Writes<Exchanges> for Replica {}
+
 impl Machine for Replica {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.key.is_some_and(|(_, way)| way == Way::Exchange) {
-            turn.exchanges.renew(turn.now, self.from);
+            turn.exchanges.write(self).renew(turn.now, self.from);
         }
         let token = turn.token;
         let request = match self.message.take().expect("a machine starts once") {

@@ -47,7 +47,7 @@ use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::gc::tombstones::participant::{Promises, ReclaimedClocks};
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::options::EngineOptions;
 use crate::engine::options::Shrink;
@@ -473,7 +473,7 @@ impl ReclaimRound {
         let (class, partition) = self.partition;
         if self.from == KeyHash(0) {
             let listed: BTreeSet<RecordKey> = page.keys.iter().cloned().collect();
-            let to_prune = turn.reclaims.take_to_prune(self.partition);
+            let to_prune = turn.reclaims.write(self).take_to_prune(self.partition);
             page.keys.extend(to_prune.into_iter().filter(|key| !listed.contains(key)));
         }
         self.owners = turn.view.owners(class, partition);
@@ -488,7 +488,12 @@ impl ReclaimRound {
             bytes: bytes.sum(),
             next: page.next,
         };
-        if !turn.reclaims.find(turn.now, (self.partition, turn.token), found, (rank, first)) {
+        if !turn.reclaims.write(self).find(
+            turn.now,
+            (self.partition, turn.token),
+            found,
+            (rank, first),
+        ) {
             return self.leave(turn);
         }
         self.participants = self.owners.clone();
@@ -501,7 +506,7 @@ impl ReclaimRound {
             self.owners.retain(reaches);
         }
         self.to_confirm = page.keys.into();
-        turn.reclaims.note(self.partition, ReclaimState::Confirming, 0);
+        turn.reclaims.write(self).note(self.partition, ReclaimState::Confirming, 0);
         let others = turn.reclaims.rounds_of(self.partition);
         self.ask(turn, RoundPhase::Watching, |_| {
             let others = others.clone();
@@ -543,18 +548,18 @@ impl ReclaimRound {
 
     fn break_off(&self, turn: &mut Turn<'_>, state: ReclaimState) -> Progress {
         turn.stats.reclaim_rounds_broken += 1;
-        turn.reclaims.note(self.partition, state, 0);
+        turn.reclaims.write(self).note(self.partition, state, 0);
         self.leave(turn)
     }
 
     /// Reclaiming is paused, or the epoch has changed. A later round starts anew with these tombstones.
     fn pause(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.reclaims.note(self.partition, ReclaimState::Found, 0);
+        turn.reclaims.write(self).note(self.partition, ReclaimState::Found, 0);
         self.leave(turn)
     }
 
     fn leave(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.reclaims.end(self.partition, turn.token, false);
+        turn.reclaims.write(self).end(self.partition, turn.token, false);
         Progress::Done
     }
 
@@ -590,12 +595,12 @@ impl ReclaimRound {
         let (class, partition) = self.partition;
         match self.phase {
             RoundPhase::Watching => {
-                turn.reclaims.lag(turn.now.wall_ms.saturating_sub(self.agreed_ms));
+                turn.reclaims.write(self).lag(turn.now.wall_ms.saturating_sub(self.agreed_ms));
                 self.phase = RoundPhase::Confirming;
                 self.confirm_on(turn)
             }
             RoundPhase::Resting => {
-                turn.reclaims.note(self.partition, ReclaimState::Settling, 0);
+                turn.reclaims.write(self).note(self.partition, ReclaimState::Settling, 0);
                 self.ask(turn, RoundPhase::Settling, |_| ReclaimStep::Settle)
             }
             RoundPhase::Settling => self.ask(turn, RoundPhase::Fencing, |round| {
@@ -603,7 +608,7 @@ impl ReclaimRound {
                 ReclaimStep::Fence { class, partition, settled }
             }),
             RoundPhase::Fencing => {
-                turn.reclaims.note(self.partition, ReclaimState::Dropping, 0);
+                turn.reclaims.write(self).note(self.partition, ReclaimState::Dropping, 0);
                 self.ask(turn, RoundPhase::Dropping, |round| {
                     let tombstones = round.confirmed.clone();
                     ReclaimStep::Drop { class, partition, tombstones }
@@ -611,7 +616,7 @@ impl ReclaimRound {
             }
             RoundPhase::Dropping => {
                 turn.stats.reclaim_rounds += 1;
-                turn.reclaims.end(self.partition, turn.token, true);
+                turn.reclaims.write(self).end(self.partition, turn.token, true);
                 Progress::Done
             }
             RoundPhase::Listing | RoundPhase::Confirming => Progress::Waiting,
@@ -647,7 +652,7 @@ impl ReclaimRound {
         }
         let to_read = self.to_read.len() + usize::from(self.reading.is_some());
         let unconfirmed = self.in_flight.len() + self.to_confirm.len() + to_read;
-        turn.reclaims.confirm(self.partition, turn.token, unconfirmed);
+        turn.reclaims.write(self).confirm(self.partition, turn.token, unconfirmed);
         if unconfirmed > 0 {
             // Each confirmation has a deadline of its own.
             return Progress::Waiting;
@@ -659,7 +664,11 @@ impl ReclaimRound {
         let rest_ms = turn.reclaims.rest_ms();
         let until_ns = turn.now.after_ms(rest_ms + rest_ms / 64);
         self.phase = RoundPhase::Resting;
-        turn.reclaims.note(self.partition, ReclaimState::Resting { left_ms: 0 }, until_ns);
+        turn.reclaims.write(self).note(
+            self.partition,
+            ReclaimState::Resting { left_ms: 0 },
+            until_ns,
+        );
         turn.wake_at(until_ns);
         Progress::Waiting
     }
@@ -709,9 +718,11 @@ impl ReclaimRound {
     }
 }
 
+impl Writes<Reclaims> for ReclaimRound {}
+
 impl Machine for ReclaimRound {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.reclaims.enter(self.partition, turn.token);
+        turn.reclaims.write(self).enter(self.partition, turn.token);
         let ((class, partition), from, limit) = (self.partition, self.from, turn.reclaims.page());
         // A request that may be retried was sent before the value expired. The margin covers the slowest clock that a round has met.
         let expired_ms = turn.reclaims.rest_ms() + turn.reclaims.lag_ms();

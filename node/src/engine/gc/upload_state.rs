@@ -38,8 +38,8 @@ use kvorum_store::{Now, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
-use crate::engine::effect::Effect;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::fetch_outcome;
@@ -162,7 +162,7 @@ struct Judge {
 }
 
 impl Engine {
-    /// Finds out what became of an upload. Answered by [`Effect::Judged`].
+    /// Looks up the state of an upload. The result is an [`Effect::Judged`](crate::engine::Effect::Judged).
     pub(crate) fn judge(&mut self, now: Now, judged: Judged) {
         let judge = Judge {
             judged,
@@ -192,14 +192,13 @@ impl Judge {
             away.extend(turn.view.fallbacks(class, partition));
         }
         away.retain(|node| !turn.reaches(*node));
-        turn.undecided.note(self.judged.upload, &away);
-        turn.effects.push_back(Effect::Judged { number: self.judged.number, verdict });
+        turn.undecided.write(self).note(self.judged.upload, &away);
+        turn.report_verdict(self.judged.number, verdict);
         Progress::Done
     }
 
     fn postpone(&self, turn: &mut Turn<'_>) -> Progress {
-        let (number, verdict) = (self.judged.number, Verdict::Postponed);
-        turn.effects.push_back(Effect::Judged { number, verdict });
+        turn.report_verdict(self.judged.number, Verdict::Postponed);
         Progress::Done
     }
 
@@ -208,7 +207,7 @@ impl Judge {
         let key = &self.judged.key;
         for node in turn.view.owners(key.class, key.partition) {
             if node == turn.me {
-                turn.reclaims.prune(key.clone());
+                turn.reclaims.write(self).prune(key.clone());
             } else if turn.reaches(node) {
                 turn.send(node, PeerMessage::Prune { key: key.clone() });
             }
@@ -384,6 +383,9 @@ impl Judge {
         }
     }
 }
+
+impl Writes<Reclaims> for Judge {}
+impl Writes<Undecided> for Judge {}
 
 impl Machine for Judge {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

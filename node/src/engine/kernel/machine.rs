@@ -7,6 +7,7 @@
 //! A machine may reply long before it is done: a put stays to learn which owners lack the write, a get to repair those that are behind.
 
 use std::collections::VecDeque;
+use std::ops::Deref;
 
 use kvorum_protocol::message::{
     Happened, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
@@ -21,9 +22,9 @@ use crate::engine::cluster::view::ClusterView;
 use crate::engine::effect::Effect;
 use crate::engine::epochs::Epochs;
 use crate::engine::gc::tombstones::Reclaims;
-use crate::engine::gc::upload_state::Undecided;
+use crate::engine::gc::upload_state::{Undecided, Verdict};
 use crate::engine::kernel::events::{Events, Remembered};
-use crate::engine::kernel::pace::Scheduler;
+use crate::engine::kernel::pace::{Scheduler, TaskName};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::kernel::stats::EngineStats;
 use crate::engine::options::Shrink;
@@ -145,6 +146,31 @@ pub(crate) struct Part {
     pub(crate) deadline_ns: u64,
 }
 
+/// Declares that a machine may change the shared state `T`. Search for `impl Writes<T>` to find all such machines.
+pub(crate) trait Writes<T>: Machine {}
+
+/// Shared state of the engine. Every machine can read it; only one that implements [`Writes<T>`] can change it.
+pub(crate) struct Guarded<'a, T>(&'a mut T);
+
+impl<'a, T> Guarded<'a, T> {
+    pub(crate) fn new(state: &'a mut T) -> Guarded<'a, T> {
+        Guarded(state)
+    }
+
+    /// Mutable access. The machine passes itself as the proof of its permission.
+    pub(crate) fn write(&mut self, _machine: &impl Writes<T>) -> &mut T {
+        self.0
+    }
+}
+
+impl<T> Deref for Guarded<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0
+    }
+}
+
 /// What a machine sees and can do during one call.
 pub(crate) struct Turn<'a> {
     /// Wall time as most nodes share it.
@@ -156,20 +182,20 @@ pub(crate) struct Turn<'a> {
     pub(crate) view: &'a ClusterView,
     /// The number of the epoch that the machine belongs to.
     pub(crate) epoch: u64,
-    pub(crate) epochs: &'a mut Epochs,
-    pub(crate) strays: &'a mut Strays,
+    pub(crate) epochs: Guarded<'a, Epochs>,
+    pub(crate) strays: Guarded<'a, Strays>,
     pub(crate) clocks: &'a Clocks,
-    pub(crate) peers: &'a mut Peers,
+    pub(crate) peers: Guarded<'a, Peers>,
     pub(crate) planted: Option<Planted>,
     pub(crate) shrink: Shrink,
     pub(crate) stats: &'a mut EngineStats,
-    pub(crate) exchanges: &'a mut Exchanges,
-    pub(crate) damaged: &'a mut DamagedRecords,
-    pub(crate) refill: &'a mut Refill,
-    pub(crate) reclaims: &'a mut Reclaims,
-    pub(crate) undecided: &'a mut Undecided,
-    pub(crate) events: &'a mut Events,
-    pub(crate) effects: &'a mut VecDeque<Effect>,
+    pub(crate) exchanges: Guarded<'a, Exchanges>,
+    pub(crate) damaged: Guarded<'a, DamagedRecords>,
+    pub(crate) refill: Guarded<'a, Refill>,
+    pub(crate) reclaims: Guarded<'a, Reclaims>,
+    pub(crate) undecided: Guarded<'a, Undecided>,
+    pub(crate) events: Guarded<'a, Events>,
+    pub(crate) effects: Guarded<'a, VecDeque<Effect>>,
     pub(crate) response: Option<Response>,
     pub(crate) outcome: Option<ChildOutcome>,
     pub(crate) alarm_ns: Option<u64>,
@@ -182,7 +208,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) successor: Option<Box<dyn Machine>>,
     /// The request that is begun again in this machine's place.
     pub(crate) again: Option<Box<Again>>,
-    pub(crate) scheduler: &'a mut Scheduler,
+    pub(crate) scheduler: Guarded<'a, Scheduler>,
     /// Messages to machines of nodes that may be this one.
     pub(crate) to_any: Vec<(NodeId, u64, PeerMessage)>,
 }
@@ -231,12 +257,12 @@ impl Turn<'_> {
         {
             return;
         }
-        self.events.note(self.now, key, what);
+        self.events.0.note(self.now, key, what);
     }
 
     /// An exchange with a peer has ended.
     pub(crate) fn note_compared(&mut self, peer: NodeId) {
-        self.events.compared(self.now, peer);
+        self.events.0.compared(self.now, peer);
     }
 
     /// What is remembered of a key.
@@ -261,10 +287,10 @@ impl Turn<'_> {
             return;
         }
         if message.is_question() {
-            self.peers.question(to, self.now.mono_ns);
+            self.peers.0.question(to, self.now.mono_ns);
         }
         let frame = PeerFrame { token, epoch: self.epoch, message };
-        self.effects.push_back(Effect::Send { to, frame });
+        self.effects.0.push_back(Effect::Send { to, frame });
     }
 
     /// Asks the store, which answers through [`Machine::on_store`].
@@ -272,9 +298,9 @@ impl Turn<'_> {
         if let StoreRequest::Write { key, hint: Some(_), .. } = &request
             && !self.has_planted(Planted::GivenUnseen)
         {
-            self.reclaims.promises.given(key);
+            self.reclaims.0.promises.given(key);
         }
-        self.effects.push_back(Effect::Store(request));
+        self.effects.0.push_back(Effect::Store(request));
     }
 
     /// Merges a set into this node's record of a key.
@@ -313,12 +339,22 @@ impl Turn<'_> {
 
     /// Begins a step of background work, or says when to ask again, in monotonic nanoseconds.
     pub(crate) fn begin_step(&mut self, kind: TaskKind, peer: Option<NodeId>) -> Result<(), u64> {
-        self.scheduler.begin(self.now, (kind, peer))
+        self.scheduler.0.begin(self.now, (kind, peer))
     }
 
     /// The step that was begun last moves so many bytes.
     pub(crate) fn charge(&mut self, kind: TaskKind, bytes: usize) {
-        self.scheduler.charge(self.now, kind, bytes);
+        self.scheduler.0.charge(self.now, kind, bytes);
+    }
+
+    /// Records the progress of a background task, in the task's own unit.
+    pub(crate) fn report_progress(&mut self, task: TaskName, done: u64, total: u64) {
+        self.scheduler.0.reach(self.now, task, done, total);
+    }
+
+    /// Answers a query for the state of an upload.
+    pub(crate) fn report_verdict(&mut self, number: u64, verdict: Verdict) {
+        self.effects.0.push_back(Effect::Judged { number, verdict });
     }
 
     /// This node has new hints for these owners.

@@ -21,9 +21,9 @@ use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 
 use crate::engine::cluster::breaker;
-use crate::engine::cluster::peers::Asking;
+use crate::engine::cluster::peers::{Asking, Peers};
 use crate::engine::cluster::quorum::Owners;
-use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms};
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms};
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -162,12 +162,12 @@ impl Forward {
         self.send(turn, node);
         turn.stats.forwarded += 1;
         let now_ns = turn.now.mono_ns;
-        turn.peers.ask(node, now_ns, self.deadline_ns);
+        turn.peers.write(self).ask(node, now_ns, self.deadline_ns);
         self.asked.push(Asked { node, at_ns: now_ns, is_late: false });
         let mut wake_ns = self.deadline_ns;
         if self.operation.is_none() {
             // Each owner may take its share of what is left; before that the next one is asked as a hedge.
-            turn.peers.earn_hedge();
+            turn.peers.write(self).earn_hedge();
             let left_ns = self.deadline_ns.saturating_sub(now_ns);
             self.patience_ns = now_ns + left_ns / (self.untried.len() as u64 + 1);
             let has_hedge = self.untried.iter().any(|node| turn.prefers(*node));
@@ -203,8 +203,8 @@ impl Forward {
         self.note_time(turn, asked);
         match breaker::is_failure(&response) {
             _ if asked.is_late => {}
-            true => turn.peers.fail(from, asked.at_ns, turn.now.mono_ns),
-            false => turn.peers.serve(from),
+            true => turn.peers.write(self).fail(from, asked.at_ns, turn.now.mono_ns),
+            false => turn.peers.write(self).serve(from),
         }
         if self.answered {
             return self.go_on(turn);
@@ -267,18 +267,19 @@ impl Forward {
     fn note_time(&self, turn: &mut Turn<'_>, asked: Asked) {
         if self.operation.is_none() {
             let took_ns = turn.now.mono_ns.saturating_sub(asked.at_ns);
-            turn.peers.note(asked.node, Asking::Read, took_ns);
+            turn.peers.write(self).note(asked.node, Asking::Read, took_ns);
         }
     }
 
     /// Counts owners that have had their share of the time as failed, each once.
     fn blame(&mut self, turn: &mut Turn<'_>) {
         let now_ns = turn.now.mono_ns;
+        let peers = turn.peers.write(self);
         for asked in self.asked.iter_mut().filter(|asked| !asked.is_late) {
             let given_ns = now_ns.min(self.deadline_ns).saturating_sub(asked.at_ns);
             if given_ns >= limits::BREAKER_PATIENCE_MS * NS_PER_MS {
                 asked.is_late = true;
-                turn.peers.fail(asked.node, asked.at_ns, now_ns);
+                peers.fail(asked.node, asked.at_ns, now_ns);
             }
         }
     }
@@ -313,6 +314,8 @@ pub(crate) fn may_yield(error: &RequestError) -> bool {
     own_reason(error).is_some_and(|cause| cause != OwnerCause::Stopping)
 }
 
+impl Writes<Peers> for Forward {}
+
 impl Machine for Forward {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.try_next(turn)
@@ -345,7 +348,7 @@ impl Machine for Forward {
         if now_ns >= self.deadline_ns {
             return self.expire(turn);
         }
-        if now_ns < self.patience_ns && !turn.peers.spend_hedge() {
+        if now_ns < self.patience_ns && !turn.peers.write(self).spend_hedge() {
             turn.wake_at(self.patience_ns);
             return Progress::Waiting;
         }

@@ -46,10 +46,10 @@ use kvorum_ring::NodeId;
 use kvorum_store::{Hint, StoreEvent, StoreRequest, StoreWrite};
 use smallvec::SmallVec;
 
-use crate::engine::cluster::peers::Asking;
+use crate::engine::cluster::peers::{Asking, Peers};
 use crate::engine::cluster::quorum::Quorum;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
+use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, Writes, remaining_ms, small};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
 use crate::engine::request::resolve::{self, Shown};
@@ -268,7 +268,7 @@ impl Get {
     fn note_time(&self, turn: &mut Turn<'_>, node: NodeId) {
         if node != turn.me {
             let took_ns = turn.now.mono_ns.saturating_sub(self.asked_ns);
-            turn.peers.note(node, Asking::Fetch, took_ns);
+            turn.peers.write(self).note(node, Asking::Fetch, took_ns);
         }
     }
 }
@@ -742,6 +742,8 @@ impl Get {
         self.answer(turn, Response::Error { error });
     }
 }
+
+impl Writes<Peers> for Get {}
 
 impl Machine for Get {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -52,10 +52,11 @@ use kvorum_protocol::{
 use kvorum_ring::NodeId;
 use kvorum_store::{Hint, MintedDot, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
 
+use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{
-    Machine, Part, Progress, Turn, error_of, remaining_ms, small,
+    Machine, Part, Progress, Turn, Writes, error_of, remaining_ms, small,
 };
 use crate::engine::planted::Planted;
 use crate::engine::replica::cause_of;
@@ -338,7 +339,7 @@ impl Put {
                 turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way });
             }
         }
-        turn.peers.earn_stand_in();
+        turn.peers.write(self).earn_stand_in();
         let sent_ns = turn.now.mono_ns;
         self.phase = Phase::Replicating(Applied { set, sent_ns, dot, replaced, context, value });
         self.judge(turn)
@@ -530,7 +531,7 @@ impl Put {
                 continue;
             }
             let is_slow = turn.peers.has_acknowledged_after(owner, sent_ns);
-            if !is_slow || turn.peers.spend_stand_in() {
+            if !is_slow || turn.peers.write(self).spend_stand_in() {
                 self.silent.push(owner);
             } else {
                 turn.stats.slow_owners_spared += 1;
@@ -654,6 +655,8 @@ impl Put {
         session.forget(|dot| replaced.covers(dot));
     }
 }
+
+impl Writes<Peers> for Put {}
 
 impl Machine for Put {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

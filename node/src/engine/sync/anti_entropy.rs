@@ -29,7 +29,8 @@ use kvorum_store::{ContentsKey, ContentsPage, ContentsRange, Now, StoreEvent, St
 use crate::engine::Engine;
 use crate::engine::cluster::peers::stretched_ms;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
+use crate::engine::kernel::pace::Scheduler;
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
@@ -391,7 +392,7 @@ impl PeerExchange {
                 }
                 Step::OwnLeaves(partition) => {
                     self.tell_progress(turn, partition);
-                    if turn.exchanges.claim(turn.now, self.peer, (class, partition)) {
+                    if turn.exchanges.write(self).claim(turn.now, self.peer, (class, partition)) {
                         turn.store(StoreRequest::Leaves { token, class, partition });
                         return Progress::Waiting;
                     }
@@ -416,7 +417,7 @@ impl PeerExchange {
         let shared = self.exchange.shared();
         let done = shared.partition_point(|other| *other < partition) as u64;
         let name = (TaskKind::Exchanges, Some(self.peer));
-        turn.scheduler.reach(turn.now, name, done, shared.len() as u64);
+        turn.report_progress(name, done, shared.len() as u64);
     }
 
     fn range(
@@ -480,20 +481,22 @@ impl PeerExchange {
             turn.note_compared(self.peer);
         }
         if is_compared && self.failed == 0 {
-            turn.exchanges.compared(self.peer, self.class, self.exchange.passed_over());
+            turn.exchanges.write(self).compared(self.peer, self.class, self.exchange.passed_over());
         }
         // A repair that failed would fail again in a second, so it is no reason to come back soon.
         let has_more =
             !self.exchange.passed_over().is_empty() || self.exchange.differing() > self.failed;
         let is_soon = !is_compared || has_more;
         if turn.reaches(self.peer) {
-            turn.exchanges.end(turn.now, self.peer, self.class, is_soon);
+            turn.exchanges.write(self).end(turn.now, self.peer, self.class, is_soon);
         } else {
-            turn.exchanges.break_off(self.peer, self.class);
+            turn.exchanges.write(self).break_off(self.peer, self.class);
         }
         Progress::Done
     }
 }
+
+impl Writes<Exchanges> for PeerExchange {}
 
 impl Machine for PeerExchange {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -557,8 +560,8 @@ impl Machine for PeerExchange {
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         match turn.peers.is_up(self.peer) {
-            true => turn.exchanges.end(turn.now, self.peer, self.class, true),
-            false => turn.exchanges.break_off(self.peer, self.class),
+            true => turn.exchanges.write(self).end(turn.now, self.peer, self.class, true),
+            false => turn.exchanges.write(self).break_off(self.peer, self.class),
         }
         Progress::Done
     }
@@ -618,7 +621,7 @@ impl PairRepair {
         let keeps_claim =
             turn.has_planted(Planted::FailedRepairKeepsClaim) && outcome != ChildOutcome::Done;
         if self.is_claimed && !keeps_claim {
-            turn.exchanges.end_repair(&self.key);
+            turn.exchanges.write(self).end_repair(&self.key);
         }
         turn.finish(outcome)
     }
@@ -630,7 +633,7 @@ impl PairRepair {
 
     /// The peer is overloaded: it gets no background work for some time.
     fn spare(&self, turn: &mut Turn<'_>, for_ms: u32) -> Progress {
-        turn.scheduler.spare(turn.now, self.peer, for_ms);
+        turn.scheduler.write(self).spare(turn.now, self.peer, for_ms);
         self.fail(turn)
     }
 
@@ -694,13 +697,16 @@ impl PairRepair {
     }
 }
 
+impl Writes<Scheduler> for PairRepair {}
+impl Writes<Exchanges> for PairRepair {}
+
 impl Machine for PairRepair {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         // The peer may have listed a key under a partition that it does not belong to.
         if wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]).is_some() {
             return self.fail(turn);
         }
-        self.is_claimed = turn.exchanges.begin_repair(&self.key);
+        self.is_claimed = turn.exchanges.write(self).begin_repair(&self.key);
         if !self.is_claimed {
             return self.end(turn, ChildOutcome::Done);
         }

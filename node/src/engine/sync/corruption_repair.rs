@@ -19,7 +19,7 @@ use kvorum_store::{DamageNotice, Now, StoreEvent, StoreRequest, StoreWrite};
 
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Quorum;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::options::Shrink;
 use crate::engine::sync::read_repair::Holdings;
@@ -86,9 +86,9 @@ struct HealRecord {
 impl HealRecord {
     fn end(&self, turn: &mut Turn<'_>, outcome: HealOutcome) -> Progress {
         turn.stats.healed += u64::from(outcome == HealOutcome::Healed);
-        turn.damaged.end(turn.now, &self.key, outcome);
+        turn.damaged.write(self).end(turn.now, &self.key, outcome);
         let (done, total) = turn.damaged.progress();
-        turn.scheduler.reach(turn.now, (TaskKind::Healings, None), done, total);
+        turn.report_progress((TaskKind::Healings, None), done, total);
         Progress::Done
     }
 
@@ -156,6 +156,8 @@ impl HealRecord {
         Progress::Waiting
     }
 }
+
+impl Writes<DamagedRecords> for HealRecord {}
 
 impl Machine for HealRecord {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

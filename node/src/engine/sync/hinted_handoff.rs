@@ -26,10 +26,12 @@ use kvorum_ring::NodeId;
 use kvorum_store::{Now, ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::cluster::peers::Peers;
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::cause_of;
+use crate::engine::sync::rebalance::Strays;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
@@ -284,7 +286,7 @@ impl HintDelivery {
         }
         if !turn.view.owns(self.target, self.key.class, self.key.partition) {
             // It goes to the owners of today.
-            turn.strays.look_soon(turn.now);
+            turn.strays.write(self).look_soon(turn.now);
             return turn.finish(ChildOutcome::Failed);
         }
         turn.charge(TaskKind::Hints, set.encoded().len());
@@ -305,7 +307,7 @@ impl HintDelivery {
     /// delivered later.
     fn delete(&mut self, turn: &mut Turn<'_>, set: EncodedSet) {
         self.phase = DeliveryPhase::Deleting;
-        turn.peers.hand_over();
+        turn.peers.write(self).hand_over();
         let (token, key, target) = (turn.token, self.key.clone(), self.target);
         turn.store(match turn.has_planted(Planted::DeliveryRemovesHint) {
             true => StoreRequest::Remove { token, key },
@@ -334,6 +336,9 @@ impl HintDelivery {
 
 /// The owner or the local store is unavailable, and has not said for how long.
 const UNAVAILABLE: ChildOutcome = ChildOutcome::Unavailable { retry_after_ms: 0 };
+
+impl Writes<Peers> for HintDelivery {}
+impl Writes<Strays> for HintDelivery {}
 
 impl Machine for HintDelivery {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -396,7 +401,7 @@ impl Machine for HintDelivery {
         match self.phase {
             DeliveryPhase::Sent(_) => {
                 // The owner is slow, or does not receive what is sent. One delivery at a time shows which.
-                turn.peers.grant(self.target, 1);
+                turn.peers.write(self).grant(self.target, 1);
                 self.note_undelivered(turn, OwnerCause::TimedOut);
                 turn.finish(UNAVAILABLE)
             }

@@ -9,7 +9,8 @@ use kvorum_store::{Now, Obsolete, StoreEvent, StoreRequest, Token};
 
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClassPartition;
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::{Kind, Machines, number_of, since};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{refusal_of, wrong_place};
@@ -125,10 +126,17 @@ struct WatchStep {
     others: Vec<u64>,
 }
 
+impl Writes<Reclaims> for WatchStep {}
+
 impl Machine for WatchStep {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (class, partition) = self.partition;
-        turn.reclaims.promises.watch(turn.now, self.partition, self.round, &self.others);
+        turn.reclaims.write(self).promises.watch(
+            turn.now,
+            self.partition,
+            self.round,
+            &self.others,
+        );
         turn.store(StoreRequest::HintTargets { token: turn.token, class, partition });
         Progress::Waiting
     }
@@ -183,18 +191,21 @@ impl DropStep {
             return Progress::Waiting;
         }
         if self.round.0 != turn.me {
-            turn.reclaims.look_again(self.partition);
+            turn.reclaims.write(self).look_again(self.partition);
         }
         answer(turn, self.round, ReclaimAnswer::Dropped { count: self.dropped })
     }
 }
+
+impl Writes<Reclaims> for DropStep {}
 
 impl Machine for DropStep {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (me, view, partition) = (turn.me, turn.view, self.partition);
         let (now, rest_ms) = (turn.now, turn.reclaims.rest_ms());
         // They must have rested for long enough by this node's clock, too.
-        let has_rested = turn.reclaims.promises.has_rested(now, partition, self.round, rest_ms);
+        let has_rested =
+            turn.reclaims.write(self).promises.has_rested(now, partition, self.round, rest_ms);
         self.tombstones.retain(|one| {
             has_rested
                 && (one.key.class, one.key.partition) == partition
@@ -223,6 +234,8 @@ impl Machine for DropStep {
 #[derive(Clone)]
 struct DropTombstone(Tombstone);
 
+impl Writes<Reclaims> for DropTombstone {}
+
 impl Machine for DropTombstone {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (token, Tombstone { key, digest, spent }) = (turn.token, self.0.clone());
@@ -241,7 +254,7 @@ impl Machine for DropTombstone {
         let outcome = match event {
             StoreEvent::Reclaiming { clock, .. } => {
                 let hash = self.0.key.key_hash();
-                turn.reclaims.reclaimed.note(hash, &clock);
+                turn.reclaims.write(self).reclaimed.note(hash, &clock);
                 // The store does not show the tombstone any more.
                 turn.note(hash, Happened::Reclaimed);
                 return Progress::Waiting;

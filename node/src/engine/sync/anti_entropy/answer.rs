@@ -11,10 +11,10 @@ use kvorum_store::{
 };
 
 use crate::engine::Engine;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::replica::wrong_place;
-use crate::engine::sync::anti_entropy::{check_shared, scope};
+use crate::engine::sync::anti_entropy::{Exchanges, check_shared, scope};
 use crate::engine::sync::rebuild::page::RefillPage;
 use crate::peer_message::{PeerMessage, ReplicaRefusal};
 
@@ -88,7 +88,7 @@ impl ExchangeAnswer {
         match &self.question {
             Question::Range { class, scope: theirs, first, count, .. } => {
                 // The peer has ended its last detailed comparison.
-                turn.exchanges.release(self.asker.node);
+                turn.exchanges.write(self).release(self.asker.node);
                 if turn.refill.awaits(self.asker.node) {
                     // The refill brings what is lacking here.
                     return Err(Refusal::Busy);
@@ -97,7 +97,7 @@ impl ExchangeAnswer {
                     return Err(Refusal::OtherScope);
                 }
                 let pair = (turn.me, self.asker.node);
-                let shared = turn.exchanges.shared(turn.view, *class, pair);
+                let shared = turn.exchanges.write(self).shared(turn.view, *class, pair);
                 let range = usize::try_from(*first).ok().zip(usize::try_from(*count).ok());
                 let partitions = range.and_then(|(first, count)| {
                     shared.get(first..first.checked_add(count)?).map(<[PartitionId]>::to_vec)
@@ -118,7 +118,7 @@ impl ExchangeAnswer {
                 Ok(StoreRequest::Contents { token, range })
             }
             Question::Offer { key, .. } => {
-                turn.exchanges.renew(turn.now, self.asker.node);
+                turn.exchanges.write(self).renew(turn.now, self.asker.node);
                 match wrong_place(turn.me, turn.view, key, &[Space::Owned]) {
                     Some(_) => Err(Refusal::NotShared),
                     None => Ok(StoreRequest::Read { token, key: key.clone() }),
@@ -138,7 +138,8 @@ impl ExchangeAnswer {
         theirs: u64,
     ) -> Result<(), Refusal> {
         check_shared(turn.view, (turn.me, self.asker.node), (class, partition), theirs)?;
-        let is_free = turn.exchanges.claim_for(turn.now, self.asker.node, (class, partition));
+        let is_free =
+            turn.exchanges.write(self).claim_for(turn.now, self.asker.node, (class, partition));
         if is_free { Ok(()) } else { Err(Refusal::Busy) }
     }
 
@@ -182,6 +183,8 @@ fn offered(result: Result<Option<EncodedSet>, ReadError>, clock: &Clock, digest:
     let Transfer { gives, wants } = Transfer::of(set, clock, digest);
     Answer::Offered { set: held.filter(|_| gives), wants }
 }
+
+impl Writes<Exchanges> for ExchangeAnswer {}
 
 impl Machine for ExchangeAnswer {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -10,10 +10,12 @@ use kvorum_store::{RecordsPage, RecordsRange, StoreEvent, StoreRequest};
 
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::epochs::Epochs;
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
+use crate::engine::sync::rebalance::Strays;
 use crate::engine::sync::rebalance::record::Handing;
 use crate::limits;
 use crate::peer_message::{OfferedPage, PeerMessage};
@@ -114,19 +116,20 @@ impl Pass {
         let (all, owned) = self.counts;
         let (done, total) = (owned.min(all - self.partitions.len()) as u64, owned as u64);
         if self.is_duty
-            && std::mem::replace(&mut turn.strays.progress, (done, total)) != (done, total)
+            && std::mem::replace(&mut turn.strays.write(self).progress, (done, total))
+                != (done, total)
             && total > 0
         {
-            turn.scheduler.reach(turn.now, (TaskKind::Moves, None), done, total);
+            turn.report_progress((TaskKind::Moves, None), done, total);
         }
     }
 
     fn end(&self, turn: &mut Turn<'_>) -> Progress {
         if self.is_duty && !self.has_left_some {
-            turn.epochs.finish(turn.view.epoch.since);
+            turn.epochs.write(self).finish(turn.view.epoch.since);
         }
         let again_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::STRAYS_REST_MS));
-        turn.strays.end((self.has_left_some || self.is_unsure).then_some(again_ns));
+        turn.strays.write(self).end((self.has_left_some || self.is_unsure).then_some(again_ns));
         Progress::Done
     }
 
@@ -214,6 +217,9 @@ impl Pass {
     }
 }
 
+impl Writes<Epochs> for Pass {}
+impl Writes<Strays> for Pass {}
+
 impl Machine for Pass {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.go_on(turn)
@@ -270,7 +276,7 @@ impl Machine for Pass {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.strays.end(None);
+        turn.strays.write(self).end(None);
         Progress::Done
     }
 

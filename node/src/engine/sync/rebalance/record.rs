@@ -5,8 +5,10 @@ use kvorum_protocol::{EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{ReadError, StoreEvent, StoreRequest};
 
+use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::epochs::Epochs;
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
@@ -70,7 +72,7 @@ impl Handing {
             return turn.finish(ChildOutcome::Failed);
         }
         turn.alarm_ns = None;
-        turn.peers.hand_over();
+        turn.peers.write(self).hand_over();
         let (token, key, digest) = (turn.token, self.key.clone(), set.digest());
         turn.store(StoreRequest::Release { token, key, digest });
         Progress::Waiting
@@ -81,10 +83,13 @@ impl Handing {
             Space::Owned => turn.stats.handed_over += 1,
             Space::Hinted => turn.stats.hints_readdressed += 1,
         }
-        turn.epochs.count(self.set.as_ref().map_or(0, |set| set.encoded().len()));
+        turn.epochs.write(self).count(self.set.as_ref().map_or(0, |set| set.encoded().len()));
         turn.finish(ChildOutcome::Done)
     }
 }
+
+impl Writes<Peers> for Handing {}
+impl Writes<Epochs> for Handing {}
 
 impl Machine for Handing {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -6,12 +6,13 @@ use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn};
+use crate::engine::epochs::Epochs;
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
-use crate::engine::sync::rebuild::DueWalk;
 use crate::engine::sync::rebuild::page::effort;
+use crate::engine::sync::rebuild::{DueWalk, Refill};
 use crate::epoch::Walked;
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -77,16 +78,16 @@ impl RefillWalk {
             }
             WalkStep::End => {
                 self.tell_progress(turn);
-                turn.refill.end_walk(self.peer);
+                turn.refill.write(self).end_walk(self.peer);
                 Progress::Done
             }
         }
     }
 
     fn tell_progress(&self, turn: &mut Turn<'_>) {
-        turn.refill.save(self.peer, &self.walk);
+        turn.refill.write(self).save(self.peer, &self.walk);
         let (done, total) = (self.walk.done() as u64, self.walk.total() as u64);
-        turn.scheduler.reach(turn.now, (self.kind, Some(self.peer)), done, total);
+        turn.report_progress((self.kind, Some(self.peer)), done, total);
     }
 
     /// Takes steps of background work for what was read here, or says when to ask again. Even if two owners hold the same, both read
@@ -139,7 +140,7 @@ impl RefillWalk {
     /// The partition cannot be read completely, here or at the owner. The others come first.
     fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.refill.is_current(self.attempt) {
-            turn.refill.postpone(self.peer);
+            turn.refill.write(self).postpone(self.peer);
         }
         self.walk.postpone();
         self.pause(turn)
@@ -148,11 +149,13 @@ impl RefillWalk {
     fn break_off(&self, turn: &mut Turn<'_>) -> Progress {
         if turn.refill.is_current(self.attempt) {
             let is_up = turn.peers.is_up(self.peer);
-            turn.refill.break_off(turn.now, self.peer, is_up);
+            turn.refill.write(self).break_off(turn.now, self.peer, is_up);
         }
         Progress::Done
     }
 }
+
+impl Writes<Refill> for RefillWalk {}
 
 impl Machine for RefillWalk {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -189,7 +192,7 @@ impl Machine for RefillWalk {
                 if turn.refill.is_current(self.attempt)
                     && !turn.has_planted(Planted::CountsIncompleteSource)
                 {
-                    turn.refill.note_answer(self.peer, rebuild);
+                    turn.refill.write(self).note_answer(self.peer, rebuild);
                 }
                 let step = self.walk.on_records(records, through);
                 self.follow(turn, step)
@@ -247,6 +250,8 @@ impl RefillRecord {
     }
 }
 
+impl Writes<Epochs> for RefillRecord {}
+
 impl Machine for RefillRecord {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         // The owner may have listed a key under a partition that it does not belong to.
@@ -263,7 +268,7 @@ impl Machine for RefillRecord {
                     true => turn.stats.refilled += 1,
                     false => turn.stats.copied += 1,
                 }
-                turn.epochs.count(set.encoded().len());
+                turn.epochs.write(self).count(set.encoded().len());
                 let live = set.live();
                 let way = if turn.refill.is_refilling() { Way::Rebuild } else { Way::Streaming };
                 let from = self.from;
@@ -297,6 +302,8 @@ pub(super) struct Bookmark {
     pub(super) walked: Vec<Walked>,
 }
 
+impl Writes<Epochs> for Bookmark {}
+
 impl Machine for Bookmark {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.store(StoreRequest::Sync { token: turn.token });
@@ -305,7 +312,9 @@ impl Machine for Bookmark {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         if matches!(event, StoreEvent::Durable { .. }) && turn.refill.is_current(self.attempt) {
-            turn.epochs.note_walked(turn.view.epoch.since, std::mem::take(&mut self.walked));
+            turn.epochs
+                .write(self)
+                .note_walked(turn.view.epoch.since, std::mem::take(&mut self.walked));
         }
         Progress::Done
     }
@@ -322,6 +331,9 @@ pub(super) struct RefillEnd {
     /// Of a refill: the store is told that its absences count again.
     pub(super) run: Option<Run>,
 }
+
+impl Writes<Epochs> for RefillEnd {}
+impl Writes<Refill> for RefillEnd {}
 
 impl Machine for RefillEnd {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -346,14 +358,14 @@ impl Machine for RefillEnd {
         let epoch = &turn.view.epoch;
         if turn.refill.is_current(self.attempt) {
             if self.run.is_some() {
-                turn.epochs.refilled(turn.me, epoch);
+                turn.epochs.write(self).refilled(turn.me, epoch);
             }
             if epoch.target().is_some() {
-                turn.epochs.finish(epoch.since);
+                turn.epochs.write(self).finish(epoch.since);
             }
         }
         turn.stats.refills += u64::from(self.run.is_some());
-        turn.refill.end(self.run);
+        turn.refill.write(self).end(self.run);
         Progress::Done
     }
 
