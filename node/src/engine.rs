@@ -1,15 +1,24 @@
-//! The engine: what a node decides, as a pure state machine.
+//! The engine: a node's replication logic, as a pure state machine.
 //!
-//! Everything that happens goes in through [`Engine::handle`] as an [`Input`]; everything that the engine wants done comes out of
-//! [`Engine::poll_effect`] as an [`Effect`]; [`Engine::next_deadline`] says when to call again if nothing else happens. The engine reads no
-//! clock, opens no socket or file, and starts no thread. Its only randomness is the seed that it is given, so equal inputs give equal
-//! effects: in production, under test, and in the simulator.
+//! Every event enters through [`Engine::handle`] as an [`Input`]. Every action leaves through [`Engine::poll_effect`] as an [`Effect`].
+//! [`Engine::next_deadline`] says when to call again if no event arrives. The engine reads no clock, opens no socket or file, and starts no
+//! thread. Its seed is its only source of randomness, so equal inputs give equal effects in production, in tests and in the simulator.
 //!
-//! Each request is carried by a machine (`machine.rs`), which is found again by its token. The engine admits requests, routes answers to
-//! machines, and keeps their alarms. It never waits: a machine that needs the disk or a peer asks, and is called when the answer arrives.
+//! Each request or background job is a small state machine, called a *machine*. The engine starts machines, routes replies to them by their
+//! tokens, and runs their timers. It never blocks: a machine sends a request to the store or a peer, and is called with the reply.
 //!
-//! Membership is not its business (it is told who is up), nor storage (the store decides what a write does to a record), nor changes of
-//! cluster facts (it is told the outcome as a new [`ClusterView`]). Which layout serves is: engines agree on that (`epochs/`).
+//! | module | job |
+//! |---|---|
+//! | `request` | coordinates puts, gets and listings; start reading at `request/put.rs` |
+//! | `replica` | serves the reads and writes of other coordinators |
+//! | `sync` | read repair, hinted handoff, anti-entropy, rebuild, rebalancing and repair |
+//! | `gc` | garbage collection of tombstones and uploads |
+//! | `epochs` | agrees on layout changes by Paxos |
+//! | `cluster` | preference lists, quorums, and the health and clocks of peers |
+//! | `kernel` | runs the machines and throttles background work |
+//!
+//! Failure detection, storage and cluster metadata are outside the engine. The runtime reports which peers are up, the store decides how a
+//! write changes a record, and new members or buckets arrive as a [`ClusterView`].
 
 mod cluster;
 mod effect;
@@ -72,7 +81,7 @@ enum ToParent {
     Outcome(ChildOutcome),
 }
 
-/// One shard's engine. See the module's page. A copy goes on by itself from the same state.
+/// The engine of one shard. A clone continues independently from the same state.
 #[derive(Clone)]
 pub struct Engine {
     me: NodeId,
@@ -85,7 +94,7 @@ pub struct Engine {
     stamps: Stamps,
     clocks: Clocks,
     effects: VecDeque<Effect>,
-    /// Answers of parts, on their way to the machine that began them.
+    /// Results of sub-requests and child machines, queued for their parents.
     part_answers: VecDeque<(Token, usize, ToParent)>,
     /// The machines that deliver the hints for each owner. Some may have ended.
     hint_deliveries: BTreeMap<NodeId, Token>,
@@ -100,18 +109,18 @@ pub struct Engine {
     abandoned: Abandoned,
     settle_queue: SettleQueue,
     events: Events,
-    /// Where bugs are planted.
+    /// Injects planted bugs into inputs and effects.
     edge: Edge,
-    /// What the store was told last of its own work.
+    /// The limits on compaction and scrubbing that were last sent to the store.
     upkeep: Upkeep,
-    /// The store was poisoned: this node serves nothing any more.
+    /// The store has failed, so this node serves no more requests.
     stopped: bool,
     stats: EngineStats,
 }
 
 impl Engine {
-    /// An engine that knows no peer to be up. `seed` must differ from run to run of a node's process, because answers to
-    /// an earlier run are told apart by it.
+    /// Creates an engine that considers all peers down. `seed` must be different at every process start, because it distinguishes replies
+    /// to this process from replies to an earlier one.
     pub fn new(me: NodeId, options: EngineOptions, seed: u64, view: Arc<ClusterView>) -> Engine {
         Engine {
             me,
@@ -144,7 +153,7 @@ impl Engine {
         }
     }
 
-    /// Takes one input. Alarms that are due ring afterwards, whatever the input was.
+    /// Handles one input, and then fires all timers that are due.
     pub fn handle(&mut self, now: Now, mut input: Input) {
         if cfg!(feature = "planted") {
             self.edge.enter(&mut input);
@@ -234,7 +243,7 @@ impl Engine {
         self.turn_all(now, |machine, turn| machine.on_peer_down(turn, node));
     }
 
-    /// The next thing to do, in order.
+    /// Returns the next effect. Effects must be executed in this order.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         let mut effect = self.effects.pop_front()?;
         if cfg!(feature = "planted") {
@@ -254,9 +263,9 @@ impl Engine {
     }
 }
 
-/// Machines, from their start to their end.
+/// The life cycle of machines.
 impl Engine {
-    /// Admits a request and starts its machine, or replies why not. What is refused here has changed nothing anywhere.
+    /// Validates a request and starts its machine, or replies with an error. A request that is refused here has changed nothing.
     fn begin(&mut self, now: Now, origin: Origin, arrival: Arrival) {
         let (felt, retried) = (Foreground::of_request(&arrival.request), arrival.request.retried());
         let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
@@ -276,7 +285,7 @@ impl Engine {
         }
     }
 
-    /// Admits a request anew, after an epoch was adopted under it.
+    /// Restarts a request that an epoch change has interrupted.
     fn begin_again(&mut self, now: Now, origin: Origin, again: Again) {
         let Some(operation) = again.request.retried() else {
             let (request, deadline_ns) = (again.request, Some(again.deadline_ns));
@@ -286,7 +295,7 @@ impl Engine {
         self.start(now, resumed, Some(origin), Kind::Background);
     }
 
-    /// Starts a machine for which no client waits.
+    /// Starts a machine whose latency is not measured.
     fn start(
         &mut self,
         now: Now,
@@ -297,7 +306,7 @@ impl Engine {
         self.start_felt(now, machine, origin, (kind, None))
     }
 
-    /// Starts a machine. Clients may feel how long it takes.
+    /// Starts a machine. The latency of foreground work is reported to the background scheduler.
     fn start_felt(
         &mut self,
         now: Now,
@@ -334,7 +343,7 @@ impl Engine {
         }
     }
 
-    /// Calls one machine, and does what it asked for.
+    /// Calls one machine, and executes the actions that it queued.
     fn turn(
         &mut self,
         now: Now,
@@ -397,7 +406,6 @@ impl Engine {
         }
     }
 
-    /// What a machine sees when it is called.
     #[inline]
     fn turn_of(&mut self, now: Now, token: Token, running: &Running) -> Turn<'_> {
         Turn {
@@ -433,7 +441,7 @@ impl Engine {
         }
     }
 
-    /// Replies to the client, to the peer that passed the request on, or to the machine that made it.
+    /// Replies to the client, to the peer that forwarded the request, or to the parent machine.
     fn reply(&mut self, origin: Origin, response: Response) {
         match origin {
             Origin::Client { client, request_id } => {
@@ -449,14 +457,14 @@ impl Engine {
         }
     }
 
-    /// Sends to a peer. `token` names the machine that asked, here or there.
+    /// Sends to a peer. `token` identifies the requesting machine, on whichever node it runs.
     fn send(&mut self, to: NodeId, token: u64, message: PeerMessage) {
         let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
         self.effects.push_back(Effect::Send { to, frame });
     }
 }
 
-/// What peers and the store say.
+/// Messages from peers and events from the store.
 impl Engine {
     fn hear_peer(&mut self, now: Now, from: NodeId, frame: PeerFrame) {
         let Some(PeerFrame { token, message, .. }) = self.screen(now, from, frame) else { return };
@@ -513,7 +521,7 @@ impl Engine {
         }
     }
 
-    /// Takes note of what an answer says of its sender, whatever it was asked for.
+    /// Updates the sender's state in [`Peers`], whichever machine the message is for.
     fn note_peer(&mut self, now: Now, from: NodeId, message: &PeerMessage) {
         self.peers.hear(from);
         match message {
@@ -533,7 +541,7 @@ impl Engine {
         }
     }
 
-    /// Does for a coordinator what it asks of one of its replicas.
+    /// Serves a coordinator's request as a replica.
     fn serve(&mut self, now: Now, (from, token): (NodeId, u64), message: PeerMessage) {
         let room = match self.is_fenced_off(from, token, &message) {
             true => Err(ReplicaRefusal::Late),
@@ -583,7 +591,7 @@ impl Engine {
     }
 }
 
-/// Room for one more. Clients' requests, peers' requests and deliveries are bounded each by itself.
+/// Admission control. Client requests, replica requests and deliveries have separate limits.
 impl Engine {
     fn request_room(&self) -> Result<(), RequestError> {
         if self.stopped {
@@ -608,7 +616,7 @@ impl Engine {
         }
     }
 
-    /// How many steps of its background work a peer may have under way here. It may `bring` one now.
+    /// How many steps of background work a peer may have in flight here. `brings` is set if the current message is such a step.
     fn credit(&mut self, now: Now, brings: bool) -> u32 {
         let (requests, tasks) = (self.machines.requests(), self.machines.replica_tasks());
         let most = self.options.shrink.size(limits::DELIVERY_CREDIT as usize) as u32;
@@ -620,7 +628,7 @@ impl Engine {
     }
 }
 
-/// How many deliveries a peer may have under way here: fewer, the more this node has to do for clients and peers.
+/// How many deliveries a peer may have in flight here. The number falls as this node's request load rises.
 fn delivery_credit(requests: usize, tasks: usize, options: &EngineOptions) -> u32 {
     let free = |taken: usize, most: usize| {
         let left = most.saturating_sub(taken) as u64;
@@ -629,7 +637,7 @@ fn delivery_credit(requests: usize, tasks: usize, options: &EngineOptions) -> u3
     free(requests, options.max_requests).min(free(tasks, options.max_replica_tasks)).max(1)
 }
 
-/// The random number of one purpose: BLAKE3 of seed and purpose, so that a new purpose disturbs no old one.
+/// Derives a random number from the seed and a purpose with BLAKE3, so that adding a purpose changes no other number.
 fn random_number(seed: u64, purpose: &str) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&seed.to_le_bytes()).update(purpose.as_bytes());

@@ -1,4 +1,4 @@
-//! What this node knows of the cluster.
+//! This node's knowledge of the cluster: preference lists, quorums, and the health and clocks of its peers.
 
 pub(super) mod breaker;
 pub(super) mod clocks;

@@ -1,7 +1,7 @@
-//! Everything that an engine can want done.
+//! The engine's output: actions for the runtime to execute.
 //!
-//! Effects are carried out in the order in which they are polled. Nothing that has to be durable before it is said depends on that order: such an
-//! effect exists only after the store said that it is durable.
+//! Effects are executed in the order in which they are polled. Durability does not depend on that order: the engine creates an
+//! acknowledgement only after the store has reported the write as durable.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::engine::input::ClientId;
 use crate::epoch::{Epoch, Kept};
 use crate::peer_message::PeerFrame;
 
-/// One thing to do. None of them is waited for.
+/// An action for the runtime. The engine never blocks on one.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Answer a client; dropped when the client is gone. A response that says a write is applied leaves the engine only
@@ -32,22 +32,22 @@ pub enum Effect {
     Send {
         /// The peer.
         to: NodeId,
-        /// What to say, and to which machine. A replica's "durable" leaves the engine only after its store said so.
+        /// The message, and its machine's token. A replica acknowledges a write only after its store has synced it.
         frame: PeerFrame,
     },
-    /// Hand to the store of this shard. It answers every request, until it is poisoned.
+    /// Submit a request to this shard's store. The store answers every request unless it is poisoned.
     Store(StoreRequest),
-    /// Say what became of an upload.
+    /// Report the state of an upload.
     Judged {
-        /// The question's.
+        /// The number of the query.
         number: u64,
-        /// What became of it.
+        /// The state of the upload.
         verdict: Verdict,
     },
-    /// Have the store do so much of its own work from now on.
+    /// Set the store's limits for compaction and scrubbing.
     KeepUp(Upkeep),
-    /// Write this durably in place of what was kept, then say [`Input::Kept`](crate::engine::Input::Kept). One at a time.
+    /// Durably replace the saved epoch state, then send [`Input::Kept`](crate::engine::Input::Kept). At most one such write is in flight.
     Keep(Arc<Kept>),
-    /// The engine acts by this epoch from now on.
+    /// The engine has switched to this epoch.
     Adopted(Arc<Epoch>),
 }

@@ -1,17 +1,16 @@
-//! Acting by an epoch: how a node learns of one, keeps it, adopts it, and holds its peers to it.
+//! Epochs: how a node learns, persists and adopts a new cluster configuration, and fences off peers that use another one.
 //!
-//! **Keep, then act.** An epoch is adopted when it is on disk, so that no crash takes a node back behind what others have seen it do.
+//! **Persist, then act.** A node adopts an epoch only once it is on disk. So a crash never returns it to an epoch that peers saw it leave.
 //!
-//! **Stamps.** Every frame carries the number of its sender's epoch. Records, and questions about them, count only between nodes of the
-//! same epoch. What comes from an earlier one is dropped, and its sender is told the present epoch. What comes from a later one waits
-//! until that is adopted here. That is how epochs spread, too: whoever has chosen one tells everybody, and who has missed it learns it
-//! with the next message.
+//! **Fencing.** Every frame carries its sender's epoch number. Nodes exchange records, and requests about them, only within one epoch. A
+//! frame from an older epoch is dropped, and its sender is sent the current epoch. A frame from a newer epoch waits until this node has
+//! adopted that epoch. The proposer broadcasts a chosen epoch, and a node that misses the broadcast catches up on its next message.
 //!
-//! **Machines.** A machine belongs to the epoch in which it began. After that it is heard by no peer, and reaches none. Clients' requests
-//! are begun again under the new epoch, a write as a retry of itself, so clients notice nothing.
+//! **Machines.** A machine belongs to the epoch in which it started, and cannot talk to peers after that epoch ends. Client requests
+//! restart in the new epoch, writes as retries, so clients do not notice the change.
 //!
-//! The next epoch is chosen in `paxos.rs`, on an operator's order (`steps.rs`) or when a phase is over (`steward.rs`). The duties of the
-//! phases are in `../refill/` and `../strays/`.
+//! `epochs/paxos.rs` chooses the next epoch, on an operator's command (`epochs/steps.rs`) or when a phase is complete
+//! (`epochs/coordinator.rs`). Each phase gives a node migration work, whose progress is reported as a [`Duty`]: see `sync/rebalance.rs`.
 
 mod coordinator;
 pub(crate) mod paxos;
@@ -36,33 +35,33 @@ use crate::epoch::{Epoch, Kept, Vote, Walked};
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
-/// An answer that may be given when the vote behind it is on disk.
+/// A Paxos reply that is held back until its vote is on disk.
 #[derive(Clone, Debug)]
 struct Owed {
-    /// The count of changes that has to be durable.
+    /// The value that `Epochs::durable` must reach.
     change: u64,
     to: NodeId,
     frame: PeerFrame,
 }
 
-/// See the module's page.
+/// This node's epoch, its Paxos vote and its migration progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Epochs {
-    /// What is to be on disk. Its epoch is ahead of the adopted one while it is being written.
+    /// The state to persist. Its epoch is ahead of the adopted one while it is being written.
     kept: Kept,
-    /// Changes of it: all, and those that are durable.
+    /// The number of changes to `kept`, and how many of them are durable.
     changes: u64,
     durable: u64,
-    /// What is being written, and the count of changes in it.
+    /// The snapshot that is being written, with its number of changes.
     keeping: Option<(u64, Arc<Kept>)>,
     owed: Vec<Owed>,
-    /// Questions of a later epoch.
+    /// Requests from a newer epoch, which wait until it is adopted.
     parked: VecDeque<(NodeId, PeerFrame)>,
-    /// When each peer of another epoch was last spoken to about that, in monotonic nanoseconds.
+    /// When each peer may next be notified of an epoch mismatch, in monotonic nanoseconds.
     told: BTreeMap<NodeId, u64>,
-    /// What the machine of large values said last, and in which duty.
+    /// The latest fragment counts from `bulk`, with the `since` of the phase that they refer to.
     fragments: Option<(u64, FragmentsLeft)>,
-    /// Records and bytes that were taken or given up in this duty.
+    /// Records and bytes that were received or handed over in this phase.
     moved: (u64, u64),
     steward: coordinator::Steward,
     /// When the engine had its first input, or adopted an epoch last, in monotonic nanoseconds.
@@ -90,7 +89,7 @@ impl Epochs {
         &self.kept
     }
 
-    /// Changes what is kept. It is written at the end of the engine's turn.
+    /// Gives access to the persistent state. It is written after the current input has been handled.
     fn change(&mut self) -> &mut Kept {
         self.changes += 1;
         &mut self.kept
@@ -111,21 +110,21 @@ impl Epochs {
         (kept.epoch, kept.vote) = (epoch, Vote::default());
     }
 
-    /// The duty that began with this number is done.
+    /// Marks this node's migration work as done, for the phase that began at epoch `since`.
     pub(crate) fn finish(&mut self, since: u64) {
         if self.kept.epoch.since == since && !self.kept.is_done() {
             self.change().done = Some(since);
         }
     }
 
-    /// So much of the copying that began with this number is durable.
+    /// Saves a checkpoint of the copy that began at epoch `since`.
     pub(crate) fn note_walked(&mut self, since: u64, walked: Vec<Walked>) {
         if self.kept.epoch.since == since && self.kept.walked != walked {
             self.change().walked = walked;
         }
     }
 
-    /// Records were lost here. A node that is no owner now has to be refilled when it becomes one.
+    /// Resets migration progress after local data loss. A node that is not an owner now must rebuild when it becomes one.
     pub(crate) fn lose(&mut self, is_owner: bool) {
         if self.kept.done.is_some() || !self.kept.walked.is_empty() {
             let kept = self.change();
@@ -136,14 +135,14 @@ impl Epochs {
         }
     }
 
-    /// A refill has ended that went by this epoch.
+    /// Records the end of a rebuild whose sources came from epoch `by`.
     pub(crate) fn refilled(&mut self, me: NodeId, by: &Epoch) {
         if self.kept.lacks && self.kept.epoch.number == by.number && by.has_owner(me) {
             self.change().lacks = false;
         }
     }
 
-    /// A record of so many bytes was taken or given up.
+    /// Counts a record that was received or handed over.
     pub(crate) fn count(&mut self, bytes: usize) {
         self.moved = (self.moved.0 + 1, self.moved.1 + bytes as u64);
     }
@@ -152,18 +151,18 @@ impl Epochs {
         self.fragments = Some((since, left));
     }
 
-    /// For how long owners have stayed the same, at least; nothing if they have never changed.
+    /// A lower bound on the time since ownership last changed. `None` if it has never changed.
     pub(crate) fn unchanged_ms(&self, now: Now, epoch: &Epoch) -> Option<u64> {
         let since_ns = self.adopted_ns.filter(|_| epoch.is_resting()).unwrap_or(now.mono_ns);
         (epoch.since > 0).then(|| now.mono_ns.saturating_sub(since_ns) / NS_PER_MS)
     }
 
-    /// When the engine has something to do for epochs, in monotonic nanoseconds.
+    /// When the change coordinator's next check is due, in monotonic nanoseconds.
     pub(super) fn next_ns(&self) -> Option<u64> {
         self.steward.next_ns()
     }
 
-    /// Whether it is time to speak to a peer again about its epoch.
+    /// Rate-limits the messages to a peer about an epoch mismatch.
     fn may_tell(&mut self, now: Now, node: NodeId) -> bool {
         let is_due = self.told.get(&node).is_none_or(|next_ns| *next_ns <= now.mono_ns);
         if is_due {
@@ -174,7 +173,7 @@ impl Epochs {
 }
 
 impl Engine {
-    /// Goes on from what an earlier process has kept. To be called before the first input.
+    /// Restores the state that an earlier process saved. Call this before the first input.
     pub fn resume(mut self, kept: Kept) -> Engine {
         if kept.epoch.number > 0 {
             self.view = Arc::new(self.view.with_epoch(kept.epoch.clone()));
@@ -183,12 +182,12 @@ impl Engine {
         self
     }
 
-    /// The epoch that this node acts by.
+    /// The epoch that this node has adopted.
     pub fn epoch(&self) -> &Arc<Epoch> {
         &self.view.epoch
     }
 
-    /// How far this node is with its duty.
+    /// This node's migration progress in the current phase.
     pub fn duty(&self) -> Duty {
         let (epochs, epoch) = (&self.epochs, &self.view.epoch);
         let (partitions_done, partitions) = match epoch.former() {
@@ -206,7 +205,7 @@ impl Engine {
         }
     }
 
-    /// Takes a new view. Its epoch counts only while none was chosen.
+    /// Installs a new view. Its epoch is ignored once an epoch has been chosen by Paxos.
     pub(super) fn see(&mut self, now: Now, view: Arc<ClusterView>) {
         let epoch = &self.view.epoch;
         self.view = match epoch.number == 0 && view.epoch.number == 0 {
@@ -224,7 +223,7 @@ impl Engine {
         self.plan_walks(now);
     }
 
-    /// Takes up the duties of the epoch that the process began with.
+    /// On the first input, resumes the migration work of the restored epoch.
     pub(super) fn begin_duties(&mut self, now: Now) {
         if self.epochs.adopted_ns.is_some() {
             return;
@@ -241,12 +240,12 @@ impl Engine {
         let lacks = self.epochs.kept.lacks && self.view.epoch.has_owner(self.me);
         let is_whole = Planted::DoneSurvivesWipe.is_armed(self.options.planted);
         if lacks && !is_whole && !self.refill.will_refill() {
-            // Nobody waits for an answer: the store says that it refills.
+            // No machine waits for a reply: the store announces the rebuild with an event.
             self.effects.push_back(Effect::Store(StoreRequest::BeginRefilling { token: Token(0) }));
         }
     }
 
-    /// Has the changes of what is kept written, one write at a time.
+    /// Persists pending changes, one write at a time.
     pub(super) fn keep(&mut self, now: Now) {
         if Planted::ActsBeforeKeeping.is_armed(self.options.planted) {
             self.adopt(now, self.epochs.kept.epoch.clone());
@@ -270,7 +269,7 @@ impl Engine {
         }
     }
 
-    /// Answers a proposer, which may be this node, as soon as everything is durable that is kept now.
+    /// Replies to a proposer, which may be this node, once all changes so far are durable.
     fn answer_durably(&mut self, now: Now, (to, token): (NodeId, u64), message: PeerMessage) {
         let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
         let early = u64::from(Planted::VoteToldBeforeKept.is_armed(self.options.planted));
@@ -298,7 +297,7 @@ impl Engine {
         if let Some((_, left)) = &mut self.epochs.fragments
             && epoch.gone != self.view.epoch.gone
         {
-            // Any part may lack something now, until the machine of large values has looked.
+            // Any part of a large value may now lack fragments, until `bulk` has checked it.
             left.to_move = left.held;
         }
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
@@ -330,14 +329,14 @@ impl Engine {
         }
     }
 
-    /// A peer can be reached: whichever of the two is behind learns it from the stamp.
+    /// Sends this node's epoch number to a peer, so that the node with the older epoch catches up.
     pub(super) fn greet(&mut self, node: NodeId) {
         if self.view.epoch.number > 0 {
             self.send(node, 0, PeerMessage::Hello);
         }
     }
 
-    /// Gives a frame back if it is to be heard now. Sees to it that its sender and this node come to the same epoch.
+    /// Returns the frame if it may be handled now. If the epochs differ, also makes the older node catch up.
     pub(super) fn screen(&mut self, now: Now, from: NodeId, frame: PeerFrame) -> Option<PeerFrame> {
         let epoch = &self.view.epoch;
         let is_gone = epoch.gone.contains(&from);
@@ -363,7 +362,7 @@ impl Engine {
         (is_heard && !is_gone).then_some(frame)
     }
 
-    /// Does what a peer, or a machine of this node, asks about epochs.
+    /// Handles an epoch message from a peer or a local machine.
     pub(super) fn hear_of_epochs(&mut self, now: Now, asker: (NodeId, u64), message: PeerMessage) {
         match message {
             PeerMessage::Epoch { epoch } => self.epochs.learn(self.me, epoch, self.options.planted),

@@ -1,4 +1,4 @@
-//! Garbage collection.
+//! Garbage collection: removes tombstones, aborts abandoned uploads, and decides which fragments are no longer needed.
 
 pub(super) mod abandoned_uploads;
 pub(super) mod tombstones;

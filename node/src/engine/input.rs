@@ -1,4 +1,4 @@
-//! Everything that can happen to an engine.
+//! The engine's input: requests, messages, store events and timer ticks.
 
 use std::sync::Arc;
 
@@ -15,35 +15,35 @@ use crate::peer_message::PeerFrame;
 pub struct ClientId(pub u64);
 
 impl ClientId {
-    /// Stands for this node's own machine of large values.
+    /// The internal client id of `bulk`, which handles large values.
     pub const BULK: ClientId = ClientId(u64::MAX);
 
-    /// Stands for this node's own keeper of buckets, which asks for the classes that they need.
+    /// The internal client id under which the runtime requests replication classes for buckets.
     pub const CLUSTER: ClientId = ClientId(u64::MAX - 1);
 }
 
-/// One thing that happened. The set is closed: an engine learns of the world in no other way.
+/// An event. The engine has no other source of information.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A client asks. It is answered exactly once, by an [`Effect::Reply`](crate::engine::Effect::Reply).
+    /// A client's request. It is answered exactly once, by an [`Effect::Reply`](crate::engine::Effect::Reply).
     Client {
         /// Its connection.
         client: ClientId,
         /// The connection's own number for this request.
         request_id: u64,
-        /// What it asks.
+        /// The request.
         request: Request,
     },
-    /// A client's connection ended. What it asked for runs on: a write may be half done, and is better finished.
+    /// A client has disconnected. Its requests continue, because a partly replicated write is better finished.
     ClientGone {
         /// The connection.
         client: ClientId,
     },
-    /// A peer says something. The runtime has proved that it is `from`.
+    /// A message from a peer, which the runtime has authenticated.
     Peer {
         /// The sender.
         from: NodeId,
-        /// What it says, and to which machine.
+        /// The message, and its machine's token.
         frame: PeerFrame,
     },
     /// A peer can be reached from now on.
@@ -51,36 +51,36 @@ pub enum Input {
         /// The peer.
         node: NodeId,
     },
-    /// A peer cannot be reached, or its connection was lost: what is outstanding there will not be answered.
+    /// A peer is unreachable or its connection was lost. Pending requests to it will not be answered.
     PeerDown {
         /// The peer.
         node: NodeId,
     },
-    /// The store says something.
+    /// An event from the store.
     Store(StoreEvent),
-    /// Whether a kind of background work is to wait. None is at first.
+    /// Pauses or resumes a kind of background work. Initially nothing is paused.
     TaskPaused {
         /// The kind.
         kind: TaskKind,
-        /// Whether it is to wait from now on, or may go on.
+        /// True to pause, false to resume.
         paused: bool,
     },
-    /// How many milliseconds are between two exchanges of equal owners from now on; 0 for no exchanges. Those under way go on
-    /// to their end.
+    /// Sets the anti-entropy interval for replicas that are in sync, in milliseconds. 0 disables anti-entropy. Running exchanges still
+    /// finish.
     ExchangeEvery(u64),
-    /// What became of an upload? Answered by [`Effect::Judged`](crate::engine::Effect::Judged).
+    /// A query for the state of an upload. Answered by [`Effect::Judged`](crate::engine::Effect::Judged).
     Judge(Judged),
-    /// Members or buckets changed. Once an epoch was chosen, the view's is ignored: the engine knows its own.
+    /// Members or buckets have changed. The view's epoch is ignored once an epoch has been chosen by Paxos.
     View(Arc<ClusterView>),
     /// The last [`Effect::Keep`](crate::engine::Effect::Keep) is on disk.
     Kept,
-    /// What the machine of large values holds.
+    /// This node's fragment counts, as reported by `bulk`.
     Fragments {
-        /// The [`since`](crate::epoch::Epoch::since) of the epoch by which it has looked.
+        /// The [`since`](crate::epoch::Epoch::since) of the epoch that the counts refer to.
         since: u64,
-        /// Fragments that it has yet to hand over, or to compute anew.
+        /// Fragments that remain to be handed over or reconstructed.
         to_move: u64,
-        /// Those that it holds.
+        /// Fragments that this node stores.
         held: u64,
     },
     /// Time passed. Due after [`next_deadline`](crate::engine::Engine::next_deadline); harmless at any time.

@@ -1,4 +1,4 @@
-//! Runs the state machines.
+//! The framework that all machines run in: their interface, tokens and timers, the background scheduler, the event log and the metrics.
 
 pub(super) mod events;
 pub(super) mod machine;

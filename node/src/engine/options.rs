@@ -1,4 +1,4 @@
-//! What an engine is configured with.
+//! The engine's configuration.
 
 use crate::engine::kernel::pace::PaceOptions;
 use crate::engine::planted::Planted;
@@ -7,34 +7,30 @@ use crate::limits;
 /// An engine's settings. The defaults are right for production.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineOptions {
-    /// Client requests at work at once, batch items and forwarded requests included; the next one is refused as
-    /// overloaded. At most [`limits::MAX_REQUESTS`].
+    /// The limit on concurrent client requests, including batch items and forwarded requests. Further ones are refused as overloaded. At
+    /// most [`limits::MAX_REQUESTS`].
     pub max_requests: usize,
-    /// Peers' requests at work at once; the next one is refused as overloaded. At most [`limits::MAX_REPLICA_TASKS`].
+    /// The limit on concurrent replica requests. Further ones are refused as overloaded. At most [`limits::MAX_REPLICA_TASKS`].
     pub max_replica_tasks: usize,
-    /// Milliseconds between two exchanges with an owner that holds the same; 0, the default, for none. A node takes
-    /// [`limits::EXCHANGE_EVERY_MS`].
+    /// The anti-entropy interval for replicas that are in sync. The default, 0, disables it. A node uses [`limits::EXCHANGE_EVERY_MS`].
     pub exchange_every_ms: u64,
-    /// Milliseconds between two searches for tombstones to reclaim; 0, the default, for none. A node takes
-    /// [`limits::RECLAIM_EVERY_MS`].
+    /// The interval between tombstone GC sweeps. The default, 0, disables them. A node uses [`limits::RECLAIM_EVERY_MS`].
     pub reclaim_every_ms: u64,
-    /// Milliseconds that a tombstone rests after all owners hold it: no less than a request and its retries may take.
-    /// [`limits::RECLAIM_REST_MS`] by default. Only a simulation, whose requests are short, may set less.
+    /// The grace period after all owners hold a tombstone; [`limits::RECLAIM_REST_MS`] by default. It must cover a request and its retries,
+    /// so only a simulation with short requests may lower it.
     pub reclaim_rest_ms: u64,
     /// Tombstones that one round takes; [`limits::RECLAIM_PAGE`] by default.
     pub reclaim_page: u32,
-    /// Milliseconds for which a forwarded write may be on its way (`forwarded.rs`); [`limits::STAMP_MS`] by default. Only where tombstones
-    /// are reclaimed.
+    /// The maximum age of a forwarded write (`request/replay_guard.rs`); [`limits::STAMP_MS`] by default. Applies only with tombstone GC.
     pub stamp_ms: u64,
-    /// Milliseconds between two questions to a peer for its clock; 0, the default, for none, so that only the own clock counts. A node takes
+    /// The interval for polling a peer's clock. With the default, 0, only the local clock counts. A node uses
     /// [`limits::ASK_CLOCK_EVERY_MS`].
     pub ask_clock_every_ms: u64,
-    /// Milliseconds between two searches for uploads that were never ended; 0, the default, for none. A node takes
-    /// [`limits::ABANDONED_EVERY_MS`].
+    /// The interval between searches for abandoned uploads. The default, 0, disables them. A node uses [`limits::ABANDONED_EVERY_MS`].
     pub abandoned_every_ms: u64,
     /// Events of keys that are remembered for `kv key why`; [`limits::EVENTS`] by default.
     pub events: usize,
-    /// How much background work there may be.
+    /// The rate limit for background work.
     pub pace: PaceOptions,
     /// Reduces page sizes, batch sizes and intervals. Only a simulation sets it.
     pub shrink: Shrink,

@@ -1,92 +1,9 @@
-//! Known bugs, armed by name, that the tests and the simulator must find. Without the `planted` feature none can be armed,
-//! and the code that hangs on one is dropped by the compiler.
+//! Planted bugs: deliberate defects that the tests and the simulator must detect.
 //!
-//! What can be broken from outside is broken at the engine's edge (`Edge`), so that the machines read as they run.
+//! [`Planted`] describes each bug, and [`Planted::name`] gives the name that arms it. Without the `planted` feature no bug can be armed,
+//! and the compiler removes their code. The store's bugs are in `kvorum_store::planted`.
 //!
-//! | bug | name | what it does | who plants it |
-//! |---|---|---|---|
-//! | 4 | `4-fallbacks-unasked` | a reclaim round does not ask the fallbacks what they hold | here |
-//! | 4 | `4-given-unseen` | a node does not notice what it is given to hold while a reclaim round runs | here |
-//! | 5 | `5-silent-owner-passed-over` | a reclaim round goes on without whoever is away | here |
-//! | 9 | `9-unconfirmed` | a reclaim round gives nobody the tombstones that it lacks | here |
-//! | 10 | `10-reaps-blindly` | a reclaim round removes what is there, whatever that is by then | here |
-//! | 52 | `52-late-writes-taken` | what ended machines had on its way is taken after a reclaim round | here |
-//! | 52 | `52-old-stamps-taken` | a forwarded write is begun however long it was on its way | here |
-//! | 52 | `52-late-deliveries-taken` | the same of what was held for an owner alone | here |
-//! | 56 | `56-recalls-alone` | a retry looks for its first attempt in its coordinator's record alone, and says that it was checked | here |
-//! | 7 | `7-sibling-explosion` | the coordinator drops the put's context and mints a sibling | here |
-//! | 18 | `18-not-resumed` | an owner that is back, or was before this node, is brought nothing | here |
-//! | 18 | `18-first-page-alone` | an owner that is back is brought the first page of what is held for it | here |
-//! | 20 | `20-hint-forgotten-early` | a hint is forgotten when it is sent, before its owner has it durably | here |
-//! | 31 | `31-denies-applied` | a write that has fewer copies than it asked for is called not applied | here |
-//! | 40 | `40-engine-counts-unsynced` | the coordinator counts its own copy when it is applied, before it is durable | here |
-//! | 40 | `40-strict-get-unsynced` | a strict get answers before what it tells is durable on enough owners | here |
-//! | 44 | `44-turn-lost` | background work that has to wait loses the turn that it waits for, again and again | here |
-//! | 45 | `45-refilled-by-one` | an owner that lost its log is content when one other owner has given it everything | here |
-//! | 61 | `61-counts-twice` | a retried operation is minted under another id | here |
-//! | 63 | `63-session-forgets-early` | a session forgets its write once enough owners have it, and not all | here |
-//! | 70 | `70-left-behind-untold` | a coordinator does not remember which owners a write ended without | here |
-//! | 71 | `71-own-clock-trusted` | a node stamps and judges expiry by its own clock, whatever the others say | here |
-//! | 80 | `80-one-word-drops` | one owner's word that a large value was replaced is enough to drop its fragments | here |
-//! | 81 | `81-refilling-counts` | an owner that lost its log and is being refilled has a word in that, too | here |
-//! | 82 | `82-owners-first` | nobody asks the owners again after the fallbacks whether they know an upload | here |
-//! | 83 | `83-restarts-ignored` | a word counts although whoever gave it has gone since | here |
-//! | 84 | `84-memory-counts` | owners' words count before they are durable | here |
-//! | 85 | `85-mended-unasked` | fragments are computed anew without asking whether anybody needs them | here |
-//! | 90 | `90-no-settling` | a reclaim round does not wait for what is under way | here |
-//! | 91 | `91-old-row-drops` | while two layouts serve, the owners by the old one are enough to say that a large value was replaced | here |
-//! | 92 | `92-unknown-in-change` | an upload is taken for unknown while records are on their way to other owners | here |
-//! | 93 | `93-off-early` | a node that leaves says that it holds no fragments before they have moved | here |
-//! | 94 | `94-absent-holder-counts` | a holder that does not answer is credited with the fragments that were not found | here |
-//! | 95 | `95-ready-without-fragments` | status and readiness ignore fragments | here |
-//! | 96 | `96-finish-with-bare-k` | an upload ends although a part has no fragment to spare | here |
-//! | 97 | `97-vouches-for-what-it-offers` | a holder vouches for a fragment that it is about to remove | here |
-//! | 98 | `98-aborted-counts-as-replaced` | an owner that has seen an upload aborted says that its value was replaced | here |
-//! | 99 | `99-zones-ignored` | fragments are placed without regard to zones | here |
-//! | 100 | `100-read-old-epoch` | replicas serve requests of an earlier epoch | here |
-//! | 101 | `101-cancel-late` | a change can be cancelled after the new layout has served alone | here |
-//! | 102 | `102-late-mint` | a write that was admitted in an earlier epoch is minted, and counted by the owners of that one | here |
-//! | 103 | `103-act-before-saving` | a node acts by an epoch that is not on its disk | here |
-//! | 104 | `104-fallback-counts-twice` | one fallback counts for every owner that it holds a write for | here |
-//! | 105 | `105-drop-foreign-hints` | a hint for a former owner is dropped, and not given to the owners of today | here |
-//! | 106 | `106-reclaim-across` | a reclaim round neither waits for a change to end nor notices one | here |
-//! | 107 | `107-wiped-votes` | a voter counts although it has lost its disk | here |
-//! | 108 | `108-done-survives-wipe` | a wiped node takes itself for whole under a layout that it has not copied for | here |
-//! | 109 | `109-sets-pile-up` | the owners of a layout that serves no more are still needed | here |
-//! | 110 | `110-remove-unasked` | former owners remove their copies without handing them over | here |
-//! | 111 | `111-gainers-only` | only new owners copy, also where a row becomes shorter | here |
-//! | 112 | `112-refill-own-row` | a wiped owner refills from the owners alone while others have copies to hand over | here |
-//! | 113 | `113-change-early` | the next change begins before everybody has ended the last one | here |
-//! | 114 | `114-advance-onto-lost` | a layout of which too few owners are left is switched to all the same | here |
-//! | 117 | `117-bookmark-outlives-its-change` | the bookmark of a cancelled copy is used for the next one | here |
-//! | 118 | `118-vote-told-before-kept` | a voter answers before its vote is on disk | here |
-//! | 119 | `119-counts-incomplete-source` | a copy or rebuild does not read its sources again after one of them has lost data | here |
-//! | 120 | `120-walk-skips-behind-short-page` | a source reports a page that was cut short as covering the whole range | here |
-//! | 130 | `130-lost-holder-counts` | the end of an upload counts confirmed fragments on a node that was declared lost | here |
-//! | 131 | `131-confirms-planned-holders` | the confirmation of a part lists its planned holders, not those that sealed it | here |
-//! | 132 | `132-stale-check-clears-mark` | a check marks a value as checked although the value was doubted again after the check began | here |
-//! | 133 | `133-drops-spares-in-outage` | spare fragments are removed while a node of the preference list is down | here |
-//! | 134 | `134-offer-not-withdrawn` | a fragment stays offered after its keeper has failed to vouch for it | here |
-//! | 135 | `135-stricter-policy-unchecked` | a layout that raises the tolerance does not mark large values as unchecked | here |
-//! | 136 | `136-adopts-first-accepted` | a proposer adopts the first accepted proposal that it hears of, not the one with the highest ballot | here |
-//! | 137 | `137-handover-skips-unreachable` | a record that is handed over is removed although an owner that needs it was unreachable | here |
-//! | 138 | `138-missing-watch-is-quiet` | a node that lost its watch in a restart tells a reclaim round that the watch was undisturbed | here |
-//! | 139 | `139-strict-counts-refilling` | a strict get counts the record of an owner that is being rebuilt | here |
-//! | 140 | `140-single-hint-pass` | hint delivery ends after one pass without failures, and misses hints that were stored meanwhile | here |
-//! | 141 | `141-peer-read-assumed-synced` | a get in a session treats a peer's unsynced record as durable | here |
-//! | 142 | `142-context-skips-gap` | a put's context covers unseen writes of an actor that the client's context does not list | here |
-//! | 143 | `143-longer-row-same-quorum` | a write needs no more copies of a preference list that grows than of the old one | here |
-//! | 144 | `144-late-get-unconfirmed` | a get that reaches its deadline replies before its result is durable on enough nodes | here |
-//! | 145 | `145-session-ignores-disagreement` | a session does not list what it has read once all owners have answered, even if they differ | here |
-//! | 146 | `146-delivery-removes-hint` | a delivery removes the whole hint, although it has changed or is for other owners, too | here |
-//! | 147 | `147-failed-repair-keeps-claim` | anti-entropy does not release its claim on a key whose repair has failed | here |
-//! | 148 | `148-fence-not-advanced` | a node keeps the first fence for each process, and later reclaim rounds do not advance it | here |
-//! | 149 | `149-refill-skips-refused` | a copy or rebuild skips a record that its own store has refused for the moment | here |
-//! | 150 | `150-promise-counts-as-accept` | a proposer counts a late promise as an acceptance of its proposal | here |
-//! | 151 | `151-failed-handover-forgotten` | a former owner reports that it has handed everything over although single records have failed | here |
-//! | 152 | `152-unreachable-knows-nothing` | an upload is taken for unknown although some owners or fallbacks could not be asked | here |
-//! | 153 | `153-restart-unnoticed` | a holder checks its large values after the first start of a peer, and not after its restarts | here |
-//! | 1, 2, 3, 4, 12, 13, 14, 21, 38, 40, 46, 47, 49, 50, 59, 86 to 89 | | what a shard can do wrong by itself | `kvorum_store::planted` |
+//! Where possible, a bug alters the engine's inputs or effects (`Edge`), which keeps it out of the machines' code.
 
 use std::collections::BTreeSet;
 
@@ -101,70 +18,70 @@ use crate::peer_message::PeerMessage;
 /// A bug that can be armed in the engine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Planted {
-    /// Bug 4: what fallbacks hold is none of a reclaim round's business.
+    /// Bug 4: tombstone GC does not check the fallbacks for hints.
     FallbacksUnasked,
-    /// Bug 4, its sister: what a node is given to hold does not disturb a reclaim round.
+    /// Bug 4, variant: a new hint does not abort a tombstone GC round.
     GivenUnseen,
-    /// Bug 5: a reclaim round goes on without nodes that cannot be reached.
+    /// Bug 5: tombstone GC continues without unreachable nodes.
     SilentPassedOver,
-    /// Bug 9: a reclaim round takes for granted that all owners have a tombstone.
+    /// Bug 9: tombstone GC assumes that all owners have the tombstone, and sends it to none.
     Unconfirmed,
-    /// Bug 10: a reclaim round removes records without a look at them.
+    /// Bug 10: tombstone GC removes a record without checking that it is still the tombstone.
     ReapsBlindly,
-    /// Bug 52: writes of machines that ended before a reclaim round are taken after it.
+    /// Bug 52: writes from machines that tombstone GC has fenced off are accepted.
     LateWritesTaken,
-    /// Bug 52, its sister: forwarded writes are begun whatever their stamp.
+    /// Bug 52, variant: forwarded writes are accepted however old they are.
     OldStampsTaken,
-    /// Bug 52, another one: of those writes the deliveries of hints alone are taken.
+    /// Bug 52, variant: only deliveries, such as those of hints, bypass the fence.
     LateDeliveriesTaken,
-    /// Bug 56: whoever is asked to repeat a write asks nobody else whether it was applied.
+    /// Bug 56: a retry looks for its first attempt only in the coordinator's record, but reports a complete check.
     RecallsAlone,
     /// Bug 7: a put's context is ignored, so that every read-modify-write leaves a sibling.
     SiblingExplosion,
-    /// Bug 18: nobody begins to deliver because an owner can be reached.
+    /// Bug 18: hinted handoff does not start when an owner comes up.
     NotResumed,
-    /// Bug 18, its sister: of what is held for an owner only as much is delivered as one page lists.
+    /// Bug 18, variant: hinted handoff delivers only the first page of hints.
     FirstPageAlone,
-    /// Bug 20: a hint is forgotten as soon as it is sent.
+    /// Bug 20: a hint is deleted when it is sent, before it is durable at its owner.
     HintForgottenEarly,
-    /// Bug 31: what was applied, and has too few copies, is called not applied.
+    /// Bug 31: a write that was applied with too few copies is reported as not applied.
     DeniesApplied,
-    /// Bug 40, the engine's twin: the own copy counts before its sync.
+    /// Bug 40, for writes: the coordinator counts its own copy before it is synced.
     CountsUnsynced,
-    /// Bug 40 of a read: a strict get does not wait for what it tells to last, like one that is not strict.
+    /// Bug 40, for reads: a strict get replies before its result is durable on enough owners.
     StrictGetUnsynced,
-    /// Bug 44: a step of background work that has to wait loses the turn that it waits for, so that it waits for ever.
+    /// Bug 44: throttled background work loses the slot that it waits for, and starves.
     TurnLost,
-    /// Bug 45: absences of an owner that lost its log count when one of the others was walked with.
+    /// Bug 45: a rebuild ends after reading only one of the other owners.
     RefilledByOne,
-    /// Bug 61: a retry of an operation that nobody who was asked knows is minted under another id, so that the increment of a
-    /// branch that could not be asked is counted beside it, and a put is there twice (bug 56).
+    /// Bug 61: a retry whose first attempt was not found gets a new operation id. So an increment counts twice, and a put appears twice
+    /// (bug 56).
     CountsTwice,
     /// Bug 63: a session's write counts as known to all owners when it has its quorum.
     SessionForgetsEarly,
-    /// Bug 70: who was left behind is not noted, so that nothing explains what an owner lacks.
+    /// Bug 70: a coordinator does not log which owners missed a write.
     LeftBehindUntold,
-    /// Bug 71: no other clock than the own one counts, so that one that is wrong hides and loses values.
+    /// Bug 71: a node trusts only its own clock, so a wrong clock hides and loses values.
     OwnClockTrusted,
-    /// Bug 80: fragments go when a single owner says that their value was replaced.
+    /// Bug 80: fragments are removed when a single owner reports their value as replaced.
     OneWordDrops,
-    /// Bug 81: a refilling owner does not know what it has lost, and is believed.
+    /// Bug 81: an upload lookup trusts an owner that is being rebuilt.
     RefillingCounts,
-    /// Bug 82: what a fallback hands to an owner after that was asked is seen at neither.
+    /// Bug 82: an upload lookup does not read the owners again after the fallbacks, and misses a hint in transit.
     OwnersFirst,
-    /// Bug 83: an owner that restarts may have forgotten what it said.
+    /// Bug 83: an upload lookup counts the reply of a node that has since disconnected.
     RestartsIgnored,
-    /// Bug 84: an owner says what it may still forget.
+    /// Bug 84: an upload lookup counts records that are not durable.
     MemoryCounts,
-    /// Bug 85: whoever looks after fragments brings back what others have just dropped.
+    /// Bug 85: fragments are reconstructed without checking that they are still needed.
     MendedUnasked,
-    /// Bug 90: a record is forgotten while a write or repair still carries an older one.
+    /// Bug 90: a tombstone is removed while a running write or repair still holds an older version.
     NoSettling,
-    /// Bug 91: the owners by a new layout have no say in whether a value was replaced.
+    /// Bug 91: the old replica set alone decides that a large value was replaced.
     OldRowDrops,
-    /// Bug 92: who has yet to hand a record over is not thought of when nobody else knows an upload.
+    /// Bug 92: an upload is declared unknown while records are moving to new owners.
     UnknownInChange,
-    /// Bug 93: a node has left before its fragments have.
+    /// Bug 93: a leaving node reports no fragments before they have moved.
     OffEarly,
     /// Bug 94: a holder that does not answer is credited with the fragments that were not found.
     AbsentHolderCounts,
@@ -182,31 +99,31 @@ pub enum Planted {
     ReadsOldEpoch,
     /// Bug 101: a change can be cancelled after the new layout has served alone.
     CancelsLate,
-    /// Bug 102: a write that was admitted in an earlier epoch is minted, and counted by the owners of that one.
+    /// Bug 102: a write from an earlier epoch continues, and counts its quorum among that epoch's owners.
     MintsLate,
-    /// Bug 103: a node acts by an epoch that is not on its disk.
+    /// Bug 103: a node adopts an epoch before it is on disk.
     ActsBeforeKeeping,
     /// Bug 104: one fallback counts for every owner that it holds a write for.
     FallbackCountsTwice,
-    /// Bug 105: a hint for a former owner is dropped, and not given to the owners of today.
+    /// Bug 105: a hint for a former owner is dropped instead of being sent to the current owners.
     DropsForeignHints,
-    /// Bug 106: a reclaim round neither waits for a change to end nor notices one.
+    /// Bug 106: tombstone GC ignores layout changes.
     ReclaimsAcross,
     /// Bug 107: a voter counts although it has lost its disk.
     WipedVotes,
-    /// Bug 108: a wiped node takes itself for whole under a layout that it has not copied for.
+    /// Bug 108: a wiped node considers its data complete under a layout that it has not copied data for.
     DoneSurvivesWipe,
-    /// Bug 109: the owners of a layout that serves no more are still needed.
+    /// Bug 109: writes still need a quorum in a retired layout.
     SetsPileUp,
     /// Bug 110: former owners remove their copies without handing them over.
     RemovesUnasked,
-    /// Bug 111: only new owners copy, also where a row becomes shorter.
+    /// Bug 111: only new owners copy data, even if the replica set shrinks.
     GainersOnly,
-    /// Bug 112: a wiped owner refills from the owners alone while others have copies to hand over.
+    /// Bug 112: a rebuild skips former owners that still have records to hand over.
     RefillsOwnRow,
-    /// Bug 113: the next change begins before everybody has ended the last one.
+    /// Bug 113: a layout change starts before all nodes have finished the previous one.
     ChangesEarly,
-    /// Bug 114: a layout of which too few owners are left is switched to all the same.
+    /// Bug 114: the cluster switches to a layout that has too few owners left.
     AdvancesOntoLost,
     /// Bug 117: the bookmark of a cancelled copy is used for the next one.
     BookmarkOutlivesChange,
@@ -455,11 +372,10 @@ impl Planted {
     }
 }
 
-/// Breaks what goes into the engine and what comes out of it.
+/// Injects bugs into the engine's inputs and effects.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Edge {
     bug: Option<Planted>,
-    /// Operations that were repeated.
     retried: BTreeSet<OperationId>,
 }
 
@@ -503,7 +419,7 @@ impl Edge {
         }
     }
 
-    /// What the store is made to say after it said this.
+    /// A forged store event to deliver right after `event`.
     pub(super) fn early(&self, event: &StoreEvent) -> Option<StoreEvent> {
         match event {
             StoreEvent::Applied { token, minted: Some(_), .. }

@@ -1,10 +1,10 @@
-//! A replica: merges, reads and lists for a coordinator elsewhere, and decides nothing.
+//! The replica's side of a request: merges, reads or scans records for a coordinator on another node.
 //!
-//! It answers "durable" once its store says so. What it will not do it refuses at once, with nothing applied, so that the coordinator need
-//! not wait for a deadline to learn it.
+//! A replica acknowledges a write once its store has synced it. If it cannot serve a request, it refuses at once and applies nothing, so
+//! the coordinator need not wait for a timeout.
 //!
-//! It refuses records of partitions that it neither owns nor stands in for, and keys under a partition that they do not hash to: nobody would
-//! look for them here. Hints are stored apart from owned records, and delivered to each of their owners that is up.
+//! It refuses a record if it is neither owner nor fallback of the partition, or if the key hashes to another partition: no read would find
+//! the record here. Hints are stored apart from owned records, and delivered by hinted handoff.
 
 use kvorum_protocol::message::{Happened, OwnerCause, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
@@ -22,11 +22,11 @@ use crate::peer_message::{
     ReplicateOutcome, ScanOutcome,
 };
 
-/// What a coordinator is answered.
+/// The kind of reply that the coordinator expects.
 #[derive(Clone, Copy)]
 enum Reply {
     Replicated,
-    /// To [`PeerMessage::Hold`], for so many owners.
+    /// The reply to [`PeerMessage::Hold`], with the number of owners that the hint is for.
     Held {
         targets: u8,
     },
@@ -55,7 +55,7 @@ impl Reply {
         }
     }
 
-    /// Whether the coordinator brings a record.
+    /// Whether the request is a write.
     fn is_to_write(self) -> bool {
         matches!(self, Reply::Replicated | Reply::Held { .. } | Reply::Delivered { .. })
     }
@@ -92,29 +92,29 @@ pub(crate) struct Replica {
     /// The coordinator's machine.
     token: u64,
     reply: Reply,
-    /// What is asked for; gone once the store is asked.
+    /// The request, until it is passed to the store.
     message: Option<PeerMessage>,
-    /// Of a hint: the owners that it is for.
+    /// For a hint: the owners that it is addressed to.
     targets: Vec<NodeId>,
-    /// Of a request for one key: its hash, and why the record comes.
+    /// For a single-key request: the key's hash, and the mechanism that sent the record.
     key: Option<(KeyHash, Way)>,
-    /// Of a former owner that is asked for a hint: the record that it has yet to hand over. It is read after the hint.
+    /// A former owner that is asked for a hint then also reads this record, which it has yet to hand over.
     stray: Option<RecordKey>,
-    /// The hint, meanwhile.
+    /// The hint, held during that second read.
     hinted: Option<EncodedSet>,
     /// Whether all that was read is synced.
     synced: bool,
 }
 
-/// A request that is refused: the reply, and what is remembered of it.
+/// The reply to a refused request, and the event to log.
 pub(crate) struct Refused {
     pub(crate) reply: PeerMessage,
     pub(crate) noted: Option<(KeyHash, Happened)>,
 }
 
 impl Replica {
-    /// The machine for a coordinator's request, unless there is no `room` for it or it does not belong here. `credit` is what the peer may
-    /// have under way here.
+    /// Creates the machine for a coordinator's request, unless there is no `room` or the key does not belong here. `credit` is the number
+    /// of concurrent deliveries to grant the peer.
     pub(crate) fn admit(
         (me, view): (NodeId, &ClusterView),
         (from, token): (NodeId, u64),
@@ -147,7 +147,7 @@ impl Replica {
         }))
     }
 
-    /// What was read is answered with, merged with what was read before; unless there is more to read.
+    /// Merges a read with the previous one. Returns `None` if it has started a second read.
     fn gather(
         &mut self,
         turn: &mut Turn<'_>,
@@ -172,7 +172,7 @@ impl Replica {
         })
     }
 
-    /// Remembers what became of a key's record.
+    /// Logs a store event for `kv key why`.
     fn note(&self, turn: &mut Turn<'_>, event: &StoreEvent) {
         let Some((key, way)) = self.key else { return };
         let from = self.from;
@@ -198,7 +198,7 @@ impl Replica {
     }
 }
 
-/// The hash of the key of a request for one key, and why a record comes with it.
+/// For a single-key request: the key's hash, and the mechanism that sent the record.
 fn key_of(message: &PeerMessage) -> Option<(KeyHash, Way)> {
     match message {
         PeerMessage::Replicate { key, way, .. } | PeerMessage::Deliver { key, way, .. } => {
@@ -210,7 +210,7 @@ fn key_of(message: &PeerMessage) -> Option<(KeyHash, Way)> {
     }
 }
 
-/// What is remembered of a refusal: only that a record was not taken.
+/// The event to log for a refusal. Only refused writes are logged.
 fn note_refused(
     from: NodeId,
     reply: Reply,
@@ -263,7 +263,7 @@ pub(crate) fn wrong_place(
     misplaced(me, view, (key, None), spaces)
 }
 
-/// The same of a key whose hash may be known.
+/// Like [`wrong_place`], but reuses the key's hash if it is known.
 fn misplaced(
     me: NodeId,
     view: &ClusterView,
@@ -289,7 +289,7 @@ fn wrong_targets(view: &ClusterView, held: &PeerHold) -> Option<ReplicaRefusal> 
     (!are_owners).then_some(ReplicaRefusal::NotAnOwner)
 }
 
-/// A list of partitions in order is no longer than there are partitions.
+/// Requires owned partitions in strictly ascending order, which also bounds the length of the list.
 fn wrong_range(me: NodeId, view: &ClusterView, range: &PeerScan) -> Option<ReplicaRefusal> {
     if !range.partitions.is_sorted_by(|left, right| left < right) {
         return Some(ReplicaRefusal::Unordered);
@@ -367,7 +367,7 @@ impl Machine for Replica {
                 PeerMessage::Scanned { scan, outcome: scan_outcome(result, refilling) }
             }
             (reply, StoreEvent::Refused { reason, .. }) => reply.refused(refusal_of(reason)),
-            // The node stops; its connections will break, and nobody waits for an answer.
+            // The node is stopping. The coordinator learns that from the closed connection.
             (_, StoreEvent::Poisoned { .. }) => return Progress::Done,
             _ => return Progress::Waiting,
         };
@@ -376,12 +376,12 @@ impl Machine for Replica {
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        // It sets no alarm: the store answers everything, and a merge that was begun is finished.
+        // It sets no timer: the store answers everything, and a merge that was begun is finished.
         Progress::Waiting
     }
 }
 
-/// What a peer scans, in the store's words.
+/// Converts a peer's scan request for the store.
 pub(crate) fn store_range(range: PeerScan) -> ScanRange {
     ScanRange {
         space: Space::Owned,
@@ -402,7 +402,7 @@ pub(crate) fn store_range(range: PeerScan) -> ScanRange {
     }
 }
 
-/// What the store scanned, in the words of peers.
+/// Converts the store's scan result for the peer protocol.
 pub(crate) fn scan_outcome(result: Result<ScanPage, ReadError>, refilling: bool) -> ScanOutcome {
     match result {
         Ok(_) if refilling => ScanOutcome::Refused { reason: ReplicaRefusal::Refilling },
@@ -423,7 +423,7 @@ pub(crate) fn scan_outcome(result: Result<ScanPage, ReadError>, refilling: bool)
     }
 }
 
-/// What the store read, in the words of peers.
+/// Converts the store's read result for the peer protocol.
 pub(crate) fn fetch_outcome(result: Result<Option<EncodedSet>, ReadError>) -> FetchOutcome {
     match result {
         Ok(Some(set)) => FetchOutcome::Held { set },
@@ -434,7 +434,7 @@ pub(crate) fn fetch_outcome(result: Result<Option<EncodedSet>, ReadError>) -> Fe
     }
 }
 
-/// Why the store refused, in the words of peers.
+/// Converts the store's refusal for the peer protocol.
 pub(crate) fn refusal_of(reason: StoreRefusal) -> ReplicaRefusal {
     match reason {
         StoreRefusal::Overloaded { retry_after_ms } => {
@@ -456,7 +456,7 @@ pub(crate) fn refusal_of(reason: StoreRefusal) -> ReplicaRefusal {
     }
 }
 
-/// Why a replica refused, in the words of clients.
+/// Converts a replica's refusal for the client protocol.
 pub(crate) fn cause_of(refusal: ReplicaRefusal) -> OwnerCause {
     match refusal {
         ReplicaRefusal::Overloaded { .. } | ReplicaRefusal::HintsFull => OwnerCause::Overloaded,

@@ -1,4 +1,7 @@
 //! Coordination of client requests.
+//!
+//! `route` validates a request and picks its machine: `put`, `get`, `list`, `batch` or `why` if this node coordinates it, and `forward` if
+//! another node must. The remaining modules are parts of those machines.
 
 pub(super) mod batch;
 pub(super) mod forward;

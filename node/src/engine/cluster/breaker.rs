@@ -1,15 +1,15 @@
-//! A circuit breaker for each peer that requests are passed on to.
+//! A circuit breaker for each peer that requests are forwarded to.
 //!
-//! A peer can be up and serve nothing: its disk hangs, it is cut off from the other owners, it is overloaded. Every request that is passed on to it
-//! finds that out by waiting. So after a few failures in a row the breaker *opens*, and for a while the peer is asked last. Then it is
-//! *half-open*: one request at a time goes there as a probe. A good answer closes the breaker; a failure opens it for twice as long, up to a
-//! bound and with jitter, so that nodes do not probe together. (The breaker is from "Release It!", Nygard 2007; counting failures in a row,
-//! from Envoy.)
+//! A peer can be up and still serve nothing, because its disk hangs, it is cut off from the other owners, or it is overloaded. Each
+//! forwarded request would have to time out to learn that. So the breaker *opens* after a few consecutive failures, and the peer is tried
+//! last for a while. Then the breaker is *half-open*: one request at a time goes to the peer as a probe. Success closes the breaker.
+//! Failure opens it for twice as long, up to a limit, and with jitter so that nodes do not probe together. (The pattern is from "Release
+//! It!", Nygard 2007. Counting consecutive failures is from Envoy.)
 //!
-//! It only orders owners: a peer whose breaker is open is asked all the same when nobody else is left. Replication, the quorums of reads and
-//! repair ask every owner and ignore it.
+//! The breaker only changes the order of owners: a peer is still tried when no other is left. Replication, read quorums and repair ignore
+//! it.
 //!
-//! A request that was sent before the breaker opened and fails later prolongs nothing. A good answer closes the breaker whenever it comes.
+//! A late failure of a request from before the breaker opened does not extend the pause. A success closes the breaker at any time.
 
 use kvorum_protocol::message::{ErrorClass, RequestError, Response};
 use kvorum_store::clock::NS_PER_MS;
@@ -27,22 +27,20 @@ pub(crate) struct Breaker {
     until_ns: u64,
     /// While half-open: no other probe is sent until then.
     probe_until_ns: u64,
-    /// How often it has opened, ever.
+    /// How often it has opened since the engine started.
     opened: u64,
 }
 
 impl Breaker {
-    /// Whether it is closed: the peer has not failed again and again, or it has served since.
     pub(crate) fn is_closed(&self) -> bool {
         self.openings == 0
     }
 
-    /// How often it has opened since the engine began.
     pub(crate) fn opened(&self) -> u64 {
         self.opened
     }
 
-    /// Whether the peer may be asked in its turn: the breaker is closed, or half-open without a probe under way.
+    /// Whether the peer keeps its place in the order: the breaker is closed, or half-open with no probe in flight.
     pub(crate) fn lets_pass(&self, now_ns: u64) -> bool {
         self.is_closed() || now_ns >= self.until_ns.max(self.probe_until_ns)
     }
@@ -75,27 +73,25 @@ impl Breaker {
         self.probe_until_ns = 0;
     }
 
-    /// The peer was connected to anew: it may be another process by now, and the next request is a probe.
+    /// The peer has reconnected and may have restarted, so the next request is a probe.
     pub(crate) fn reconnect(&mut self) {
         (self.until_ns, self.probe_until_ns) = (0, 0);
     }
 }
 
-/// How long a breaker stays open that opens for the `openings`-th time in a row, in nanoseconds: between half of it and all of
-/// it, whatever `random` says.
+/// The pause after `openings` consecutive openings, in nanoseconds. Jitter shortens it by up to half.
 fn pause_ns(openings: u32, random: u64) -> u64 {
     let doubled_ms = limits::BREAKER_FIRST_MS << (openings - 1).min(32);
     let half_ns = doubled_ms.min(limits::BREAKER_LONGEST_MS) * NS_PER_MS / 2;
     half_ns + random % (half_ns + 1)
 }
 
-/// Whether an answer speaks against the peer that gave it: another one might have done better. What is wrong with the request
-/// itself, any peer says.
+/// Whether a response counts as a failure of the peer. Errors in the request itself do not, because every peer would return them.
 pub(crate) fn is_failure(response: &Response) -> bool {
     let Response::Error { error } = response else { return false };
     match error.of_attempt() {
         RequestError::DiskFull => true,
-        // It says what the session is owed, which no other owner may have either; and a session can make it up.
+        // Other owners may lack the session's versions too, and a client can forge them.
         RequestError::SessionUnmet { .. } => false,
         error => matches!(error.class(), ErrorClass::Unavailable | ErrorClass::Unknown),
     }

@@ -1,26 +1,26 @@
-//! The wall time of a node: the one that most nodes share.
+//! Cluster time: a wall clock that tolerates wrong clocks on a minority of nodes.
 //!
-//! Values expire by wall time. A node with a wrong clock would hide what the others still show, and give new values an end that is past for the
-//! others. So each node asks the others for their clocks. It uses its own while that is within [`limits::CLOCK_SKEW_MS`] of the median of all
-//! clocks that it knows, its own included, and the median otherwise.
+//! Values expire by wall time. A node with a wrong clock would hide values that others still return, or write values that others consider
+//! expired. So each node polls its peers' clocks. It uses its own clock while that is within [`limits::CLOCK_SKEW_MS`] of the median of all
+//! known clocks, its own included. Otherwise it uses the median.
 //!
-//! - **Between two answers** a peer's clock is advanced by this node's monotonic clock. So a peer that is down or cut off still counts, and
-//!   setting this node's clock changes one clock of many.
-//! - **An answer** is taken for the time at the middle of its round trip. One that took longer than the bound is ignored.
-//! - **An even number** of clocks has two in the middle. They are far apart only if half of the clocks are wrong, and nobody can tell which half.
-//!   Then the later one says when a new value is to expire, and the earlier one whether a value has expired: a value may be shown for too long,
-//!   and is not lost.
+//! - **Between two polls** a peer's clock is extrapolated with the local monotonic clock. So an unreachable peer still counts, and setting
+//!   the local wall clock changes only one of the samples.
+//! - **A reply** is taken as the time at the middle of its round trip. It is ignored if the round trip exceeded the skew limit.
+//! - **An even number** of clocks has two medians. They are far apart only if half of the clocks are wrong, and it is unknown which half.
+//!   Then the later one sets the expiry of new values, and the earlier one decides whether a value has expired. So a value may stay visible
+//!   for too long, but is not lost.
 //!
-//! # What holds
-//! While fewer than half of the clocks that a node knows are wrong, by however much, its time is within one and a half times the
-//! bound of the right one. No value is hidden earlier or shown later than by twice that.
+//! # Guarantee
+//! While fewer than half of the known clocks are wrong, by any amount, cluster time is within 1.5 times the skew limit of the true time. A
+//! value expires early or late by at most twice that error.
 //!
-//! # What does not
-//! - From its start until a peer has answered, a node knows its own clock alone.
-//! - After a machine has slept, its clock looks as if it had been set, because the monotonic clock stood still. The others are asked at
-//!   once, and until they answer the time before the sleep counts.
+//! # Limits
+//! - After its start, a node knows only its own clock until a peer replies.
+//! - Suspending the host stops the monotonic clock, which looks like a jump of the wall clock. The node polls its peers at once, but uses
+//!   the time from before the suspension until they reply.
 //!
-//! Neither destroys anything: an expired value is reclaimed only when every owner's own clock has passed its end.
+//! Neither case destroys data: an expired value is removed only after it has expired by every owner's own clock.
 
 use std::collections::BTreeMap;
 
@@ -33,38 +33,37 @@ use crate::engine::cluster::peers::stretched_ms;
 use crate::engine::planted::Planted;
 use crate::limits;
 
-/// How far two clocks may be apart and still count as telling the same time.
+/// The largest skew at which two clocks still agree.
 const BOUND_MS: u64 = protocol::CLOCK_SKEW_MS;
 
-/// What is known of all clocks. Each is kept as the milliseconds by which it is ahead of this node's monotonic clock.
+/// All known wall clocks, each stored as its offset from the local monotonic clock in milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Clocks {
-    /// Milliseconds between two questions to the same peer, in a small cluster; 0 if none is asked.
+    /// The polling interval for each peer in a small cluster. 0 disables polling.
     every_ms: u64,
     own_ms: i64,
     peers: BTreeMap<NodeId, PeerClock>,
-    /// Those of peers, ascending.
+    /// The peers' offsets, ascending.
     others_ms: Vec<i64>,
     planted: Option<Planted>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct PeerClock {
-    /// When it is to be asked, in monotonic nanoseconds. None while it cannot be reached.
+    /// When the next poll is due, in monotonic nanoseconds. `None` while the peer is down.
     due_ns: Option<u64>,
-    /// When it was asked what it has not answered. That names the question, too.
+    /// When the pending poll was sent. This is also its token.
     asked_ns: Option<u64>,
     ahead_ms: Option<i64>,
 }
 
 impl Clocks {
-    /// Knows no clock but its own.
     pub(crate) fn new(every_ms: u64, planted: Option<Planted>) -> Clocks {
         let (peers, others_ms) = (BTreeMap::new(), Vec::new());
         Clocks { every_ms, own_ms: 0, peers, others_ms, planted }
     }
 
-    /// Looks at the own clock. When it was set, everybody is asked anew.
+    /// Samples the local wall clock. If it has jumped, all peers are polled again.
     pub(crate) fn pass(&mut self, now: Now) {
         let own_ms = ahead_ms(now);
         if own_ms.abs_diff(self.own_ms) > BOUND_MS {
@@ -74,7 +73,6 @@ impl Clocks {
         self.own_ms = own_ms;
     }
 
-    /// A peer can be reached.
     pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
         if self.every_ms > 0 {
             let peer = self.peers.entry(node).or_default();
@@ -82,15 +80,14 @@ impl Clocks {
         }
     }
 
-    /// A peer cannot be reached.
     pub(crate) fn fall(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             (peer.due_ns, peer.asked_ns) = (None, None);
         }
     }
 
-    /// Who is to be asked now, each with the token of the question. That need not be on time: it is looked for whenever something
-    /// happens, and a node to which nothing happens needs no time.
+    /// The peers to poll now, each with the poll's token. Polls need no timer: this runs on every input, and an idle node does not use the
+    /// time.
     pub(crate) fn take_due(&mut self, now: Now) -> Vec<(NodeId, u64)> {
         let again_ns = now.after_ms(self.every_ms.min(limits::ASK_CLOCK_AGAIN_MS));
         let is_due = |peer: &PeerClock| peer.due_ns.is_some_and(|due_ns| due_ns <= now.mono_ns);
@@ -102,9 +99,9 @@ impl Clocks {
         asked.collect()
     }
 
-    /// A peer told its time. False if the question was none of these.
+    /// Records a peer's time. Returns false if the token belongs to no pending poll.
     pub(crate) fn hear(&mut self, now: Now, from: NodeId, token: u64, wall_ms: u64) -> bool {
-        // By the clocks known so far, which spreads the questions to peers that came up together.
+        // Scaling by the number of clocks known so far staggers the polls of peers that came up together.
         let every_ms = stretched_ms(self.every_ms, self.known());
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         let Some(asked_ns) = peer.asked_ns.filter(|asked_ns| *asked_ns == token) else {
@@ -121,7 +118,7 @@ impl Clocks {
         true
     }
 
-    /// The cluster has other members: whoever left it counts no more.
+    /// Forgets the clocks of nodes that have left the cluster.
     pub(crate) fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.peers.retain(|node, _| is_member(*node));
         self.sort();
@@ -137,33 +134,33 @@ impl Clocks {
         self.others_ms.len()
     }
 
-    /// The time by which values have expired or not. `now` is of the own clocks.
+    /// Converts the local time `now` to the cluster time that decides whether a value has expired.
     pub(crate) fn time(&self, now: Now) -> Now {
         let own_ms = ahead_ms(now);
         Now { wall_ms: wall_ms(now, unless_near(own_ms, self.middle(own_ms).0)), ..now }
     }
 
-    /// The time from which it counts how long a value lives.
+    /// The time at which a new value's TTL starts.
     pub(crate) fn written_ms(&self, now: Now) -> u64 {
         wall_ms(now, unless_near(self.own_ms, self.middle(self.own_ms).1))
     }
 
-    /// The time with which a write is stamped that wins by its stamp: the nearest to the own one that can be right.
+    /// The timestamp for a last-write-wins write: the plausible time that is closest to the local clock.
     pub(crate) fn stamp_ms(&self, now: Now) -> u64 {
         wall_ms(now, self.own_ms - self.off_ms())
     }
 
-    /// What the own wall clock says.
+    /// The local wall clock, uncorrected.
     pub(crate) fn own_wall_ms(&self, now: Now) -> u64 {
         wall_ms(now, self.own_ms)
     }
 
-    /// By how much the own clock is ahead of the time that most nodes share, or behind it, if negative. 0 if it agrees, or if nobody can tell.
+    /// How far the local clock is ahead of cluster time; negative if behind. 0 if it agrees, or if it is unknown which clocks are wrong.
     pub(crate) fn off_ms(&self) -> i64 {
         self.beyond_middle(self.own_ms)
     }
 
-    /// The same of a peer's clock.
+    /// Like [`Clocks::off_ms`], for a peer's clock.
     pub(crate) fn peer_off_ms(&self, node: NodeId) -> i64 {
         let known = self.peers.get(&node).and_then(|peer| peer.ahead_ms);
         known.map_or(0, |clock_ms| self.beyond_middle(clock_ms))
@@ -174,13 +171,13 @@ impl Clocks {
         clock_ms.saturating_sub(unless_near(clock_ms, clock_ms.clamp(low_ms, high_ms)))
     }
 
-    /// The two clocks in the middle of all when the own one is this; the same one twice if their number is odd.
+    /// The lower and upper median of all clocks, including `own_ms`. They are equal for an odd number of clocks.
     fn middle(&self, own_ms: i64) -> (i64, i64) {
         if Planted::OwnClockTrusted.is_armed(self.planted) {
             return (own_ms, own_ms);
         }
         let others = self.others_ms.len();
-        // The own clock, put among the others, is at this place, or what is there is the neighbour that it would push away.
+        // The element at `place` if `own_ms` were inserted into the sorted list.
         let at = |place: usize| {
             let below = place.checked_sub(1).and_then(|place| self.others_ms.get(place));
             let above = self.others_ms.get(place);
@@ -190,7 +187,7 @@ impl Clocks {
     }
 }
 
-/// The own clock while it is near enough to another time, and else that.
+/// Returns `own_ms` if it is within the skew limit of `other_ms`, and `other_ms` otherwise.
 const fn unless_near(own_ms: i64, other_ms: i64) -> i64 {
     if own_ms.abs_diff(other_ms) <= BOUND_MS { own_ms } else { other_ms }
 }

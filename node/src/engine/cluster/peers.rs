@@ -1,5 +1,4 @@
-//! What this node knows of its peers: which can be reached, how quickly they answer, which are asked last, and the budgets for asking more
-//! nodes than a request needs.
+//! The state of each peer: reachability, latency, circuit breaker and flow control. Also the budgets for hedged requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,19 +10,19 @@ use crate::engine::kernel::stats::PeerStats;
 use crate::engine::random_number;
 use crate::limits;
 
-/// What a peer was asked. Times are kept apart, because only one of them includes a quorum.
+/// The kind of request sent to a peer. Latencies are tracked separately, because only a coordinated read waits for a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Asking {
-    /// What it holds.
+    /// A read of the peer's own replica.
     Fetch,
-    /// To coordinate a read.
+    /// A forwarded read, which the peer coordinates.
     Read,
 }
 
-/// A budget for asking more nodes than needed: a share of the requests that could do so.
+/// A token bucket that limits extra requests to a percentage of the normal ones.
 #[derive(Clone, Copy, Debug, Default)]
 struct Budget {
-    /// In hundredths.
+    /// In hundredths of a request.
     saved: u32,
 }
 
@@ -39,41 +38,40 @@ impl Budget {
     }
 }
 
-/// A peer's count of handovers, and since when it has been that.
+/// A peer's handover counter, and when this value was first seen.
 #[derive(Clone, Copy, Debug)]
 struct Handovers {
     number: u64,
     since_ns: u64,
 }
 
-/// See the module's page.
+/// The state of all peers. The maps are bounded, because requests go only to members.
 #[derive(Clone, Debug)]
 pub(crate) struct Peers {
     up: BTreeSet<NodeId>,
-    /// Only of members: a peer that is not asked does not answer.
     latencies: BTreeMap<(NodeId, Asking), Latency>,
-    /// Only of members that a request was passed on to and that failed once.
+    /// A breaker is created when a request forwarded to its peer first fails.
     breakers: BTreeMap<NodeId, Breaker>,
     /// For the jitter of breakers.
     seed: u64,
     hedges: Budget,
     stand_ins: Budget,
-    /// Of peers that have not answered: when they were asked first and last since they said anything.
+    /// For each peer with unanswered requests: when the first and the last of them were sent.
     owing: BTreeMap<NodeId, (u64, u64)>,
-    /// How many deliveries a peer takes at once, as it said.
+    /// How many concurrent deliveries each peer has allowed.
     credits: BTreeMap<NodeId, u32>,
-    /// The last stamp that a peer gave. Only of members that a request was passed on to.
+    /// The latest stamp from each peer that requests were forwarded to (`request/replay_guard.rs`).
     stamps: BTreeMap<NodeId, u64>,
-    /// When a peer last acknowledged a write. Only of members: others are sent nothing.
+    /// When each peer last acknowledged a write.
     acknowledged: BTreeMap<NodeId, u64>,
-    /// Only of members that were asked for hints.
+    /// The counters of the peers whose hints were read.
     handovers: BTreeMap<NodeId, Handovers>,
-    /// This node's own count of handovers. It begins at random, so that it differs from run to run.
+    /// This node's handover counter. It starts at a random value, so that a restart changes it.
     own_handovers: u64,
 }
 
 impl Peers {
-    /// None is up. `seed` should differ from node to node: breakers are kept open for different times by it.
+    /// All peers start as down. `seed` drives the breakers' jitter, so it should differ between nodes.
     pub(crate) fn new(seed: u64) -> Peers {
         Peers {
             up: BTreeSet::new(),
@@ -111,7 +109,7 @@ impl Peers {
         self.credits.remove(&node);
     }
 
-    /// A peer is sent a question.
+    /// Records that a peer was sent a message that needs a reply.
     pub(crate) fn question(&mut self, node: NodeId, now_ns: u64) {
         let (first_ns, last_ns) = self.owing.entry(node).or_insert((now_ns, now_ns));
         if now_ns.saturating_sub(*last_ns) >= limits::SILENCE_MEMORY_MS * NS_PER_MS {
@@ -120,7 +118,7 @@ impl Peers {
         *last_ns = now_ns;
     }
 
-    /// A peer gave a stamp for what is passed on to it.
+    /// Stores the stamp to attach to requests that are forwarded to this peer.
     pub(crate) fn take_stamp(&mut self, node: NodeId, stamp: u64) {
         self.stamps.insert(node, stamp);
     }
@@ -130,14 +128,13 @@ impl Peers {
         self.stamps.get(&node).copied().unwrap_or(0)
     }
 
-    /// A peer said something, whatever it was.
+    /// Records that a peer has sent any message, which ends its silence.
     pub(crate) fn hear(&mut self, node: NodeId) {
         self.owing.remove(&node);
     }
 
-    /// Whether a peer was asked something and has said nothing since, for much longer than it usually takes. A peer that was killed or
-    /// cut off is silent long before it is declared down, and need not be waited for. After a while without a question it is asked again,
-    /// because only an answer ends its silence.
+    /// Whether a peer has sent nothing since a request, for much longer than its usual latency. This detects a dead or partitioned peer
+    /// long before it is declared down. The state expires after a while without requests, so that the peer gets another chance to reply.
     pub(crate) fn is_silent(&self, node: NodeId, now_ns: u64) -> bool {
         let Some((first_ns, last_ns)) = self.owing.get(&node) else { return false };
         let (still_ns, asked_ns) =
@@ -156,19 +153,19 @@ impl Peers {
         self.is_up(node) && !self.is_silent(node, now_ns)
     }
 
-    /// A peer said how many deliveries it takes at once.
+    /// Sets how many concurrent deliveries a peer allows.
     pub(crate) fn grant(&mut self, node: NodeId, credit: u32) {
         self.credits.insert(node, credit);
     }
 
-    /// How many deliveries a peer takes at once: one until it has said more.
+    /// How many concurrent deliveries a peer allows: one until it grants more.
     pub(crate) fn credit(&self, node: NodeId) -> usize {
         self.credits
             .get(&node)
             .map_or(1, |credit| (*credit).clamp(1, limits::DELIVERY_CREDIT) as usize)
     }
 
-    /// Notes how long a peer took, or was waited for in vain. Without the latter a slow peer would look quick.
+    /// Records a latency. Timeouts must be recorded too, or a slow peer would look fast.
     pub(crate) fn note(&mut self, node: NodeId, asking: Asking, took_ns: u64) {
         self.latencies.entry((node, asking)).or_default().note(took_ns);
     }
@@ -178,7 +175,6 @@ impl Peers {
         self.latencies.get(&(node, asking))?.p95_us()
     }
 
-    /// What is known of a peer, for those who look at the engine from outside.
     pub(crate) fn stats(&self, node: NodeId) -> PeerStats {
         let breaker = self.breakers.get(&node);
         PeerStats {
@@ -190,43 +186,43 @@ impl Peers {
         }
     }
 
-    /// Whether a request may be passed on to a peer in its turn, and not only when nobody else is left.
+    /// Whether the peer's breaker admits a forwarded request. If not, the peer is tried last.
     pub(crate) fn lets_pass(&self, node: NodeId, now_ns: u64) -> bool {
         self.breakers.get(&node).is_none_or(|breaker| breaker.lets_pass(now_ns))
     }
 
-    /// A request is passed on to a peer.
+    /// Tells the breaker that a request is being forwarded.
     pub(crate) fn ask(&mut self, node: NodeId, now_ns: u64, deadline_ns: u64) {
         self.breakers.entry(node).and_modify(|breaker| breaker.ask(now_ns, deadline_ns));
     }
 
-    /// A peer served what was passed on to it.
+    /// Tells the breaker that a forwarded request succeeded.
     pub(crate) fn serve(&mut self, node: NodeId) {
         self.breakers.entry(node).and_modify(Breaker::serve);
     }
 
-    /// A peer did not serve what was passed on to it at `asked_ns`.
+    /// Tells the breaker that the request forwarded at `asked_ns` failed.
     pub(crate) fn fail(&mut self, node: NodeId, asked_ns: u64, now_ns: u64) {
         let random = random_number(self.seed.wrapping_add(now_ns), "breaker");
         self.breakers.entry(node).or_default().fail(asked_ns, now_ns, random);
     }
 
-    /// A read was passed on, which earns a share of a hedge.
+    /// Adds to the hedging budget. Called for each forwarded read.
     pub(crate) fn earn_hedge(&mut self) {
         self.hedges.earn(limits::HEDGE_PERCENT, limits::HEDGES_SAVED);
     }
 
-    /// Whether one more node may be asked what another is asked already. If so, it is paid for.
+    /// Takes one hedged read from the budget. Returns false if it is exhausted.
     pub(crate) fn spend_hedge(&mut self) -> bool {
         self.hedges.spend()
     }
 
-    /// A write was replicated, which earns a share of a fallback for a slow owner.
+    /// Adds to the budget for replacing slow owners with fallbacks. Called for each replicated write.
     pub(crate) fn earn_stand_in(&mut self) {
         self.stand_ins.earn(limits::SLOW_OWNER_PERCENT, limits::SLOW_OWNERS_SAVED);
     }
 
-    /// Whether a fallback may be called in for a slow owner. If so, it is paid for.
+    /// Takes one replacement of a slow owner from the budget. Returns false if it is exhausted.
     pub(crate) fn spend_stand_in(&mut self) -> bool {
         self.stand_ins.spend()
     }
@@ -241,7 +237,7 @@ impl Peers {
         self.acknowledged.get(&node).is_some_and(|last_ns| *last_ns > at_ns)
     }
 
-    /// This node has handed a hint over.
+    /// Counts the handover of a hint or record. Called before the local copy is removed.
     pub(crate) fn hand_over(&mut self) {
         self.own_handovers = self.own_handovers.wrapping_add(1);
     }
@@ -251,7 +247,7 @@ impl Peers {
         self.own_handovers.max(1)
     }
 
-    /// A peer told its number of handovers.
+    /// Records the handover counter from a peer's reply.
     pub(crate) fn note_handovers(&mut self, node: NodeId, number: u64, now_ns: u64) {
         let known = self.handovers.get(&node).is_some_and(|known| known.number == number);
         if number != 0 && !known {
@@ -268,10 +264,10 @@ impl Peers {
 /// Buckets of the histogram: four to each doubling, up to 2^32 microseconds.
 const BUCKETS: usize = 4 * 32;
 
-/// The times that one peer took for one kind of question, as a histogram that forgets.
+/// A decaying histogram of latencies.
 ///
-/// There are four buckets to each doubling of microseconds, so that a percentile is known to a fifth. When enough has been counted, all counts are
-/// halved.
+/// There are four buckets per power of two, so a percentile is accurate to about 20%. All counts are halved when their total reaches a
+/// limit.
 #[derive(Clone, Debug)]
 pub(crate) struct Latency {
     counts: [u32; BUCKETS],
@@ -285,7 +281,7 @@ impl Default for Latency {
 }
 
 impl Latency {
-    /// Notes one answer's time, or how long was waited in vain.
+    /// Records the duration of a reply or a timeout.
     pub(crate) fn note(&mut self, took_ns: u64) {
         if self.total == limits::LATENCY_MEMORY {
             self.counts.iter_mut().for_each(|count| *count /= 2);
@@ -295,13 +291,12 @@ impl Latency {
         self.total += 1;
     }
 
-    /// The time within which 95 of 100 answers came, in microseconds, rounded up by a fifth at most; none until enough have
-    /// been counted.
+    /// The 95th percentile in microseconds, rounded up to the end of its bucket. `None` until there are enough samples.
     pub(crate) fn p95_us(&self) -> Option<u64> {
         self.p95_us_of(limits::LATENCY_SAMPLES)
     }
 
-    /// The same; so many are enough.
+    /// Like [`Latency::p95_us`], with `enough` as the minimum number of samples.
     pub(crate) fn p95_us_of(&self, enough: u32) -> Option<u64> {
         if self.total < enough {
             return None;
@@ -318,7 +313,7 @@ impl Latency {
     }
 }
 
-/// The bucket of a time: below four microseconds one for each, above by the two bits behind the leading one.
+/// The bucket of a duration. Below 4 µs each value has its own. Above, the two bits after the leading bit select it.
 fn bucket(us: u64) -> usize {
     let us = us.min(u64::from(u32::MAX));
     match us.checked_ilog2() {
@@ -336,7 +331,7 @@ fn upper_us(bucket: usize) -> u64 {
     ((5 + (bucket as u64 & 3)) << (octave - 2)) - 1
 }
 
-/// The interval of something that is done with each of so many peers.
+/// Scales a per-peer interval with the number of peers, so that the total rate stays bounded in a large cluster.
 pub(crate) fn stretched_ms(every_ms: u64, peers: usize) -> u64 {
     let peers = (peers as u64).max(limits::PEERS_AT_FULL_RATE);
     every_ms.saturating_mul(peers) / limits::PEERS_AT_FULL_RATE

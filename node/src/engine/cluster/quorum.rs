@@ -1,13 +1,13 @@
-//! Counting answers against the owners of a key.
+//! Quorums: counts replies from the owners of a key.
 //!
-//! A quorum is asked of *every* set of owners. While the data is copied for a new layout there are two, the old and the new one, and an
-//! answer counts in each set that its node belongs to. A node counts once in a set, however often its answer arrives, so duplicated
-//! messages do no harm.
+//! A request needs a quorum in *every* replica set. While data is copied for a new layout there are two sets, the old and the new. A reply
+//! counts in each set that contains its sender. A node counts only once per set, so duplicate messages are harmless.
 //!
-//! A request says how many of the old owners it needs. Of a longer new row it needs as many more as that is longer, so that it meets
-//! whatever quorum the new layout will ask for alone. Of an old row it needs no more than are not gone: all of those meet each other.
+//! A request's R or W refers to the old set. If the new set is larger, its quorum grows by the difference, so that it intersects every
+//! quorum that the new layout will use later. During the copy, the old set's quorum is capped at the number of its owners that are not
+//! gone: such quorums contain all remaining owners, so they still intersect.
 //!
-//! What is counted is the caller's business: durable copies for a put, usable answers for a get.
+//! The caller decides what counts: durable copies for a put, usable replies for a get.
 
 use kvorum_protocol::message::{OwnerCause, OwnerFailure};
 use kvorum_ring::NodeId;
@@ -16,39 +16,37 @@ use smallvec::SmallVec;
 /// Owners of a key. Three of them need no allocation.
 pub(crate) type Owners = SmallVec<[NodeId; 3]>;
 
-/// The owners of a partition by each layout that serves, in preference order.
+/// The replica sets of a partition, one for each active layout, in preference order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Rows {
-    /// By the layout of the epoch.
+    /// The owners in the epoch's layout.
     pub(crate) serving: Owners,
-    /// By the one that the data is copied for; none in other phases.
+    /// The owners in the target layout while data is copied. Empty in other phases.
     pub(crate) next: Owners,
-    /// Those of both that are gone.
+    /// The owners in either set that have left or were declared lost.
     pub(crate) gone: Owners,
 }
 
 impl Rows {
-    /// All that are not gone, each once.
+    /// The owners in both sets that are not gone, without duplicates.
     pub(crate) fn owners(&self) -> Owners {
         let new = self.next.iter().filter(|node| !self.serving.contains(node));
         self.serving.iter().chain(new).filter(|node| !self.gone.contains(node)).copied().collect()
     }
 }
 
-/// Where one owner stands.
+/// The state of one owner in a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
-    /// Asked, or about to be, and not heard of yet.
+    /// Has not replied yet.
     Awaited,
-    /// Counts.
     Counted,
-    /// Will not count, and why.
     Failed(OwnerCause),
     /// Will never answer again, and holds nothing that counts.
     Gone,
 }
 
-/// One set of owners with the standing of each, in preference order.
+/// One replica set with the state of each owner, in preference order.
 #[derive(Clone, Debug)]
 struct OwnerSet {
     owners: SmallVec<[(NodeId, Standing); 3]>,
@@ -69,17 +67,17 @@ impl OwnerSet {
     }
 }
 
-/// The answers needed of each set of owners, and those that have come.
+/// Tracks the replies that each replica set needs and has received.
 #[derive(Clone, Debug)]
 pub(crate) struct Quorum {
     needed: usize,
     sets: SmallVec<[OwnerSet; 1]>,
-    /// A planted bug: a longer new row needs no more answers than the old one.
+    /// A planted bug: the quorum does not grow with the new replica set.
     pub(crate) ignores_growth: bool,
 }
 
 impl Quorum {
-    /// Nobody has answered yet. Owners that `reachable` denies fail at once as unreachable.
+    /// A quorum over one replica set. Owners that are not `reachable` fail at once.
     pub(crate) fn new(
         needed: usize,
         owners: &[NodeId],
@@ -89,7 +87,7 @@ impl Quorum {
         Quorum { needed, sets, ignores_growth: false }
     }
 
-    /// The same of all rows of a partition.
+    /// Like [`Quorum::new`], over all replica sets of a partition.
     pub(crate) fn of_rows(
         needed: usize,
         rows: &Rows,
@@ -106,7 +104,7 @@ impl Quorum {
         self.needed
     }
 
-    /// A node has answered. That counts even if it was given up before.
+    /// Counts a node's reply, even if the node was marked as failed before.
     pub(crate) fn count(&mut self, node: NodeId) {
         for (owner, standing) in self.slots_mut() {
             if *owner == node {
@@ -115,7 +113,7 @@ impl Quorum {
         }
     }
 
-    /// A node is given up. Has no effect if it has counted or failed before.
+    /// Marks an awaited node as failed.
     pub(crate) fn fail(&mut self, node: NodeId, cause: OwnerCause) {
         for (owner, standing) in self.slots_mut() {
             if *owner == node && *standing == Standing::Awaited {
@@ -149,17 +147,17 @@ impl Quorum {
         self.got_with(&[])
     }
 
-    /// The same if these owners counted, too.
+    /// Like [`Quorum::got`], but also counts `others`.
     pub(crate) fn got_with(&self, others: &[NodeId]) -> usize {
         self.least(self.needed, |node, it| it == Standing::Counted || others.contains(&node))
     }
 
-    /// Whether every set has what a request would need that asked for so many.
+    /// Whether the replies so far would satisfy a quorum of `needed`.
     pub(crate) fn would_reach(&self, needed: usize) -> bool {
         self.least(needed, |_, standing| standing == Standing::Counted) >= needed
     }
 
-    /// In how many sets a node is.
+    /// The number of replica sets that contain a node.
     pub(crate) fn sets_of(&self, node: NodeId) -> usize {
         self.slots().filter(|(owner, _)| *owner == node).count()
     }
@@ -189,7 +187,7 @@ impl Quorum {
         self.nodes(|_| true)
     }
 
-    /// Whether nobody is awaited any more.
+    /// Whether every owner has replied or failed.
     pub(crate) fn is_settled(&self) -> bool {
         self.slots().all(|(_, standing)| *standing != Standing::Awaited)
     }
@@ -199,14 +197,14 @@ impl Quorum {
         self.slots().all(|(_, standing)| matches!(standing, Standing::Counted | Standing::Gone))
     }
 
-    /// Time is up: whoever is still awaited is late.
+    /// Marks all awaited owners as timed out.
     pub(crate) fn expire(&mut self) {
         for node in self.awaited() {
             self.fail(node, OwnerCause::TimedOut);
         }
     }
 
-    /// Why each node that was given up was.
+    /// The failed owners with their causes.
     pub(crate) fn failures(&self) -> Vec<OwnerFailure> {
         let mut failures: Vec<OwnerFailure> = Vec::new();
         for (node, standing) in self.slots() {
@@ -233,7 +231,7 @@ impl Quorum {
         nodes
     }
 
-    /// Nodes of some kind in the set that is furthest from having `needed` of them, as if that set needed exactly so many.
+    /// Counts the `wanted` nodes in the set that is furthest from its quorum. The count is shifted as if that quorum were exactly `needed`.
     fn least(&self, needed: usize, wanted: impl Fn(NodeId, Standing) -> bool) -> usize {
         let [old, new] = &self.sets[..] else { return self.sets[0].count(wanted) };
         let grows = needed > 0 && !self.ignores_growth;

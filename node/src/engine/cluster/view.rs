@@ -1,6 +1,6 @@
-//! What an engine knows of the cluster: members, epoch, buckets. Immutable; a change is a new view.
+//! An immutable snapshot of the cluster: members, epoch and buckets. A change creates a new view.
 //!
-//! This is the one place that says by the phase of the epoch who owns a partition, and who stands in.
+//! This is the only place that derives a partition's owners and fallbacks from the preference lists and the phase of the epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::epoch::Epoch;
 pub struct MemberView {
     /// The node.
     pub id: NodeId,
-    /// Its name for people.
+    /// Its human-readable name.
     pub name: String,
     /// Its failure domain.
     pub zone: Zone,
-    /// How much it carries.
+    /// Its relative share of the data.
     pub weight: Weight,
-    /// The optional features that it knows, by what it said of itself.
+    /// The optional features that it advertises.
     pub features: Features,
     /// `host:port` at which peers reach it (UDP).
     pub peer_addr: String,
@@ -40,29 +40,29 @@ pub struct ClusterView {
     pub cluster_name: String,
     /// Its members, ascending by id.
     pub members: Vec<MemberView>,
-    /// Those that were members, and are gone by the epoch.
+    /// Former members, which the epoch lists as gone.
     pub gone: Vec<MemberView>,
-    /// Who owns what.
+    /// The layout, and the phase of any layout change.
     pub epoch: Arc<Epoch>,
     /// The buckets with their settings.
     pub buckets: BTreeMap<BucketName, BucketSettings>,
-    /// What contexts are sealed and opened with.
+    /// The keys that seal and open clients' contexts.
     pub context_keys: ContextKeys,
 }
 
 /// A partition of a class.
 pub(crate) type ClassPartition = (ClassId, PartitionId);
 
-/// Where a key lives.
+/// The partition and owners of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
     /// The key's record.
     pub(crate) key: RecordKey,
-    /// The hash of its bucket and key, made once for a request: contexts carry it, too.
+    /// The hash of bucket and key, computed once per request. Contexts contain it too.
     pub(crate) hash: KeyHash,
     /// As [`ClusterView::owners`] gives them.
     pub(crate) owners: Owners,
-    /// Only where they are not all of one row: while copying, and where an owner is gone.
+    /// Set only if `owners` is not simply one replica set: during a copy, or if an owner is gone.
     rows: Option<Box<Rows>>,
 }
 
@@ -72,8 +72,8 @@ impl Place {
         self.rows.as_ref().map_or(self.owners.len(), |rows| rows.serving.len())
     }
 
-    /// The owners that coordinate requests. New ones do not while they copy, unless no other is left: a put at an owner that lacks the
-    /// last version would leave a sibling.
+    /// The owners that may coordinate requests. New owners are excluded while they copy, unless no old owner is left: a put at an owner
+    /// that lacks the latest version would create a sibling.
     pub(crate) fn coordinators(&self) -> &[NodeId] {
         let Some(rows) = &self.rows else { return &self.owners };
         match self.owners.iter().take_while(|node| rows.serving.contains(node)).count() {
@@ -82,7 +82,7 @@ impl Place {
         }
     }
 
-    /// A quorum of so many owners, of which nobody has answered yet.
+    /// A new quorum that needs `needed` owners.
     pub(crate) fn quorum(&self, needed: usize, reachable: impl Fn(NodeId) -> bool) -> Quorum {
         match &self.rows {
             None => Quorum::new(needed, &self.owners, reachable),
@@ -98,7 +98,7 @@ impl Place {
 }
 
 impl ClusterView {
-    /// The layout that serves. While the data is copied for a new one, the old one.
+    /// The active layout. While data is copied for a new layout, this is the old one.
     pub fn layout(&self) -> &Arc<Layout> {
         &self.epoch.layout
     }
@@ -128,8 +128,8 @@ impl ClusterView {
         self.buckets.get(name).ok_or(RequestError::NoSuchBucket)
     }
 
-    /// Whether every member knows these features. One that does not know large values would show an open upload as an empty value, and its next
-    /// put would end the upload; one that does not keep what is said about a value would drop it without a word.
+    /// Fails unless every member supports these features. A node without large values would return an open upload as an empty value, and
+    /// its next put would end the upload. A node without value metadata would silently drop it.
     pub(crate) fn knows(&self, features: Features) -> Result<(), RequestError> {
         let is_old = |member: &&MemberView| !member.features.contains(features);
         let old = self.members.iter().find(is_old);
@@ -154,7 +154,7 @@ impl ClusterView {
         Ok(self.place(bucket, key)?.key)
     }
 
-    /// Where a record lives; nowhere if its class or partition does not exist.
+    /// The placement of a record. `None` if its class or partition does not exist.
     pub(crate) fn place_of(&self, key: RecordKey, hash: KeyHash) -> Option<Place> {
         let rows = self.rows(key.class, key.partition);
         match (rows.serving.is_empty(), rows.next.is_empty() && rows.gone.is_empty()) {
@@ -164,7 +164,7 @@ impl ClusterView {
         }
     }
 
-    /// The owners of a partition by each layout that serves.
+    /// The replica sets of a partition in the active layouts.
     pub(crate) fn rows(&self, class: ClassId, partition: PartitionId) -> Rows {
         let row = |layout: &Arc<Layout>| {
             layout.preference(class, partition).map_or(Owners::new(), |row| row.owners().collect())
@@ -175,23 +175,23 @@ impl ClusterView {
         Rows { gone: gone.copied().collect(), serving, next }
     }
 
-    /// The owners of a partition in preference order, the new ones behind the old ones, without those that are gone. None when the class
-    /// or the partition does not exist.
+    /// The owners of a partition in preference order, old before new, without those that are gone. Empty if the class or partition does not
+    /// exist.
     pub(crate) fn owners(&self, class: ClassId, partition: PartitionId) -> Owners {
         self.rows(class, partition).owners()
     }
 
-    /// The nodes that stand in for owners of a partition, in preference order; none in a cluster as small as that.
+    /// The fallbacks of a partition in preference order. Empty if every node is an owner.
     pub(crate) fn fallbacks(&self, class: ClassId, partition: PartitionId) -> Owners {
         self.others(self.epoch.target(), class, partition)
     }
 
-    /// All but its owners that may hold a record of a partition: the fallbacks, and those that have yet to hand over.
+    /// The non-owners that may hold records of a partition: fallbacks, and nodes that have yet to hand over.
     pub(crate) fn holders(&self, class: ClassId, partition: PartitionId) -> Owners {
         self.others(self.epoch.other(), class, partition)
     }
 
-    /// The nodes in the rows of the layout that serves and of a second one that are no owners, and not gone.
+    /// The nodes in the preference lists of the active layout and of `second` that are neither owners nor gone.
     fn others(
         &self,
         second: Option<&Arc<Layout>>,
@@ -210,19 +210,19 @@ impl ClusterView {
         others
     }
 
-    /// Whether anybody might stand in for an owner of a partition.
+    /// Whether a partition has fallbacks in either layout of the epoch.
     pub(crate) fn has_fallbacks(&self, class: ClassId, partition: PartitionId) -> bool {
         let mut layouts = std::iter::once(self.layout()).chain(self.epoch.other());
         let has = |row: Preference<'_>| row.fallbacks().len() > 0;
         layouts.any(|layout| layout.preference(class, partition).is_some_and(has))
     }
 
-    /// Whether a node stands in for owners of a partition.
+    /// Whether a node is a fallback of a partition.
     pub(crate) fn stands_in(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
         self.fallbacks(class, partition).contains(&node)
     }
 
-    /// Whether a node owns a partition by a layout that serves, be it gone.
+    /// Whether a node owns a partition in an active layout, even if the node is gone.
     pub(crate) fn owns(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
         let mut layouts = std::iter::once(self.layout()).chain(self.epoch.target());
         layouts

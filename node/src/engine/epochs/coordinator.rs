@@ -1,12 +1,12 @@
-//! The epochs that no operator orders: a change goes on by itself.
+//! The change coordinator: proposes the epochs that follow without an operator's command.
 //!
-//! - The *steward*, the lowest voter that can be reached, asks everybody again and again how far they are, and proposes the next phase
-//!   when all are done. It is not elected: two at once only slow each other down. The others greet it now and then, so that neither stays
-//!   behind in an earlier epoch.
-//! - A voter that has taken a proposal and hears no more of it proposes it again. It may have been chosen, and be known to nobody.
-//! - A voter with a new store has the next epoch name it, so that it counts again.
+//! - The reachable voter with the lowest id coordinates a layout change. It polls every node's migration progress, and proposes the next
+//!   phase when all are done. There is no election, because two coordinators only slow each other down. The other nodes send it their epoch
+//!   numbers periodically, so that neither side stays in an old epoch.
+//! - A voter that accepted a proposal and learns no outcome proposes it again. It may have been chosen without any node knowing.
+//! - A voter with a new store proposes an epoch that records the store's id, so that its vote counts again.
 //!
-//! While none of this applies, nothing is sent.
+//! If none of these cases applies, no messages are sent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::epoch::Epoch;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// When a node next looks whether an epoch is due.
+/// Schedules this node's checks for an epoch to propose.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Steward {
-    /// In monotonic nanoseconds; none while there is nothing to look for.
+    /// The next check, in monotonic nanoseconds. `None` if none is needed.
     next_ns: Option<u64>,
-    /// It has looked once since the epoch was adopted.
+    /// At least one check has run since the epoch was adopted.
     has_looked: bool,
-    /// Until then the last proposer whom this node has answered is left alone.
+    /// Until then, this node does not compete with the proposer that it last voted for.
     quiet_ns: u64,
     /// The last survey or proposal. It may have ended.
     machine: Option<Token>,
@@ -42,7 +42,7 @@ impl Steward {
         self.next_ns
     }
 
-    /// This node has promised, or taken a proposal.
+    /// Records that this node has promised a ballot or accepted a proposal.
     pub(super) fn voted(&mut self, now: Now) {
         self.quiet_ns = now.after_ms(limits::PROPOSAL_MS);
         self.next_ns.get_or_insert(self.quiet_ns);
@@ -50,7 +50,7 @@ impl Steward {
 }
 
 impl Engine {
-    /// Does what is due, and says when to look again.
+    /// Runs the check if it is due, and schedules the next one.
     pub(in crate::engine) fn start_stewarding(&mut self, now: Now) {
         let steward = &self.epochs.steward;
         if steward.has_looked && steward.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
@@ -65,7 +65,7 @@ impl Engine {
             (true, pause_ms.map(|ms| now.after_ms(shrink.interval_ms(ms))));
     }
 
-    /// Returns the milliseconds until the next look, if there is to be one.
+    /// Runs one check. Returns the milliseconds until the next one, if one is needed.
     fn steward(&mut self, now: Now) -> Option<u64> {
         let (epoch, kept) = (self.view.epoch.clone(), &self.epochs.kept);
         let is_changing = !epoch.is_resting() || !epoch.leaving.is_empty();
@@ -108,14 +108,14 @@ impl Engine {
     }
 }
 
-/// Asks everybody once, and proposes what follows from the answers.
+/// Polls migration progress once, and proposes the next epoch if the nodes are ready.
 #[derive(Clone)]
 struct Advance {
     survey: Survey,
 }
 
 impl Advance {
-    /// Those whom the next epoch waits for.
+    /// The nodes whose progress the next epoch depends on.
     fn awaited(epoch: &Epoch) -> BTreeSet<NodeId> {
         if epoch.is_resting() { epoch.leaving.clone() } else { epoch.people() }
     }

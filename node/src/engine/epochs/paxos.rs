@@ -1,13 +1,13 @@
-//! Choosing the next epoch: single-decree Paxos among the voters of the present one (Lamport, "Paxos Made Simple", 2001).
+//! Chooses the next epoch by single-decree Paxos among the current epoch's voters (Lamport, "Paxos Made Simple", 2001).
 //!
-//! Any node may propose. It first has enough voters promise to take no lower ballot, and say what they have taken. Then it has them take
-//! the newest proposal of those, or else its own. Whoever has chosen an epoch tells everybody. Stamps see to it that proposer and voters
-//! speak of the successor of the same epoch.
+//! Any node may propose. In the prepare phase, a quorum promises to reject lower ballots and reports what it has accepted. In the accept
+//! phase, the proposer sends the reported proposal with the highest ballot, or its own if there is none. It then broadcasts the chosen
+//! epoch. The epoch number on each frame ensures that proposer and voters decide on the successor of the same epoch.
 //!
-//! **Enough** is a majority of the voters, counting only those that have the store which the epoch names: one whose disk was wiped has
-//! forgotten its promises. All voters together are enough, too, whatever their stores, so two members survive the wipe of one.
+//! **A quorum** is a majority of the voters. A voter counts only if its store id matches the one in the epoch, because a wiped node has
+//! forgotten its promises. All voters together are a quorum regardless of their store ids, so a two-node cluster survives one wipe.
 //!
-//! **A new lineage** is chosen by everybody who is left, and passes over what was proposed in the old one.
+//! **Forced recovery** starts a new generation (`lineage`). It needs every remaining node, and ignores proposals of the old generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::limits;
 use crate::peer_message::PeerMessage;
 
 impl Engine {
-    /// A voter's part: promises, or takes a proposal, unless it has promised a higher ballot. The answer says which.
+    /// The acceptor: promises a ballot or accepts a proposal, unless it has promised a higher ballot. The reply says which.
     pub(super) fn vote(
         &mut self,
         now: Now,
@@ -52,8 +52,8 @@ impl Engine {
             self.epochs.change().vote = vote.clone();
             self.epochs.steward.voted(now);
         }
-        // A proposer knows what it has proposed. The answer to a late message of a lower ballot is the whole vote: its proposer may take it
-        // for an answer to the promised ballot.
+        // The proposer knows its own proposal, so the reply omits it. But a late message with a lower ballot gets the full vote, because
+        // its proposer may treat that reply as one to the promised ballot.
         let is_promised = vote.promised == Some(ballot);
         let has_taken = vote.accepted.take_if(|it| is_promised && it.ballot == ballot).is_some();
         let vote = Box::new(vote);
@@ -61,11 +61,11 @@ impl Engine {
     }
 }
 
-/// Those who choose an epoch.
+/// The nodes that vote on an epoch.
 #[derive(Clone)]
 struct Voters {
     all: BTreeSet<NodeId>,
-    /// No majority will do.
+    /// Forced recovery: the vote must be unanimous.
     are_all_needed: bool,
 }
 
@@ -82,32 +82,31 @@ impl Voters {
     }
 }
 
-/// How far a ballot is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Preparing,
     Proposing,
-    /// Another ballot came in between. The next one begins with the alarm.
+    /// A higher ballot has preempted this one. The next ballot starts when the timer fires.
     Yielding,
     /// The epoch is chosen, and is being adopted here.
     Chosen,
 }
 
-/// One node's attempts to have an epoch chosen.
+/// The proposer: runs ballots until an epoch is chosen or the deadline passes.
 #[derive(Clone)]
 pub(crate) struct Proposal {
     wanted: Arc<Epoch>,
     voters: Voters,
-    /// The operator's request. When the next epoch is adopted it is looked at again: it was carried out then, or has to be proposed anew.
+    /// The operator's request. It restarts in the next epoch, where it is either complete or proposed again.
     order: Option<ChangeAsk>,
     deadline_ns: u64,
     round: u64,
     stage: Stage,
-    /// Who has agreed at this stage, with which store.
+    /// The voters that have agreed at this stage, with their store ids.
     agreed: BTreeMap<NodeId, u128>,
-    /// The newest proposal that one of them has taken.
+    /// The accepted proposal with the highest ballot that they have reported.
     found: Option<Accepted>,
-    /// Somebody may have taken what is wanted.
+    /// A voter may have accepted `wanted`.
     is_out: bool,
 }
 
@@ -166,7 +165,7 @@ impl Proposal {
         Progress::Waiting
     }
 
-    /// Those who have agreed and cannot have forgotten a promise.
+    /// The number of voters that have agreed and cannot have forgotten a promise.
     fn counted(&self, turn: &Turn<'_>) -> usize {
         let is_named = |(node, store): &(&NodeId, &u128)| {
             turn.view.epoch.stores.get(node) == Some(store)
@@ -202,7 +201,7 @@ impl Proposal {
         Progress::Waiting
     }
 
-    /// Lets the other proposer finish, for a time that differs from its.
+    /// Backs off for a random time, so that the competing proposer can finish.
     fn give_way(&mut self, turn: &mut Turn<'_>, to: Ballot) -> Progress {
         turn.stats.ballots_outbid += 1;
         (self.round, self.stage) = (to.round.min(u64::MAX / 2), Stage::Yielding);
@@ -252,7 +251,7 @@ impl Machine for Proposal {
             {
                 self.hear(turn, (from, store), *vote)
             }
-            // It answers an earlier ballot, or stage.
+            // A reply to an earlier ballot or stage.
             _ => Progress::Waiting,
         }
     }
@@ -278,7 +277,7 @@ impl Machine for Proposal {
     }
 }
 
-/// Answers an order that was carried out already.
+/// Acknowledges a command that has already taken effect.
 #[derive(Clone)]
 pub(crate) struct CarriedOut;
 

@@ -1,4 +1,4 @@
-//! What an operator is told of the members, and of a change under way.
+//! Cluster status for operators: the members, and the progress of a layout change.
 
 use kvorum_protocol::message::{
     ClusterAsk, ClusterDone, ClusterMember, Features, MemberState, Request, Response,
@@ -12,7 +12,7 @@ use crate::epoch::encode_layout;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// Asks every member for its duty, and answers with what they said in time.
+/// Polls every member's migration progress, and responds with the replies that arrive in time.
 #[derive(Clone)]
 pub(crate) struct Status {
     ask: ClusterAsk,

@@ -1,6 +1,6 @@
-//! An operator's orders: which epoch each asks for, and what forbids it.
+//! Validates an operator's command to change the cluster, and derives the epoch to propose.
 //!
-//! Only what would be unsafe, or could never end, is refused here. Whether disks have room is for whoever plans the move to find out.
+//! Only changes that are unsafe or could never finish are refused here. Checking disk space is left to the tool that plans the change.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use crate::engine::planted::Planted;
 use crate::engine::request::route::Desk;
 use crate::epoch::{Epoch, Phase, decode_layout};
 
-/// The epoch that an order asks for; none if the present one is that.
+/// The epoch that a command asks for. `None` if the current epoch already satisfies it.
 type Asked = Result<Option<Epoch>, ChangeRefusal>;
 
 impl Desk<'_> {
-    /// The machine that carries an order out.
+    /// Creates the machine that executes a command.
     pub(crate) fn order(
         &self,
         order: ChangeAsk,
@@ -61,7 +61,7 @@ impl Desk<'_> {
         Ok(Some(epoch.moving_to(target)))
     }
 
-    /// A cluster does not shrink below what the requests of a bucket wait for.
+    /// Refuses to shrink the cluster below the R or W of any bucket.
     fn check_buckets(&self, target: &Layout) -> Result<(), ChangeRefusal> {
         let members = target.members().len();
         let shrinks = members < self.view.epoch.voters().len();

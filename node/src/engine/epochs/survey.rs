@@ -1,4 +1,4 @@
-//! Asking members how far they are with their duties. An answer also proves that its sender is in the same epoch.
+//! Polls members for their migration progress. A reply also proves that its sender is in the same epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +9,17 @@ use crate::engine::kernel::machine::Turn;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// One round of questions, as a part of a machine. It uses that machine's alarm.
+/// One round of polling. It is embedded in a machine and uses that machine's timer.
 #[derive(Clone, Default)]
 pub(crate) struct Survey {
     awaited: BTreeSet<NodeId>,
-    /// Each answer with the store that its sender has.
+    /// Each reply, with its sender's store id.
     answers: BTreeMap<NodeId, (u128, Duty)>,
     until_ns: u64,
 }
 
 impl Survey {
-    /// Asks those of the nodes that can be reached, and would understand the question.
+    /// Polls those `nodes` that are reachable and support epochs.
     pub(crate) fn start(
         turn: &mut Turn<'_>,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -35,7 +35,7 @@ impl Survey {
         survey
     }
 
-    /// Asks those again who have not answered, or gives them up when the time is over.
+    /// Polls the nodes that have not replied, or stops waiting once the time is up.
     pub(crate) fn ask(&mut self, turn: &mut Turn<'_>) {
         if turn.now.mono_ns >= self.until_ns {
             return self.awaited.clear();
@@ -56,22 +56,20 @@ impl Survey {
         }
     }
 
-    /// A node will not answer.
+    /// Stops waiting for a node.
     pub(crate) fn lose(&mut self, node: NodeId) {
         self.awaited.remove(&node);
     }
 
-    /// Whether nobody is awaited any more.
     pub(crate) fn is_over(&self) -> bool {
         self.awaited.is_empty()
     }
 
-    /// What a node has answered.
     pub(crate) fn duty(&self, node: NodeId) -> Option<Duty> {
         self.answers.get(&node).map(|(_, duty)| *duty)
     }
 
-    /// The stores of those who have answered.
+    /// The store ids of the nodes that have replied.
     pub(crate) fn stores(&self) -> impl Iterator<Item = (NodeId, u128)> + '_ {
         self.answers.iter().map(|(node, (store, _))| (*node, *store))
     }

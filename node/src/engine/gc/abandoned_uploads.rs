@@ -1,10 +1,11 @@
-//! Giving up uploads that nobody has ended for weeks.
+//! Aborts uploads that have been open for weeks.
 //!
-//! Once a day the node with the lowest id of all that it can reach lists the open uploads of every bucket, and aborts the old ones. It asks like any
-//! client, so nothing about safety is new: an abort never wins against an end, and the space comes back as after any abort. Two nodes that do it at
-//! once do the same work twice, and no harm.
+//! Once a day, the reachable node with the lowest id lists the open uploads of every bucket and aborts the old ones. It uses ordinary
+//! client requests, so the usual guarantees hold: a completed upload wins over a concurrent abort, and fragment GC frees the space. If two
+//! nodes do this at once, they only duplicate work.
 //!
-//! Their age goes by wall clocks. A wrong one can end an upload early; then its client is told that there is no such upload, and no value is lost.
+//! An upload's age is measured by wall clocks, so a wrong clock can abort it early. Its client then gets "no such upload". No stored value
+//! is lost.
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
@@ -41,7 +42,7 @@ impl Abandoned {
 }
 
 impl Engine {
-    /// Looks for old uploads, if it is time to and no other node does.
+    /// Starts a search if one is due and this node has the lowest reachable id.
     pub(crate) fn start_giving_up(&mut self, now: Now) {
         let every_ms = self.abandoned.every_ms;
         let first_ns = now.after_ms(limits::ABANDONED_FIRST_MS);
@@ -50,7 +51,7 @@ impl Engine {
         }
         self.abandoned.next_ns = Some(now.after_ms(every_ms));
         let is_lowest = self.peers.all_up().iter().all(|peer| *peer > self.me);
-        // While such work is paused, the last search still waits.
+        // The previous search may still exist, because this kind of work can be paused.
         let is_searching = self.abandoned.search.is_some_and(|search| self.machines.has(search));
         if is_lowest && !is_searching {
             let search = Search::new(self.view.buckets.keys().rev());
@@ -62,7 +63,7 @@ impl Engine {
 /// One search, a request at a time.
 #[derive(Clone)]
 struct Search {
-    /// What is still to be asked, the next one last: a page of each bucket's uploads, and the aborts that follow from the last page.
+    /// A stack of pending requests: one listing per bucket, and the aborts for the last page.
     requests: Vec<Request>,
     /// The page that is awaited.
     asked: Option<List>,
@@ -107,7 +108,7 @@ impl Search {
         Progress::Waiting
     }
 
-    /// Aborts what is too old on a page, then asks for the next one.
+    /// Queues the aborts for a page's old uploads, ahead of the request for the next page.
     fn take(&mut self, turn: &Turn<'_>, list: List, page: Uploads) {
         let old_ms = turn.now.wall_ms.saturating_sub(limits::UPLOAD_AGE_MS);
         let bucket = list.bucket.clone();
@@ -115,7 +116,7 @@ impl Search {
             self.requests.push(Request::Uploads(List { after: Some(after), ..list }));
         }
         let abort = |OpenUpload { key, upload, .. }| {
-            // As a number of this process it is no client's.
+            // The token serves as an operation id that no client uses.
             let options = RequestOptions::new(OperationId(turn.token.0.into()));
             Request::AbortUpload(UploadRequest { bucket: bucket.clone(), key, upload, options })
         };
@@ -138,7 +139,7 @@ impl Machine for Search {
         self.go_on(turn)
     }
 
-    /// Its requests do, each by itself.
+    /// Its sub-requests are separate machines, and are tracked separately.
     fn carries_records(&self) -> bool {
         false
     }

@@ -1,36 +1,35 @@
-//! Reclaiming tombstones: removing them from all owners without bringing back what they deleted.
+//! Tombstone GC: removes tombstones from all owners without resurrecting deleted data. Task kinds and metrics call it *reclaim*.
 //!
-//! A tombstone may be removed when no node can still write an older version of its key. Such a *stale* version can be in four places:
-//! in an owner's record, in a hint, in the memory of a machine that has read it, and in a message. One owner leads a *round* for the
-//! tombstones of one partition ([`ReclaimRound`]), which empties these places one after the other. All owners and fallbacks take part
-//! (`participant.rs`). If one of them is away or does not answer, the round is broken off: no timeout replaces an answer.
+//! A tombstone may be removed once no node can write an older version of its key. Such a *stale* version can be in four places: an owner's
+//! record, a hint, a machine's memory, or a message in flight. One owner leads a *round* for the tombstones of a partition
+//! ([`ReclaimRound`]), which rules out these places one by one. All owners and fallbacks take part (`tombstones/participant.rs`). If one of
+//! them is down or silent, the round is aborted: a timeout never counts as consent.
 //!
-//! 1. **Watch.** Each node confirms that it holds no hint. From then on it records whether it is given one, or loses any record.
-//! 2. **Confirm.** All owners hold the same tombstone, durably. From here on no owner's record is stale, because whatever arrives is
-//!    merged into the tombstone.
-//! 3. **Rest.** For as long as a request may take and be retried: the tombstone lists the operations that it deleted, so that a late
-//!    retry is not taken for a new write.
-//! 4. **Settle.** Each node waits until all machines have ended that ran when it was asked. Later ones find neither a stale record nor
-//!    a stale hint.
-//! 5. **Fence.** Each node refuses from now on what those machines of the others sent, by the numbers in their tokens, and reports
-//!    whether its watch was disturbed. If none was, no stale version is left, and none can be made.
-//! 6. **Drop.** Each owner removes every record that is still exactly the confirmed tombstone.
+//! 1. **Watch.** Each node confirms that it holds no hint. From then on, its watch is *disturbed* if it receives a hint or loses a record.
+//! 2. **Confirm.** All owners store the same tombstone durably. After this no owner's record is stale, because any version that arrives is
+//!    merged with the tombstone.
+//! 3. **Rest.** A grace period, as long as a request and its retries may take. The tombstone lists the operations that it deleted, so a
+//!    late retry is not mistaken for a new write.
+//! 4. **Settle.** Each node waits for its running machines to end. Later machines can find neither a stale record nor a stale hint.
+//! 5. **Fence.** Each node starts to reject writes from those ended machines, which it recognises by their tokens. It also reports whether
+//!    its watch was disturbed. If no watch was, no stale version exists or can appear.
+//! 6. **Drop.** Each owner removes every record that still equals the confirmed tombstone.
 //!
-//! **Expired values** are reclaimed in the same way. Each node reports its wall clock when it begins to watch. A value that had expired
-//! by all of these clocks is confirmed as a tombstone with the same vector clock, which replaces it wherever the two are merged. So a
-//! single wrong clock can hide a value, but not destroy it.
+//! **Expired values** are removed by the same rounds. Each node reports its wall clock in step 1. A value that has expired by all of these
+//! clocks is confirmed as a tombstone with the same vector clock, which wins over the value in a merge. So one wrong clock cannot destroy a
+//! value.
 //!
-//! **Spent clock entries** of a live record are reclaimed in the same way, too. They belong to actors that ended with a restart of
-//! their coordinator and have no version left. A coordinator that could continue such an actor forgets it with its entry. A record is taken
-//! once it has many of them, or when fragments of an aborted upload wait for one ([`PeerMessage::Prune`]).
+//! **Vector clocks** of live records are pruned by the same rounds. An entry is *spent* if its actor ended with a coordinator's restart and
+//! has no version left. A coordinator that could continue such an actor forgets it together with the entry. A record is pruned once it has
+//! many spent entries, or when the fragments of an aborted upload wait for that ([`PeerMessage::Prune`]).
 //!
-//! Nodes that only pass writes on take no part. What they sent before the round is recognised by its old stamp (`../forwarded.rs`).
+//! Nodes that only forward writes do not take part. Their delayed messages are rejected by age (`request/replay_guard.rs`).
 //!
-//! A restarted process has lost its watch, and a store that lost records disturbs it. Both end the round. After step 5 each owner drops
-//! on its own. A tombstone that remains somewhere is found by that owner, which then leads a round.
+//! A restart loses the watch, and data loss disturbs it. Both abort the round. After step 5 the owners drop tombstones independently. An
+//! owner that is left with a tombstone later leads a round of its own.
 //!
-//! Rounds run only while no change of the layout is under way: then no other node holds anything of the partition. A new epoch ends them.
-//! Nodes that are gone take no part, because nothing is taken from them any more.
+//! Rounds run only while the layout is stable, because then no other node holds data of the partition. A new epoch aborts them. Nodes that
+//! are gone do not take part, because their messages are no longer accepted.
 
 pub(crate) mod participant;
 
@@ -57,7 +56,7 @@ use crate::limits;
 use crate::peer_message::{PeerMessage, ReclaimAnswer, ReclaimStep, Settled, Tombstone};
 
 impl Engine {
-    /// The tombstones that wait here to be reclaimed, and what they wait for.
+    /// The tombstones on this node, and what blocks their removal.
     pub fn tombstones(&self, now: Now) -> TombstonesDone {
         TombstonesDone {
             paused: self.reclaims.is_paused(),
@@ -88,14 +87,14 @@ struct FoundTombstones {
     count: usize,
     more: bool,
     since_ns: u64,
-    /// When this node leads a round although other owners come before it.
+    /// From this time on, this node leads a round even if it is not the first owner.
     turn_ns: u64,
     state: ReclaimState,
-    /// Until when they rest, in [`ReclaimState::Resting`].
+    /// The end of the grace period, in [`ReclaimState::Resting`].
     until_ns: u64,
 }
 
-/// What a running round has taken.
+/// The resources that a running round uses.
 #[derive(Clone, Copy, Debug, Default)]
 struct RoundLoad {
     bytes: usize,
@@ -113,15 +112,14 @@ pub(crate) struct FoundPage {
     pub(crate) next: Option<KeyHash>,
 }
 
-/// Decides which partitions this node leads a round for, and when, and keeps what its rounds share.
+/// Schedules the rounds that this node leads, and holds their shared state.
 ///
-/// A sweep goes through all partitions that this node owns, a few at a time, and starts a round for each. A round ends at once if there
-/// is no tombstone. All owners of a partition would find the same tombstones, so each leaves them to the owners before it in preference
-/// order for as long as a few rounds take. Usually the first owner leads, and a tombstone that only the last one has is reclaimed, too.
-/// Two rounds at once do the same work twice, and no harm.
+/// A sweep visits this node's partitions, a few at a time, and starts a round for each. A round without tombstones ends at once. All owners
+/// would find the same tombstones, so each defers to the owners before it in the preference list, for the duration of a few rounds. Usually
+/// the first owner leads, but a tombstone that only the last owner has is still removed. Concurrent rounds only duplicate work.
 ///
-/// A round takes one page of tombstones. If there are more, the next sweep starts another round behind that page while the first still
-/// rests. So a flood of deletes is worked off, and a round that is stuck delays no other.
+/// A round handles one page of tombstones. If there are more, the next sweep starts a round for the next page while the first is still in
+/// its grace period. So GC keeps up with mass deletes, and a stuck round delays no other.
 #[derive(Clone, Debug)]
 pub(crate) struct Reclaims {
     pub(crate) promises: Promises,
@@ -134,7 +132,7 @@ pub(crate) struct Reclaims {
     /// How far the slowest wall clock of a round was behind this node's. It decays with each sweep, because clocks are corrected.
     lag_ms: u64,
     is_paused: bool,
-    /// The partitions that this node owns, once they are needed.
+    /// A cache of the partitions that this node owns.
     owned: Option<Vec<ClassPartition>>,
     /// The rest of the current sweep.
     queue: VecDeque<ClassPartition>,
@@ -143,7 +141,7 @@ pub(crate) struct Reclaims {
     /// Where the next round of a partition begins, if its rounds have not taken all tombstones.
     further: BTreeMap<ClassPartition, KeyHash>,
     found: BTreeMap<ClassPartition, FoundTombstones>,
-    /// Records for whose spent entries somebody waits, however few these are.
+    /// Records whose vector clocks are to be pruned on request, even if they have few spent entries.
     to_prune: BTreeSet<RecordKey>,
 }
 
@@ -169,7 +167,7 @@ impl Reclaims {
         }
     }
 
-    /// Takes a record into the next round of its partition. Whoever waits for that asks again when it comes to nothing.
+    /// Queues a record for pruning in its partition's next round. This is best effort: the requester retries.
     pub(crate) fn prune(&mut self, key: RecordKey) {
         if self.every_ms > 0 && self.to_prune.len() < limits::RECORDS_TO_PRUNE {
             self.to_prune.insert(key);
@@ -183,28 +181,28 @@ impl Reclaims {
         here
     }
 
-    /// How long tombstones rest that all owners hold.
+    /// The grace period, which starts once all owners hold a tombstone.
     pub(crate) fn rest_ms(&self) -> u64 {
         self.rest_ms
     }
 
-    /// Values must have expired for so much longer than a rest by this node's clock. Otherwise they may not have expired by all clocks,
-    /// and the round would be in vain.
+    /// The margin that is added to the grace period when expired values are selected. Without it, a value might not have expired by every
+    /// participant's clock, and the round would be wasted.
     pub(crate) fn lag_ms(&self) -> u64 {
         self.lag_ms
     }
 
-    /// A participant's wall clock is so far behind this node's.
+    /// Records how far a participant's wall clock is behind this node's.
     pub(crate) fn lag(&mut self, lag_ms: u64) {
         self.lag_ms = self.lag_ms.max(lag_ms);
     }
 
-    /// The most tombstones of one round.
+    /// The maximum number of tombstones per round.
     pub(crate) fn page(&self) -> u32 {
         self.page
     }
 
-    /// Starts no new round, and ends running ones at their next step; or starts rounds again.
+    /// Pauses or resumes tombstone GC. Pausing ends running rounds at their next step.
     pub(crate) fn pause(&mut self, now: Now, is_paused: bool) {
         self.is_paused = is_paused;
         let goes_on = self.every_ms > 0 && !is_paused;
@@ -222,7 +220,7 @@ impl Reclaims {
         self.further.clear();
     }
 
-    /// When [`Reclaims::take_due`] has something to give, in monotonic nanoseconds.
+    /// When the next step of the sweep is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self) -> Option<u64> {
         self.next_ns
     }
@@ -242,7 +240,7 @@ impl Reclaims {
             self.found.retain(|(class, partition), _| view.owns(me, *class, *partition));
             owned_by(me, view)
         });
-        // A sweep has so many steps, so that each is short and an idle node wakes up seldom.
+        // The number of steps per sweep keeps each step short, yet rarely wakes an idle node.
         let steps = owned.len().clamp(1, self.shrink.size(limits::RECLAIM_STEPS));
         let share = owned.len().div_ceil(steps);
         if self.queue.is_empty() {
@@ -253,7 +251,7 @@ impl Reclaims {
         let room = if self.is_full() { 0 } else { limits::RECLAIM_ROUNDS - self.rounds.len() };
         let count = share.min(room).min(self.queue.len());
         let due: Vec<ClassPartition> = self.queue.drain(..count).collect();
-        // A round reads all keys of the partition. That would be in vain while its tombstones are left to another owner.
+        // A round scans the whole partition, which is wasted while this node defers to another owner.
         let is_others = |partition: &ClassPartition| {
             self.found.get(partition).is_some_and(|found| found.turn_ns > now.mono_ns)
         };
@@ -289,8 +287,8 @@ impl Reclaims {
         self.rounds.insert((partition, round.0), RoundLoad::default());
     }
 
-    /// A round has listed tombstones. Returns whether it takes them: not if there are none, and not yet if one of the `rank` owners
-    /// before this one may do it.
+    /// Records a round's page of tombstones, and returns whether the round proceeds. It does not if the page is empty, if GC is at its
+    /// limits, or if this node still defers to the `rank` owners before it.
     pub(crate) fn find(
         &mut self,
         now: Now,
@@ -332,16 +330,16 @@ impl Reclaims {
         true
     }
 
-    /// How long each owner before this one has: a sweep and a round, twice.
+    /// How long this node defers to each earlier owner: two sweeps and two rounds.
     fn turn_ms(&self) -> u64 {
         2 * (self.every_ms + self.rest_ms)
     }
 
-    /// An owner before this one leads a round for a partition.
+    /// Defers for longer, because an earlier owner is leading a round for the partition.
     pub(crate) fn leave(&mut self, now: Now, partition: ClassPartition) {
         let turn_ms = self.turn_ms();
         if let Some(found) = self.found.get_mut(&partition) {
-            // Not for ever: it may lack the tombstones that were found here.
+            // The delay is capped, because that owner may lack the tombstones that were found here.
             let latest_ns = found.since_ns + limits::RECLAIM_LEFT * turn_ms * 1_000_000;
             found.turn_ns = found.turn_ns.max(now.after_ms(turn_ms).min(latest_ns));
         }
@@ -359,7 +357,7 @@ impl Reclaims {
         }
     }
 
-    /// Notes how many tombstones of a round not all owners are known to hold.
+    /// Records how many of a round's tombstones are unconfirmed.
     pub(crate) fn confirm(&mut self, partition: ClassPartition, round: Token, unconfirmed: usize) {
         if let Some(taken) = self.rounds.get_mut(&(partition, round.0)) {
             taken.unconfirmed = unconfirmed;
@@ -398,7 +396,7 @@ impl Reclaims {
         self.found.values().map(|found| found.count).sum()
     }
 
-    /// How many tombstones of running rounds not all owners are known to hold.
+    /// The number of unconfirmed tombstones in all running rounds.
     pub(crate) fn unconfirmed(&self) -> usize {
         self.rounds.values().map(|taken| taken.unconfirmed).sum()
     }
@@ -408,11 +406,10 @@ fn owned_by(me: NodeId, view: &ClusterView) -> Vec<ClassPartition> {
     view.partitions().filter(|(class, partition)| view.owns(me, *class, *partition)).collect()
 }
 
-/// How far a round is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RoundPhase {
     Listing,
-    /// Before tombstones are confirmed, so that an owner that loses one again reports it.
+    /// Precedes confirmation, so that an owner reports it if it loses a confirmed tombstone.
     Watching,
     Confirming,
     Resting,
@@ -421,11 +418,11 @@ enum RoundPhase {
     Dropping,
 }
 
-/// A round at the owner that leads it.
+/// The leader's side of a round.
 #[derive(Clone)]
 struct ReclaimRound {
     partition: ClassPartition,
-    /// The first hash behind the tombstones of earlier rounds.
+    /// The first key hash after the pages of earlier rounds.
     from: KeyHash,
     phase: RoundPhase,
     owners: Owners,
@@ -437,7 +434,7 @@ struct ReclaimRound {
     /// Tombstones that are being confirmed, by number.
     in_flight: Vec<(usize, RecordKey)>,
     started: usize,
-    /// Confirmed keys with live versions: their clocks may have spent entries. Then the one that is being read.
+    /// Confirmed keys with live versions. They are read one at a time to find spent clock entries.
     to_read: VecDeque<(RecordKey, SetDigest)>,
     reading: Option<(RecordKey, SetDigest)>,
     /// An owner that is not known to hold a tombstone.
@@ -552,7 +549,7 @@ impl ReclaimRound {
         self.leave(turn)
     }
 
-    /// Reclaiming is paused, or the epoch has changed. A later round starts anew with these tombstones.
+    /// Ends the round because GC is paused or the epoch has changed. A later round starts over with these tombstones.
     fn pause(&self, turn: &mut Turn<'_>) -> Progress {
         turn.reclaims.write(self).note(self.partition, ReclaimState::Found, 0);
         self.leave(turn)
@@ -580,7 +577,7 @@ impl ReclaimRound {
             }
             (RoundPhase::Fencing, ReclaimAnswer::Fenced { is_quiet: false })
             | (_, ReclaimAnswer::Refused { .. }) => Some(ReclaimState::Disturbed { node }),
-            // It answers an earlier step.
+            // A reply to an earlier step.
             _ => return Progress::Waiting,
         };
         if let Some(state) = state {
@@ -590,7 +587,7 @@ impl ReclaimRound {
         if self.awaited.is_empty() { self.go_on(turn) } else { Progress::Waiting }
     }
 
-    /// All participants have answered the step, or the rest is over.
+    /// Starts the next phase, after all participants have replied or the grace period has ended.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (class, partition) = self.partition;
         match self.phase {
@@ -623,7 +620,7 @@ impl ReclaimRound {
         }
     }
 
-    /// Confirms as many tombstones as may be in flight. When all are confirmed, they rest.
+    /// Starts confirmations up to the concurrency limit. After the last one, starts the grace period.
     fn confirm_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.reclaims.is_paused() {
             return self.pause(turn);
@@ -673,7 +670,7 @@ impl ReclaimRound {
         Progress::Waiting
     }
 
-    /// A tombstone was confirmed, or could not be.
+    /// Handles the outcome of one confirmation.
     fn hear_confirmed(
         &mut self,
         turn: &mut Turn<'_>,
@@ -704,7 +701,7 @@ impl ReclaimRound {
         self.confirm_on(turn)
     }
 
-    /// The own record of a confirmed key with live versions. The spent entries of its clock can be removed.
+    /// Selects the spent clock entries of a confirmed live key from its local record.
     fn hear_own(&mut self, turn: &mut Turn<'_>, set: Option<&EncodedSet>) -> Progress {
         if let (Some((key, digest)), Some(set)) = (self.reading.take(), set)
             && set.digest() == digest
@@ -724,7 +721,7 @@ impl Machine for ReclaimRound {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.reclaims.write(self).enter(self.partition, turn.token);
         let ((class, partition), from, limit) = (self.partition, self.from, turn.reclaims.page());
-        // A request that may be retried was sent before the value expired. The margin covers the slowest clock that a round has met.
+        // Any write that may still be retried was sent before the value expired. The margin covers the slowest clock seen in a round.
         let expired_ms = turn.reclaims.rest_ms() + turn.reclaims.lag_ms();
         let range = TombstoneRange { class, partition, from, limit, expired_ms };
         turn.store(StoreRequest::Tombstones { token: turn.token, range });
@@ -756,7 +753,6 @@ impl Machine for ReclaimRound {
         }
     }
 
-    /// A tombstone was confirmed, or could not be.
     fn on_child(&mut self, turn: &mut Turn<'_>, index: usize, outcome: ChildOutcome) -> Progress {
         self.hear_confirmed(turn, index, outcome)
     }
@@ -784,7 +780,7 @@ impl Machine for ReclaimRound {
             (RoundPhase::Resting, _) => self.go_on(turn),
             (RoundPhase::Confirming, _) => self.confirm_on(turn),
             (_, Some(node)) => self.break_off(turn, ReclaimState::Silent { node }),
-            // All have answered the step of this alarm.
+            // A stale timer: all participants have replied.
             (_, None) => Progress::Waiting,
         }
     }

@@ -1,32 +1,32 @@
-//! What became of an upload: asked by whoever holds fragments of it, before it drops or rebuilds any.
+//! Looks up the state of an upload. A fragment holder does this before it removes or reconstructs fragments.
 //!
-//! Every owner's clock tells ([`kvorum_protocol::version`]), so nothing is kept for it:
+//! The state follows from the owners' vector clocks ([`kvorum_protocol::version`]), so it needs no extra storage:
 //!
 //! ```text
-//!   ask the owners for the key's record
-//!     │   a majority holds durably that the value was replaced  ─>  Replaced
-//!     │   somebody holds it live                                ─>  Open, or Value
-//!     │   all owners have answered, and none has heard of it
+//!   read the key's record from the owners
+//!     │   a majority has durably replaced the value           ─>  Replaced
+//!     │   an owner holds it as a live version                 ─>  Open, or Value
+//!     │   all owners have replied, and none knows the upload
 //!     │
-//!   ask the fallbacks, then the owners again: still nobody has  ─>  Unknown
+//!   read the fallbacks, then the owners again: none knows it  ─>  Unknown
 //! ```
 //!
-//! A wrong yes loses data, a wrong no only keeps a file for longer. So whatever is in doubt is [`Verdict::Unsure`]:
+//! Removing a fragment by mistake loses data, while keeping one only wastes space. So any doubt gives [`Verdict::Unsure`]:
 //!
-//! - Two of three owners, because one alone may be the only one that has heard of a later put, and may lose it with its disk. Not all of them,
-//!   because else one node that is down would keep all space from coming back.
-//! - A word counts while the connection lasts on which it came. Who restarts may have forgotten what it said.
-//! - Fallbacks before owners: what one hands over meanwhile is found at the owner.
-//! - A refilling owner does not know what it has lost.
-//! - An aborted upload may have ended with a value at the same time. So the owners first forget it together, in a round that reclaims.
+//! - "Replaced" needs a majority. One owner is too few: it may have the only copy of the later put, and lose it with its disk. All owners
+//!   are too many: one node that is down would block all fragment GC.
+//! - A reply is valid only while its connection is open: a node that restarts may have lost the state it reported.
+//! - The owners are read after the fallbacks, so a hint that is delivered in between is found at its owner.
+//! - An owner that is being rebuilt does not count, because it does not know what it has lost.
+//! - An aborted upload may have been completed concurrently. So a tombstone GC round must first remove it from all owners.
 //!
-//! And while the layout changes:
+//! During a layout change:
 //!
-//! - Words are of one epoch. A later one ends the question.
-//! - Where two layouts serve, either may be the one that stays. So it takes a majority of the owners by each.
-//! - Records are on their way, and may have left the one who is asked next for the one who was asked before. So nothing rests on what
-//!   *everybody* says until the change is over.
-//! - Owners that are gone are not asked. They lower a majority only where fewer are left than it has.
+//! - Replies are valid within one epoch. A new epoch ends the lookup.
+//! - While two layouts are active, either may be the final one. So a majority is needed in both replica sets.
+//! - A record can move from a node that has not been read to one that has. So no verdict that needs *all* nodes is given until the change
+//!   ends.
+//! - Owners that are gone are not read. They reduce the required majority only if fewer owners than that remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,51 +46,52 @@ use crate::engine::replica::fetch_outcome;
 use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage};
 
-/// A question about an upload.
+/// A query for the state of an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Judged {
-    /// Comes back with the answer.
+    /// Identifies the query in the result.
     pub number: u64,
-    /// The record of its key, as owners hold it.
+    /// The upload's key, in the owners' key space.
     pub key: RecordKey,
     /// The upload.
     pub upload: Actor,
-    /// Of a value it is to be found out whether everybody holds the same of it.
+    /// If the upload is a live value, also check whether all replicas agree on it.
     pub thoroughly: bool,
-    /// The work that it is for, which the scheduler paces, and how many bytes that moves. Without any it is answered at once.
+    /// The kind and size in bytes of the background work that depends on the result. With `None`, the query is not throttled.
     pub work: Option<(TaskKind, usize)>,
 }
 
-/// What became of an upload.
+/// The state of an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is under way.
+    /// It is in progress.
     Open,
     /// It is a value of the key.
     Value {
-        /// Where its bytes are.
+        /// The parts of the value.
         manifest: Manifest,
-        /// All owners hold this, and no fallback holds anything else. Known only if it was asked for.
+        /// All owners hold this manifest, and no fallback holds another state. Checked only with [`Judged::thoroughly`].
         is_agreed: bool,
     },
-    /// It was a value, and was replaced or deleted: nobody needs its parts.
+    /// Its value was replaced or deleted. Its fragments can be removed.
     Replaced,
-    /// Nobody has heard of it, or everybody has forgotten it: nobody needs its parts.
+    /// No owner or fallback has a record of it. Its fragments can be removed.
     Unknown,
-    /// It has expired, it was aborted and may still end somewhere, or its replacement is not durable. Keep its parts, and mend none.
+    /// It has expired, was aborted but may still complete elsewhere, or has a replacement that is not durable yet. Keep its fragments, but
+    /// do not reconstruct any.
     Ending,
     /// Too few nodes could be asked, the owners disagree, or the layout is changing. Ask again later.
     Unsure,
-    /// Nothing was found out, and the work must not begin: it is paused, or the epoch has changed. Ask again.
+    /// The lookup was cancelled because the work is paused or the epoch has changed. Do not start the work; query again.
     Postponed,
 }
 
-/// Uploads of which nobody can say what became of them before certain nodes are back.
+/// For each unreachable node, the uploads whose state cannot be decided until it returns.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Undecided(BTreeMap<NodeId, BTreeSet<Actor>>);
 
 impl Undecided {
-    /// A question has ended; it waits for these nodes.
+    /// Records which unreachable nodes blocked the latest lookup of an upload.
     fn note(&mut self, upload: Actor, away: &[NodeId]) {
         self.0.retain(|node, uploads| {
             let _ = !away.contains(node) && uploads.remove(&upload);
@@ -104,13 +105,13 @@ impl Undecided {
         }
     }
 
-    /// How many wait for each node.
+    /// The number of uploads that each node blocks.
     pub(crate) fn away(&self) -> impl Iterator<Item = (NodeId, usize)> {
         self.0.iter().map(|(node, uploads)| (*node, uploads.len()))
     }
 }
 
-/// What an owner or fallback holds of an upload.
+/// The state of an upload on one owner or fallback.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Word {
     Open,
@@ -135,10 +136,9 @@ impl Word {
     }
 }
 
-/// How far the question is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// It waits for a step of background work.
+    /// Waiting for the background scheduler.
     Waiting,
     Owners,
     Fallbacks,
@@ -146,18 +146,18 @@ enum Phase {
     OwnersAgain,
 }
 
-/// See the module's page.
+/// One lookup.
 #[derive(Clone)]
 struct Judge {
     judged: Judged,
     phase: Phase,
     awaited: BTreeSet<NodeId>,
     words: BTreeMap<NodeId, Word>,
-    /// Somebody has not answered, or went away after it had.
+    /// A node has not replied, or has disconnected since its reply.
     lacks_words: bool,
-    /// Somebody holds it as a value whose time to live is over.
+    /// A replica holds the value, but its TTL has passed.
     has_expired: bool,
-    /// When it was asked, in monotonic nanoseconds.
+    /// When the lookup started, in monotonic nanoseconds.
     asked_ns: u64,
 }
 
@@ -202,7 +202,7 @@ impl Judge {
         Progress::Done
     }
 
-    /// An aborted upload may still end somewhere, until everybody has forgotten it.
+    /// Asks the owners to prune an aborted upload from the vector clock. Until then it may still complete somewhere.
     fn have_pruned(&self, turn: &mut Turn<'_>) {
         let key = &self.judged.key;
         for node in turn.view.owners(key.class, key.partition) {
@@ -217,7 +217,7 @@ impl Judge {
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some((kind, bytes)) = self.judged.work {
             if let Err(at_ns) = turn.begin_step(kind, None) {
-                // The asker does one thing at a time, and may have something more urgent than the work that is paused.
+                // The caller runs one job at a time, so paused work must not block more urgent work.
                 let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
                 if turn.scheduler.is_paused(kind) && waited_ms >= limits::JUDGE_DEADLINE_MS.into() {
                     return self.postpone(turn);
@@ -295,11 +295,11 @@ impl Judge {
         }
         let has_answered = self.words.remove(&node).is_some();
         self.lacks_words |= self.awaited.remove(&node) || has_answered;
-        // Who has answered before this phase may have restarted, too.
+        // A node that replied in an earlier phase may have restarted too.
         self.lacks_words |= self.phase != Phase::Owners;
     }
 
-    /// Goes on once nobody is awaited any more.
+    /// Ends the phase once no reply is pending.
     fn conclude(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !self.awaited.is_empty() {
             return Progress::Waiting;
@@ -326,7 +326,7 @@ impl Judge {
         !self.lacks_words && self.words.values().all(what)
     }
 
-    /// What the owners' words mean. `None` if the fallbacks have to be asked, too.
+    /// The verdict from the owners' replies. `None` if the fallbacks must be read too.
     fn verdict(&self, turn: &Turn<'_>) -> Option<Verdict> {
         if self.is_replaced(turn) {
             return Some(Verdict::Replaced);
@@ -354,7 +354,7 @@ impl Judge {
         (!is_resting || !self.all_say(|word| *word == Word::Nothing)).then_some(Verdict::Unsure)
     }
 
-    /// Whether enough owners by each layout that serves hold durably that the value was replaced.
+    /// Whether a majority of each replica set has durably replaced the value.
     fn is_replaced(&self, turn: &Turn<'_>) -> bool {
         let rows = turn.view.rows(self.judged.key.class, self.judged.key.partition);
         let agrees = |row: &Owners| {
@@ -372,7 +372,7 @@ impl Judge {
         self.all_say(|word| matches!(word, Word::Value(other) if other == manifest))
     }
 
-    /// What everybody's words mean.
+    /// The verdict after the second read of the owners.
     fn last_verdict(&self) -> Verdict {
         match self.words.values().next() {
             Some(Word::Value(manifest)) if self.agree_on(manifest) => {
@@ -425,7 +425,7 @@ impl Machine for Judge {
         self.postpone(turn)
     }
 
-    /// It writes nothing, so no round that reclaims has to wait for it.
+    /// It writes nothing, so tombstone GC need not wait for it.
     fn carries_records(&self) -> bool {
         false
     }

@@ -1,10 +1,10 @@
-//! What happened to keys lately: a bounded memory for `kv key why`.
+//! A bounded in-memory log of recent events on keys, for `kv key why`.
 //!
-//! Machines note what explains a record later: a version was minted, a record was merged and why it came, a write ended without an owner. The
-//! newest events push out the oldest, and whoever asks is told how far back the memory goes. Noting an event writes one slot, allocates
-//! nothing, and has no effect on what the engine does.
+//! Machines log the events that explain a record's state: a new version, a merge and its cause, or a write that missed an owner. New events
+//! overwrite the oldest, and a query reports how far back the log reaches. Logging writes one slot of a ring buffer, and never changes the
+//! engine's behaviour.
 //!
-//! It also knows when each peer went up or down, and when an exchange with it last ended.
+//! The log also records when each peer went up or down, and when anti-entropy with it last completed.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,6 @@ use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::Now;
 use kvorum_store::clock::NS_PER_MS;
 
-/// One event.
 #[derive(Clone, Copy, Debug)]
 struct Noted {
     key: KeyHash,
@@ -22,7 +21,7 @@ struct Noted {
     what: Happened,
 }
 
-/// How a peer was seen, in monotonic nanoseconds.
+/// When a peer last went down, came up and completed anti-entropy, in monotonic nanoseconds.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sight {
     fell_ns: Option<u64>,
@@ -30,37 +29,37 @@ struct Sight {
     compared_ns: Option<u64>,
 }
 
-/// What is remembered of a key, and how far back.
+/// The logged events of one key.
 pub(crate) struct Remembered {
     pub(crate) events: Vec<KeyEvent>,
-    /// Whatever happened since then is among them.
+    /// The list is complete for this many milliseconds into the past.
     pub(crate) remembers_ms: u64,
-    /// Since the engine took its first input.
+    /// The time since the engine's first input.
     pub(crate) up_ms: u64,
 }
 
-/// See the module's page.
+/// The event log.
 #[derive(Clone, Debug)]
 pub(crate) struct Events {
     most: usize,
-    /// A ring once it is full; `next` is the oldest then.
+    /// A ring buffer. Once it is full, `next` is the oldest entry.
     ring: Vec<Noted>,
     next: usize,
     began_ns: Option<u64>,
-    /// When the last event happened that was pushed out.
+    /// The time of the most recently overwritten event.
     forgot_ns: Option<u64>,
-    /// Of members only: nobody else is ever connected.
+    /// Bounded, because only members can connect.
     sights: BTreeMap<NodeId, Sight>,
 }
 
 impl Events {
-    /// An empty memory for so many events.
+    /// An empty log with room for `most` events.
     pub(crate) fn new(most: usize) -> Events {
         let (ring, sights) = (Vec::new(), BTreeMap::new());
         Events { most, ring, next: 0, began_ns: None, forgot_ns: None, sights }
     }
 
-    /// The engine is given an input.
+    /// Records the time of the engine's first input.
     pub(crate) fn begin(&mut self, now: Now) {
         self.began_ns.get_or_insert(now.mono_ns);
     }
@@ -77,22 +76,20 @@ impl Events {
         }
     }
 
-    /// A peer can be reached.
     pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
         self.sights.entry(node).or_default().rose_ns = Some(now.mono_ns);
     }
 
-    /// A peer cannot be reached any more.
     pub(crate) fn fall(&mut self, now: Now, node: NodeId) {
         self.sights.entry(node).or_default().fell_ns = Some(now.mono_ns);
     }
 
-    /// An exchange with a peer came to its end.
+    /// Records a completed anti-entropy exchange with a peer.
     pub(crate) fn compared(&mut self, now: Now, node: NodeId) {
         self.sights.entry(node).or_default().compared_ns = Some(now.mono_ns);
     }
 
-    /// How a peer was seen.
+    /// A peer's recent history.
     pub(crate) fn sight(&self, now: Now, node: NodeId, up: bool) -> PeerSight {
         let sight = self.sights.get(&node).copied().unwrap_or_default();
         let ago = |at_ns: Option<u64>| at_ns.map(|at_ns| ago_ms(now, at_ns));
@@ -100,7 +97,7 @@ impl Events {
         PeerSight { node, up, fell_ms, rose_ms, compared_ms: ago(sight.compared_ns) }
     }
 
-    /// What is remembered of a key, the newest last.
+    /// The events of a key, oldest first.
     pub(crate) fn about(&self, now: Now, key: KeyHash) -> Remembered {
         let (newer, older) = self.ring.split_at(self.next.min(self.ring.len()));
         let of_key = older.iter().chain(newer).filter(|noted| noted.key == key);

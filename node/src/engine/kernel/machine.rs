@@ -1,10 +1,15 @@
-//! What every machine of the engine is, and what it can do.
+//! The interface between the engine and its machines.
 //!
-//! A machine carries one request, or one piece of background work, from its start to its end. It is called when something happens that
-//! concerns it, acts through its [`Turn`], and says after each call whether it is done. It has no other access to the engine, so the
-//! effects that a call leaves behind are all that it did.
+//! A machine is the state machine of one request or background job. The engine calls it for each event that concerns it. The machine acts
+//! through its [`Turn`], and returns whether it is done.
 //!
-//! A machine may reply long before it is done: a put stays to learn which owners lack the write, a get to repair those that are behind.
+//! Every machine can send messages, use the store, set its timer, ask the scheduler for a step, and record metrics and events. It can read
+//! the engine's shared state, but can modify a subsystem directly only if it declares that with [`Writes`].
+//!
+//! A machine can delegate work. A [`Part`] is routed like a client's request and returns a [`Response`]. A child machine is started
+//! directly and returns a [`ChildOutcome`].
+//!
+//! A machine may reply long before it is done: a put continues in order to leave hints, and a get in order to do read repair.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -40,9 +45,9 @@ use crate::peer_message::{PeerFrame, PeerMessage};
 /// Whether a machine has more to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Progress {
-    /// It waits for something.
+    /// It waits for an event.
     Waiting,
-    /// It has replied, and is forgotten.
+    /// It has sent any reply that it owes, and is removed.
     Done,
 }
 
@@ -59,9 +64,9 @@ pub(crate) enum ChildOutcome {
     Repaired { merged: RepairHolding, lacking: Option<NodeId> },
 }
 
-/// See the module's page. Every call may be spurious: late, repeated, or meant for an earlier phase.
+/// The state machine of one request or background job. Any event may be late, duplicated, or meant for an earlier phase.
 pub(crate) trait Machine: Fork + Send {
-    /// Begins. Called once, first.
+    /// Called once, before any other method.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress;
 
     /// The store answered.
@@ -76,7 +81,7 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// A peer cannot be reached any more, and will not answer what it was asked.
+    /// A peer has become unreachable, and will not answer pending requests.
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         let _ = (turn, node);
         Progress::Waiting
@@ -100,8 +105,8 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// A later epoch than the machine's was adopted. Unless it [moves on](Turn::move_on) it reaches no peer any more, so to most machines
-    /// this is as if all had gone down.
+    /// The node has adopted a newer epoch. The machine can no longer reach any peer unless it calls [`Turn::move_on`]. So the default
+    /// treats all peers as down.
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         let mut peers = turn.peers.all_up().into_iter();
         match peers.any(|node| self.on_peer_down(turn, node) == Progress::Done) {
@@ -110,19 +115,18 @@ pub(crate) trait Machine: Fork + Send {
         }
     }
 
-    /// Whether it may hold a record in memory and write it somewhere later. A reclaim round waits for all machines that may, so one that
-    /// lives for long should not.
+    /// Whether the machine may hold a record in memory and write it later. Tombstone GC waits for all such machines, so a long-lived
+    /// machine should not hold records.
     fn carries_records(&self) -> bool {
         true
     }
 
-    /// The alarm that it set has rung.
+    /// The machine's timer has fired.
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress;
 }
 
-/// Copies a machine, so that a check can try every next step from one state of an engine.
+/// Clones a boxed machine, so that exhaustive tests can explore every next step from one engine state.
 pub(crate) trait Fork {
-    /// A copy in the same state.
     fn fork(&self) -> Box<dyn Machine>;
 }
 
@@ -140,7 +144,7 @@ impl Clone for Box<dyn Machine> {
 
 /// A request that a machine makes on its own behalf, such as an item of a batch.
 pub(crate) struct Part {
-    /// Comes back with the answer.
+    /// Identifies the sub-request when its response arrives.
     pub(crate) index: usize,
     pub(crate) request: Request,
     pub(crate) deadline_ns: u64,
@@ -171,9 +175,9 @@ impl<T> Deref for Guarded<'_, T> {
     }
 }
 
-/// What a machine sees and can do during one call.
+/// A machine's access to the engine during one call.
 pub(crate) struct Turn<'a> {
-    /// Wall time as most nodes share it.
+    /// The current time. Its wall clock is cluster time (`cluster/clocks.rs`).
     pub(crate) now: Now,
     /// This node.
     pub(crate) me: NodeId,
@@ -200,44 +204,44 @@ pub(crate) struct Turn<'a> {
     pub(crate) outcome: Option<ChildOutcome>,
     pub(crate) alarm_ns: Option<u64>,
     pub(crate) parts: Vec<Part>,
-    /// Machines that this one starts, each with an index that comes back with its answer.
+    /// Child machines to start, each with the index that identifies its outcome.
     pub(crate) children: Vec<(usize, Kind, Box<dyn Machine>)>,
     /// Owners for whom there are new hints.
     pub(crate) hinted: Vec<NodeId>,
     /// The machine that takes this one's place.
     pub(crate) successor: Option<Box<dyn Machine>>,
-    /// The request that is begun again in this machine's place.
+    /// The request to restart in place of this machine.
     pub(crate) again: Option<Box<Again>>,
     pub(crate) scheduler: Guarded<'a, Scheduler>,
-    /// Messages to machines of nodes that may be this one.
+    /// Messages whose recipient may be this node.
     pub(crate) to_any: Vec<(NodeId, u64, PeerMessage)>,
 }
 
 impl Turn<'_> {
-    /// Whether a node can be asked: this one, or a peer that is believed up.
+    /// Whether a node is reachable: it is this node, or a peer that is up while the machine's epoch is current.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.peers.is_up(node) && !self.is_behind()
     }
 
-    /// Whether a later epoch than the machine's was adopted.
+    /// Whether the machine's epoch has ended.
     pub(crate) fn is_behind(&self) -> bool {
         self.epoch < self.view.epoch.number
     }
 
-    /// The machine belongs to the present epoch from now on: nothing that it knows depends on who owns what.
+    /// Moves the machine to the current epoch. This is safe only if its state does not depend on ownership.
     pub(crate) fn move_on(&mut self) -> Progress {
         self.epoch = self.view.epoch.number;
         Progress::Waiting
     }
 
-    /// Has a request admitted anew, and answered in this machine's place.
+    /// Ends this machine and restarts the request. The new machine sends the response.
     pub(crate) fn again(&mut self, request: Request, deadline_ns: u64) -> Progress {
         self.stats.begun_again += 1;
         self.again = Some(Box::new(Again { request, deadline_ns, retry_checked: true }));
         Progress::Done
     }
 
-    /// Whether a node that can be asked should be asked before others: it is not silent, and its breaker is closed.
+    /// Whether a node is healthy enough to be tried first: it is reachable, not silent, and admitted by its breaker.
     pub(crate) fn prefers(&self, node: NodeId) -> bool {
         let now_ns = self.now.mono_ns;
         self.reaches(node)
@@ -260,17 +264,17 @@ impl Turn<'_> {
         self.events.0.note(self.now, key, what);
     }
 
-    /// An exchange with a peer has ended.
+    /// Records a completed anti-entropy exchange with a peer.
     pub(crate) fn note_compared(&mut self, peer: NodeId) {
         self.events.0.compared(self.now, peer);
     }
 
-    /// What is remembered of a key.
+    /// The logged events of a key.
     pub(crate) fn remembered(&self, key: KeyHash) -> Remembered {
         self.events.about(self.now, key)
     }
 
-    /// How a peer was seen.
+    /// A peer's recent history.
     pub(crate) fn sight(&self, node: NodeId) -> PeerSight {
         self.events.sight(self.now, node, self.peers.is_up(node))
     }
@@ -309,7 +313,7 @@ impl Turn<'_> {
         self.store(StoreRequest::Write { token, key, hint: None, write });
     }
 
-    /// Replies to whoever began the machine; exactly once.
+    /// Sends the response to the machine's request. Must be called exactly once per request.
     pub(crate) fn answer(&mut self, response: Response) {
         assert!(self.response.is_none(), "a machine answers once");
         self.response = Some(response);
@@ -327,12 +331,12 @@ impl Turn<'_> {
         Progress::Waiting
     }
 
-    /// Sets the machine's alarm to a monotonic time, instead of the one that was set before.
+    /// Sets the machine's only timer to a monotonic time, replacing any earlier setting.
     pub(crate) fn wake_at(&mut self, at_ns: u64) {
         self.alarm_ns = Some(at_ns);
     }
 
-    /// Whether so many bytes of reading count as a step of background work.
+    /// Whether reading `bytes` is enough work to count as a background step.
     pub(crate) fn is_step(&self, bytes: usize) -> bool {
         bytes >= self.shrink.size(limits::STEP_BYTES as usize)
     }
@@ -342,7 +346,7 @@ impl Turn<'_> {
         self.scheduler.0.begin(self.now, (kind, peer))
     }
 
-    /// The step that was begun last moves so many bytes.
+    /// Charges the latest step for the bytes that it moves.
     pub(crate) fn charge(&mut self, kind: TaskKind, bytes: usize) {
         self.scheduler.0.charge(self.now, kind, bytes);
     }
@@ -367,7 +371,7 @@ impl Turn<'_> {
         self.children.push((index, kind, machine));
     }
 
-    /// Sends to a node that may be this one: who leads a reclaim round, or proposes an epoch, takes part like the others.
+    /// Sends to a peer or to this node. A GC leader or Paxos proposer takes part in its own protocol like any other node.
     pub(crate) fn send_to_any(&mut self, to: NodeId, token: u64, message: PeerMessage) {
         if !self.is_behind() {
             self.to_any.push((to, token, message));
@@ -380,18 +384,18 @@ impl Turn<'_> {
     }
 }
 
-/// What is left until a deadline in milliseconds, rounded up: a peer that is told 0 does not begin.
+/// The milliseconds until a deadline. Rounded up, because a peer refuses a request with 0 left.
 pub(crate) fn remaining_ms(now: Now, deadline_ns: u64) -> u32 {
     let left_ms = deadline_ns.saturating_sub(now.mono_ns).div_ceil(1_000_000);
     u32::try_from(left_ms).unwrap_or(u32::MAX)
 }
 
-/// A number of owners as it stands in messages, in one byte.
+/// Converts a number of owners to the single byte that messages use.
 pub(crate) fn small(count: usize) -> u8 {
     u8::try_from(count).expect("a partition has at most 255 owners")
 }
 
-/// The error of a part. An answer that this version does not know says nothing.
+/// The error in a sub-request's response. An unexpected kind of response becomes an unspecified error.
 pub(crate) fn error_of(response: Response) -> RequestError {
     match response {
         Response::Error { error } => error,

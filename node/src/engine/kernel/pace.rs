@@ -1,6 +1,7 @@
-//! The scheduler of all background work: it limits how much is done, so that clients do not notice it.
+//! The background scheduler: throttles all background work to protect client latency.
 //!
-//! Background work comes in steps of about the same cost: one hint delivered, one key repaired. A machine asks before each step:
+//! Background work is divided into *steps* of about equal cost, such as delivering one hint or repairing one key. A machine asks before
+//! each step:
 //!
 //! ```text
 //! if let Err(at_ns) = turn.begin_step(TaskKind::Hints, Some(owner)) {
@@ -9,13 +10,13 @@
 //! }
 //! ```
 //!
-//! Steps do not have to be ended, so work that breaks off needs no cleanup. A step that moves more than a small record is
-//! [charged](Scheduler::charge) for it when the size is known.
+//! A step needs no completion call, so aborted work needs no cleanup. A step that moves more than a small record is
+//! [charged](Scheduler::charge) extra once its size is known.
 //!
-//! - **Pace.** All kinds of work share one rate limit ([`Pace`]), evenly among those that asked lately. It falls when clients' requests
-//!   take longer, but not below a minimum. Paused kinds wait, and so does work that goes to an overloaded node.
-//! - **Work for peers.** The same pace limits how many steps a peer may have in flight here ([`Scheduler::credit`]).
-//! - **Upkeep.** The store compacts and scrubs by itself, and is told how much it may do ([`Scheduler::upkeep`]).
+//! - **Rate.** The recently active kinds of work share one rate limit evenly ([`Pace`]). The rate falls when client latency rises, down to
+//!   a minimum. Work waits if its kind is paused or its peer is overloaded.
+//! - **Work from peers.** The same rate limits how many steps a peer may have in flight here ([`Scheduler::credit`]).
+//! - **Store maintenance.** The store runs compaction and scrubbing itself, within limits that are set here ([`Scheduler::upkeep`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,7 @@ use crate::engine::effect::Effect;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// A task: a kind of work, and the peer that it concerns, if it is a certain one.
+/// Identifies a task: a kind of work, and its peer if it has one.
 pub(crate) type TaskName = (TaskKind, Option<NodeId>);
 
 /// The share of one kind of work.
@@ -40,13 +41,13 @@ struct Lane {
     next_ns: u64,
     /// When it last asked for one.
     asked_ns: u64,
-    /// While it waits because of a large step: the nanoseconds for each step by which that wait was reckoned.
+    /// While the lane waits after a large step: the step interval from which the wait was computed.
     charged_ns: Option<u64>,
 }
 
 impl Lane {
-    /// Reckons what is left of that wait by the present pace. A part of a large value is thousands of steps, and the pace may be many times
-    /// higher or lower before they are paid off.
+    /// Rescales the remaining wait to the current rate. One part of a large value costs thousands of steps, and the rate may change greatly
+    /// during such a wait.
     fn reckon(&mut self, now: Now, interval_ns: u64) {
         let left_ns = self.next_ns.saturating_sub(now.mono_ns);
         let Some(charged_ns) = self.charged_ns.take().filter(|_| left_ns > 0) else { return };
@@ -95,7 +96,7 @@ impl Scheduler {
             Ok(()) => *self.steps.entry(kind).or_default() += 1,
             Err(_) => self.waits += 1,
         }
-        // The pace may rise meanwhile, so no wait is long.
+        // Waits are capped, because the rate may rise in the meantime.
         begun.map_err(|at_ns| at_ns.clamp(now.after_ms(1), now.after_ms(limits::LONGEST_TURN_MS)))
     }
 
@@ -135,7 +136,7 @@ impl Scheduler {
         (1_000_000_000 * sharing.max(1)).checked_div(self.pace.per_s()).unwrap_or(u64::MAX)
     }
 
-    /// The last step of a kind has moved so many bytes, and counts as several if they are many.
+    /// Charges the latest step of a kind for its bytes. A large step counts as several.
     pub(crate) fn charge(&mut self, now: Now, kind: TaskKind, bytes: usize) {
         let more = bytes as u64 / limits::STEP_BYTES;
         let interval_ns = self.interval_ns(now);
@@ -146,7 +147,7 @@ impl Scheduler {
         }
     }
 
-    /// How many steps a peer may have in flight here, at `most`. If it `brings` one now, the pace may rise.
+    /// How many steps a peer may have in flight here, up to `most`. `brings` signals demand from the peer, which lets the rate rise.
     pub(crate) fn credit(&mut self, now: Now, most: u32, brings: bool) -> u32 {
         if brings {
             self.pace.fall_short();
@@ -158,7 +159,7 @@ impl Scheduler {
         by_pace.min(most.into()) as u32
     }
 
-    /// A node is overloaded, and gets no background work for so long.
+    /// Suspends background work towards an overloaded node.
     pub(crate) fn spare(&mut self, now: Now, node: NodeId, for_ms: u32) {
         self.spared.retain(|_, until_ns| *until_ns > now.mono_ns);
         self.spared.insert(node, now.after_ms(for_ms.into()));
@@ -187,8 +188,8 @@ impl Scheduler {
         self.steps.get(&kind).copied().unwrap_or(0)
     }
 
-    /// All tasks, by kind and peer. A kind that has nothing to do is listed once. The `waiting` ones wait for nodes that are down, and
-    /// have done so much of so much.
+    /// The progress of all tasks, by kind and peer. An idle kind is listed once. `waiting` gives the tasks that are blocked by a node that
+    /// is down, each with its completed and total work.
     pub(crate) fn figures(
         &self,
         now: Now,
@@ -245,14 +246,14 @@ impl Scheduler {
         Upkeep { compacts: !self.is_paused(TaskKind::Compactions), scrub_percent }
     }
 
-    /// When [`Scheduler::upkeep`] changes after this answer.
+    /// When [`Scheduler::upkeep`] will stop returning `upkeep`.
     pub(crate) fn upkeep_until_ns(&self, upkeep: Upkeep) -> Option<u64> {
         let is_slow = upkeep.scrub_percent == limits::YIELDING_SCRUB_PERCENT;
         self.pace.yields_until_ns().filter(|_| is_slow)
     }
 }
 
-/// Work whose duration clients notice. The pace follows the durations of each kind.
+/// Work that clients wait for. Its latency, tracked per kind, controls the background rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Foreground {
     /// A read that is coordinated here.
@@ -280,22 +281,22 @@ impl Foreground {
     }
 }
 
-/// The settings of a pace. The defaults are for production; [`PaceOptions::small`] is for simulations.
+/// Settings of the background rate limit. The defaults are for production; [`PaceOptions::small`] is for simulations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PaceOptions {
-    /// The least number of steps in a second.
+    /// The minimum rate, in steps per second.
     pub least_per_s: u64,
-    /// The number at the start.
+    /// The initial rate.
     pub first_per_s: u64,
-    /// The largest number.
+    /// The maximum rate.
     pub most_per_s: u64,
-    /// Milliseconds from one rest to the next; 0 for none.
+    /// Milliseconds between *rests*: pauses of all background work in which baseline latency is measured. 0 disables them.
     pub rest_every_ms: u64,
     /// Milliseconds of one rest.
     pub rest_ms: u64,
     /// Milliseconds between two adjustments.
     pub look_ms: u64,
-    /// Requests of a kind that have to be measured in rests before the others are compared with them.
+    /// The number of baseline samples that a kind of request needs before its latency affects the rate.
     pub samples: u32,
 }
 
@@ -341,15 +342,15 @@ impl PaceOptions {
     }
 }
 
-/// How many steps of background work may start in a second.
+/// The adaptive rate limit for background steps.
 ///
-/// The pace is adjusted several times a second. It is halved if more than one in twenty requests took clearly longer than requests do
-/// without background work. It rises, at most to double in a second, if they did not and more steps were wanted.
+/// The rate is adjusted several times a second. It is halved if more than 5% of requests were clearly slower than the baseline. Otherwise
+/// it rises if there is demand, by about a factor of two per second.
 ///
-/// To measure requests without background work, all of it rests for a moment every few seconds. The rests follow wall clocks, so that
-/// they coincide on all nodes. Their length is measured by the monotonic clock, so a wall clock that stands still stops no work.
+/// The baseline is measured during *rests*: every few seconds, all background work pauses briefly. Rests start by the wall clock, so that
+/// they coincide on all nodes. They end by the monotonic clock, so that a stopped wall clock blocks no work.
 ///
-/// Yielding by measured delay is the idea of LEDBAT (RFC 6817), and the rests are that of BBR.
+/// Backing off on measured delay is from LEDBAT (RFC 6817). The rests are from BBR.
 #[derive(Clone, Debug)]
 pub(crate) struct Pace {
     options: PaceOptions,
@@ -357,16 +358,16 @@ pub(crate) struct Pace {
     /// How often it was lowered, and when last.
     yields: u64,
     yielded_ns: Option<u64>,
-    /// Durations of requests in rests, by [`Foreground`].
+    /// Baseline latencies, indexed by [`Foreground`].
     calm: [Latency; 3],
     /// Requests that take longer than this are late, in microseconds. `None` until enough were measured in rests.
     longest_us: [Option<u64>; 3],
-    /// Requests since the last adjustment: all that could be judged, the late ones among them, and those that could not.
+    /// Requests since the last adjustment: those with a baseline, the late ones among them, and those without a baseline.
     judged: u32,
     late: u32,
     unknown: u32,
     adjusted_ns: u64,
-    /// More steps were wanted since then than were allowed.
+    /// Demand has exceeded the rate since the last adjustment.
     is_short: bool,
     /// The current or last rest, and when the next may begin.
     rest_from_ns: u64,
@@ -431,7 +432,7 @@ impl Pace {
         (now.mono_ns < self.rest_until_ns).then_some(self.rest_until_ns)
     }
 
-    /// Work that clients notice has ended.
+    /// Records the latency of a foreground request.
     pub(crate) fn note(&mut self, now: Now, what: Foreground, began_ns: u64) {
         let took_ns = now.mono_ns.saturating_sub(began_ns);
         if self.rests_until(now).is_some() {
@@ -494,33 +495,33 @@ pub(crate) struct Meter {
     total: u64,
 }
 
-/// What a meter shows.
+/// The progress and rate of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Reading {
-    /// In the task's own unit.
+    /// Completed work, in the task's own unit.
     pub done: u64,
-    /// Of that, what was done before this run of the task.
+    /// The part of `done` that was completed before this run of the task.
     pub before: u64,
-    /// The whole; 0 while it is not known.
+    /// Total work; 0 if unknown.
     pub total: u64,
     /// Steps since it began.
     pub steps: u64,
-    /// Steps in a second, lately.
+    /// The recent rate, in steps per second.
     pub per_s: u64,
-    /// For how long it has been at work, in milliseconds.
+    /// How long it has been running, in milliseconds.
     pub running_ms: u64,
 }
 
 /// A task of background work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TaskFigures {
-    /// What it does.
+    /// The kind of work.
     pub kind: TaskKind,
-    /// The peer that it concerns, if it is a certain one.
+    /// Its peer, if it has one.
     pub peer: Option<NodeId>,
-    /// What it is doing.
+    /// Its current state.
     pub state: TaskState,
-    /// How far it is.
+    /// Its progress.
     pub reading: Reading,
 }
 
@@ -553,7 +554,7 @@ impl Meter {
         now_ns.saturating_sub(self.asked_ns) < limits::TASK_MEMORY_MS * NS_PER_MS
     }
 
-    /// The task has asked for a step, and started so many.
+    /// Marks the task as active, and counts the steps that it has started.
     pub(crate) fn touch(&mut self, now_ns: u64, steps: u64) {
         if !self.runs(now_ns) {
             *self = Meter::new(now_ns);
@@ -593,7 +594,7 @@ fn rate(steps: u64, in_ns: u64) -> u64 {
 }
 
 impl Engine {
-    /// How much work of its own the store may do.
+    /// The store's current limits for compaction and scrubbing.
     pub fn upkeep(&self) -> Upkeep {
         self.upkeep
     }
@@ -611,7 +612,7 @@ impl Engine {
         }
     }
 
-    /// Tells the store if that has changed.
+    /// Sends the store its limits if they have changed.
     pub(crate) fn keep_up(&mut self, now: Now) {
         let upkeep = self.scheduler.upkeep(now);
         if std::mem::replace(&mut self.upkeep, upkeep) != upkeep {
@@ -663,9 +664,9 @@ mod tests {
         pace: Pace,
         /// What a request takes while nothing else is done, in microseconds.
         calm_us: u64,
-        /// Steps in a second that double that.
+        /// The background rate at which that latency doubles.
         feels_per_s: u64,
-        /// Whether its wall clock goes.
+        /// Whether its wall clock advances.
         has_clock: bool,
     }
 
@@ -676,8 +677,7 @@ mod tests {
             Node { now, pace, calm_us, feels_per_s: 8_000, has_clock: true }
         }
 
-        /// Lets time pass while background work takes all it gets. Gives the mean steps in a second, and of requests their usual time
-        /// in microseconds.
+        /// Runs with unlimited background demand. Returns the mean steps per second, and the p99 request latency in microseconds.
         fn run(&mut self, for_ms: u64) -> (u64, u64) {
             let (mut steps, mut took_us) = (0, Vec::new());
             for _ in 0..for_ms {

@@ -1,8 +1,8 @@
-//! The machines that are under way, each under its token, and their alarms.
+//! The table of running machines, and their timers.
 //!
-//! A token names a machine to the store and to peers, and comes back in their answers. It is a slot's number below a sequence number that
-//! starts at a random place in every process. So an answer to a machine that has ended, or to one of an earlier process, finds nobody: a peer's
-//! "durable" for an old write must never count for a new one.
+//! A token identifies a machine in requests to the store and to peers, and in their replies. Its low bits are a slot index. Its high bits
+//! are a sequence number that starts at a random value in each process. So a reply to an ended machine, or to an earlier process, matches
+//! nothing. This is needed for safety: an acknowledgement of an old write must never count for a new one.
 
 use std::collections::BTreeSet;
 
@@ -13,23 +13,23 @@ use crate::engine::input::ClientId;
 use crate::engine::kernel::machine::Machine;
 use crate::engine::kernel::pace::Foreground;
 
-/// One machine with what the engine keeps about it.
+/// A machine with its bookkeeping.
 #[derive(Clone)]
 pub(crate) struct Running {
     pub(crate) machine: Box<dyn Machine>,
-    /// Who gets the reply; taken when it is given.
+    /// The recipient of the reply. `None` once the reply is sent, or if none is expected.
     pub(crate) origin: Option<Origin>,
     /// When the machine wants to be woken, in monotonic nanoseconds.
     pub(crate) alarm_ns: Option<u64>,
     /// Which bound it counts against.
     pub(crate) kind: Kind,
-    /// If clients wait for it: for what, and since when, in monotonic nanoseconds. Taken with the reply.
+    /// For foreground work: its kind and start time, in monotonic nanoseconds. Cleared by the reply.
     pub(crate) felt: Option<(Foreground, u64)>,
     /// The number of the epoch that it belongs to.
     pub(crate) epoch: u64,
 }
 
-/// What a machine works for. Each kind has a bound of its own.
+/// The class in which a machine is counted, for admission control and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// A client's request.
@@ -38,7 +38,7 @@ pub(crate) enum Kind {
     Replica,
     /// A hint on its way to its owner.
     Delivery,
-    /// Other background work.
+    /// Any other work. It does not count against the limits on requests.
     Background,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Machines {
 }
 
 impl Machines {
-    /// No machines; `start` is a random number of this process.
+    /// An empty table. `start` must be random for each process.
     pub(crate) fn new(start: u64) -> Machines {
         Machines {
             slots: Vec::new(),
@@ -119,7 +119,7 @@ impl Machines {
         slot.running = Some(running);
     }
 
-    /// Gives up the slot of a machine that has ended and was taken out.
+    /// Frees the slot of an ended machine, which must have been taken out.
     pub(crate) fn release(&mut self, token: Token, kind: Kind) {
         let slot = &mut self.slots[slot_of(token)];
         assert!(slot.token == token && slot.running.is_none(), "only a machine taken out can end");
@@ -133,7 +133,7 @@ impl Machines {
         (self.first.wrapping_add(1) & LAST, self.sequence.wrapping_add(1) & LAST)
     }
 
-    /// The first slot from `slot` on with a machine that began before the one of number `before`, and that may write records.
+    /// The first slot from `slot` on whose machine may write records and is older than sequence number `before`.
     pub(crate) fn carrier_before(&self, before: u64, slot: usize) -> Option<usize> {
         let (first, _) = self.numbers();
         let is_older = |token: Token| since(first, number_of(token)) < since(first, before);
@@ -169,18 +169,18 @@ fn slot_of(token: Token) -> usize {
     (token.0 & ((1 << SLOT_BITS) - 1)) as usize
 }
 
-/// Bits of a token that name the machine's slot, below its number.
+/// The number of low bits of a token that hold the slot index.
 pub(crate) const SLOT_BITS: u32 = 20;
 
-/// The highest number. After years the numbers begin anew.
+/// The highest sequence number. The numbers wrap around after years.
 pub(crate) const LAST: u64 = u64::MAX >> SLOT_BITS;
 
-/// A machine's number.
+/// The sequence number in a token.
 pub(crate) fn number_of(token: Token) -> u64 {
     token.0 >> SLOT_BITS
 }
 
-/// How far a number is behind another one.
+/// The distance from `first` to `number`, allowing for wraparound.
 pub(crate) fn since(first: u64, number: u64) -> u64 {
     number.wrapping_sub(first) & LAST
 }
@@ -190,32 +190,32 @@ pub(crate) fn since(first: u64, number: u64) -> u64 {
 pub(crate) enum Origin {
     /// A client of this node.
     Client { client: ClientId, request_id: u64 },
-    /// A peer that passed a request on, under its own token.
+    /// A peer that forwarded the request, with the token of its machine.
     Peer { node: NodeId, token: u64 },
-    /// A machine on this node, of which this is the part at `index`.
+    /// A local parent machine, which knows this sub-request or child by `index`.
     Machine { parent: Token, index: usize },
 }
 
-/// The alarms of all machines, earliest first; equal times ring in the order of their tokens.
+/// The timers of all machines, earliest first. Equal times fire in token order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Deadlines {
     alarms: BTreeSet<(u64, Token)>,
 }
 
 impl Deadlines {
-    /// Sets an alarm at a monotonic time in nanoseconds.
+    /// Sets a timer at a monotonic time in nanoseconds.
     pub(crate) fn arm(&mut self, at_ns: u64, token: Token) {
         let fresh = self.alarms.insert((at_ns, token));
         assert!(fresh, "a machine has one alarm");
     }
 
-    /// Forgets an alarm that was set.
+    /// Cancels a timer.
     pub(crate) fn disarm(&mut self, at_ns: u64, token: Token) {
         let known = self.alarms.remove(&(at_ns, token));
         assert!(known, "only a set alarm is forgotten");
     }
 
-    /// Sets a machine's alarm to another time, or to none.
+    /// Sets a machine's timer to another time, or to none.
     pub(crate) fn move_to(&mut self, token: Token, old_ns: Option<u64>, new_ns: Option<u64>) {
         if old_ns != new_ns {
             old_ns.inspect(|at_ns| self.disarm(*at_ns, token));
@@ -223,12 +223,12 @@ impl Deadlines {
         }
     }
 
-    /// The earliest alarm's time.
+    /// The earliest timer's time.
     pub(crate) fn next_ns(&self) -> Option<u64> {
         self.alarms.first().map(|alarm| alarm.0)
     }
 
-    /// Takes out the earliest alarm whose time has come.
+    /// Takes out the earliest timer whose time has come.
     pub(crate) fn take_due(&mut self, now_ns: u64) -> Option<Token> {
         let earliest = *self.alarms.first()?;
         if earliest.0 > now_ns {

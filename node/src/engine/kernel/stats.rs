@@ -1,4 +1,4 @@
-//! What an engine counts about itself, for those who look at it from outside.
+//! The engine's metrics.
 
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
@@ -7,18 +7,18 @@ use kvorum_store::Now;
 use crate::engine::Engine;
 use crate::engine::kernel::pace::TaskFigures;
 
-/// Counters since the engine began, and gauges of now.
+/// Counters since the engine started, and current gauges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EngineStats {
-    /// Gauge: client requests at work.
+    /// Gauge: client requests in flight.
     pub requests: usize,
-    /// Gauge: peers' requests at work.
+    /// Gauge: replica requests in flight.
     pub replica_tasks: usize,
     /// Requests refused before anything happened, whatever the reason.
     pub refused: u64,
-    /// Requests passed on to another node.
+    /// Requests forwarded to another node.
     pub forwarded: u64,
-    /// Requests passed on to a later owner, although one before it was up: its breaker was open.
+    /// Forwarded requests that skipped a reachable owner, because it was silent or its breaker was open.
     pub passed_over: u64,
     /// Reads for which a second node was asked because the first took longer than usual.
     pub hedged: u64,
@@ -26,17 +26,17 @@ pub struct EngineStats {
     pub writes_applied: u64,
     /// Puts and deletes that ended with an owner not known to hold them.
     pub writes_left_behind: u64,
-    /// Digests of other owners' records that a get found equal to its own record's.
+    /// Digest reads that matched the coordinator's record.
     pub digests_agreed: u64,
     /// Digests that differed, so that the record itself was asked for.
     pub digests_differed: u64,
     /// Writes of `lossy-lww` buckets refused, because the clocks of too few owners agreed with this node's.
     pub clocks_refused: u64,
-    /// Times that a fallback was called in for an owner.
+    /// Requests to a fallback to store a hint.
     pub called_in: u64,
     /// Times that a slow owner was not replaced by a fallback, because the budget was used up.
     pub slow_owners_spared: u64,
-    /// Writes that were applied with the copies of fallbacks.
+    /// Writes that needed fallbacks to reach their quorum.
     pub writes_with_fallbacks: u64,
     /// Gets that asked fallbacks.
     pub fallbacks_asked: u64,
@@ -60,75 +60,75 @@ pub struct EngineStats {
     pub hints_undelivered: u64,
     /// Record copies sent, or merged here, because a get found an owner stale.
     pub repairs: u64,
-    /// Gauge: steps of repairs of partitions that somebody ordered, at work.
+    /// Gauge: running steps of manual partition repairs.
     pub ordered_steps: usize,
-    /// Keys that all owners were asked for because their repair was ordered.
+    /// Keys that manual repairs have read from all owners.
     pub ordered_compared: u64,
-    /// Copies of records that owners lacked then, and have durably.
+    /// Stale or missing replicas that manual repairs have durably updated.
     pub ordered_given: u64,
     /// Damaged records that were rebuilt from all other owners.
     pub healed: u64,
     /// Gauge: records that are damaged or in doubt, and not rebuilt yet.
     pub healing: usize,
-    /// Gauge: partitions still to be refilled after a loss, each counted once for every other owner.
+    /// Gauge: partitions that a rebuild has yet to read, counted once per source.
     pub refill_left: usize,
-    /// Records that other owners gave back.
+    /// Records that rebuilds have restored.
     pub refilled: u64,
-    /// Refills that were completed.
+    /// Completed rebuilds.
     pub refills: u64,
-    /// Exchanges with other owners that came to their end, asked by this node.
+    /// Completed anti-entropy exchanges that this node initiated.
     pub exchanges: u64,
-    /// Records that other owners took from this node in exchanges that it asked for.
+    /// Records sent in exchanges that this node initiated.
     pub exchange_given: u64,
-    /// Records that this node took from other owners in exchanges that it asked for.
+    /// Records received in exchanges that this node initiated.
     pub exchange_taken: u64,
     /// Keys that an exchange could not repair: the next one tries again.
     pub exchange_failures: u64,
-    /// Questions of exchanges that another owner refused to answer.
+    /// Anti-entropy requests that a peer refused.
     pub exchange_refusals: u64,
-    /// Gauge: milliseconds by which this node's wall clock is ahead of the time that most nodes share, or behind it, if negative.
-    /// 0 if it agrees, or if it cannot be told whose clock is wrong.
+    /// Gauge: milliseconds by which the local wall clock is ahead of cluster time; negative if behind. 0 if it agrees, or if it is unknown
+    /// which clocks are wrong.
     pub clock_off_ms: i64,
     /// Gauge: tombstones that are known to wait for their removal.
     pub tombstones: usize,
-    /// Gauge: of those that are being reclaimed, how many not all owners are known to hold.
+    /// Gauge: tombstones in running GC rounds that are not yet confirmed on all owners.
     pub unconfirmed: usize,
-    /// Gauge: no new reclaim round is begun.
+    /// Gauge: tombstone GC is paused.
     pub reclaim_paused: bool,
     /// Tombstones that were removed here, because no owner needs them any more.
     pub reclaimed: u64,
-    /// Reclaim rounds that this node led to their end.
+    /// Completed tombstone GC rounds that this node led.
     pub reclaim_rounds: u64,
-    /// Reclaim rounds that this node led and that were broken off.
+    /// Aborted tombstone GC rounds that this node led.
     pub reclaim_rounds_broken: u64,
     /// Epochs that were adopted.
     pub epochs: u64,
-    /// Requests that were begun again, because the epoch changed under them.
+    /// Requests that were restarted because the epoch changed.
     pub begun_again: u64,
-    /// Ballots of this node that gave way to a higher one.
+    /// This node's Paxos ballots that a higher ballot preempted.
     pub ballots_outbid: u64,
-    /// Ballots of this node that found another proposal than their own, and went on with that.
+    /// This node's Paxos ballots that adopted another proposal.
     pub proposals_found: u64,
     /// Records that were copied here for a new layout.
     pub copied: u64,
-    /// Records that were removed here, because other nodes own them and have them.
+    /// Records that were removed here after their handover to the new owners.
     pub handed_over: u64,
-    /// The same of hints that this node was no fallback for any more, or that were for a former owner.
+    /// Hints that were handed over because this node is no longer a fallback, or their target is no longer an owner.
     pub hints_readdressed: u64,
 }
 
 /// What an engine has learned of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PeerStats {
-    /// 95th percentile of its answers to what it holds, in microseconds; none until it has answered often enough.
+    /// The 95th percentile of its replica reads, in microseconds. `None` until there are enough samples.
     pub p95_us: Option<u64>,
-    /// Requests are passed on to it last, or as a probe: it has failed again and again, and has served nothing since.
+    /// Its circuit breaker is open or half-open, so forwarded requests try it last or as a probe.
     pub breaker_open: bool,
-    /// How often that has begun or was prolonged since the engine began.
+    /// How often its breaker has opened or reopened since the engine started.
     pub breaker_opened: u64,
     /// Milliseconds by which its wall clock is off, as [`EngineStats::clock_off_ms`] says of this node's.
     pub clock_off_ms: i64,
-    /// This node asks it for exchanges, and none has compared all that both own since it could be reached again.
+    /// This node initiates anti-entropy with the peer, and has not compared all shared partitions since the peer came up.
     pub uncompared: bool,
 }
 
@@ -153,7 +153,7 @@ impl Engine {
         }
     }
 
-    /// The time that this node uses: its monotonic clock, and the wall time that most nodes share. `now` is of its own clocks.
+    /// Converts the local time `now` to cluster time, whose wall clock follows the majority of nodes.
     pub fn time(&self, now: Now) -> Now {
         self.clocks.time(now)
     }
@@ -163,7 +163,7 @@ impl Engine {
         self.clocks.known()
     }
 
-    /// The tasks of background work, by kind and peer; a kind that has nothing to do stands there once.
+    /// The background tasks, by kind and peer. An idle kind is listed once.
     pub fn tasks(&self, now: Now) -> Vec<TaskFigures> {
         let waiting = self.refill.away().map(|(node, done, total)| {
             ((self.refill.kind(), Some(node)), done as u64, total as u64)

@@ -1,10 +1,9 @@
-//! Many puts or gets in one request.
+//! Batches: many puts or gets in one request.
 //!
-//! Each item is a request of its own, with its own coordinator, quorum and outcome. The batch saves round trips and promises nothing more.
-//! Outcomes come in the order of the items.
+//! Each item is a separate request with its own coordinator, quorum and outcome. A batch saves round trips, but is not atomic. Outcomes are
+//! returned in the order of the items.
 //!
-//! In a session each item is a request of that session with its share of the room in the token, because all are under way at once. The reply's
-//! token is what they have made of it together.
+//! In a session, the items run concurrently, so each gets a share of the free space in the session token. The reply merges their tokens.
 
 use kvorum_protocol::message::{
     BatchGet, BatchGetDone, BatchPut, BatchPutDone, Get, GetOutcome, Put, PutItem, PutOutcome,
@@ -15,11 +14,11 @@ use kvorum_ring::KeyHash;
 
 use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, error_of};
 
-/// A batch whose items are under way.
+/// A batch whose items are in progress.
 #[derive(Clone)]
 pub(crate) struct Batch {
     kind: Kind,
-    /// The items; gone once they are begun.
+    /// The items, until they are started.
     requests: Vec<Request>,
     deadline_ns: u64,
     answers: Vec<Option<Response>>,
@@ -121,7 +120,7 @@ impl Machine for Batch {
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        // It sets no alarm: its items share its deadline, and each answers by then.
+        // It sets no timer: its items share its deadline, and each answers by then.
         Progress::Waiting
     }
 }
@@ -144,16 +143,16 @@ fn get_outcome(response: Response) -> GetOutcome {
 /// The session of a batch.
 #[derive(Clone)]
 struct BatchSession {
-    /// What every item was given.
+    /// The session that each item starts with.
     given: Session,
-    /// What they have made of it so far.
+    /// The merge of the sessions that the items have returned so far.
     made: Session,
     /// The key of each item.
     keys: Vec<KeyHash>,
 }
 
 impl BatchSession {
-    /// Makes the requests of a batch the session's.
+    /// Wraps each item in the session.
     fn begin(session: Session, requests: &mut Vec<Request>) -> BatchSession {
         let hash = |request: &Request| {
             let (bucket, key) = request.key().expect("an item has a key");
@@ -168,7 +167,7 @@ impl BatchSession {
         BatchSession { given, made: session, keys }
     }
 
-    /// An item's answer, without its session.
+    /// Merges an item's session token, and returns the unwrapped response.
     fn take(&mut self, index: usize, response: Response) -> Response {
         let Response::InSession { session, response } = response else { return response };
         if let Ok(made) = Session::open(&session) {
@@ -177,7 +176,7 @@ impl BatchSession {
         *response
     }
 
-    /// The batch's answer.
+    /// Wraps the batch's response in the merged session.
     fn answer(&self, response: Response) -> Response {
         Response::InSession { session: self.made.token(), response: Box::new(response) }
     }

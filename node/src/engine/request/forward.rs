@@ -1,17 +1,17 @@
-//! Passing a request on to a node that can coordinate it.
+//! Forwards a request to a node that can coordinate it.
 //!
-//! An owner coordinates whatever reaches it. Any other node passes the request to the first owner that it can reach, or else to the first
-//! fallback, and passes the reply back. Clients that know the layout never come this way.
+//! An owner coordinates every request that it receives. Any other node forwards the request to the first reachable owner, or else to the
+//! first fallback, and relays the reply. Clients that know the layout avoid this hop.
 //!
-//! - **A read** is tried at the next owner when one is lost or slow. It is also *hedged*: when an owner has taken longer than 95 of 100
-//!   reads take there, the next one is asked as well, and the first good answer counts ("The Tail at Scale", Dean and Barroso 2013). A
-//!   small budget bounds that, so that a cluster that is slow as a whole is not asked twice.
-//! - **A write** is sent to one owner only: an owner that is lost with it may have minted it. The client is told that the outcome is
-//!   unknown, and retries under the same operation id, which the next coordinator looks up first.
-//! - **A refusal for the owner's own reason** (its disk is full, its clock is wrong, it is stopping) applied nothing, and the next owner is
-//!   tried, for writes too. Where all owners refuse, that is the reply: fallbacks stand in for owners that are away, and what they took
-//!   could not be handed over. An owner that coordinates a write and has to refuse it passes it on in the same way.
-//! - **An owner that failed again and again** is tried last (`breaker.rs`).
+//! - **A read** fails over to the next owner if one is down or slow. It is also *hedged*: once an owner exceeds its p95 latency, the next
+//!   one is asked too, and the first success wins ("The Tail at Scale", Dean and Barroso 2013). A small budget keeps hedging from doubling
+//!   the load on a cluster that is slow as a whole.
+//! - **A write** goes to one owner only, because an owner that stops responding may have applied it. The client gets "outcome unknown" and
+//!   retries with the same operation id, which the next coordinator looks up first.
+//! - **A node-local refusal** (full disk, wrong clock, shutdown) has applied nothing, so even a write fails over. If all owners refuse, the
+//!   client gets the refusal: a fallback could never deliver its hint to them. An owner that has to refuse a write as its coordinator
+//!   forwards it in the same way.
+//! - **An owner that fails repeatedly** is tried last (`cluster/breaker.rs`).
 
 use std::collections::VecDeque;
 
@@ -27,11 +27,11 @@ use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// A request that may be passed on.
+/// A request that may be forwarded.
 #[derive(Clone, Debug)]
 pub(crate) struct Relay {
     pub(crate) request: Request,
-    /// How often it has been passed on, the next time included.
+    /// The number of forwarding hops, including the next one.
     pub(crate) hops: u8,
 }
 
@@ -41,7 +41,7 @@ struct Asked {
     node: NodeId,
     /// When it was asked, in monotonic nanoseconds.
     at_ns: u64,
-    /// It has had its share of the time, and its breaker knows.
+    /// It has used up its share of the time, and its breaker has counted that as a failure.
     is_late: bool,
 }
 
@@ -49,23 +49,23 @@ struct Asked {
 #[derive(Clone)]
 pub(crate) struct Forward {
     relay: Relay,
-    /// Of a write.
+    /// Set for writes only.
     operation: Option<OperationId>,
     deadline_ns: u64,
-    /// Answers that the request needs, for the error.
+    /// The request's quorum size, for the error message.
     needed: u8,
     /// Owners still to try.
     untried: VecDeque<NodeId>,
-    /// Who is tried when none of them is left.
+    /// Tried after all owners.
     fallbacks: Owners,
-    /// The owners that have it, the last one asked last. A write is only ever at one.
+    /// The owners that are working on the request, oldest first. At most one for a write.
     asked: Vec<Asked>,
-    /// When the next owner is tried, whatever the budget.
+    /// When the next owner is tried regardless of the hedging budget.
     patience_ns: u64,
     failures: Vec<OwnerFailure>,
-    /// What the last owner said that refused for a reason of its own.
+    /// The latest node-local refusal.
     refusal: Option<RequestError>,
-    /// The last error of an owner while another one had the request, too.
+    /// The latest error that was held back because another owner might still succeed.
     error: Option<RequestError>,
     answered: bool,
 }
@@ -95,7 +95,7 @@ impl Forward {
         }
     }
 
-    /// The same, after the owner `me` refused the request for a reason of its own.
+    /// Records that this node has already refused the request for a node-local reason.
     pub(crate) fn after(mut self, me: NodeId, refusal: RequestError) -> Forward {
         self.untried.retain(|node| *node != me);
         self.note_refusal(me, refusal);
@@ -108,13 +108,13 @@ impl Forward {
         self.refusal = Some(refusal);
     }
 
-    /// Whether every owner could be asked, and refused for a reason of its own that lasts.
+    /// Whether every owner was reached and refused for a persistent node-local reason.
     fn is_refused_by_all(&self) -> bool {
         let lasts = |cause| matches!(cause, OwnerCause::DiskFull | OwnerCause::ClockSkew);
         !self.failures.is_empty() && self.failures.iter().all(|failure| lasts(failure.cause))
     }
 
-    /// Sends the request to the next owner that can be reached. If there is none, those that have it are waited for.
+    /// Sends the request to the next reachable node. If there is none, waits for pending replies.
     fn try_next(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.now.mono_ns >= self.deadline_ns {
             self.untried.clear();
@@ -141,8 +141,7 @@ impl Forward {
         Progress::Waiting
     }
 
-    /// Takes the owner to try next: the first that is preferred, or else the first that can be reached. Those before it that
-    /// cannot be reached are given up.
+    /// Picks the first healthy owner, or else the first reachable one. Unreachable owners before it are recorded as failed.
     fn next(&mut self, turn: &mut Turn<'_>) -> Option<NodeId> {
         let preferred = self.untried.iter().position(|node| turn.prefers(*node));
         let place = preferred.or_else(|| self.untried.iter().position(|node| turn.reaches(*node)));
@@ -166,7 +165,7 @@ impl Forward {
         self.asked.push(Asked { node, at_ns: now_ns, is_late: false });
         let mut wake_ns = self.deadline_ns;
         if self.operation.is_none() {
-            // Each owner may take its share of what is left; before that the next one is asked as a hedge.
+            // Each owner gets an equal share of the remaining time. A hedged read may start earlier.
             turn.peers.write(self).earn_hedge();
             let left_ns = self.deadline_ns.saturating_sub(now_ns);
             self.patience_ns = now_ns + left_ns / (self.untried.len() as u64 + 1);
@@ -186,7 +185,7 @@ impl Forward {
         turn.send(node, PeerMessage::Forward { hops, request, deadline_ms, stamp });
     }
 
-    /// An owner has not begun, because the request may have been on its way for long. It is sent again with a new stamp.
+    /// Resends the request with a fresh stamp, after the owner rejected the old stamp without executing it.
     fn send_again(&self, turn: &mut Turn<'_>, node: NodeId) {
         let is_wanted = !self.answered && turn.now.mono_ns < self.deadline_ns;
         if is_wanted && self.asked.iter().any(|asked| asked.node == node) {
@@ -194,7 +193,7 @@ impl Forward {
         }
     }
 
-    /// An owner answered. What comes after the first good answer is only looked at for its time.
+    /// Handles an owner's response. Responses after the first success only update its latency and breaker.
     fn hear(&mut self, turn: &mut Turn<'_>, from: NodeId, response: Response) -> Progress {
         let Some(asked) = self.asked.iter().position(|asked| asked.node == from) else {
             return Progress::Waiting;
@@ -229,7 +228,7 @@ impl Forward {
         }
     }
 
-    /// An owner is down, and had the request.
+    /// Handles the loss of an owner that was working on the request.
     fn lose(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.asked.retain(|asked| asked.node != node);
         if let Some(operation) = self.operation {
@@ -239,7 +238,7 @@ impl Forward {
         self.go_on(turn)
     }
 
-    /// One owner fewer has the request.
+    /// Continues after one attempt has ended.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         match (self.asked.is_empty(), self.answered) {
             (true, true) => Progress::Done,
@@ -248,7 +247,7 @@ impl Forward {
         }
     }
 
-    /// Nobody is left who could serve it.
+    /// Fails the request because no node is left to try.
     fn refuse(&mut self, turn: &mut Turn<'_>) -> Progress {
         let refusal = self.refusal.take().filter(|_| self.is_refused_by_all());
         let (needed, causes) = (self.needed, std::mem::take(&mut self.failures));
@@ -299,7 +298,7 @@ impl Forward {
     }
 }
 
-/// Why an owner refused, if the reason is its own and another owner may take the request. This attempt has then applied nothing.
+/// The cause of a node-local refusal. Such an attempt has applied nothing, and another owner may succeed.
 fn own_reason(error: &RequestError) -> Option<OwnerCause> {
     match error.of_attempt() {
         RequestError::Stopping => Some(OwnerCause::Stopping),
@@ -309,7 +308,7 @@ fn own_reason(error: &RequestError) -> Option<OwnerCause> {
     }
 }
 
-/// Whether an owner that has to refuse a write with this error passes it on. One that is stopping says so: its clients leave it anyway.
+/// Whether a coordinator forwards a write that fails with this error. A stopping node does not, because its clients must fail over anyway.
 pub(crate) fn may_yield(error: &RequestError) -> bool {
     own_reason(error).is_some_and(|cause| cause != OwnerCause::Stopping)
 }

@@ -1,41 +1,41 @@
-//! One get, from its start to its end.
+//! The coordinator of a get: quorum read, then read repair.
 //!
 //! ```text
-//!   read the own record, ask the other owners for digests of theirs
-//!     │     a digest that differs: ask for the record itself
+//!   read the local record, ask the other owners for digests
+//!     │     a digest differs: fetch that owner's full record
 //!     │
-//!   R owners have answered
-//!     │     nothing found, or too few owners: ask the fallbacks, too
-//!     │     nothing found, and a hint was handed over meanwhile: read the owners again
+//!   R owners have replied
+//!     │     nothing found, or too few owners: read the fallbacks too
+//!     │     nothing found, and a hint was delivered meanwhile: read the owners again
 //!     │
-//!   strict, or in a session: have enough nodes hold the merge durably
+//!   strict, or in a session: make the merged record durable on enough nodes
 //!     │
-//!   reply with the live versions of the merge, and a context that covers exactly the merge
+//!   reply with its live versions, and a context that covers exactly the merged record
 //!     │
-//!   until every owner has answered, or the deadline: repair those that are behind
+//!   read repair: update stale owners, until all have replied or the deadline passes
 //! ```
 //!
-//! A damaged record does not count for R, nor does "nothing" from an owner that lost records and is being refilled: neither says what
-//! was written. An answer that comes after the reply is repaired with, but no context covers it, because the client has not seen it.
+//! A damaged record does not count towards R. Nor does "no record" from an owner that is being rebuilt. Neither shows what was written. A
+//! record that arrives after the response is used for read repair, but the context does not cover it, because the client has not seen it.
 //!
-//! Repair does not wait for an owner that may be down. A coordinator that has just come back and answered with what others hold must not
-//! mint its next write over its own old record.
+//! Read repair does not wait for owners that may be down. A stale coordinator that returned newer data from its peers must not base its
+//! next write on its old local record.
 //!
 //! # Strict gets
-//! A later strict get must not see less. So n - r + 1 owners hold the merge durably before the reply: any r owners include one
-//! of them. Answers of a refilling owner do not count at all, because a record that came after the loss may lack what the lost one had.
+//! A later strict get must not return older data. So the merged record is made durable on N - R + 1 owners before the reply, and any R
+//! owners include one of them. An owner that is being rebuilt does not count at all, because a record written after its data loss may lack
+//! earlier versions.
 //!
-//! A strict "not found" is complete once n - W + 1 owners said so, W being the bucket's: every write that W owners acknowledged is held
-//! by one of these. Strict writes cannot ask for less than W; a write that is not strict can, and gives this up.
+//! A strict "not found" is certain once N - W + 1 owners report it, where W is the bucket's setting: one of them would hold any write that
+//! W owners acknowledged. Strict writes cannot lower W. Other writes can, and then lose this guarantee.
 //!
 //! # Fallbacks
-//! Writes that were acknowledged while owners were down may be with fallbacks alone. A fallback's answer counts in the place of an owner
-//! that has not answered, never beside all of them. Fallbacks are sent no repair: they hold only what they were given for an owner. A strict get
-//! never asks them.
+//! A write that was acknowledged while owners were down may exist only on fallbacks. A fallback's reply counts only in place of an owner
+//! that has not replied. Fallbacks get no read repair, because they store only hints. A strict get never counts them.
 //!
-//! A hint may be handed over while it is looked for: the owner answers before it arrives, the fallback after it left. Both answers
-//! are right, and the record is missed. An owner that is read after the fallback has answered has it. Every fallback counts its handovers
-//! and says the count with its answer. If that was known before the owners were read, there was none since, and they are not read again.
+//! A get can race with hinted handoff: the owner replies before the hint arrives, and the fallback replies after deleting it. Reading the
+//! owners again after the fallback finds the record. To avoid most of these second reads, each fallback includes a handover counter in its
+//! reply. If the coordinator had seen the same value before it read the owners, no hint has moved.
 
 use kvorum_protocol::message::{
     Get as GetRequest, GetDone, GetValue, Happened, MergeRule, MergedDone, OwnerCause,
@@ -59,22 +59,22 @@ use crate::engine::sync::read_repair::{Holdings, give};
 use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
 
-/// What a reply tells of what was read.
+/// The form in which a get returns the record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Look {
-    /// What it shows.
+    /// The values, resolved by the bucket's merge rule.
     Shown,
-    /// The same without the bytes of values.
+    /// Like `Shown`, but metadata only.
     About,
-    /// What is stored.
+    /// The stored representation, for export.
     Stored,
 }
 
-/// What a client wants to read, checked.
+/// A validated read request.
 #[derive(Clone, Debug)]
 pub(crate) struct Read {
     pub(crate) place: Place,
-    /// The bucket's.
+    /// The bucket's merge rule.
     pub(crate) rule: MergeRule,
     pub(crate) look: Look,
     /// Answers to wait for.
@@ -87,16 +87,15 @@ pub(crate) struct Read {
     pub(crate) session: Option<KeySession>,
 }
 
-/// How far a get is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Owners, and fallbacks if need be, are asked what they hold.
+    /// Reading from the owners, and from fallbacks if needed.
     Reading,
     /// Nothing was found, and a hint may have been handed over meanwhile: the owners are read again.
     Rereading,
-    /// The merge is made durable before it is replied.
+    /// Making the merged record durable before the reply.
     Confirming,
-    /// The client has its reply. Owners that are behind are repaired.
+    /// The client has its reply, and read repair is running.
     Repairing,
 }
 
@@ -109,7 +108,7 @@ enum Handover {
     Unknown,
 }
 
-/// What the digests of the other owners are compared with.
+/// The local record, which the other owners' digests are compared with.
 #[derive(Clone)]
 enum Own {
     Awaited,
@@ -118,7 +117,7 @@ enum Own {
     Nothing,
 }
 
-/// A digest that came before the own record was read.
+/// A digest that came before the local record was read.
 #[derive(Clone, Copy)]
 struct EarlyDigest {
     node: NodeId,
@@ -134,9 +133,9 @@ pub(crate) struct Get {
     phase: Phase,
     /// When the owners were asked, in monotonic nanoseconds.
     asked_ns: u64,
-    /// Owners whose answers count.
+    /// The read quorum.
     owners: Quorum,
-    /// The same of fallbacks, once they are asked.
+    /// The fallbacks' replies, once they are asked.
     fallbacks: Option<Quorum>,
     handover: Handover,
     holdings: Holdings,
@@ -144,18 +143,18 @@ pub(crate) struct Get {
     early_digests: SmallVec<[EarlyDigest; 2]>,
     /// Owners that were asked for the record itself, because their digest differed.
     asked_whole: SmallVec<[NodeId; 2]>,
-    /// There is an alarm for the own record.
+    /// The timeout for the local read has been set.
     watches_own: bool,
-    /// Something that was read is not known to be on a disk.
+    /// At least one of the records read may not be durable.
     is_volatile: bool,
-    /// What is made durable before the reply, and who has it.
+    /// The record to make durable before the reply, and its acknowledgements.
     confirmed: Option<(EncodedSet, Quorum)>,
-    /// The client's request, to be begun again in another epoch.
+    /// The client's request, kept for a restart after an epoch change.
     request: Request,
 }
 
 impl Get {
-    /// A get that has not begun, at one of the key's owners or fallbacks.
+    /// Creates a get on one of the key's owners or fallbacks.
     pub(crate) fn new(read: Read, deadline_ns: u64, desk: &Desk<'_>, request: Request) -> Get {
         Get {
             deadline_ns,
@@ -185,7 +184,7 @@ impl Get {
         turn.answer(response);
     }
 
-    /// A node said what it holds.
+    /// Handles one node's read result.
     fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, outcome: FetchOutcome, refilling: bool) {
         if !self.owners.awaits(node) {
             return self.hear_fallback(turn, node, outcome, refilling);
@@ -217,7 +216,7 @@ impl Get {
         }
     }
 
-    /// Goes on as far as the answers allow.
+    /// Advances as far as the replies allow.
     fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
         if matches!(self.phase, Phase::Reading | Phase::Rereading) {
             let (rule, wall_ms) = (self.read.rule, turn.now.wall_ms);
@@ -227,7 +226,7 @@ impl Get {
             }
             let is_certain = is_found || self.knows_nothing(turn);
             if self.is_kept_back(turn) {
-                // The session has seen more, or an owner that knows it may still answer.
+                // The session has seen newer data, or is waiting for the remaining owners.
             } else if self.has_enough() && is_certain && (is_found || !self.reads_again(turn)) {
                 self.conclude(turn);
             } else if self.is_settled() && !self.has_enough() {
@@ -241,7 +240,7 @@ impl Get {
         if self.is_answered() && self.is_settled() { Progress::Done } else { Progress::Waiting }
     }
 
-    /// Whether "not found" may be said: nobody is left to ask, or nobody who is left could contradict a strict get.
+    /// Whether the get may return "not found": no reply is pending, or a strict get has enough replies to be certain.
     fn knows_nothing(&self, turn: &Turn<'_>) -> bool {
         self.is_settled() || (self.read.strict && self.is_complete(turn))
     }
@@ -256,7 +255,7 @@ impl Get {
         }
     }
 
-    /// A node will not answer.
+    /// Stops waiting for a node.
     fn lose(&mut self, node: NodeId, cause: OwnerCause) {
         self.owners.fail(node, cause);
         if let Some(asked) = &mut self.fallbacks {
@@ -275,7 +274,7 @@ impl Get {
 
 /// Digests: in a healthy cluster all owners hold the same, so one record is read and the others are only compared.
 impl Get {
-    /// A digest equal to that of the own record counts as that record. Any other has its owner asked for the record itself.
+    /// A matching digest counts as a copy of the local record. Otherwise the owner's full record is fetched.
     fn compare(&mut self, turn: &mut Turn<'_>, early: EarlyDigest) {
         let EarlyDigest { node, digest, refilling } = early;
         if !self.owners.awaits(node) || self.asked_whole.contains(&node) {
@@ -304,7 +303,7 @@ impl Get {
         self.early_digests.iter().any(|early| early.node == node)
     }
 
-    /// The own record was read, or is not waited for any longer.
+    /// Compares the queued digests, after the local read has finished or timed out.
     fn compare_with(&mut self, turn: &mut Turn<'_>, own: Own) {
         if !matches!(self.own, Own::Awaited) {
             return;
@@ -315,7 +314,7 @@ impl Get {
         }
     }
 
-    /// Sets an alarm for the own record once only that is missing: other owners can serve the read while the own disk is slow.
+    /// Sets a timeout once only the local read is missing, so that other owners can serve the get if the local disk is slow.
     fn watch_own(&mut self, turn: &mut Turn<'_>) {
         let is_last = matches!(self.own, Own::Awaited)
             && !self.early_digests.is_empty()
@@ -339,7 +338,7 @@ impl Get {
 
 /// Fallbacks, and hints that are handed over meanwhile.
 impl Get {
-    /// Whether the owners are too few, or all of them have been heard.
+    /// Whether to read the fallbacks now: too few owners are reachable, or no owner's reply is pending.
     fn wants_fallbacks(&self) -> bool {
         let is_time = !self.owners.is_reachable() || self.owners.is_settled();
         self.read.sloppy && self.fallbacks.is_none() && is_time
@@ -349,7 +348,7 @@ impl Get {
         let key = self.read.place.key.clone().in_space(Space::Hinted);
         let all = turn.view.holders(key.class, key.partition);
         if turn.view.has_owned(turn.me, key.class, key.partition) {
-            // Only its hints are read here, and not what it has yet to hand over.
+            // This node reads only its hints, and not the records that it has yet to hand over.
             self.handover = Handover::Unknown;
         }
         let asked = Quorum::new(0, &all, |node| turn.reaches(node));
@@ -376,7 +375,7 @@ impl Get {
         let Some(asked) = self.fallbacks.as_mut().filter(|asked| asked.awaits(node)) else {
             return;
         };
-        // What this node hands over after its own answer, the owners had been asked for before.
+        // Only peers' handovers are checked: a coordinating fallback reads its own hint before it asks the owners.
         let may_hide =
             node != turn.me && turn.peers.may_have_handed_over_after(node, self.asked_ns);
         if may_hide && self.handover == Handover::None {
@@ -389,7 +388,7 @@ impl Get {
             },
             FetchOutcome::Absent if refilling => asked.fail(node, OwnerCause::Refilling),
             FetchOutcome::Absent => asked.count(node),
-            // Nobody asked for a digest.
+            // No digest was requested.
             FetchOutcome::Damaged | FetchOutcome::Digest { .. } => {
                 asked.fail(node, OwnerCause::Damaged);
             }
@@ -409,7 +408,7 @@ impl Get {
         self.owners.got() + self.at_fallbacks().min(places) >= self.owners.needed()
     }
 
-    /// Whether as many could answer.
+    /// Whether enough nodes are reachable for the quorum.
     fn could_have_enough(&self, turn: &Turn<'_>) -> bool {
         if self.owners.is_reachable() {
             return true;
@@ -423,7 +422,7 @@ impl Get {
         self.owners.possible() + fallbacks >= self.owners.needed()
     }
 
-    /// Whether nobody is awaited any more.
+    /// Whether no reply is pending.
     fn is_settled(&self) -> bool {
         self.owners.is_settled() && self.fallbacks.as_ref().is_none_or(Quorum::is_settled)
     }
@@ -438,9 +437,9 @@ impl Get {
             }
     }
 
-    /// Reads the owners again, if that would make "not found" complete. Returns whether they are being read.
+    /// Reads the owners again if that could make "not found" certain. Returns whether that read is running.
     ///
-    /// That is a get of its own, of owners only, so that no answer to the first questions counts for it.
+    /// It is a separate get without fallbacks, so late replies to the first read cannot count for it.
     fn reads_again(&mut self, turn: &mut Turn<'_>) -> bool {
         if self.handover == Handover::Possible
             && self.phase == Phase::Reading
@@ -461,7 +460,7 @@ impl Get {
         self.phase == Phase::Rereading
     }
 
-    /// The owners were read again, or could not be.
+    /// Handles the result of the second read.
     fn hear_again(&mut self, turn: &mut Turn<'_>, response: Response) {
         if self.phase != Phase::Rereading {
             return;
@@ -484,7 +483,7 @@ impl Get {
             other => (false, 0, other),
         };
         match is_found {
-            // The answer does not say which versions it shows, and the session has to list them. A retry will.
+            // The response does not identify its versions, which the session must list. A retry will find them.
             true if self.read.session.is_some() => self.fail_unmet(turn),
             true => self.answer(turn, response),
             false if owners == small(self.read.place.owners.len()) => {
@@ -502,12 +501,12 @@ enum Lasting {
     Enough,
     /// A copy at this node.
     Here,
-    /// Copies at so many owners.
+    /// Copies on this number of owners.
     AtOwners(usize),
 }
 
 impl Get {
-    /// Enough was heard.
+    /// The quorum is reached: replies, or first makes the result durable.
     fn conclude(&mut self, turn: &mut Turn<'_>) {
         let Some(merged) = self.holdings.merged().cloned() else { return self.succeed(turn, None) };
         match self.lasting(&merged) {
@@ -517,7 +516,7 @@ impl Get {
         }
     }
 
-    /// The same at the deadline, when there is no time to make anything durable.
+    /// Like [`Get::conclude`], but at the deadline, when there is no time to make the result durable.
     fn conclude_late(&mut self, turn: &mut Turn<'_>) {
         let merged = self.holdings.merged().cloned();
         let lasts = merged.as_ref().is_none_or(|merged| self.lasting(merged) == Lasting::Enough)
@@ -536,7 +535,7 @@ impl Get {
                 (self.read.place.n() + 1).saturating_sub(self.owners.needed()).max(1),
             ),
             None => Lasting::Enough,
-            // Every strict read has to meet what the token does not list, whatever its r.
+            // Versions that the token does not list must be visible to every strict read of the session, whatever its R.
             Some(session)
                 if strict || !(self.is_everywhere() || session.has_room(merged.tips().len())) =>
             {
@@ -562,7 +561,7 @@ impl Get {
         self.judge_copies(turn);
     }
 
-    /// Keeps the merge in the own record, or as a hint for the owners.
+    /// Stores the merged record locally: as a replica on an owner, or as a hint on a fallback.
     fn confirm_here(&mut self, turn: &mut Turn<'_>, merged: EncodedSet) {
         let (me, Place { key, owners, .. }) = (turn.me, &self.read.place);
         if owners.contains(&me) {
@@ -577,7 +576,7 @@ impl Get {
         (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
     }
 
-    /// A hint that this node keeps is handed over like any other.
+    /// Starts hinted handoff if this get has stored a hint.
     fn hand_over_kept(&self, turn: &mut Turn<'_>) {
         if self.confirmed.is_some() && !self.owners.has(turn.me) {
             turn.hinted(&self.owners.all());
@@ -667,7 +666,7 @@ impl Get {
         self.answer(turn, response);
     }
 
-    /// Says "damaged" if no owner has anything else, or else "unavailable".
+    /// Replies "damaged" if every owner's record is damaged, and "unavailable" otherwise.
     fn fail(&mut self, turn: &mut Turn<'_>) {
         let quorum = match &self.confirmed {
             Some((_, copies)) => copies,
@@ -687,12 +686,12 @@ impl Get {
     }
 }
 
-/// Sessions: the reply shows everything that the session has seen of the key, or what replaced it.
+/// Session guarantees: the reply includes every version that the session has seen, or a successor.
 ///
-/// If the owners that were heard know less, the others and the fallbacks are asked. When somebody who might know it does not answer, the
-/// client is told so, and not given an older value. When all have answered and nobody knows it, it was deleted and reclaimed.
+/// If the quorum lacks such a version, the remaining owners and the fallbacks are read. If one of them does not reply, the client gets an
+/// error instead of an older value. If all reply and none has the version, it was deleted and garbage-collected.
 impl Get {
-    /// Whether the session may have seen more than was heard.
+    /// Whether the session may have seen versions that the replies lack.
     fn is_behind(&self) -> bool {
         let Some(session) = &self.read.session else { return false };
         let nothing = Clock::EMPTY;
@@ -704,7 +703,7 @@ impl Get {
     fn is_kept_back(&mut self, turn: &mut Turn<'_>) -> bool {
         let hash = self.read.place.hash;
         let Some(session) = self.read.session.as_mut() else { return false };
-        // What was reclaimed here had been deleted on all owners: nobody can show it.
+        // A version whose tombstone was removed here was deleted on all owners.
         session.forget(|dot| turn.reclaims.reclaimed.covers(hash, dot));
         if !self.has_enough() {
             return false;
@@ -730,7 +729,7 @@ impl Get {
         session.is_some_and(|session| session.lingers(turn, self.deadline_ns))
     }
 
-    /// The session has seen more than can be shown now.
+    /// Fails because a version that the session has seen is unavailable.
     fn fail_unmet(&mut self, turn: &mut Turn<'_>) {
         let asked = self.fallbacks.as_ref();
         let mut causes = self.owners.failures();
@@ -808,7 +807,7 @@ impl Machine for Get {
         match message {
             PeerMessage::Fetched { outcome, refilling, synced, .. } => {
                 self.is_volatile |= !synced && !turn.has_planted(Planted::PeerReadAssumedSynced);
-                // A second answer says nothing about how quickly the peer answers.
+                // Only a peer's first reply is a valid latency sample.
                 if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
                     self.note_time(turn, from);
                 }
@@ -839,7 +838,7 @@ impl Machine for Get {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        // A digest that waits for the own record is an answer.
+        // A peer whose digest is queued has already replied.
         if !self.has_early_digest(node) {
             self.lose(node, OwnerCause::Unreachable);
         }
@@ -849,7 +848,7 @@ impl Machine for Get {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.now.mono_ns < self.deadline_ns {
-            // The own disk is slow, or the session has waited for long enough.
+            // The local disk is slow, or the session has waited for long enough.
             turn.wake_at(self.deadline_ns);
             self.compare_with(turn, Own::Nothing);
             return self.judge(turn);

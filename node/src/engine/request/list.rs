@@ -1,14 +1,15 @@
-//! One listing: a bucket's keys in order, from one owner of each partition or from a quorum.
+//! The coordinator of a listing: returns a page of a bucket's keys in order.
 //!
-//! Keys are spread over partitions by their hash, so a page needs every partition. One owner of each is asked: this node
-//! where it can be, or else an owner that can be reached, in turn. Their pages are merged by key.
+//! Keys are hashed to partitions, so every page needs every partition. By default one owner of each is scanned: this node if possible, and
+//! otherwise the reachable owners in rotation. Their pages are merged by key, without tombstones. An owner that is being rebuilt refuses to
+//! scan. An owner that is silent for half of the time is replaced if possible.
 //!
-//! One owner is no quorum: on an owner that is behind, a key that was written a moment ago may be missing, and one that was deleted a moment ago may
-//! be there. Tombstones are not listed. An owner that is being refilled does not list. One that is silent for half of the time is replaced,
-//! if another owner can be asked.
+//! Such a listing is eventually consistent: a stale owner may omit a new key or include a deleted one.
 //!
-//! A listing from a quorum asks several owners of each partition. A key that all of them hold alike is listed as it is. Any other that one of them has live is
-//! *disputed*, and a strict get decides. With a delimiter owners tell of one key for each prefix: see [`kvorum_protocol::rollup`].
+//! A quorum listing scans several owners of each partition. A key on which they all agree is listed directly. Any other key that is live on
+//! one of them is *disputed*, and a strict get decides.
+//!
+//! With a delimiter, owners return one representative key per prefix: see [`kvorum_protocol::rollup`].
 
 mod merge;
 mod page;
@@ -32,7 +33,7 @@ use crate::engine::replica::{scan_outcome, store_range};
 use crate::limits;
 use crate::peer_message::{PeerMessage, PeerPage, PeerScan, ScanOutcome};
 
-/// What a client wants listed, checked.
+/// A validated listing request.
 #[derive(Clone, Debug)]
 pub(crate) struct Listing {
     pub(crate) class: ClassId,
@@ -43,11 +44,10 @@ pub(crate) struct Listing {
     pub(crate) after: Option<Key>,
     /// Keys on the page, at least 1.
     pub(crate) limit: usize,
-    /// Whether a page with gaps will do.
+    /// Whether the client accepts a page that lacks some partitions.
     pub(crate) partial: bool,
-    /// Which keys.
     pub(crate) wanted: Wanted,
-    /// Whether it is to show every write that was acknowledged.
+    /// Whether the listing must reflect every acknowledged write.
     pub(crate) is_quorum: bool,
     /// Owners of each partition that are asked.
     pub(crate) r: usize,
@@ -64,7 +64,7 @@ impl Listing {
     }
 }
 
-/// One node's share of the partitions. Its number is its place in the list of scans.
+/// The partitions that one node scans. A scan is identified by its index in `List::scans`.
 #[derive(Clone)]
 struct Scan {
     node: NodeId,
@@ -72,20 +72,20 @@ struct Scan {
     partitions: Vec<PartitionId>,
 }
 
-/// A listing under way.
+/// A listing in progress.
 #[derive(Clone)]
 pub(crate) struct List {
     listing: Listing,
-    /// The client's, to begin again with in another epoch.
+    /// The client's options, kept for a restart after an epoch change.
     options: RequestOptions,
     deadline_ns: u64,
-    /// Of a quorum while the data is copied: asks the new owners whether they are still in this epoch, before anything is scanned.
+    /// For a quorum listing during a copy: checks that the new owners are still in this epoch before the scans start.
     survey: Option<Survey>,
     scans: Vec<Scan>,
     pages: Pages,
     /// Nodes that failed a scan; they are not asked again.
     failed: Vec<NodeId>,
-    /// Partitions that too few can be asked for.
+    /// Partitions with too few available owners.
     uncovered: BTreeSet<PartitionId>,
     asked: usize,
     /// The page, and how many gets of its disputed keys have yet to answer.
@@ -93,7 +93,6 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// A listing that has not begun.
     pub(crate) fn new(mut listing: Listing, options: RequestOptions, deadline_ns: u64) -> List {
         let rollup = listing.rollup();
         if let Some(shown) = listing.after.as_mut().filter(|after| rollup.is_prefix(after)) {
@@ -116,8 +115,8 @@ impl List {
         }
     }
 
-    /// Old owners alone are scanned. They have every write that was acknowledged, unless the new layout serves alone somewhere by now. It does
-    /// not if so many of its owners are still in this epoch that one of them would have each such write.
+    /// Only old owners are scanned. They have every acknowledged write, unless some nodes have already switched to the new layout. A read
+    /// quorum of new owners that is still in this epoch rules out such writes, because one of them would have taken part.
     fn await_survey(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some(survey) = &self.survey {
             let lacks = |partition: &PartitionId| {
@@ -151,7 +150,7 @@ impl List {
         self.judge(turn)
     }
 
-    /// Divides partitions among nodes and asks each for its keys behind `after`.
+    /// Assigns partitions to nodes, and asks each node for the keys that follow `after`.
     fn cover(&mut self, turn: &mut Turn<'_>, partitions: Vec<PartitionId>, after: Option<Key>) {
         let first = self.scans.len();
         for partition in partitions {
@@ -202,7 +201,7 @@ impl List {
             after: self.pages.position(scan).cloned(),
             limit: turn.shrink.size(self.listing.limit) as u32,
             siblings_only: self.listing.wanted == Wanted::Siblings,
-            // Elsewhere versions that live side by side are one value.
+            // Under other merge rules, concurrent versions form one value.
             unexpired_only: self.listing.rule == MergeRule::Siblings,
             uploads_only: self.listing.wanted == Wanted::Uploads,
             delimiter: self.listing.delimiter.clone(),
@@ -229,8 +228,8 @@ impl List {
         self.judge(turn)
     }
 
-    /// Whether a page is what was asked for: no longer, in order, behind what came before, and with the prefix. Out of order it
-    /// would hide keys of other nodes.
+    /// Validates a page: within the limit, sorted, past the previous page, and matching the prefix. An unsorted page would hide other
+    /// nodes' keys.
     fn is_sound(&self, scan: usize, page: &PeerPage) -> bool {
         let keys = || page.entries.iter().map(|entry| &entry.key);
         let starts_behind =
@@ -246,7 +245,7 @@ impl List {
             && keys().all(|key| key.as_bytes().starts_with(&self.listing.prefix))
     }
 
-    /// Half of the time is over: nodes that have not answered are replaced, where others own the same.
+    /// Halfway to the deadline, replaces silent nodes whose partitions have other owners available.
     fn replace_silent(&mut self, turn: &mut Turn<'_>) -> Progress {
         for scan in 0..self.scans.len() {
             let node = self.scans[scan].node;
@@ -264,7 +263,7 @@ impl List {
         partitions.all(|partition| !self.owners(turn, *partition).is_empty())
     }
 
-    /// A node will not answer: other owners take over what its scans have not brought.
+    /// Reassigns the unfinished scans of a failed node to other owners.
     fn lose(&mut self, turn: &mut Turn<'_>, node: NodeId) {
         self.failed.push(node);
         for scan in 0..self.scans.len() {
@@ -305,7 +304,7 @@ impl List {
         }
     }
 
-    /// Ends the scans, and has gets decide about the disputed keys of their page.
+    /// Ends the scans, and resolves the page's disputed keys with strict gets.
     fn confirm(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
         for scan in 0..self.scans.len() {
             self.pages.close(scan);

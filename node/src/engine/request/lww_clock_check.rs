@@ -1,17 +1,16 @@
-//! A `lossy-lww` put asks the owners what time it is there before it is stamped.
+//! Checks the timestamp of a last-write-wins (`lossy-lww`) put against the owners' clocks.
 //!
-//! The highest stamp wins. A coordinator that stamps an hour ahead would win against everybody for an hour, and every write through
-//! another node would be acknowledged and lost. So the stamp is the time that most nodes share (`clocks.rs`), and because what this node
-//! knows of that may be old, the owners are asked. The stamp must be within [`limits::CLOCK_SKEW_MS`] of the clocks of a majority of
-//! them, this node included, or the write is refused.
+//! The highest timestamp wins. If a coordinator's clock were an hour ahead, writes through other nodes would be acknowledged and lost for
+//! an hour. So the timestamp comes from cluster time (`cluster/clocks.rs`). Because that estimate may be stale, the put also polls the
+//! owners. It is refused unless the timestamp is within [`limits::CLOCK_SKEW_MS`] of a majority of their clocks, this node's included.
 //!
-//! - **A majority**, because one wrong clock must not stop the others, and because no two majorities go by clocks that are far apart.
-//! - **Fallbacks** are asked as well where a majority of the owners cannot be reached, or where one of them coordinates. Then a majority of
-//!   all that are asked is needed: otherwise one owner and one fallback with the same error would outvote the owners behind a cut. There
-//!   are no more fallbacks than owners, so with all owners away nothing can be stamped.
-//! - **An answer** was true at some moment between question and reply. Any time from the stamp to as long after it as the answer took
-//!   agrees. An answer that took longer than the bound says nothing.
-//! - **The clocks are blamed** only if those that differ exclude a majority by themselves. Otherwise too few nodes could be asked.
+//! - **A majority** tolerates one wrong clock. Any two majorities overlap, so their timestamps cannot be far apart.
+//! - **Fallbacks** are polled too if a majority of the owners is unreachable, or if a fallback coordinates. Then a majority of all polled
+//!   nodes is needed. Otherwise an owner and a fallback with the same error could outvote the owners across a network partition. There are
+//!   no more fallbacks than owners, so the check fails if all owners are down.
+//! - **A reply** was sampled at some point of its round trip, so it may exceed the timestamp by that duration as well. It is ignored if the
+//!   round trip exceeded the skew limit.
+//! - **The error** is "clock skew" only if the disagreeing clocks alone rule out a majority. Otherwise it is "unavailable".
 
 use kvorum_protocol::limits;
 use kvorum_protocol::message::{OwnerCause, OwnerFailure, RequestError};
@@ -22,28 +21,28 @@ use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Turn, small};
 use crate::peer_message::PeerMessage;
 
-/// What is known of the clocks of the nodes that were asked.
+/// The state of one check.
 #[derive(Clone)]
 pub(crate) struct ClockCheck {
     /// Nodes that have not answered.
     awaited: Owners,
-    /// What their clocks are compared with, in milliseconds since 1970.
+    /// The timestamp to check, in milliseconds since 1970.
     stamp_ms: u64,
     /// When they were asked, in monotonic nanoseconds.
     asked_ns: u64,
     agreeing: usize,
     /// How many have to agree.
     needed: usize,
-    /// How many may differ without excluding that.
+    /// How many may disagree without ruling out a majority.
     spare: usize,
     differing: usize,
-    /// How far the nearest clock that differs is off.
+    /// The smallest skew among the disagreeing clocks.
     nearest_ms: Option<u64>,
     failures: Vec<OwnerFailure>,
 }
 
 impl ClockCheck {
-    /// Asks the owners, and fallbacks if need be.
+    /// Asks the owners, and fallbacks if needed.
     pub(crate) fn start(
         turn: &mut Turn<'_>,
         stamp_ms: u64,
@@ -68,7 +67,7 @@ impl ClockCheck {
             nearest_ms: None,
             failures: Vec::new(),
         };
-        // A later answer says nothing.
+        // A later reply would be ignored.
         let useless_ns = turn.now.after_ms(limits::CLOCK_SKEW_MS);
         turn.wake_at(deadline_ns.min(useless_ns));
         for node in asked {
@@ -83,7 +82,7 @@ impl ClockCheck {
         check
     }
 
-    /// A node told its time.
+    /// Compares a node's time with the timestamp.
     pub(crate) fn hear(&mut self, node: NodeId, theirs_ms: u64, now_ns: u64) {
         let took_ms = now_ns.saturating_sub(self.asked_ns).div_ceil(1_000_000);
         if took_ms > limits::CLOCK_SKEW_MS {
@@ -103,7 +102,7 @@ impl ClockCheck {
         }
     }
 
-    /// A node will not answer.
+    /// Stops waiting for a node.
     pub(crate) fn lose(&mut self, node: NodeId, cause: OwnerCause) {
         if self.take(node) {
             self.failures.push(OwnerFailure { node, cause });
@@ -123,7 +122,7 @@ impl ClockCheck {
         place.map(|place| self.awaited.remove(place)).is_some()
     }
 
-    /// Whether the write may be stamped; `None` while that is open.
+    /// Whether the timestamp is accepted. `None` while undecided.
     pub(crate) fn verdict(&mut self, turn: &mut Turn<'_>) -> Option<Result<(), RequestError>> {
         if self.agreeing >= self.needed {
             return Some(Ok(()));
@@ -145,7 +144,6 @@ impl ClockCheck {
     }
 }
 
-/// The least number that is more than half.
 const fn majority(of: usize) -> usize {
     of / 2 + 1
 }

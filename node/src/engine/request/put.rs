@@ -1,43 +1,42 @@
-//! One put, delete or operation, or what begins or ends an upload, from its start to its end.
+//! The coordinator of a write: a put, a delete, a CRDT operation, or the start or end of an upload.
 //!
-//! An owner of the key coordinates it, or a fallback while no owner can be reached.
+//! An owner of the key coordinates, or a fallback if no owner is reachable. To *mint* a dot is to give the write its id in the key's vector
+//! clock.
 //!
 //! ```text
-//!   lossy-lww? ask the owners for their clocks (clock_check.rs)
+//!   lossy-lww? check the owners' clocks (lww_clock_check.rs)
 //!     │
-//!   a retry? look for an earlier attempt (recall.rs) ─── found ──┐
-//!     │                                                          │
-//!   the own store mints a dot                    the own store merges what was found
-//!     │   └─ nothing to delete or end here?                      │
-//!     │      get what others hold, then mint                     │
-//!     │                                                          │
-//!   replicate: send the record to the other owners <─────────────┘
+//!   a retry? look for an earlier attempt (retry_lookup.rs) ── found ──┐
+//!     │                                                               │
+//!   the local store mints a dot                       the local store merges that record
+//!     │   └─ nothing here to delete or complete?                      │
+//!     │      fetch the other replicas, then mint                      │
+//!     │                                                               │
+//!   replicate: send the record to the other owners <──────────────────┘
 //!     │
-//!   count durable copies; reply at W
+//!   count durable copies (sloppy_quorum.rs); reply at W
 //!     │
-//!   every owner has answered, or the deadline has passed: leave hints for those that lack the write
+//!   all owners have replied, or the deadline has passed: leave hints for those that lack the write
 //! ```
 //!
-//! The record is sent while the own disk still syncs. That is safe because a dot is never minted twice, whatever this node
-//! forgets in a crash (`actor_rule.rs`). Only durable copies count, the own one included.
+//! Replication starts while the local disk is still syncing. That is safe because a dot is never minted twice, whatever this node loses in
+//! a crash (`node/tests/engine/actor_rule.rs`). A copy counts only once it is durable, the local one included.
 //!
-//! "Not applied" is replied only while nothing was handed to the store. After that the reply is "applied", "applied at k of w"
-//! or "unknown". A retry says "not applied" of itself alone: the attempt before it may have been applied.
+//! The reply is "not applied" only if the store has not applied the write. Otherwise it is "applied", "applied at k of W" or "unknown". For
+//! a retry, "not applied" refers to this attempt only: an earlier one may have been applied.
 //!
-//! When the epoch changes, a write that has no reply yet is begun again: as it came if nothing was handed to the store, else as a retry.
+//! An epoch change restarts a write that has not been answered. It restarts as a retry if it has already reached the store.
 //!
-//! # Fallbacks
-//! A copy at a fallback has to be moved to its owner later, so fallbacks are called in as late as possible:
+//! # Sloppy quorum
+//! A fallback's copy costs a later handoff, so fallbacks are used as late as possible:
 //!
-//! - when fewer owners can be reached than the write needs;
-//! - after a quarter of the write's time, also for owners that are silent; and again after a quarter of the rest, for owners
-//!   whose fallback is silent, too;
-//! - at once, when a fallback coordinates because all owners are silent;
-//! - at the end, for every owner that lacks the write. Nobody waits for these copies.
+//! - when fewer than W owners are reachable;
+//! - for silent owners, after a quarter of the write's time; if a fallback is silent too, again after a quarter of the remainder;
+//! - at once, if a fallback coordinates because all owners are silent;
+//! - at the end, for the owners that lack the write. The client does not wait for these hints.
 //!
-//! An owner that is silent about this write but has acknowledged another one since is slow, not down. Replacing slow owners
-//! would send every write of an overloaded cluster to fallbacks as well, so a node's writes share a small budget for that. An
-//! owner that says that it is overloaded is not replaced at all.
+//! An owner that has since acknowledged another write is slow, not down. Replacing every slow owner would add load to an overloaded
+//! cluster, so a node's writes share a small budget for that. An owner that reports overload is never replaced.
 
 use kvorum_protocol::limits as bounds;
 use kvorum_protocol::mergeable::Joined;
@@ -70,20 +69,20 @@ use crate::engine::request::sloppy_quorum::Copies;
 use crate::limits;
 use crate::peer_message::{PeerHold, PeerMessage, ReplicateOutcome};
 
-/// What a client wants written, checked.
+/// A validated write request.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(crate) place: Place,
-    /// The bucket's.
+    /// The bucket's merge rule.
     pub(crate) rule: MergeRule,
     pub(crate) replaces: Replaces,
     pub(crate) change: Change,
     pub(crate) operation: OperationId,
-    /// What is known about the value.
+    /// The value's metadata.
     pub(crate) about: About,
     /// Durable copies to wait for.
     pub(crate) w: usize,
-    /// Those that the bucket's writes wait for.
+    /// The bucket's default W.
     pub(crate) bucket_w: usize,
     /// An earlier attempt may have been applied.
     pub(crate) retry: bool,
@@ -92,7 +91,6 @@ pub(crate) struct Write {
     pub(crate) session: Option<KeySession>,
 }
 
-/// How far a write is.
 #[derive(Clone)]
 #[expect(
     clippy::large_enum_variant,
@@ -103,18 +101,18 @@ enum Phase {
     CheckingClock(ClockCheck),
     /// Owners and fallbacks are asked for an earlier attempt.
     Recalling(Recall),
-    /// The own store mints a dot, or merges what an earlier attempt left with another node.
+    /// The local store mints a dot, or merges the record of an earlier attempt.
     Applying { earlier: Option<Found> },
-    /// The own store lacks what is to be deleted or ended. This node is being given what others hold.
+    /// The local store lacks the value to delete or the upload to end, and is catching up from other nodes.
     Searching,
-    /// The own store holds the write. Durable copies are counted.
+    /// The local store holds the write. Durable copies are counted.
     Replicating(Applied),
 }
 
-/// A write that the own store holds.
+/// A write that the local store holds.
 #[derive(Clone)]
 struct Applied {
-    /// What every owner is to merge.
+    /// The record to replicate.
     set: EncodedSet,
     /// When it was sent, in monotonic nanoseconds.
     sent_ns: u64,
@@ -122,7 +120,7 @@ struct Applied {
     replaced: Vec<Dot>,
     /// A clock that covers exactly the write and what it replaced, if there is one.
     context: Option<Clock>,
-    /// Of a counter: what it is now.
+    /// For a counter: its new value.
     value: Option<Joined>,
 }
 
@@ -130,25 +128,24 @@ struct Applied {
 #[derive(Clone)]
 pub(crate) struct Put {
     write: Write,
-    /// The reply is that of an operation, not of a put or delete.
+    /// The write is a CRDT operation, which has its own response type.
     is_operation: bool,
     deadline_ns: u64,
     phase: Phase,
-    /// What is known to be durable where.
     copies: Copies,
     /// Owners that fallbacks stand in for because they are silent.
     silent: Owners,
     /// It is certain whether an earlier attempt was applied.
     retry_checked: bool,
-    /// Others were asked, because this node lacked what is to be deleted or ended.
+    /// The other replicas were already searched for the value to delete or the upload to end.
     has_searched: bool,
     answered: bool,
-    /// The client's request: to be passed on if this owner has to refuse it for a reason of its own, or begun again in another epoch.
+    /// The client's request, kept for forwarding after a node-local refusal, or for a restart after an epoch change.
     request: Option<Relay>,
 }
 
 impl Put {
-    /// A write that has not begun, at one of the key's owners or fallbacks.
+    /// Creates a write on one of the key's owners or fallbacks.
     pub(crate) fn new(write: Write, deadline_ns: u64, desk: &Desk<'_>, request: Relay) -> Put {
         let mut owners = write.place.quorum(write.w, |node| desk.reaches(node));
         owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(desk.planted);
@@ -171,7 +168,7 @@ impl Put {
         }
     }
 
-    /// The clocks agree, or were not asked.
+    /// Starts the write, after the clock check if there is one.
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.write.retry {
             let sought = Sought::Operation(self.write.operation, self.write.rule);
@@ -183,7 +180,7 @@ impl Put {
         self.mint(turn)
     }
 
-    /// Follows what was found out about an earlier attempt.
+    /// Acts on the result of the lookup for an earlier attempt or an upload.
     fn follow(&mut self, turn: &mut Turn<'_>, recalled: Recalled) -> Progress {
         if matches!(recalled, Recalled::Searching) {
             return Progress::Waiting;
@@ -215,7 +212,7 @@ impl Put {
         }
     }
 
-    /// Has the own store mint a dot. From here on the write may take effect.
+    /// Asks the local store to mint a dot. From here on the write may take effect.
     fn mint(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.now.mono_ns >= self.deadline_ns {
             return self.fail(turn, RequestError::DeadlineExceeded);
@@ -238,7 +235,7 @@ impl Put {
         Progress::Waiting
     }
 
-    /// Has the own store change its record: that of an owner, or a hint for all owners.
+    /// Writes to the local store: to the replica on an owner, or to a hint for all owners on a fallback.
     fn apply(&self, turn: &mut Turn<'_>, write: StoreWrite) {
         let key = self.write.place.key.clone();
         let (key, hint) = match self.is_owner(turn) {
@@ -251,7 +248,7 @@ impl Put {
         turn.store(StoreRequest::Write { token: turn.token, key, hint, write });
     }
 
-    /// The own store changed nothing.
+    /// Handles a refusal by the local store, which has changed nothing.
     fn refused(&mut self, turn: &mut Turn<'_>, reason: StoreRefusal) -> Progress {
         let Phase::Applying { earlier } = &self.phase else { return Progress::Waiting };
         if self.answered {
@@ -262,12 +259,12 @@ impl Put {
             return self.search(turn);
         }
         if earlier.is_some() && reason != StoreRefusal::DiskFull {
-            // The earlier attempt was applied. (Where the disk is full, another owner can spread it, and is asked to.)
+            // The earlier attempt was applied. (If the disk is full, the write is forwarded instead, and another owner replicates it.)
             let operation = self.write.operation;
             return self.fail(turn, RequestError::OutcomeUnknown { operation });
         }
         if finds_nothing && self.write.replaces == Replaces::Latest {
-            // Another owner holds something, and this one was not given it yet. A later attempt may find it.
+            // Another owner has a value that has not arrived here yet. A retry may find it.
             let owners = small(self.copies.owners().missing().len());
             let (got, causes) = (owners.saturating_sub(1), Vec::new());
             return self.fail(turn, RequestError::Unavailable { needed: owners, got, causes });
@@ -275,12 +272,12 @@ impl Put {
         self.fail(turn, refusal_of(reason))
     }
 
-    /// A delete of the latest found nothing here, where this owner may have been away or lost its record. An ordinary get reads
-    /// the other owners, and its repair gives this one what they hold. It may take half of the time that is left.
+    /// Fetches a record that is missing locally, because this owner may have been down or lost it.
     ///
-    /// The end of an upload that is unknown here asks fallbacks, too, and one that coordinates is given the record as a hint.
+    /// A delete without a context runs an ordinary get, whose read repair updates this node. The get may use half of the remaining time.
+    /// Ending an unknown upload also reads the fallbacks, and a coordinating fallback stores the result as a hint.
     ///
-    /// Nothing else searches. A put that finds nothing here adds a version beside what others hold, and loses nothing.
+    /// Other writes need no search: a put that finds nothing creates a sibling, and loses no data.
     fn search(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.has_searched = true;
         if let Some(dot) = self.write.change.end_dot() {
@@ -298,7 +295,7 @@ impl Put {
         Progress::Waiting
     }
 
-    /// The own store holds the write. It goes to the other owners, the same bytes to each.
+    /// Sends the locally applied record to the other owners, the same bytes to each.
     fn replicate(
         &mut self,
         turn: &mut Turn<'_>,
@@ -314,7 +311,7 @@ impl Put {
                 (dot, replaced, exact_context(&self.write.replaces, dot, &set, turn.planted))
             }
             None => {
-                // An earlier attempt minted it. What that replaced, and so what a context may cover, is not known any more.
+                // An earlier attempt minted the dot. The versions that it replaced are no longer known, so there is no context.
                 let (rule, operation) = (self.write.rule, self.write.operation);
                 let found = || earlier.or_else(|| resolve::find_operation(&set, rule, operation));
                 let minted = || dot_of(found().expect("an update mints or is known"));
@@ -328,7 +325,7 @@ impl Put {
             false => None,
         };
         if !self.is_owner(turn) {
-            // All owners are silent: their fallbacks are called in at once.
+            // A fallback coordinates, so silent owners are replaced without waiting.
             let is_silent = |node: &NodeId| turn.peers.is_silent(*node, turn.now.mono_ns);
             self.silent = self.copies.owners().awaited().into_iter().filter(is_silent).collect();
         }
@@ -416,7 +413,7 @@ impl Put {
         self.answer(turn, response);
     }
 
-    /// The write was handed to the store, and will not have the copies that it asked for.
+    /// Replies that the write reached the store but not its quorum.
     fn fall_short(&mut self, turn: &mut Turn<'_>) {
         let operation = self.write.operation;
         let error = match self.copies.got() {
@@ -431,7 +428,7 @@ impl Put {
         self.answer(turn, Response::Error { error });
     }
 
-    /// Ends a write of which this attempt has applied nothing. Another owner may take it, if the reason is this node's own.
+    /// Ends an attempt that has applied nothing. If the cause is node-local, forwards the write to another owner.
     fn fail(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
         let may_yield = self.is_owner(turn) && forward::may_yield(&error);
         if let Some(request) = self.request.take_if(|it| may_yield && it.hops <= limits::MAX_HOPS) {
@@ -456,7 +453,7 @@ impl Put {
         turn.answer(response);
     }
 
-    /// Time is up, or the own store has stopped. A reply that is still owed says what is known.
+    /// Stops waiting, at the deadline or after a store failure. Sends the reply if it is still due.
     fn give_up(&mut self, turn: &mut Turn<'_>) {
         self.copies.expire();
         if !self.answered && self.copies.is_reached() {
@@ -466,7 +463,7 @@ impl Put {
         }
     }
 
-    /// The end: owners that lack the write are left to hints.
+    /// Ends the write, and leaves hints for the owners that lack it.
     fn finish(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !self.copies.owners().is_complete() {
             turn.stats.writes_left_behind += 1;
@@ -478,14 +475,14 @@ impl Put {
             }
         }
         if matches!(self.phase, Phase::Replicating(_)) && !self.is_owner(turn) {
-            // This node holds a hint for all owners, and those that have the write do not know of it.
+            // The local hint is addressed to all owners, and only handoff removes it, even for owners that have the write.
             turn.hinted(&self.copies.owners().all());
         }
         Progress::Done
     }
 }
 
-/// Fallbacks in the place of owners.
+/// Sloppy quorum.
 impl Put {
     fn is_owner(&self, turn: &Turn<'_>) -> bool {
         self.copies.owners().has(turn.me)
@@ -502,7 +499,7 @@ impl Put {
         self.copies.could_reach(others.count())
     }
 
-    /// When owners that have not answered are looked at.
+    /// When to check for silent owners.
     fn patience_ns(&self, turn: &Turn<'_>) -> u64 {
         let key = &self.write.place.key;
         if !turn.view.has_fallbacks(key.class, key.partition) {
@@ -512,7 +509,7 @@ impl Put {
         now_ns + self.deadline_ns.saturating_sub(now_ns) / limits::STAND_IN_SHARE
     }
 
-    /// Calls fallbacks in for owners that have been silent for too long.
+    /// Replaces owners that have been silent for too long with fallbacks.
     fn lose_patience(&mut self, turn: &mut Turn<'_>) -> Progress {
         let again_ns = self.patience_ns(turn).max(turn.now.after_ms(limits::STAND_IN_AGAIN_MS));
         turn.wake_at(again_ns.min(self.deadline_ns));
@@ -520,7 +517,7 @@ impl Put {
             return Progress::Waiting;
         };
         if self.copies.is_reached() {
-            // The reply waited for the session's sake.
+            // The reply was delayed only for the session.
             return self.judge(turn);
         }
         if !self.copies.counts_fallbacks() {
@@ -541,7 +538,7 @@ impl Put {
         self.judge(turn)
     }
 
-    /// Calls fallbacks in if too few owners are left, or some of them are silent.
+    /// Uses fallbacks if too few owners are left, or some are silent.
     fn replace_missing(&mut self, turn: &mut Turn<'_>) {
         let is_needed = !self.copies.owners_suffice() || !self.silent.is_empty();
         if self.copies.counts_fallbacks() && is_needed {
@@ -567,7 +564,7 @@ impl Put {
         failures.iter().filter(|one| is_away(one.cause)).map(|one| one.node).collect()
     }
 
-    /// Has fallbacks hold the write for these owners.
+    /// Sends hints for these owners to fallbacks.
     fn call_in(&mut self, turn: &mut Turn<'_>, missing: &Owners) {
         let Phase::Replicating(Applied { set, .. }) = &self.phase else { return };
         let (view, me, place) = (turn.view, turn.me, &self.write.place);
@@ -588,7 +585,7 @@ impl Put {
     }
 }
 
-/// What `kv key why` and the client's session are told.
+/// Updates to the event log and the client's session.
 impl Put {
     fn note_applied(
         &self,
@@ -598,7 +595,7 @@ impl Put {
         changed: bool,
     ) {
         if let Change::Abort { .. } = self.write.change {
-            // It ends an event that was told when it was minted, and adds none.
+            // An abort mints no dot. The upload's dot was logged at its start.
             return;
         }
         let (live, hash) = (set.live(), self.write.place.hash);
@@ -635,7 +632,7 @@ impl Put {
             _ => return turn.note(hash, Happened::Unanswered { operation }),
         };
         if found == Some(Found::Superseded { by: dot }) {
-            // The dot is that of a later write, which has its own story.
+            // The dot belongs to a later write, which logs its own events.
             return;
         }
         for failure in failures {
@@ -644,7 +641,7 @@ impl Put {
         }
     }
 
-    /// The session need not be shown what the write has replaced.
+    /// Removes the versions that this write replaced from the session.
     fn forget_replaced(&mut self, set: &EncodedSet) {
         let Some(session) = &mut self.write.session else { return };
         let replaced = match &self.write.replaces {
@@ -758,14 +755,14 @@ impl Machine for Put {
         self.answered = true;
         self.copies.expire();
         match self.phase {
-            // What the store makes of it may have to be handed over.
+            // Wait for the store: the result may be a hint that needs handoff.
             Phase::Applying { .. } => Progress::Waiting,
             Phase::Replicating(_) => self.finish(turn),
             Phase::CheckingClock(_) | Phase::Recalling(_) | Phase::Searching => Progress::Done,
         }
     }
 
-    /// The other owners were read for something to delete. "Nothing" is certain only if every one of them said so.
+    /// Handles the result of the search for a value to delete. "Nothing to delete" needs a complete read.
     fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         let (is_found, is_complete, got) = match response {
             Response::Get(done) => (done.is_found(), done.complete, done.owners),
@@ -805,7 +802,7 @@ impl Machine for Put {
                 self.give_up(turn);
                 match self.is_owner(turn) {
                     true => self.finish(turn),
-                    // What the own store is holding for the owners has to be handed over, however late it is applied.
+                    // Wait for the store: the hint needs handoff, however late it is applied.
                     false => Progress::Waiting,
                 }
             }
@@ -836,7 +833,7 @@ fn dot_of(found: Found) -> Dot {
     }
 }
 
-/// Why the own store changed nothing.
+/// Converts the local store's refusal into a client error.
 fn refusal_of(reason: StoreRefusal) -> RequestError {
     match reason {
         StoreRefusal::Overloaded { retry_after_ms } => RequestError::Overloaded { retry_after_ms },
@@ -860,13 +857,14 @@ fn refusal_of(reason: StoreRefusal) -> RequestError {
     }
 }
 
-/// A clock that covers exactly the write and what it replaced, if there is one.
+/// A vector clock that covers exactly the write and the versions that it replaced, if such a clock exists.
 ///
-/// A clock counts the first n dots of each actor; it cannot say "the 1st and the 3rd". If the actor has minted a dot since the client
-/// read, every clock that covers the new dot also covers that one, which the client has not seen, and its next put would erase it. Then
-/// there is no context, and the client has to read.
+/// A clock covers the first n dots of each actor, and cannot express "the 1st and the 3rd". If the actor has minted another dot since the
+/// client's read, any clock that covers the new dot also covers that unseen one. The client's next put would then erase it. In that case
+/// there is no context, and the client must read again.
 ///
-/// An open upload has none, because a put with it would end the upload. Of one that has ended its client knows all events.
+/// An open upload has no context, because a put with it would end the upload. A completed upload has no gap, because its client knows all
+/// of its dots.
 fn exact_context(
     replaces: &Replaces,
     dot: Dot,
@@ -879,7 +877,7 @@ fn exact_context(
     }
     let is_large = version.is_some_and(|version| version.manifest().is_some());
     let seen = match replaces {
-        // What was written during an upload stays beside it.
+        // Values written during an upload remain as its siblings.
         Replaces::Latest if is_large && set.values().count() > 1 => return None,
         Replaces::Latest => return Some(set.visible_clock()),
         Replaces::Context { context: clock } => clock,

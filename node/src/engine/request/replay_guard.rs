@@ -1,19 +1,18 @@
-//! What a node remembers of requests that peers pass on to it: which it has heard, and which are too old to begin.
+//! Rejects forwarded requests that are duplicates or too old.
 //!
-//! # Second copies
-//! A message may arrive twice. Most do no harm; a forwarded write would be coordinated twice, and if its first copy was refused, the client
-//! would be told that nothing was applied while the second one applies it. So the last requests are remembered by sender and token, and a
-//! second copy has no effect.
+//! # Duplicates
+//! A message may arrive twice, which is harmless for most messages. But a forwarded write would be coordinated twice: the client could get
+//! "not applied" from the first copy while the second applies it. So a node remembers recent requests by sender and token, and ignores
+//! duplicates.
 //!
-//! # Old writes
-//! Whoever takes part in a reclaim round says that what it had under way has ended, and what it sent before that is refused. A node that
-//! neither owns a key nor stands in for an owner does not take part, and may still pass on a write to that key. If such a message
-//! arrives after the round, nobody knows any more that the operation was applied, repeated elsewhere, and deleted: it would bring back
-//! what was deleted, or replace what came later.
+//! # Delayed writes
+//! Tombstone GC fences off old messages from a key's owners and fallbacks. Other nodes do not take part in GC, but can forward writes to
+//! the key. Suppose such a write is delayed, retried elsewhere, deleted, and its tombstone removed. If the original arrived then, it would
+//! resurrect the value or overwrite a newer one.
 //!
-//! So a forwarded write carries the last stamp that its receiver gave the sender. A stamp is the receiver's own time, which bounds the age
-//! of the message whatever the sender's clock says. A write with an old stamp is not begun but answered with a new one, and the sender passes it on
-//! again if its client still waits. Tombstones rest for longer than a write with a valid stamp can take.
+//! So a forwarded write carries the latest *stamp* that the sender got from the receiver. A stamp is a reading of the receiver's clock, so
+//! it bounds the message's age regardless of the sender's clock. The receiver answers an expired stamp with a new one, and the sender
+//! resends the write if its client is still waiting. The tombstone grace period is longer than a write with a valid stamp can take.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -27,7 +26,7 @@ use crate::engine::planted::Planted;
 use crate::engine::random_number;
 use crate::limits;
 
-/// The forwarded requests that were heard last.
+/// The most recently received forwarded requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Heard {
     known: BTreeSet<(NodeId, u64)>,
@@ -35,7 +34,7 @@ pub(crate) struct Heard {
 }
 
 impl Heard {
-    /// Notes a request. False if it was heard before.
+    /// Records a request. Returns false for a duplicate.
     pub(crate) fn first_time(&mut self, from: NodeId, token: u64) -> bool {
         if !self.known.insert((from, token)) {
             return false;
@@ -50,17 +49,17 @@ impl Heard {
     }
 }
 
-/// The stamps that a node gives.
+/// Issues and validates this node's stamps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stamps {
-    /// A random number of this process: stamps of another one are as good as none.
+    /// A random offset per process, which invalidates the stamps of earlier processes.
     first: u64,
     latest: u64,
     valid_ms: u64,
 }
 
 impl Stamps {
-    /// Without reclaim rounds every stamp is good.
+    /// Without tombstone GC, stamps never expire.
     pub(crate) fn new(seed: u64, options: &EngineOptions) -> Stamps {
         let first = random_number(seed, "stamps");
         let is_asked_for =
@@ -69,17 +68,15 @@ impl Stamps {
         Stamps { first, latest: first, valid_ms }
     }
 
-    /// Time passes.
     pub(crate) fn pass(&mut self, now: Now) {
         self.latest = self.first.wrapping_add(now.mono_ns / NS_PER_MS);
     }
 
-    /// The stamp of now.
     pub(crate) fn latest(&self) -> u64 {
         self.latest
     }
 
-    /// Whether a request with this stamp may be begun.
+    /// Whether a request with this stamp may start.
     pub(crate) fn admits(&self, request: &Request, stamp: u64) -> bool {
         !request.is_write() || self.latest.wrapping_sub(stamp) <= self.valid_ms
     }

@@ -1,24 +1,23 @@
-//! What a client is shown of a record, by the merge rule of its bucket.
+//! Resolves a record into the client's result by the bucket's merge rule: siblings, last write wins, or a CRDT.
 //!
-//! An expired version reads as deleted, and that is all: it stays live for merging, and its bytes are removed only by a round in
-//! which every owner's clock agrees. The time is that of most nodes (`clocks.rs`), so one wrong clock hides nothing, and a wrong majority can
-//! hide a value but not destroy it.
+//! An expired version reads as deleted, but still takes part in merges. Only tombstone GC removes it, once it has expired by every owner's
+//! clock. Reads use cluster time (`cluster/clocks.rs`). So one wrong clock hides nothing, and a wrong majority can hide a value but not
+//! destroy it.
 
 use kvorum_protocol::limits as bounds;
 use kvorum_protocol::mergeable::{Joined, State, remembering, stamped};
 use kvorum_protocol::message::{GetValue, LimitKind, MergeRule, RequestError};
 use kvorum_protocol::{About, Dot, EncodedSet, Found, OperationId, Version, VersionSet};
 
-/// What a get replies.
+/// The result of a get.
 pub(crate) enum Shown {
     /// Values as clients wrote them: siblings, or the one that won.
     Values(Vec<GetValue>),
-    /// A value that merges by itself.
+    /// The value of a CRDT.
     Merged(Option<Joined>),
 }
 
 impl Shown {
-    /// Whether there is anything.
     pub(crate) fn is_found(&self) -> bool {
         match self {
             Shown::Values(values) => !values.is_empty(),
@@ -27,10 +26,10 @@ impl Shown {
     }
 }
 
-/// What a get shows of a record.
+/// Resolves a record for a get.
 ///
 /// # Errors
-/// A mergeable value that is none, or that is too large for a reply.
+/// The CRDT state is invalid, or too large for a reply.
 pub(crate) fn shown(
     set: Option<&EncodedSet>,
     rule: MergeRule,
@@ -59,10 +58,10 @@ pub(crate) fn shown(
     })
 }
 
-/// What another cluster needs to hold the same: the join of mergeable states, and the winner with its stamp.
+/// Resolves a record for export: the joined CRDT state, or the last write with its timestamp.
 ///
 /// # Errors
-/// A mergeable value that is none.
+/// The CRDT state is invalid.
 pub(crate) fn stored(
     set: Option<&EncodedSet>,
     rule: MergeRule,
@@ -93,7 +92,7 @@ pub(crate) fn finds(set: &VersionSet, rule: MergeRule, wall_ms: u64) -> bool {
     }
 }
 
-/// How a record knows an operation. A mergeable value remembers more of them than the version that holds it.
+/// Finds an operation in a record. A CRDT's state remembers more operation ids than its version does.
 pub(crate) fn find_operation(
     set: &VersionSet,
     rule: MergeRule,
@@ -103,7 +102,7 @@ pub(crate) fn find_operation(
     set.find_operation(operation).or_else(|| in_state().map(|by| Found::Superseded { by }))
 }
 
-/// What the reply to an operation says of the value: of a counter, what it is now.
+/// A counter's current value, for the reply to an operation. `None` under other rules.
 pub(crate) fn counter_value(set: &VersionSet, rule: MergeRule) -> Option<Joined> {
     match rule {
         MergeRule::Counter => Some(State::of(set).ok()??.shown()),
@@ -111,7 +110,7 @@ pub(crate) fn counter_value(set: &VersionSet, rule: MergeRule) -> Option<Joined>
     }
 }
 
-/// The value that won. When it has expired no other takes its place: they have lost.
+/// The last write. If it has expired, the older writes do not reappear.
 fn winner(set: &VersionSet, wall_ms: u64) -> Option<GetValue> {
     let (dot, stamped, version) = stamped::winner(set)?;
     let (expires_at_ms, about) = (version.expires_at_ms, version.about.clone());

@@ -1,23 +1,25 @@
-//! A write that is begun again in another epoch after it may have been applied in the last one.
+//! Corrects the response of a write that an epoch change restarted after it may have been applied.
 //!
-//! A retry says "not applied" of itself alone, and leaves it to the client to remember the attempts before. Of this attempt the client knows
-//! nothing: it has sent the write once. So a refusal becomes "unknown" here. And where the first beginning had minted without
-//! being sure that no earlier attempt had, the reply still says so, though the second one finds that dot at once.
+//! The write restarts as a retry, for which "not applied" refers to the latest attempt only. But the client sent the write once, and does
+//! not know about the first attempt. So a refusal is changed to "outcome unknown".
+//!
+//! If the first attempt minted its dot without a conclusive retry lookup, the response still reports that, although the second attempt
+//! finds the dot at once.
 
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{Request, RequestError, Response};
 
 use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
 
-/// A request that is begun again.
+/// A request to restart in a new epoch.
 pub(crate) struct Again {
     pub(crate) request: Request,
     pub(crate) deadline_ns: u64,
-    /// As in the reply to a write, of what was done so far.
+    /// False if an attempt so far minted a dot without a conclusive retry lookup.
     pub(crate) retry_checked: bool,
 }
 
-/// See the module's page.
+/// Runs the retry as a sub-request, and corrects its response.
 #[derive(Clone)]
 pub(crate) struct Resumed {
     /// None once it has begun.

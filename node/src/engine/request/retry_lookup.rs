@@ -1,17 +1,16 @@
-//! Whether a retried write was applied before.
+//! Makes retries idempotent: looks up whether an earlier attempt of a write was applied.
 //!
-//! Every version remembers the operation that made it, and some that it replaced. So the coordinator of a retry looks for the operation's
-//! id: first in its own record, then in those of the other owners, and in those of the fallbacks, which may have taken the first
-//! attempt in an owner's place. If it is anywhere, the write took effect, and the record that knows it is replicated instead of a second
-//! dot.
+//! Every version stores its operation id, and some ids of the versions that it replaced. The coordinator of a retry searches its local
+//! record first, and then those of the other owners and the fallbacks. If it finds the id, it replicates that record instead of minting a
+//! second dot.
 //!
-//! "Not found" is certain only if all of them answered, no list of ids was full, and no hint was handed over between their answers (`get.rs`).
-//! Otherwise the write is minted all the same, because one slow owner must not stop everybody, and the reply says that it could not be
-//! checked. Two dots of one operation become one version when they meet in a merge.
+//! "Not found" is certain only if all nodes replied, no list of ids was full, and no hint was delivered between the replies (see `get.rs`).
+//! Otherwise the write still proceeds, so that one slow owner does not block it, and the response says that the check was incomplete. Two
+//! dots of one operation collapse into one version when they are merged.
 //!
-//! Silent nodes are not waited for: a retry usually comes because the first coordinator has just died.
+//! The lookup does not wait for silent nodes, because the usual reason for a retry is that the first coordinator has just died.
 //!
-//! In the same way whoever is to end an upload that it does not know gets the record of it.
+//! A coordinator also uses this lookup when it must end an upload that it has no record of.
 
 use kvorum_protocol::message::{MergeRule, OwnerCause, RequestError};
 use kvorum_protocol::{Actor, Dot, EncodedSet, Found, OperationId, RecordKey, Space, VersionSet};
@@ -27,20 +26,20 @@ use crate::engine::request::resolve::find_operation;
 use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage};
 
-/// What is known so far.
+/// The result so far.
 pub(crate) enum Recalled {
     /// Answers are outstanding.
     Searching,
-    /// A record knows it: the operation took effect.
+    /// A record contains the operation, so it took effect.
     Found {
-        /// Everything that was heard of the key.
+        /// The merge of all records received.
         set: EncodedSet,
-        /// How it stands in it.
+        /// Whether the operation's version is live, deleted or superseded.
         found: Found,
     },
-    /// Nobody who answered knows it.
+    /// No record received contains the operation.
     NotFound {
-        /// Nobody else can know it.
+        /// No other record can contain it either.
         certain: bool,
     },
 }
@@ -50,7 +49,7 @@ pub(crate) enum Recalled {
 pub(crate) enum Sought {
     /// An operation, in a bucket of this rule.
     Operation(OperationId, MergeRule),
-    /// An upload, whatever became of it.
+    /// An upload in any state.
     Upload(Actor),
 }
 
@@ -74,13 +73,13 @@ pub(crate) struct Recall {
     deadline_ns: u64,
     owners: Owners,
     answers: Quorum,
-    /// The merge of what was heard.
+    /// The merge of all records received.
     heard: VersionSet,
-    /// A record that does not know the operation has forgotten others.
+    /// A record's list of operation ids is full, so this id may have been evicted.
     has_full_list: bool,
     /// A hint may have been handed over between two answers.
     may_hide: bool,
-    /// The own record was read, and the other nodes are asked.
+    /// The local record was read, and the other nodes are asked.
     is_own_read: bool,
     /// When the search began, in monotonic nanoseconds.
     asked_ns: u64,
@@ -89,7 +88,7 @@ pub(crate) struct Recall {
 }
 
 impl Recall {
-    /// Reads the own record. The search may take half of the time that is left; the write needs the other half.
+    /// Reads the local record. The search may take half of the time that is left; the write needs the other half.
     pub(crate) fn start(
         turn: &mut Turn<'_>,
         place: &Place,
@@ -121,13 +120,13 @@ impl Recall {
         recall
     }
 
-    /// The record in which a node would have the key.
+    /// The key under which a node stores the record: as a replica or as a hint.
     fn record_at(&self, node: NodeId) -> RecordKey {
         let is_owner = self.owners.contains(&node);
         self.key.clone().in_space(if is_owner { Space::Owned } else { Space::Hinted })
     }
 
-    /// The own record was read, or could not be. If it does not know the operation, the other nodes are asked.
+    /// Handles the local read. If the operation is not found there, asks the other nodes.
     pub(crate) fn hear_own(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Recalled {
         if std::mem::replace(&mut self.is_own_read, true) {
             return Recalled::Searching;
@@ -160,14 +159,14 @@ impl Recall {
         self.verdict()
     }
 
-    /// A peer has answered. If it is a fallback, what it handed over meanwhile may be where nobody has looked.
+    /// Notes whether a replying fallback may have delivered the record to an owner that was already read.
     pub(crate) fn note_handovers(&mut self, turn: &Turn<'_>, node: NodeId) {
         self.may_hide |= !self.owners.contains(&node)
             && self.answers.awaits(node)
             && turn.peers.may_have_handed_over_after(node, self.asked_ns);
     }
 
-    /// A node said what it holds.
+    /// Handles one node's read result.
     pub(crate) fn hear(
         &mut self,
         node: NodeId,
@@ -178,19 +177,19 @@ impl Recall {
             FetchOutcome::Held { set } => {
                 self.heard.merge_into(&set);
                 if let Some(found) = self.sought.find(&set) {
-                    // The merge may be more than one record can be. Then this node's own set will do.
+                    // If the merge exceeds the limits of a record, the replying node's record is sufficient.
                     let set = EncodedSet::bounded(&self.heard).unwrap_or(set);
                     return Recalled::Found { set, found };
                 }
                 let is_operation = matches!(self.sought, Sought::Operation(..));
                 self.has_full_list |= is_operation && set.operation_ids_full();
                 match refilling {
-                    // The record may have come after the loss of one that knew the operation.
+                    // The node may have lost an earlier record that contained the operation.
                     true => self.answers.fail(node, OwnerCause::Refilling),
                     false => self.answers.count(node),
                 }
             }
-            // Nobody asked for a digest.
+            // No digest was requested.
             FetchOutcome::Digest { .. } => self.answers.fail(node, OwnerCause::Damaged),
             FetchOutcome::Absent if refilling => self.answers.fail(node, OwnerCause::Refilling),
             FetchOutcome::Absent => self.answers.count(node),
@@ -200,13 +199,13 @@ impl Recall {
         self.verdict()
     }
 
-    /// A node will not answer.
+    /// Stops waiting for a node.
     pub(crate) fn lose(&mut self, node: NodeId, cause: OwnerCause) -> Recalled {
         self.answers.fail(node, cause);
         self.verdict()
     }
 
-    /// The alarm has rung: silent nodes are not waited for, and nobody is after half of the time.
+    /// Handles the timer: stops waiting for silent nodes, and for all nodes halfway to the deadline.
     pub(crate) fn lose_patience(&mut self, turn: &mut Turn<'_>) -> Recalled {
         if turn.now.mono_ns >= self.until_ns {
             return Recalled::NotFound { certain: false };
@@ -215,7 +214,7 @@ impl Recall {
         self.pass_over_silent(turn)
     }
 
-    /// The error for want of nodes that would have to say that they know nothing.
+    /// The error for a lookup with too few replies to be certain.
     pub(crate) fn unavailable(&self) -> RequestError {
         let (needed, got) = (small(self.answers.needed()), small(self.answers.got()));
         RequestError::Unavailable { needed, got, causes: self.answers.failures() }

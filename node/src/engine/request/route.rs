@@ -1,8 +1,8 @@
-//! Admission: a request is checked before anything happens, and gets its machine.
+//! Validates a request, and routes it to the machine that coordinates or forwards it.
 //!
-//! Whatever can be known to be wrong is found here: a bucket that does not exist, a request that its merge rule does not take, a quorum out of
-//! range, a value too large, a context that this cluster has not sealed for this key. A request refused here has changed nothing and cost nobody
-//! a message. Of a retried write that is said of this attempt only, because the one before may have been applied.
+//! Validation rejects unknown buckets, requests that do not fit the bucket's merge rule, quorums out of range, oversized values, and
+//! contexts that this cluster did not seal for this key. A request that is refused here has changed nothing and sent no message. For a
+//! retried write, that holds for this attempt only.
 
 use std::sync::Arc;
 
@@ -36,16 +36,16 @@ use crate::engine::sync::repair::RepairKey;
 use crate::engine::sync::repair::partition::{RepairPartition, RepairRange};
 use crate::limits;
 
-/// A request, and what it brings from where it came from.
+/// An incoming request with its forwarding state.
 pub(crate) struct Arrival {
     pub(crate) request: Request,
-    /// How often it has been passed on.
+    /// How often it has been forwarded.
     pub(crate) hops: u8,
-    /// The deadline of whoever passed it on; the request's own counts if there is none.
+    /// The deadline of the forwarding node or parent machine, if there is one.
     pub(crate) deadline_ns: Option<u64>,
 }
 
-/// What the engine knows when it admits a request.
+/// The read-only engine state that validation and routing need.
 pub(crate) struct Desk<'a> {
     pub(crate) now: Now,
     pub(crate) me: NodeId,
@@ -72,7 +72,7 @@ impl Desk<'_> {
         self.view.fallbacks(place.key.class, place.key.partition)
     }
 
-    /// The machine that carries a request, here or by passing it on.
+    /// Validates a request, and creates the machine that coordinates or forwards it.
     pub(crate) fn admit(&self, arrival: Arrival) -> Result<Box<dyn Machine>, RequestError> {
         let deadline_ns = self.deadline_ns(&arrival)?;
         let Arrival { request, hops, .. } = arrival;
@@ -109,15 +109,15 @@ impl Desk<'_> {
             }
             Request::Cluster(ask) => return Ok(Box::new(Status::new(ask, deadline_ns))),
             Request::Change(order) => return self.order(order, deadline_ns),
-            // Cluster facts are the runtime's business.
+            // The runtime handles requests for cluster metadata.
             _ => return Err(invalid(ArgumentKind::UnknownRequest)),
         };
         self.carry(task, request, hops, deadline_ns)
     }
 
-    /// An owner coordinates whatever reaches it, also if another one stands before it in the preference list: sending the request there
-    /// would add a hop, and would hang if that owner died a moment ago. A fallback coordinates if no owner can be reached, or if none of
-    /// them says anything. Any other node passes the request on.
+    /// Chooses the coordinator. Any owner coordinates, even if it is not first in the preference list: forwarding would add a hop, and
+    /// would hang if the first owner had just died. A fallback coordinates if all owners are down or silent. Any other node forwards the
+    /// request.
     fn carry(
         &self,
         task: Task,
@@ -165,9 +165,8 @@ impl Desk<'_> {
         Ok(Box::new(Forward::new(relay, deadline_ns, small(needed), (owners, fallbacks))))
     }
 
-    /// A request of a session. The session says only what it has seen; what follows for quorums is decided here. In a strict
-    /// session reads are strict and meet every write that as many owners hold as the bucket's w, whatever r the request asks for. A write
-    /// for which the token has no room is replicated so that such reads meet it.
+    /// Derives the quorums for a request in a session. In a strict session, reads are strict, and R is raised to intersect the bucket's W.
+    /// If the token has no room to list a write, the write needs at least the bucket's W among owners, so that such reads find it.
     fn in_session(
         &self,
         token: SessionToken,
@@ -229,7 +228,7 @@ impl Desk<'_> {
                 let wall_ms = self.clocks.stamp_ms(self.now);
                 Change::Stamped(Box::new(Stamping { bytes, wall_ms, expires_at_ms }))
             }
-            // A put would replace what operations that it never saw have made of the value.
+            // A put would overwrite the effects of CRDT operations that it has not seen.
             MergeRule::Counter | MergeRule::Set | MergeRule::Map | MergeRule::Register => {
                 return Err(invalid(ArgumentKind::Rule));
             }
@@ -239,7 +238,7 @@ impl Desk<'_> {
         Ok(Write { about, ..write })
     }
 
-    /// What is known about a value that is written now.
+    /// Validates a value's metadata, and sets its write time if there is none.
     fn about(&self, about: &About) -> Result<About, RequestError> {
         if !about.is_valid() {
             return Err(invalid(ArgumentKind::About));
@@ -251,7 +250,7 @@ impl Desk<'_> {
         Ok(About { written_ms, ..about.clone() })
     }
 
-    /// When a value expires that is written now.
+    /// The expiry time of a value that is written now.
     fn expires_at_ms(
         &self,
         settings: &BucketSettings,
@@ -269,7 +268,7 @@ impl Desk<'_> {
         Ok(expires_at_ms.or_else(after_ttl))
     }
 
-    /// Under other rules than siblings a value is part of what the store computes, and has to be in the record.
+    /// Uploads need the siblings rule. Under other rules the store computes with the value, so it must be inside the record.
     fn check_begin(&self, begin: &BeginUpload) -> Result<Write, RequestError> {
         let place = self.view.place(&begin.bucket, &begin.key)?;
         let settings = self.view.bucket(&begin.bucket)?;
@@ -284,7 +283,7 @@ impl Desk<'_> {
         self.check_write(place, &Replaces::Nothing, change, &begin.options)
     }
 
-    /// The parts were looked at where the request came in.
+    /// The gateway node has already checked the parts.
     fn check_finish(&self, finish: &FinishUpload) -> Result<Write, RequestError> {
         let place = self.view.place(&finish.bucket, &finish.key)?;
         let expiry = (finish.expires_at_ms, finish.ttl_ms);
@@ -292,7 +291,7 @@ impl Desk<'_> {
         let expires_at_ms = self.expires_at_ms(settings, expiry, &finish.options)?;
         let (upload, manifest) = (finish.upload, Manifest { parts: finish.parts.clone() });
         let change = Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms }));
-        // The upload knows when it was begun.
+        // By default, the write time is the start of the upload, which the record already has.
         let about = About { written_ms: finish.about.written_ms, ..self.about(&finish.about)? };
         let write = self.check_write(place, &finish.replaces, change, &finish.options)?;
         Ok(Write { about, ..write })
@@ -430,7 +429,7 @@ impl Desk<'_> {
         check_batch(batch.keys.len())
     }
 
-    /// The repair of a key is passed on to an owner. That of a partition only begins at one, because it comes in steps that belong together.
+    /// A key repair is forwarded to an owner. A partition repair must be sent to an owner directly, because its steps belong together.
     fn repair(
         &self,
         repair: Repair,
@@ -465,7 +464,7 @@ impl Desk<'_> {
         }
     }
 
-    /// The earlier of the request's own deadline and that of whoever passed it on.
+    /// The earlier of the request's own deadline and the inherited one.
     fn deadline_ns(&self, arrival: &Arrival) -> Result<u64, RequestError> {
         let options = arrival.request.options().ok_or(invalid(ArgumentKind::UnknownRequest))?;
         if !(1..=bounds::DEADLINE_MAX_MS).contains(&options.deadline_ms) {
@@ -484,12 +483,12 @@ impl Desk<'_> {
 struct Quorums {
     r: usize,
     w: usize,
-    /// Copies that the bucket's writes wait for unless they say otherwise.
+    /// The bucket's default W.
     bucket_w: usize,
 }
 
-/// What a request asks for must be possible. A bucket's own setting may ask for more owners than the cluster has members; then its requests
-/// are unavailable.
+/// Resolves R and W. A request's own values must be within 1..=N. A bucket's defaults may exceed the cluster's size, which makes its
+/// requests fail as unavailable.
 fn quorums(
     settings: &BucketSettings,
     options: &RequestOptions,

@@ -1,8 +1,8 @@
-//! The session of a request for one key, at the request's coordinator.
+//! Session guarantees (read your writes, monotonic reads) for a single-key request.
 //!
-//! The session's token lists versions that some owner may lack. A get has to show them, or what replaced them. A write adds its
-//! own, unless every owner has it durably. In a healthy cluster the last owner answers a moment after the quorum, so a reply in a session
-//! waits that moment for it, and the token stays empty.
+//! The session token lists the versions that the client has seen and that some owner may lack. A get must return these versions or their
+//! successors. A write adds its version, unless it is durable on every owner. In a healthy cluster the last owner replies just after the
+//! quorum, so the coordinator waits briefly for it, and the token stays empty.
 
 use kvorum_protocol::message::Response;
 use kvorum_protocol::{Clock, Dot, EncodedSet, Session};
@@ -26,12 +26,12 @@ impl KeySession {
         KeySession { session, key, patience_ns: None }
     }
 
-    /// Whether so many versions can be listed beside those of other keys.
+    /// Whether the token has room for this many versions of the key.
     pub(crate) fn has_room(&self, versions: usize) -> bool {
         self.session.has_room(versions.saturating_sub(self.session.of(self.key).count()))
     }
 
-    /// Whether an owner has to answer, because what all owners hold is not listed.
+    /// Whether at least one owner must reply, because the token omits versions that all owners hold.
     pub(crate) fn needs_owner(&self) -> bool {
         self.session.needs_owner()
     }
@@ -52,12 +52,12 @@ impl KeySession {
         lingers
     }
 
-    /// Versions of the key need not be listed any more.
+    /// Removes the key's matching versions from the token.
     pub(crate) fn forget(&mut self, is_done: impl Fn(Dot) -> bool) {
         self.session.forget(self.key, is_done);
     }
 
-    /// The session has written `dot`, which left `set`. It is listed unless every owner has it.
+    /// Records the write `dot`, which produced `set`. The token lists it unless every owner has it.
     pub(crate) fn wrote(
         &mut self,
         turn: &Turn<'_>,
@@ -73,7 +73,7 @@ impl KeySession {
         }
     }
 
-    /// The session has read this. It is listed unless every owner holds it, or every later read is strict and finds it.
+    /// Records a read. The token lists its versions unless every owner has them, or all later reads are strict and will find them.
     pub(crate) fn read(&mut self, merged: Option<&EncodedSet>, is_everywhere: bool, strict: bool) {
         self.forget(|_| true);
         let is_met = is_everywhere || strict && self.session.is_strict();
@@ -84,7 +84,7 @@ impl KeySession {
         }
     }
 
-    /// The reply, with the token that the session goes on with.
+    /// Wraps a response with the updated token.
     pub(crate) fn answer(&self, response: Response) -> Response {
         Response::InSession { session: self.session.token(), response: Box::new(response) }
     }

@@ -1,15 +1,15 @@
-//! The durable copies of one write: at its owners, and at fallbacks in their place.
+//! Sloppy quorum: counts the durable copies of a write on its owners, and on the fallbacks that replace missing owners.
 //!
-//! Each node counts once. A fallback's copy counts only if the fallback was *called in*, and never in a strict request. Fallbacks are called in
-//! in the order of the layout, one for each missing owner. If there are fewer fallbacks, the first one stands in for the remaining owners, too.
-//! One that refuses, or is silent for long, is replaced by the next; if it answers after all, it counts.
+//! Each node counts once. A fallback counts only if the coordinator assigned it to an owner, and never for a strict write. Fallbacks are
+//! assigned in preference order, one per missing owner. If there are too few, the first also stores the hints for the remaining owners. A
+//! fallback that refuses or stays silent is replaced by the next, but still counts if it acknowledges later.
 //!
-//! A fallback counts only for owners for whom it has said that it holds the write. What it said before it was asked to hold the write for one
-//! more owner says nothing about that one. So each request names all owners that it stands in for, and the answer says for how many it does.
+//! An acknowledgement covers only the owners that were assigned when its request was sent. So each request lists all of the fallback's
+//! owners, and the reply says how many it covers.
 //!
-//! While two layouts serve, a fallback counts in the rows of the one owner that it stands in for, and never for a second one.
+//! While two layouts are active, a fallback counts in the replica sets of one owner that it replaces, and never for a second owner.
 //!
-//! The caller decides which owners are missing. An owner that answers after all counts as well: the write then has one copy more.
+//! The caller decides which owners are missing. A missing owner that acknowledges later still counts.
 
 use kvorum_protocol::message::{OwnerCause, OwnerFailure};
 use kvorum_ring::NodeId;
@@ -17,17 +17,17 @@ use smallvec::SmallVec;
 
 use crate::engine::cluster::quorum::{Owners, Quorum};
 
-/// A fallback that was called in.
+/// A fallback that was asked to store a hint.
 #[derive(Clone, Debug)]
 struct StandIn {
     node: NodeId,
-    /// The owners that it was asked to stand in for, in the order in which it was.
+    /// The owners that it replaces, in the order of assignment.
     targets: Owners,
-    /// For how many of them, from the first on, it holds the write durably.
+    /// The hint is durable for the first `held` targets.
     held: usize,
-    /// Why it will not hold it for the others.
+    /// Why it failed for the remaining targets.
     failed: Option<OwnerCause>,
-    /// It was waited for long enough.
+    /// It has been silent for so long that another fallback may replace it.
     is_overdue: bool,
 }
 
@@ -43,13 +43,13 @@ impl StandIn {
         place.is_some_and(|place| place < self.held || self.failed.is_none() && !self.is_overdue)
     }
 
-    /// It holds the write for so many of its owners; a release that does not say for how many does so for the first at least.
+    /// Records an acknowledgement for `held_for` targets. An older release sends 0, which counts for the first target.
     fn hold(&mut self, held_for: usize) {
         self.held = self.held.max(held_for.clamp(1, self.targets.len()));
         self.is_overdue = false;
     }
 
-    /// It refused to hold the write for so many; 0 for however many they are. What it is asked since then it may take.
+    /// Records the refusal of a request for `held_for` targets; 0 stands for any request. The refusal of a superseded request is ignored.
     fn fail(&mut self, held_for: usize, cause: OwnerCause) {
         if self.is_awaited() && (held_for == 0 || held_for >= self.targets.len()) {
             self.failed = Some(cause);
@@ -62,11 +62,11 @@ impl StandIn {
 struct Fallbacks {
     untried: Owners,
     called: Vec<StandIn>,
-    /// The coordinator, if it is one of them: it holds the write for all owners.
+    /// Set if the coordinator is a fallback, whose hint is for all owners. The inner value is the local write's result, once known.
     own: Option<Option<Result<(), OwnerCause>>>,
 }
 
-/// See the module's page.
+/// The sloppy quorum of one write.
 #[derive(Clone, Debug)]
 pub(crate) struct Copies {
     owners: Quorum,
@@ -79,12 +79,12 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
-    /// No copies yet, of a write that this node coordinates as an owner.
+    /// For a coordinator that is an owner.
     pub(crate) fn new(owners: Quorum, sloppy: bool) -> Copies {
         Copies { owners, sloppy, fallbacks: None, counts_twice: false }
     }
 
-    /// The same for a coordinator that is one of the `fallbacks`.
+    /// For a coordinator that is one of the `fallbacks`.
     pub(crate) fn at_fallback(owners: Quorum, me: NodeId, fallbacks: Owners) -> Copies {
         let mut copies = Copies::new(owners, true);
         let untried = fallbacks.into_iter().filter(|node| *node != me).collect();
@@ -98,29 +98,28 @@ impl Copies {
         self.owners.needed()
     }
 
-    /// The owners and where they stand.
     pub(crate) fn owners(&self) -> &Quorum {
         &self.owners
     }
 
-    /// Owners that have it.
+    /// The number of owners with a durable copy.
     pub(crate) fn at_owners(&self) -> usize {
         self.owners.counted().len()
     }
 
-    /// Fallbacks that have it, each in the place of an owner that has not. One that stood in for an owner which has it by now
-    /// is no copy more: it forgets its own as soon as it hears of that.
+    /// The number of fallbacks that hold a copy in place of an owner. A fallback stops counting once its owner has the write, because
+    /// handoff will soon delete the hint.
     pub(crate) fn at_fallbacks(&self) -> usize {
         self.stood_in_for().len()
     }
 
-    /// The owners in whose places those are.
+    /// The missing owners that fallbacks cover, one per fallback.
     fn stood_in_for(&self) -> Owners {
         let mut taken = Owners::new();
         let Some(fallbacks) = &self.fallbacks else { return taken };
         let mut missing = self.owners.missing();
         missing.sort_by_key(|owner| std::cmp::Reverse(self.owners.sets_of(*owner)));
-        // Who holds it for few is counted for those first, and leaves the others to who holds it for more.
+        // Match the fallbacks with the fewest targets first, since the others have more choice.
         let mut called: SmallVec<[&StandIn; 3]> = fallbacks.called.iter().collect();
         called.sort_by_key(|one| one.held);
         let own = (fallbacks.own == Some(Some(Ok(())))).then_some(&missing[..]);
@@ -151,7 +150,7 @@ impl Copies {
         self.sloppy
     }
 
-    /// Whether as many owners have it as it waits for copies.
+    /// Whether the owners alone have reached W.
     pub(crate) fn has_enough_owners(&self) -> bool {
         self.owners.is_reached()
     }
@@ -161,7 +160,7 @@ impl Copies {
         self.owners.is_reachable()
     }
 
-    /// Whether it could still get enough, where `fallbacks` may be called in.
+    /// Whether W can still be reached with this many more fallbacks.
     pub(crate) fn could_reach(&self, fallbacks: usize) -> bool {
         let own = self
             .fallbacks
@@ -172,14 +171,14 @@ impl Copies {
             || self.sloppy && self.owners.possible() + own + fallbacks >= self.needed()
     }
 
-    /// Whether nobody is awaited any more.
+    /// Whether no reply is pending.
     pub(crate) fn is_settled(&self) -> bool {
         let Some(fallbacks) = &self.fallbacks else { return self.owners.is_settled() };
         let is_awaited = fallbacks.called.iter().any(StandIn::is_awaited);
         self.owners.is_settled() && !is_awaited && fallbacks.own != Some(None)
     }
 
-    /// This node has it durably.
+    /// Counts the local copy as durable.
     pub(crate) fn count_own(&mut self, me: NodeId) {
         self.owners.count(me);
         if let Some(Fallbacks { own: Some(own), .. }) = self.fallbacks.as_deref_mut() {
@@ -187,7 +186,7 @@ impl Copies {
         }
     }
 
-    /// A node has it durably: as an owner, or as a fallback for `held_for` of the owners that it was asked to hold it for.
+    /// Counts a peer's copy as durable. For a fallback, `held_for` is the number of targets in its reply.
     pub(crate) fn count(&mut self, node: NodeId, held_for: u8) {
         self.owners.count(node);
         if let Some(stand_in) = self.called_mut(node) {
@@ -195,7 +194,7 @@ impl Copies {
         }
     }
 
-    /// A node will not have it, or not in time; of a fallback that refuses, with `held_for` as above, or else 0.
+    /// Records a refusal or timeout. `held_for` is the number of targets in a fallback's refusal, and 0 otherwise.
     pub(crate) fn fail(&mut self, node: NodeId, held_for: u8, cause: OwnerCause) {
         self.owners.fail(node, cause);
         if let Some(stand_in) = self.called_mut(node) {
@@ -203,7 +202,7 @@ impl Copies {
         }
     }
 
-    /// Fallbacks that have not answered by now were waited for long enough.
+    /// Marks all pending fallbacks as overdue.
     pub(crate) fn lose_patience(&mut self) {
         let called = self.fallbacks.iter_mut().flat_map(|fallbacks| &mut fallbacks.called);
         called.filter(|one| one.is_awaited()).for_each(|one| one.is_overdue = true);
@@ -213,7 +212,7 @@ impl Copies {
         self.fallbacks.as_mut()?.called.iter_mut().find(|one| one.node == node)
     }
 
-    /// Time is up: whoever is still awaited is late.
+    /// Marks all pending nodes as timed out.
     pub(crate) fn expire(&mut self) {
         self.owners.expire();
         let Some(fallbacks) = &mut self.fallbacks else { return };
@@ -225,7 +224,7 @@ impl Copies {
         }
     }
 
-    /// Why each node that was given up was.
+    /// The failed nodes with their causes.
     pub(crate) fn failures(&self) -> Vec<OwnerFailure> {
         let mut failures = self.owners.failures();
         let called = self.fallbacks.iter().flat_map(|fallbacks| &fallbacks.called);
@@ -235,8 +234,8 @@ impl Copies {
         failures
     }
 
-    /// Calls fallbacks in for those of the `missed` owners that nobody stands in for, and says who is to hold it for whom: for all
-    /// whom it stands in for by now. `all` are the fallbacks of the key.
+    /// Assigns fallbacks to the `missed` owners that have none. Returns each fallback to contact, with all of its targets. `all` gives the
+    /// key's fallbacks.
     pub(crate) fn call_in(
         &mut self,
         missed: &[NodeId],

@@ -1,9 +1,9 @@
-//! `kv key why`: collects what all owners and fallbacks of a key know about it.
+//! `kv key why`: collects a report on a key from each of its owners and fallbacks.
 //!
-//! The coordinator ([`Why`]) asks each of them, itself included. Each reads its store, its hash tree and its memory of events
-//! ([`OwnTestimony`]), and replies ([`Explain`]). A node that does not answer in time is named as silent.
+//! The coordinator ([`Why`]) asks each of them, including itself. Each node reads its store, its Merkle tree and its event log
+//! ([`OwnTestimony`]), and replies ([`Explain`]). A node that does not reply in time is listed as silent.
 //!
-//! Nothing is changed, no value is sent, and nothing is concluded here: the client does that with `kvorum_protocol::explain`.
+//! The request changes nothing and transfers no values. The client interprets the reports with `kvorum_protocol::explain`.
 
 use kvorum_antientropy::leaf_of;
 use kvorum_protocol::message::{
@@ -24,7 +24,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::replica::{cause_of, refusal_of};
 use crate::peer_message::PeerMessage;
 
-/// A question at its coordinator.
+/// The coordinator, which collects the reports.
 #[derive(Clone)]
 pub(crate) struct Why {
     key: RecordKey,
@@ -125,7 +125,7 @@ impl Machine for Why {
         match message {
             PeerMessage::Explained { testimony, .. } if self.awaited.contains(&from) => {
                 self.awaited.retain(|node| *node != from);
-                // A node can testify only for itself.
+                // A node may report only on itself.
                 self.testimonies.push(Testimony { node: from, ..*testimony });
             }
             PeerMessage::NotExplained { reason, .. } => self.fail(from, cause_of(reason)),
@@ -201,12 +201,12 @@ impl Machine for Explain {
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        // It sets no alarm: the store answers every request.
+        // It sets no timer: the store answers every request.
         Progress::Waiting
     }
 }
 
-/// What this node knows about a key: what its store answers, and the events that the engine remembers.
+/// Builds this node's report on a key from the store and the event log.
 #[derive(Clone)]
 struct OwnTestimony {
     key: RecordKey,
@@ -266,7 +266,7 @@ impl OwnTestimony {
         self.awaited == 0
     }
 
-    /// The testimony, with how this node has seen the `others`.
+    /// The finished report, including the recent history of the peers in `others`.
     fn testimony(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
         let Remembered { events, remembers_ms, up_ms } = turn.remembered(self.hash);
         let others = others.iter().filter(|node| **node != turn.me);

@@ -1,16 +1,15 @@
-//! Exchange (anti-entropy): two owners of the same partitions compare what they hold, and repair the keys that differ.
+//! Anti-entropy: two replicas compare Merkle trees and exchange the records that differ. One such comparison is an *exchange*.
 //!
-//! Of each pair of owners the one with the lower id starts the exchanges, one for each class. [`PeerExchange`] drives
-//! [`kvorum_antientropy::Exchange`]: it compares the hash trees of the partitions that both own, then the keys below the leaves that
-//! differ. The peer answers each question from its store (`answer.rs`). [`PairRepair`] repairs one key: each owner merges what it
-//! lacks.
+//! In each pair of owners, the node with the lower id initiates, once per replication class. [`PeerExchange`] drives
+//! [`kvorum_antientropy::Exchange`], which compares the trees of the shared partitions, and then the keys under the leaves that differ. The
+//! peer replies from its store (`anti_entropy/answer.rs`). [`PairRepair`] synchronises one key in both directions.
 //!
-//! - **When** ([`Exchanges`]): at an interval that grows with the number of such pairs; sooner after an exchange that found something or
-//!   was broken off, and when the peer comes up.
-//! - **No difference is repaired twice.** A node compares a partition in detail with one other owner at a time. A third owner is
-//!   refused as busy, and skips the partition.
-//! - **Limits.** One exchange for each peer and class, one partition at a time in each, and a number of repairs in flight for the whole
-//!   node. A slow or silent peer delays only its own exchange.
+//! - **Schedule** ([`Exchanges`]). The interval grows with the number of pairs. It is shorter when the peer has just come up, and after an
+//!   exchange that found differences or was aborted.
+//! - **No duplicate work.** A node compares a partition in detail with one peer at a time. A third owner gets "busy" and skips the
+//!   partition.
+//! - **Limits.** There is one exchange per peer and class, which handles one partition at a time. Key repairs have a node-wide concurrency
+//!   limit. A slow or silent peer delays only its own exchange.
 
 pub(crate) mod answer;
 
@@ -62,7 +61,7 @@ struct ExchangeTime {
     is_running: bool,
 }
 
-/// A peer compares a partition with this node in detail.
+/// A peer's temporary exclusive right to compare a partition with this node in detail.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     partition: ClassPartition,
@@ -72,7 +71,7 @@ struct Claim {
 /// The state that all exchanges of this node share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Exchanges {
-    /// Milliseconds between two exchanges of owners that hold the same; 0 for no exchanges.
+    /// The interval between exchanges of replicas that are in sync. 0 disables anti-entropy.
     every_ms: u64,
     is_paused: bool,
     /// When the exchanges with each peer are due.
@@ -87,7 +86,7 @@ pub(crate) struct Exchanges {
     repairing: BTreeSet<RecordKey>,
     /// When the next exchange is due.
     next_ns: Option<u64>,
-    /// The partitions that each peer and this node both own: kept, because every question needs them.
+    /// A cache of the partitions shared with each peer, which every request needs.
     shared: BTreeMap<(NodeId, ClassId), Arc<[PartitionId]>>,
 }
 
@@ -128,7 +127,7 @@ impl Exchanges {
         self.update_next();
     }
 
-    /// When [`Exchanges::take_due`] has something to give, in monotonic nanoseconds.
+    /// When the next exchange is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self) -> Option<u64> {
         self.next_ns
     }
@@ -157,7 +156,7 @@ impl Exchanges {
         stretched_ms(self.every_ms, of_class.filter(|(_, shared)| !shared.is_empty()).count())
     }
 
-    /// Starts no exchange from now on, or does so again.
+    /// Pauses or resumes the start of new exchanges.
     pub(crate) fn pause(&mut self, paused: bool) {
         self.is_paused = paused;
         self.update_next();
@@ -168,7 +167,7 @@ impl Exchanges {
         self.next_ns = waiting.map(|time| time.next_ns).min();
     }
 
-    /// An exchange that is due, and counts as running from now on.
+    /// Returns an exchange that is due, and marks it as running.
     pub(crate) fn take_due(&mut self, now: Now) -> Option<(NodeId, ClassId)> {
         if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
             return None;
@@ -256,13 +255,13 @@ impl Exchanges {
         others.any(|(_, claim)| claim.partition == partition && claim.until_ns > now.mono_ns)
     }
 
-    /// A peer repairs keys of the partition that it has compared.
+    /// Extends a peer's claim while it repairs the partition's keys.
     pub(crate) fn renew(&mut self, now: Now, peer: NodeId) {
         let until_ns = now.after_ms(limits::EXCHANGE_SILENCE_MS);
         self.claims.entry(peer).and_modify(|claim| claim.until_ns = until_ns);
     }
 
-    /// A peer compares no partition in detail any more.
+    /// Releases a peer's claim.
     pub(crate) fn release(&mut self, peer: NodeId) {
         self.claims.remove(&peer);
     }
@@ -297,7 +296,7 @@ fn shared_partitions(
     view.layout().partitions().partitions().filter(is_shared).collect()
 }
 
-/// Identifies the hash trees and the layout of a node. Two owners compare their records only if both have the same.
+/// A hash of the Merkle tree key and the layout. Two owners compare records only if their scopes are equal.
 pub(crate) fn scope(view: &ClusterView) -> u64 {
     let key = LeafKey::derived_from(&view.context_keys.current).id();
     let layout = view.layout().name();
@@ -334,7 +333,6 @@ pub(crate) fn list_live(page: ContentsPage) -> (Vec<Listed>, KeyHash) {
     (live.collect(), through)
 }
 
-/// How far an exchange is.
 #[derive(Clone)]
 enum ExchangePhase {
     /// The store or the peer was asked.
@@ -440,7 +438,7 @@ impl PeerExchange {
         Progress::Waiting
     }
 
-    /// Starts as many repairs as may be in flight, and continues after the last.
+    /// Starts repairs up to the concurrency limit. After the last one, continues the comparison.
     fn repair_more(&mut self, turn: &mut Turn<'_>) -> Progress {
         let ExchangePhase::Repairing { keys, in_flight } = &mut self.phase else {
             return Progress::Waiting;
@@ -451,8 +449,8 @@ impl PeerExchange {
                 return self.end(turn, false);
             }
         }
-        // The peer's credit applies, and so does the limit of this node. One repair may always start, or an exchange would never
-        // continue that finds the whole limit used by others.
+        // Both the peer's credit and this node's limit apply. One repair may always start, or an exchange would stall for good when others
+        // use up the limit.
         let most = turn.shrink.size(limits::EXCHANGE_REPAIRS).min(turn.peers.credit(self.peer));
         while *in_flight == 0 || turn.exchanges.may_repair() && *in_flight < most {
             if keys.is_empty() {
@@ -567,7 +565,7 @@ impl Machine for PeerExchange {
     }
 
     fn carries_records(&self) -> bool {
-        // Its repairs do.
+        // Only its child machines hold records.
         false
     }
 
@@ -583,16 +581,15 @@ impl Machine for PeerExchange {
     }
 }
 
-/// How far the repair of a key is.
 #[derive(Clone)]
 enum PairPhase {
-    /// The own record is being read.
+    /// The local record is being read.
     Reading,
-    /// The peer was sent the clock of this record. Its answer brings what is lacking here, and says whether it lacks anything.
+    /// The peer was sent the local vector clock. It replies with any versions that are missing here, and says whether it lacks any.
     Offered(Option<EncodedSet>),
-    /// What was lacking here is being merged. The peer gets the result if it `wants` it.
+    /// The peer's record is being merged. The peer gets the result if it `wants` it.
     Taking { wants: bool },
-    /// What each lacked is not durable there yet.
+    /// Waiting for the merges to become durable.
     Syncing { awaits_store: bool, awaits_peer: bool },
 }
 
@@ -637,7 +634,7 @@ impl PairRepair {
         self.fail(turn)
     }
 
-    /// The own record was read. There is none, or none that can be read, if `held` is `None`.
+    /// Offers the local record to the peer. `held` is `None` if the record is absent or unreadable.
     fn offer(&mut self, turn: &mut Turn<'_>, held: Option<EncodedSet>) -> Progress {
         if self.is_lacking {
             // It may have been deleted since it was listed.
@@ -651,7 +648,7 @@ impl PairRepair {
         Progress::Waiting
     }
 
-    /// Sends the peer what it lacks, and ends when nothing is to become durable.
+    /// Sends `set` to the peer if there is one. Ends the repair if no write is pending.
     fn give(
         &mut self,
         turn: &mut Turn<'_>,

@@ -1,14 +1,13 @@
-//! Healing of damaged records: the store reports a record that it cannot read, and the engine replaces it by the merge of what the
-//! other owners hold.
+//! Corruption repair: replaces an unreadable record with the merge of the other replicas. Task kinds and metrics call it *healing*.
 //!
-//! An acknowledged write may have been in the damaged record and at one other owner. So the record counts as damaged until *every*
-//! other owner has answered: the answer of a third one alone could hide that write. What some of them hold is merged at once all the
-//! same, as one more copy. An owner whose own record is damaged, or that lost its log, has answered. One that cannot be reached, or
-//! cannot read its record at the moment, is asked again.
+//! An acknowledged write may have been stored only in the damaged record and on one other owner. So the record counts as damaged until
+//! *every* other owner has replied. Partial results are still merged at once, as an extra copy. A reply counts even if that owner's record
+//! is damaged or its log was lost. An owner that is unreachable or has a transient read error is asked again later.
 //!
-//! If no owner holds anything, the fallbacks are asked for hints, and then the owners again: what is handed over meanwhile is found there.
-//! A record that nobody holds stays damaged. Its writes were acknowledged here, perhaps by this owner alone, so it must not count as
-//! absent. That holds of a tombstone which the others have reclaimed, too. The next write of the key ends it; a delete finds nothing to delete.
+//! If no owner has a record, the fallbacks are read, and then the owners again in case a hint was delivered in between. If no node has a
+//! record, it stays damaged: this owner may have had the only copy of an acknowledged write, so the key must not read as absent. That also
+//! applies to a tombstone that the others have already removed. The next write of the key clears the damage; a delete finds nothing to
+//! delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +26,7 @@ use crate::limits;
 use crate::peer_message::PeerMessage;
 
 impl Engine {
-    /// The store found damage. Hints are not healed: no owner holds a copy of them.
+    /// Queues a damaged record for repair. Hints are not repaired, because the owners have no copy of them.
     pub(crate) fn hear_damage(&mut self, now: Now, notice: &DamageNotice) {
         match notice {
             DamageNotice::Record { key, .. } | DamageNotice::Doubt { key } => {
@@ -52,10 +51,9 @@ impl Engine {
     }
 }
 
-/// How far the healing of a record is.
 #[derive(Clone)]
 enum HealPhase {
-    /// It waits for a step of background work.
+    /// Waiting for the background scheduler.
     Waiting,
     /// Other nodes are being asked.
     Asking { asked: Asked, nodes: Quorum, holdings: Holdings },
@@ -68,7 +66,7 @@ enum HealPhase {
     },
 }
 
-/// Who is asked, in this order.
+/// The groups of nodes to read, in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asked {
     Owners,
@@ -76,7 +74,7 @@ enum Asked {
     OwnersAgain,
 }
 
-/// One attempt to heal a record.
+/// One attempt to repair a record.
 #[derive(Clone)]
 struct HealRecord {
     key: RecordKey,
@@ -94,7 +92,7 @@ impl HealRecord {
 
     /// Asks the other owners, if the scheduler allows it.
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // A former owner removes it. Healed, it might come back behind the handover.
+        // A former owner removes the record instead. A repair could recreate it after the handover.
         if !turn.view.owners(self.key.class, self.key.partition).contains(&turn.me) {
             return self.end(turn, HealOutcome::Hopeless);
         }
@@ -123,7 +121,7 @@ impl HealRecord {
         self.write(turn)
     }
 
-    /// Writes the merge once nobody is awaited any more.
+    /// Writes the merged record once no reply is pending.
     fn write(&mut self, turn: &mut Turn<'_>) -> Progress {
         let HealPhase::Asking { asked, nodes, holdings } = &self.phase else {
             return Progress::Waiting;
@@ -145,7 +143,7 @@ impl HealRecord {
         }
         let write = match (holdings.merged().cloned(), is_complete) {
             (None, false) => return self.end(turn, HealOutcome::Unfinished),
-            // The record is healed by what was written here since it was damaged, if anything was.
+            // This clears the damage only if the key was written here since it was damaged.
             (None, true) => StoreWrite::Heal { set: EncodedSet::new(&VersionSet::empty()) },
             (Some(set), false) => StoreWrite::Merge { set },
             (Some(set), true) => StoreWrite::Heal { set },
@@ -217,25 +215,25 @@ impl Machine for HealRecord {
     }
 }
 
-/// How an attempt to heal a record ended.
+/// The result of one attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HealOutcome {
     /// The merge of all other owners is durable here.
     Healed,
-    /// Another attempt would change nothing: nobody has a record, or this node is no owner any more.
+    /// Retrying is useless: no node has a record, or this node is no longer an owner.
     Hopeless,
     /// A node did not answer, or the store refused the write.
     Unfinished,
 }
 
-/// A damaged record.
+/// The retry state of a damaged record.
 #[derive(Clone, Copy, Debug)]
 struct DamagedRecord {
     /// The pause after the next unfinished attempt.
     pause_ms: u64,
     /// When the next attempt is due; `None` while one is running.
     due_ns: Option<u64>,
-    /// The store reported it again during the attempt, so there may be a record that can be healed.
+    /// The store reported it again during the attempt, so another attempt may succeed.
     is_reported_again: bool,
 }
 
@@ -297,7 +295,7 @@ impl DamagedRecords {
         self.due.first().map(|(due_ns, _)| *due_ns).filter(|_| has_room)
     }
 
-    /// The next record for which an attempt is due, and counts as running from now on.
+    /// Returns a record whose attempt is due, and marks the attempt as running.
     pub(crate) fn take_due(&mut self, now: Now) -> Option<RecordKey> {
         self.next_ns().filter(|next_ns| *next_ns <= now.mono_ns)?;
         let (_, key) = self.due.pop_first()?;
@@ -367,7 +365,7 @@ mod tests {
             records.end(now, &key, HealOutcome::Hopeless);
         }
         assert_eq!(records.len(), 1);
-        // What is said to be damaged once more while it is asked for may be there by now.
+        // A record that is reported again during an attempt gets another attempt.
         records.add(now, &taken[0]);
         records.end(now, &taken[0], HealOutcome::Hopeless);
         assert_eq!(records.take_due(now).as_ref(), Some(&taken[0]));

@@ -1,22 +1,20 @@
-//! Hint delivery: a fallback writes each of its hints to the owner that it is for, and then deletes it here.
+//! Hinted handoff: a fallback delivers each hint to its owner, and then deletes the local copy.
 //!
-//! A hint is the copy of a write that a fallback holds for an owner that lacked it. Delivery to an owner starts when the owner comes
-//! up, when a hint for it is stored here, and when a damaged hint can be read again. Hints are on disk, so a restart resumes their
-//! delivery.
+//! A hint is a copy of a write that a fallback stores for an owner that missed it. Delivery starts when the owner comes up, when a hint for
+//! it is stored, and when a damaged hint becomes readable. Hints are on disk, so delivery resumes after a restart.
 //!
 //! ```text
 //!   OwnerDelivery   lists the hints for one owner, a page at a time in the order of their keys
 //!     └─ HintDelivery   for each: read it, send it, wait until it is durable at the owner, delete it here
 //! ```
 //!
-//! The owner limits how many deliveries are in flight: each of its answers carries a credit. The scheduler (`pace.rs`) limits how many
-//! start in a second. After a pass over the list that delivered something comes another one, because hints may have been added behind
-//! it. Delivery ends with a pass that finds nothing.
+//! The owner limits the concurrent deliveries with a credit in each reply. The scheduler (`kernel/pace.rs`) limits their rate. Passes over
+//! the list repeat until one finds nothing, because new hints may be added behind the cursor.
 //!
-//! - **A hint fails** because of its record: it stays in the list, and the others are delivered. A later pass tries it again, after a
-//!   pause that doubles until something is delivered. A record that cannot be read leaves the list until the store can read it.
-//! - **The owner fails**: it is full, overloaded or silent. Then the hint that it refused is sent again after each pause, and nothing
-//!   else until it is durable there. New hints do not shorten this pause. They shorten the pause after a hint that failed.
+//! - **If one record fails**, it stays in the list and the others are delivered. A later pass retries it, with exponential backoff until
+//!   any delivery succeeds. An unreadable record leaves the list until the store can read it. New hints shorten this pause.
+//! - **If the owner is full, overloaded or silent**, only the refused hint is retried, with backoff, until it is durable there. New hints
+//!   do not shorten this pause.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -54,12 +52,12 @@ impl Engine {
     }
 }
 
-/// What is known of the list of hints.
+/// The state of the listing of hints.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum HintList {
     /// The store is reading a page.
     Reading,
-    /// There are more hints behind the page.
+    /// More hints follow this page.
     More,
     /// The page is the last one.
     Ended,
@@ -124,7 +122,7 @@ impl OwnerDelivery {
         self.pause_ms = (self.pause_ms * 2).min(limits::DELIVERY_REST_LONGEST_MS);
     }
 
-    /// Starts as many deliveries as the owner takes now.
+    /// Starts as many deliveries as the owner's credit allows.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.scheduler.is_paused(TaskKind::Hints) || !turn.reaches(self.target) {
             // Deliveries in flight end by themselves.
@@ -239,7 +237,7 @@ impl Machine for OwnerDelivery {
     }
 
     fn carries_records(&self) -> bool {
-        // Its deliveries do.
+        // Only its child machines hold records.
         false
     }
 
@@ -257,7 +255,6 @@ impl Machine for OwnerDelivery {
     }
 }
 
-/// How far the delivery of a hint is.
 #[derive(Clone)]
 enum DeliveryPhase {
     Reading,
@@ -285,7 +282,7 @@ impl HintDelivery {
             return turn.finish(UNAVAILABLE);
         }
         if !turn.view.owns(self.target, self.key.class, self.key.partition) {
-            // It goes to the owners of today.
+            // The target is no longer an owner. Rebalancing sends the hint to the current owners.
             turn.strays.write(self).look_soon(turn.now);
             return turn.finish(ChildOutcome::Failed);
         }
@@ -303,8 +300,8 @@ impl HintDelivery {
         Progress::Waiting
     }
 
-    /// The owner has it durably. Until then this may be the only copy. What was merged into the hint since it was sent stays, and is
-    /// delivered later.
+    /// Deletes the hint once it is durable at the owner; until then it may be the only copy. Versions that were merged into the hint after
+    /// it was sent remain for a later delivery.
     fn delete(&mut self, turn: &mut Turn<'_>, set: EncodedSet) {
         self.phase = DeliveryPhase::Deleting;
         turn.peers.write(self).hand_over();

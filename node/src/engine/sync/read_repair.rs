@@ -1,4 +1,6 @@
-//! What each owner holds of a key, as far as it said, and the merge of it all.
+//! Read repair: merges the replicas' records of a key, and writes the result back to the stale replicas.
+//!
+//! A get feeds each reply into [`Holdings`] and calls [`Holdings::repair`]. Manual repair and corruption repair use the same merge.
 
 use kvorum_protocol::message::{OwnerCause, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, VersionSet};
@@ -9,7 +11,7 @@ use crate::engine::replica::cause_of;
 use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage};
 
-/// What one owner holds.
+/// One owner's record.
 #[derive(Clone)]
 pub(crate) enum Holding {
     Nothing,
@@ -18,10 +20,10 @@ pub(crate) enum Holding {
 }
 
 impl Holding {
-    /// Whether the owner lacks something of the merge.
+    /// Whether this replica is stale compared with `merged`.
     ///
-    /// A bare tombstone is nothing that an owner without a record lacks. It may have reclaimed that very tombstone, and would get it
-    /// back with every repair.
+    /// An absent record is not stale compared with a tombstone. The owner may have garbage-collected that tombstone, and every repair would
+    /// bring it back.
     pub(crate) fn is_behind(&self, merged: &EncodedSet) -> bool {
         match self {
             Holding::Nothing => !merged.is_tombstone(),
@@ -31,7 +33,7 @@ impl Holding {
     }
 }
 
-/// See the module's page.
+/// The records that the owners of a key have returned, and their merge.
 #[derive(Clone, Default)]
 pub(crate) struct Holdings {
     answers: Vec<(NodeId, Holding)>,
@@ -65,10 +67,10 @@ impl Holdings {
         Ok(())
     }
 
-    /// A fallback holds this set.
+    /// Merges a record without tracking its sender, as for a fallback.
     ///
     /// # Errors
-    /// As above.
+    /// The merge would not fit into one record.
     pub(crate) fn adds(&mut self, set: &EncodedSet) -> Result<(), OwnerCause> {
         self.merged = Some(match &self.merged {
             None => set.clone(),
@@ -90,7 +92,7 @@ impl Holdings {
         self.answers.push((node, Holding::Damaged));
     }
 
-    /// An owner holds what it was sent. Told once for each owner: a second time would undo what [`Holdings::repair`] noted since.
+    /// Records that an owner has stored `given`. Call this once per owner: a second call would undo a later [`Holdings::repair`].
     pub(crate) fn was_given(&mut self, node: NodeId, given: &EncodedSet) {
         self.answers.retain(|(owner, _)| *owner != node);
         self.answers.push((node, Holding::Set(given.clone())));
@@ -105,7 +107,7 @@ impl Holdings {
         self.answers.iter().all(|(_, holding)| holds_all(holding))
     }
 
-    /// The merge; `None` when nobody has a record.
+    /// The merge; `None` if no node has a record.
     pub(crate) fn merged(&self) -> Option<&EncodedSet> {
         self.merged.as_ref()
     }
@@ -127,8 +129,8 @@ impl Holdings {
         self.merged.as_ref().is_some_and(|merged| finds(merged))
     }
 
-    /// Read repair: sends the merge to every owner that is behind. Nobody waits for the answers, and nobody is sent the same merge
-    /// twice. A repair has a deadline of its own, because the last answer may come at the deadline of the get.
+    /// Sends the merged record to every stale owner, at most once per merge, without waiting for replies. The repair has its own deadline,
+    /// because the last reply may arrive at the get's deadline.
     pub(crate) fn repair(&mut self, turn: &mut Turn<'_>, key: &RecordKey) {
         let Some(merged) = &self.merged else { return };
         let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
@@ -142,7 +144,7 @@ impl Holdings {
     }
 }
 
-/// Has one owner, which may be this node, merge a set.
+/// Sends a record to an owner to merge. The owner may be this node.
 pub(crate) fn give(
     turn: &mut Turn<'_>,
     node: NodeId,

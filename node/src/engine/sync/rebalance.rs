@@ -1,17 +1,20 @@
-//! Handing over: a node gives what it should not hold to all owners, and removes it when each has it durably.
+//! Rebalancing: after a layout change, a node hands over the records that no longer belong on it.
 //!
-//! A *stray* is a record of a partition that the node does not own, or a hint that it is no fallback for, or that is for somebody who is no
-//! owner. Owners usually have a former owner's records already. But one may have been wiped after it had copied, and a write that was
-//! not acknowledged in time may be here alone. So nothing is removed unasked.
+//! Data moves in two phases, which `epochs.rs` sequences. First the new owners stream their partitions from the old owners (`rebuild.rs`).
+//! Then, in this module, each node removes its *misplaced* records once they are durable on all owners.
+//!
+//! A record is misplaced if this node does not own its partition. A hint is misplaced if this node is no longer a fallback, or its target
+//! is no longer an owner. The owners usually have these records already, but they are always asked: one may have been wiped since it
+//! copied, and an unacknowledged write may exist only here.
 //!
 //! ```text
-//!   Pass          goes through all hints, then through the partitions that this node does not own, a page at a time
-//!     ├─ OfferAnswer   at each owner: which records of the page does it lack?
-//!     └─ Handing       sends one record to those who lack it, and removes it here if it has not changed
+//!   HandoverPass        scans all hints, then the partitions that this node does not own, a page at a time
+//!     ├─ OfferAnswer      on each owner: reports which records of the page it lacks
+//!     └─ RecordHandover   sends one record to those owners, and removes it here if it has not changed
 //! ```
 //!
-//! A pass begins when no machine of an earlier epoch is left that could still write. One that leaves nothing behind ends the node's duty
-//! of handing over; any other is repeated.
+//! A pass starts once no machine of an earlier epoch can still write. Passes repeat until one leaves nothing behind, which completes this
+//! node's part of the phase.
 
 mod offer;
 mod pass;
@@ -24,23 +27,23 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::sync::rebalance::pass::Pass;
 use crate::limits;
 
-/// When this node looks for strays.
+/// Schedules the handover passes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Strays {
     /// In monotonic nanoseconds.
     due_ns: Option<u64>,
     is_running: bool,
-    /// Partitions that this node has owned: those that the pass has left empty, and all.
+    /// How many formerly owned partitions the pass has finished, and their total number.
     progress: (u64, u64),
 }
 
 impl Strays {
-    /// There may be strays.
+    /// Schedules a pass now.
     pub(crate) fn look(&mut self, now: Now) {
         self.look_at(now.mono_ns);
     }
 
-    /// The same where more of them are likely to follow.
+    /// Schedules a pass after a short delay, because more misplaced records are likely to follow.
     pub(crate) fn look_soon(&mut self, now: Now) {
         self.due_ns.get_or_insert(now.after_ms(limits::STRAYS_SOON_MS));
     }
@@ -58,7 +61,7 @@ impl Strays {
         self.progress
     }
 
-    /// A pass has ended. One that has left something is repeated at `again_ns`.
+    /// Ends a pass. `again_ns` schedules another one if records remain.
     fn end(&mut self, again_ns: Option<u64>) {
         self.is_running = false;
         self.due_ns = again_ns.or(self.due_ns);

@@ -1,33 +1,33 @@
-//! Reading everything that other nodes hold of some partitions. A node does so for two reasons.
+//! Rebuild and streaming: a node fetches whole partitions from other nodes. Task kinds, metrics and the store call a rebuild a *refill*.
 //!
-//! - **Refill.** It lost records, and cannot tell which. Until it has read the other owners, its "no record" counts for no quorum, or a
-//!   damaged log would hide acknowledged writes. The store reports the loss, again at every start until the refill has ended.
-//! - **Copying.** A new layout gives it partitions. It reads their old owners, and has done its duty then.
+//! - **Rebuild.** The node has lost records and cannot tell which. Until it has read the other owners, its "no record" counts for no
+//!   quorum, because it could hide acknowledged writes. The store reports the loss at every start until the rebuild is complete.
+//! - **Streaming.** A new layout assigns partitions to the node. Reading their old owners is its part of the copying phase.
 //!
 //! ```text
-//!   RefillWalk     one for each other node (`sources.rs`); its steps are [`kvorum_antientropy::Walk`]
-//!     ├─ RefillPage     at that node: reads a page of records, and returns those that the asking node lacks
-//!     └─ RefillRecord   merges one of them here
-//!   RefillEnd      after the last walk: waits for the disk, and tells the store that its absences count again
+//!   RebuildWalk     scans one source (rebuild/sources.rs), driven by kvorum_antientropy::Walk
+//!     ├─ RebuildPage     on the source: reads a page, and returns the records that the requester lacks
+//!     └─ RebuildRecord   merges one of them here
+//!   RebuildEnd      after the last walk: syncs, and tells the store that "no record" counts again
 //! ```
 //!
-//! *Every* source is read, tombstones included, each at its own pace. The walk with one that is away continues from the same place when
-//! it is back. Each loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A restart begins a
-//! refill anew, too, but transfers only what is still lacking. Copying goes on where it was a few seconds before.
+//! *Every* source is read, tombstones included, each at its own speed. If a source goes down, its walk later resumes at the same position.
+//! Each data loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A process restart also
+//! restarts a rebuild, but only missing records are transferred. Streaming resumes from a checkpoint that is a few seconds old.
 //!
-//! During a refill no exchange runs with an owner whose walk has not ended: it would transfer the same records again.
+//! During a rebuild, anti-entropy with a source waits until its walk has ended, because it would transfer the same records.
 //!
 //! # When a source loses data, all sources are read again
-//! Sources are read at different times. A record can reach a source that was read already, and then disappear from one that was not. So
-//! all walks start over when this node learns that a source may have lost records which it has not read yet:
+//! Sources are read at different times. A record can reach a source that was read already, and then disappear from one that was not. So all
+//! walks start over when this node learns that a source may have lost records which it has not read yet:
 //!
 //! - **The source is declared lost** before its walk has ended.
 //! - **The source is being rebuilt**, and its page is the first one to report that rebuild.
-//! - **The source answers a refill for the first time.** It may have coordinated a write that this node acknowledged before its own loss,
-//!   and dropped its unsynced copy in a crash. It syncs before this answer, so later crashes drop no such write. Copying does not need
+//! - **The source answers a rebuild for the first time.** It may have coordinated a write that this node acknowledged before its own loss,
+//!   and dropped its unsynced copy in a crash. It syncs before this answer, so later crashes drop no such write. Streaming does not need
 //!   this, because the new epoch has ended all earlier writes.
 //!
-//! No node waits for another's rebuild, so two owners can refill from each other. A repeated walk transfers only missing records.
+//! No node waits for another's rebuild, so two owners can rebuild from each other. A repeated walk transfers only missing records.
 
 pub(crate) mod page;
 mod sources;
@@ -63,7 +63,7 @@ impl Engine {
         }
     }
 
-    /// Begins the walks anew, unless they are still for the same purpose.
+    /// Restarts the walks if their [`Purpose`] has changed.
     pub(crate) fn plan_walks(&mut self, now: Now) {
         let (epoch, run) = (&self.view.epoch, self.refill.run);
         let has_to_copy = epoch.target().is_some() && !self.epochs.kept().is_done();
@@ -105,13 +105,13 @@ impl Engine {
         self.refill.begin(now, reason, (sources, walked), &self.peers.all_up());
     }
 
-    /// Reads all sources again from their first partitions. What their answers have reported stays known.
+    /// Reads all sources again from the start, but remembers the rebuilds that they have reported.
     fn repeat_walks(&mut self, now: Now, reason: Reason) {
         let sources = sources(&self.view, self.me, reason, self.options.planted);
         self.refill.begin(now, Some(reason), (sources, &[]), &self.peers.all_up());
     }
 
-    /// Starts the walks that are due, and what follows the last.
+    /// Starts the walks that are due, a checkpoint, or the final sync.
     pub(crate) fn start_refill(&mut self, now: Now) {
         if self.refill.is_outdated {
             self.plan_walks(now);
@@ -142,18 +142,17 @@ impl Engine {
     }
 }
 
-/// What walks are made for. When it changes, they begin anew.
+/// The conditions under which the walks were planned. Any change restarts them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Purpose {
     run: Option<Run>,
-    /// Of the layout by which partitions were assigned.
+    /// Identifies the layout that assigned the partitions.
     scope: u64,
-    /// Of the epoch.
+    /// The epoch at which the current phase began.
     since: u64,
     is_resting: bool,
 }
 
-/// Where the walk with one owner stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum WalkState {
     /// The owner is down.
@@ -165,15 +164,15 @@ enum WalkState {
     Done,
 }
 
-/// The refill from one owner.
+/// The progress with one source.
 #[derive(Clone, Debug)]
 struct OwnerRefill {
     state: WalkState,
-    /// Where the walk resumes after a break. The pages before are here again, and later writes arrive as usual.
+    /// The position at which an interrupted walk resumes. Earlier pages are already merged, and new writes arrive by normal replication.
     walk: Walk,
-    /// Where in the list of its partitions it began.
+    /// The index of the partition at which the walk started.
     first: u32,
-    /// How many were done when it first put one off, and so left that order.
+    /// The number of completed partitions when the walk first postponed one. A checkpoint cannot go beyond this.
     in_order: Option<usize>,
 }
 
@@ -184,7 +183,6 @@ impl OwnerRefill {
     }
 }
 
-/// A walk that is due.
 #[derive(Clone, Debug)]
 struct DueWalk {
     attempt: u64,
@@ -192,11 +190,11 @@ struct DueWalk {
     walk: Walk,
 }
 
-/// The walks of this node, if there are any.
+/// The state of this node's rebuild or streaming.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refill {
     shrink: Shrink,
-    /// Counts the times that they began. Earlier ones end.
+    /// Incremented whenever the walks restart. Walks of earlier attempts then stop.
     attempt: u64,
     /// The run of the store that began with a loss. `None` if it has all its records.
     run: Option<Run>,
@@ -207,11 +205,11 @@ pub(crate) struct Refill {
     answers: BTreeMap<NodeId, Option<u64>>,
     /// A source may have lost records. The walks start over at the end of the engine's turn.
     must_start_over: bool,
-    /// All are complete, and the store is waited for.
+    /// All walks are complete, and the final sync has started.
     is_ending: bool,
-    /// They have ended, and there may be another purpose.
+    /// The walks have ended, so the plan must be checked again.
     is_outdated: bool,
-    /// When it is next kept how far the copying is, in monotonic nanoseconds.
+    /// When the next streaming checkpoint is due, in monotonic nanoseconds.
     bookmark_ns: u64,
 }
 
@@ -229,7 +227,7 @@ impl Refill {
     ) {
         let (count, scope) = (sources.len(), self.purpose.map_or(0, |purpose| purpose.scope));
         let others = sources.into_iter().enumerate().map(|(number, (node, mut places))| {
-            // Each walk begins elsewhere, so that the owners seldom send the same records.
+            // Each walk starts at a different partition, so that sources rarely send the same records.
             let anew = Walked { node, first: (places.len() * number / count) as u32, count: 0 };
             let fits = |it: &&Walked| it.node == node && (it.first as usize) < places.len();
             let Walked { first, count, .. } = *walked.iter().find(fits).unwrap_or(&anew);
@@ -255,7 +253,7 @@ impl Refill {
         !self.is_refilling() || self.answers.contains_key(&source)
     }
 
-    /// A source has sent a page, during a `rebuild` of its own or not. See the module's page.
+    /// Records a source's page, and restarts the walks if the source may have lost data. `rebuild` identifies the source's own rebuild.
     fn note_answer(&mut self, source: NodeId, rebuild: Option<u64>) {
         let is_first = !self.has_answered(source);
         let known = self.answers.entry(source).or_default();
@@ -276,23 +274,22 @@ impl Refill {
         self.run.is_some()
     }
 
-    /// The same, and it is not being told the opposite.
+    /// Whether a rebuild is running and has not reached its final sync.
     pub(crate) fn will_refill(&self) -> bool {
         self.is_refilling() && !self.is_ending
     }
 
-    /// What the walks count as.
+    /// The task kind under which the walks are scheduled.
     pub(crate) fn kind(&self) -> TaskKind {
         if self.is_refilling() { TaskKind::Refills } else { TaskKind::Moves }
     }
 
-    /// Whether records that this owner holds may have been lost here.
+    /// Whether a rebuild has yet to finish reading this source.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
         let owner = self.others.get(&node).filter(|_| self.is_refilling());
         owner.is_some_and(|owner| owner.state != WalkState::Done)
     }
 
-    /// An owner is up.
     pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
         if let Some(OwnerRefill { state: state @ WalkState::Away, .. }) = self.others.get_mut(&node)
         {
@@ -318,7 +315,7 @@ impl Refill {
         due.min()
     }
 
-    /// The next walk that is due, and counts as running from now on.
+    /// Returns a walk that is due, and marks it as running.
     fn take_due(&mut self, now: Now) -> Option<DueWalk> {
         let is_due =
             |state: WalkState| matches!(state, WalkState::Due(at_ns) if at_ns <= now.mono_ns);
@@ -327,21 +324,21 @@ impl Refill {
         Some(DueWalk { attempt: self.attempt, peer: *peer, walk: owner.walk.clone() })
     }
 
-    /// Keeps the place at which a walk resumes.
+    /// Saves the position at which a walk resumes.
     fn save(&mut self, peer: NodeId, walk: &Walk) {
         if let Some(owner) = self.others.get_mut(&peer) {
             owner.walk = walk.clone();
         }
     }
 
-    /// A walk puts a partition off.
+    /// Records that a walk has postponed a partition.
     fn postpone(&mut self, peer: NodeId) {
         if let Some(owner) = self.others.get_mut(&peer) {
             owner.in_order.get_or_insert(owner.walk.done());
         }
     }
 
-    /// How far the copying is, if it is time to keep that.
+    /// The streaming progress, if a checkpoint is due.
     fn take_walked(&mut self, now: Now) -> Option<Vec<Walked>> {
         if self.reason != Some(Reason::Copying) || now.mono_ns < self.bookmark_ns {
             return None;
@@ -361,7 +358,7 @@ impl Refill {
         }
     }
 
-    /// A walk was broken off.
+    /// A walk was interrupted.
     fn break_off(&mut self, now: Now, peer: NodeId, is_up: bool) {
         if let Some(owner) = self.others.get_mut(&peer) {
             owner.state = match is_up {
@@ -383,7 +380,7 @@ impl Refill {
         self.is_ending
     }
 
-    /// The store has everything on its disk, and has ended this run's refill.
+    /// Records that the store has synced, and has ended the rebuild of this run.
     fn end(&mut self, run: Option<Run>) {
         self.run.take_if(|own| Some(*own) == run);
         self.is_outdated = true;
@@ -395,14 +392,14 @@ impl Refill {
         away.map(|(node, owner)| (*node, owner.walk.done(), owner.walk.total()))
     }
 
-    /// Partitions that were read and all that are to be, each counted once for every source.
+    /// Completed and total partitions, counted once per source.
     pub(crate) fn progress(&self) -> (u64, u64) {
         self.others.values().fold((0, 0), |(done, all), owner| {
             (done + owner.done() as u64, all + owner.walk.total() as u64)
         })
     }
 
-    /// Those that a refill has still to read.
+    /// The partitions that a rebuild has yet to read.
     pub(crate) fn left(&self) -> usize {
         let (done, all) = self.progress();
         if self.is_refilling() { (all - done) as usize } else { 0 }
@@ -423,7 +420,7 @@ mod tests {
     const ONE: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    /// A refill from two owners, the first of which can be reached.
+    /// A rebuild from two owners, the first of which can be reached.
     fn refill() -> Refill {
         let places = (0..4).map(|number| (ClassId(0), PartitionId(number)));
         let walk = Walk::new(7, places.collect());

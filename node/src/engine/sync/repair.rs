@@ -1,7 +1,7 @@
-//! Repair of a key that an operator ordered: afterwards all owners that answered hold the same record, durably.
+//! Manual repair of a key (`kv repair`). Afterwards all owners that replied durably hold the same record.
 //!
 //! ```text
-//!   start: read the own record, ask the other owners, and ask the fallbacks for their hints
+//!   start: read the local record, ask the other owners, and ask the fallbacks for their hints
 //!     │
 //!   all have answered, or half of the time has passed: merge
 //!     │
@@ -10,14 +10,13 @@
 //!   it is durable everywhere, or time is up: report what each owner held, and which has the merge now
 //! ```
 //!
-//! Read repair and exchanges find most differences by themselves. A repair is ordered by somebody who doubts that, so it trusts
-//! nothing: it reads every owner instead of comparing trees, and it writes the merge also to owners that answered with the same record,
-//! which may not be durable there yet. An owner that is away is named in the reply.
+//! Read repair and anti-entropy fix most differences automatically. An operator runs a repair when in doubt of them, so it takes no
+//! shortcuts. It reads every owner instead of comparing Merkle trees. It also writes to owners that returned an equal record, because their
+//! copy may not be durable yet. The reply lists unreachable owners.
 //!
-//! Everything is merged, so a repair that is broken off has done a part of the work, and no harm.
+//! Every write is a merge, so an interrupted repair does no harm.
 //!
-//! A reclaim round uses the same machine to confirm a tombstone. `partition.rs` repairs a partition, a page of keys at a time, and
-//! `heal.rs` heals records that were damaged here.
+//! Tombstone GC runs the same machine as a child to confirm a tombstone. `repair/partition.rs` repairs a whole partition.
 
 pub(crate) mod partition;
 
@@ -37,12 +36,11 @@ use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
 use crate::engine::sync::read_repair::{Holding, Holdings, give};
 use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
 
-/// How far the repair of a key is.
 #[derive(Clone)]
 enum KeyPhase {
     /// Owners and fallbacks are being asked.
     Asking,
-    /// The merge is being written. The owners count that have it durably.
+    /// Writing the merged record. The quorum counts durable copies.
     Writing(Quorum),
 }
 
@@ -52,12 +50,12 @@ pub(crate) struct RepairKey {
     place: Place,
     deadline_ns: u64,
     phase: KeyPhase,
-    /// Owners and fallbacks that have answered count.
+    /// The replies to the reads.
     owners: Quorum,
     fallbacks: Quorum,
     holdings: Holdings,
-    /// Set if a reclaim round confirms a tombstone: all owners get it, also those without a record. Values that had expired by this
-    /// time count as deleted.
+    /// Set if the machine is a child of a tombstone GC round. Then even owners without a record get the tombstone, and values that expired
+    /// by this time count as deleted.
     confirms: Option<u64>,
 }
 
@@ -74,7 +72,7 @@ impl RepairKey {
         }
     }
 
-    /// The same for a reclaim round.
+    /// A child machine that confirms a tombstone for a GC round.
     pub(crate) fn confirming(place: Place, deadline_ns: u64, expired_by_ms: u64) -> RepairKey {
         RepairKey { confirms: Some(expired_by_ms), ..RepairKey::new(place, &[], deadline_ns) }
     }
@@ -123,7 +121,7 @@ impl RepairKey {
         }
     }
 
-    /// A node does not do what it was asked last.
+    /// Marks a node as failed in the current phase.
     fn fail(&mut self, node: NodeId, cause: OwnerCause) {
         match &mut self.phase {
             KeyPhase::Writing(copies) => copies.fail(node, cause),
@@ -134,7 +132,7 @@ impl RepairKey {
         }
     }
 
-    /// An owner has the merge durably. One that was given up before still counts as failed.
+    /// Counts a durable copy, unless its owner was already marked as failed.
     fn count(&mut self, node: NodeId) {
         if let KeyPhase::Writing(copies) = &mut self.phase
             && copies.awaits(node)

@@ -1,4 +1,4 @@
-//! A node's part in the reclaim rounds that it or another owner leads: watching, settling, fencing, and removing tombstones.
+//! The participant's side of a tombstone GC round: watch, settle, fence and drop. The leader is a participant too.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ use crate::peer_message::{
     PeerMessage, ReclaimAnswer, ReclaimStep, ReplicaRefusal, Settled, Tombstone,
 };
 
-/// A reclaim round: the node that leads it, and the token of its machine there.
+/// Identifies a round by its leader and the token of the leader's machine.
 pub(crate) type RoundId = (NodeId, u64);
 
 impl Engine {
@@ -79,7 +79,7 @@ impl Engine {
         );
     }
 
-    /// Sends a message of a round, or about epochs, to a node that may be this one.
+    /// Sends a GC or epoch message. A message to this node is handled directly.
     pub(crate) fn send_to_any(&mut self, now: Now, to: NodeId, token: u64, message: PeerMessage) {
         match message {
             message if to != self.me => self.send(to, token, message),
@@ -93,7 +93,7 @@ impl Engine {
         }
     }
 
-    /// Whether a message brings a record, and comes from a machine that had ended before a round fenced it off.
+    /// Whether a message is a write from a machine that a GC round has fenced off.
     pub(crate) fn is_fenced_off(&self, from: NodeId, token: u64, message: &PeerMessage) -> bool {
         let (PeerMessage::Replicate { .. }
         | PeerMessage::Deliver { .. }
@@ -163,7 +163,7 @@ impl Machine for WatchStep {
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        // It sets no alarm: the store answers every request.
+        // It sets no timer: the store answers every request.
         Progress::Waiting
     }
 }
@@ -180,7 +180,7 @@ struct DropStep {
 }
 
 impl DropStep {
-    /// Removes as many at a time as may be in flight. They need no steps of background work: each was confirmed by one.
+    /// Starts removals up to the concurrency limit. They are not throttled, because each tombstone's confirmation already was.
     fn drop_more(&mut self, turn: &mut Turn<'_>) -> Progress {
         let room = turn.shrink.size(limits::RECLAIM_DROPS) - self.in_flight;
         for tombstone in self.tombstones.drain(..room.min(self.tombstones.len())) {
@@ -203,7 +203,7 @@ impl Machine for DropStep {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (me, view, partition) = (turn.me, turn.view, self.partition);
         let (now, rest_ms) = (turn.now, turn.reclaims.rest_ms());
-        // They must have rested for long enough by this node's clock, too.
+        // The grace period must have passed by this node's clock too.
         let has_rested =
             turn.reclaims.write(self).promises.has_rested(now, partition, self.round, rest_ms);
         self.tombstones.retain(|one| {
@@ -214,7 +214,6 @@ impl Machine for DropStep {
         self.drop_more(turn)
     }
 
-    /// A tombstone was removed, or stays.
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         self.in_flight -= 1;
         self.dropped += u32::from(outcome == ChildOutcome::Done);
@@ -289,17 +288,16 @@ struct Watch {
     is_disturbed: bool,
 }
 
-/// What this node has promised to reclaim rounds: to watch partitions, and to refuse messages of machines that have ended.
+/// This node's commitments to GC rounds: the partitions that it watches, and the machines whose writes it rejects.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Promises {
     watches: BTreeMap<(ClassPartition, RoundId), Watch>,
-    /// For each node the processes that have settled, the latest last.
+    /// For each node, one fence per process incarnation, oldest first.
     fences: BTreeMap<NodeId, VecDeque<Settled>>,
 }
 
 impl Promises {
-    /// Starts to watch for a round. Watches end that belong to earlier rounds of the same leader, except for the `others`. A second
-    /// copy of the message changes nothing.
+    /// Starts a watch, and ends those of the leader's earlier rounds except `others`. Duplicate messages change nothing.
     pub(crate) fn watch(
         &mut self,
         now: Now,
@@ -317,14 +315,14 @@ impl Promises {
         self.watches.entry((partition, round)).or_insert(watch);
     }
 
-    /// This node is given a hint.
+    /// Disturbs the watches of a partition, because this node stores a hint for it.
     pub(crate) fn given(&mut self, key: &RecordKey) {
         let partition = (key.class, key.partition);
         let all = (partition, (NodeId(0), 0))..=(partition, (NodeId(u128::MAX), u64::MAX));
         self.watches.range_mut(all).for_each(|(_, watch)| watch.is_disturbed = true);
     }
 
-    /// Records may have been lost here, and confirmed tombstones among them.
+    /// Disturbs all watches, because this node may have lost confirmed tombstones.
     pub(crate) fn lose(&mut self) {
         self.watches.values_mut().for_each(|watch| watch.is_disturbed = true);
     }
@@ -334,12 +332,12 @@ impl Promises {
         self.watches.clear();
     }
 
-    /// Whether a round's watch was not disturbed.
+    /// Whether a round's watch exists and is undisturbed.
     pub(crate) fn is_quiet(&self, partition: ClassPartition, round: RoundId) -> bool {
         self.watches.get(&(partition, round)).is_some_and(|watch| !watch.is_disturbed)
     }
 
-    /// Ends a round's watch. Returns whether it has lasted for so long.
+    /// Ends a round's watch. Returns whether it lasted at least `rest_ms`.
     pub(crate) fn has_rested(
         &mut self,
         now: Now,
@@ -376,14 +374,14 @@ impl Promises {
     }
 }
 
-/// A round that waits until all machines have ended that ran when it asked.
+/// A round that waits for the machines that were running when its settle message arrived.
 #[derive(Clone, Copy, Debug)]
 struct SettleWait {
     round: RoundId,
     /// The numbers of this process's first machine, and of the first that the round does not wait for.
     first: u64,
     before: u64,
-    /// The slots in front of this one hold no machine that is waited for.
+    /// The scan resumes at this slot. Earlier slots hold no machine to wait for.
     slot: usize,
 }
 
@@ -420,11 +418,11 @@ impl SettleQueue {
     }
 }
 
-/// The clocks of the tombstones that were removed here last.
+/// The vector clocks of the tombstones that this node removed most recently.
 ///
-/// A session may list a version that was deleted since, and whose tombstone is gone. An owner without a record cannot tell whether it
-/// removed the tombstone or never had the version, and would have to ask all owners. A version that one of these clocks covers was
-/// deleted on all of them.
+/// A session may list a version that has since been deleted and garbage-collected. An owner without a record cannot tell that from a
+/// version that it never received, and would have to ask all owners. But if one of these clocks covers the version, it was deleted on all
+/// of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReclaimedClocks {
     clocks: BTreeMap<KeyHash, Clock>,
@@ -450,7 +448,7 @@ impl ReclaimedClocks {
         }
     }
 
-    /// Whether a version of the key is known to have been deleted, and its tombstone reclaimed.
+    /// Whether a version of the key is known to have been deleted, and its tombstone removed.
     pub(crate) fn covers(&self, key: KeyHash, dot: Dot) -> bool {
         self.clocks.get(&key).is_some_and(|clock| clock.covers(dot))
     }

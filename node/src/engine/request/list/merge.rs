@@ -1,7 +1,7 @@
 //! Merges the pages of several scans by key.
 //!
-//! The pages end at different keys. A key may be returned only if no unfinished scan can still bring a smaller one, that is, up to the
-//! smallest of their last keys. A scan whose page ends there is continued until there is enough, or everything.
+//! The pages end at different keys. A key is *settled*, and may be returned, once no open scan can produce a smaller one. The scan that is
+//! furthest behind is continued until the result page is full or all scans are complete.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +11,24 @@ use kvorum_store::Wanted;
 use super::page::{Found, Page};
 use crate::peer_message::{PeerEntry, PeerPage};
 
-/// How far a scan is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum State {
     /// Its next page is on its way.
     Asked,
-    /// It has brought a page and has more.
+    /// It has returned a page and has more.
     Paused,
-    /// It has brought everything, or is replaced by others.
+    /// It is complete or has been replaced.
     Closed,
 }
 
 #[derive(Clone)]
 struct Position {
-    /// The last key it brought, or where it began.
+    /// The last key that it returned, or its starting point.
     last: Option<Key>,
     state: State,
 }
 
-/// The keys that scans have brought, and how far each is.
+/// The keys received so far, and the position of each scan.
 #[derive(Clone)]
 pub(super) struct Pages {
     limit: usize,
@@ -46,13 +45,13 @@ impl Pages {
         Pages { limit, wanted, rollup, positions: Vec::new(), entries: BTreeMap::new() }
     }
 
-    /// Forgets what was brought. The scans so far keep their numbers, so that a late answer is not taken for that of a new one.
+    /// Discards the keys. Old scans keep their numbers, so that a late reply is not attributed to a new scan.
     pub(super) fn begin_anew(&mut self, rollup: Rollup) {
         self.entries.clear();
         self.rollup = rollup;
     }
 
-    /// One more scan, asked for its keys behind `after`.
+    /// Adds a scan for the keys that follow `after`.
     pub(super) fn add(&mut self, after: Option<Key>) {
         self.positions.push(Position { last: after, state: State::Asked });
     }
@@ -67,12 +66,11 @@ impl Pages {
         self.positions.get(scan).is_some_and(|position| position.state == State::Asked)
     }
 
-    /// Whether this scan has not brought everything yet.
     pub(super) fn is_open(&self, scan: usize) -> bool {
         self.positions[scan].state != State::Closed
     }
 
-    /// Takes a scan's page. A page that claims to have more without getting any farther would go on for ever, and is the last.
+    /// Adds a scan's page. A page that claims more keys without advancing closes the scan, which would otherwise never end.
     pub(super) fn take(&mut self, scan: usize, page: PeerPage) {
         let position = &mut self.positions[scan];
         let last = page.through.or_else(|| page.entries.last().map(|last| last.key.clone()));
@@ -96,7 +94,7 @@ impl Pages {
         }
     }
 
-    /// Ends a scan, and says how far it was.
+    /// Ends a scan and returns its position.
     pub(super) fn close(&mut self, scan: usize) -> Option<Key> {
         self.positions[scan].state = State::Closed;
         self.positions[scan].last.clone()
@@ -108,12 +106,12 @@ impl Pages {
         (is_enough || self.open().next().is_none()).then(|| self.page())
     }
 
-    /// Whatever is settled by now; more may follow behind it.
+    /// A page of the keys that are settled so far.
     pub(super) fn cut_short(&self) -> Page {
         self.page()
     }
 
-    /// The scans whose next page everybody waits for, and who have not been asked for it yet.
+    /// The paused scans that block the merge.
     pub(super) fn held_up_by(&self) -> Vec<usize> {
         let Some(bound) = self.bound() else { return Vec::new() };
         let holds_up = |position: &Position| {
@@ -140,13 +138,13 @@ impl Pages {
         let next = if entries.len() < self.entries.len() {
             given.or_else(|| self.bound().flatten().cloned())
         } else {
-            // Everything known is given out, so the next page begins where the slowest scan stands.
+            // All received keys are returned, so the next page starts at the slowest scan's position.
             self.bound().flatten().cloned()
         };
         Page { entries, next, rollup: self.rollup.clone() }
     }
 
-    /// The keys up to which nothing more can arrive.
+    /// The keys before which no further key can arrive.
     fn settled(&self) -> impl Iterator<Item = &Found> {
         let bound = self.bound();
         self.entries

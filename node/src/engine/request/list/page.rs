@@ -1,4 +1,4 @@
-//! A page of keys as owners have told them, and what a client gets of it: live keys, and prefixes in the place of their witnesses.
+//! Converts a merged page into the client's response: drops deleted keys, and replaces representative keys with their prefixes.
 
 use kvorum_protocol::message::{
     GetValue, ListDone, ListItem, MergeRule, OpenUpload, RequestError, Response, Uploads,
@@ -9,19 +9,19 @@ use kvorum_ring::PartitionId;
 use crate::engine::kernel::machine::error_of;
 use crate::peer_message::PeerEntry;
 
-/// A key that some owner has live.
+/// A key that is live on at least one owner.
 #[derive(Clone)]
 pub(super) struct Found {
     pub(super) entry: PeerEntry,
-    /// Owners that hold exactly this.
+    /// The number of owners that returned exactly this entry.
     pub(super) agreeing: usize,
 }
 
 impl Found {
-    /// Takes what a get of the key has answered for what it holds.
+    /// Updates the entry from a get's response.
     ///
     /// # Errors
-    /// That of the get. Nothing has changed.
+    /// Returns the get's error, and leaves the entry unchanged.
     pub(super) fn correct(&mut self, response: Response) -> Result<(), RequestError> {
         match response {
             Response::Get(done) => {
@@ -35,23 +35,23 @@ impl Found {
     }
 }
 
-/// Keys in order, with none missing between them but those behind a witness.
+/// Consecutive keys in order. Only the keys after a prefix's representative key are skipped.
 #[derive(Clone)]
 pub(super) struct Page {
     pub(super) entries: Vec<Found>,
-    /// The key behind which the next page begins.
+    /// The next page starts after this key.
     pub(super) next: Option<Key>,
     pub(super) rollup: Rollup,
 }
 
-/// A page shows nothing, and ends at this deleted key, which reads like a prefix. Handed back by a client, it would skip that prefix.
+/// The page is empty and ends at a deleted key that looks like a prefix. As a client's cursor, that key would skip the whole prefix.
 pub(super) struct NoCursor(pub(super) Key);
 
 impl Page {
-    /// Its keys and prefixes.
+    /// The page's keys and prefixes.
     ///
     /// # Errors
-    /// The listing has to go on before a client can be answered.
+    /// The page has no usable cursor, so the listing must continue before it replies.
     pub(super) fn keys(
         self,
         rule: MergeRule,
@@ -63,14 +63,14 @@ impl Page {
             entries.into_iter().map(|found| found.entry)
         {
             if siblings > 0 {
-                // Elsewhere versions that live side by side are one value to whoever reads it.
+                // Under other merge rules, a reader sees concurrent versions as one value.
                 let siblings = if rule == MergeRule::Siblings { siblings } else { 1 };
                 match rollup.prefix_of(&key) {
                     Some(prefix) => prefixes.push(prefix),
                     None => items.push(ListItem { key, siblings, value_bytes }),
                 }
             } else if rollup.witnessed_by(&key).is_some() {
-                // Nobody has looked at the rest of its prefix.
+                // The representative key is deleted, and the rest of its prefix has not been scanned.
                 next = Some(key);
                 break;
             }

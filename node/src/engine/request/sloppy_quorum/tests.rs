@@ -1,4 +1,4 @@
-//! Who counts towards a quorum, when fallbacks stand in.
+//! Which copies count towards a sloppy quorum.
 
 use kvorum_protocol::message::OwnerCause;
 use kvorum_ring::NodeId;

@@ -1,4 +1,4 @@
-//! The asked side of an exchange: one question, one read of the store, one answer.
+//! The responder's side of anti-entropy: answers each request with one read of the store.
 
 use kvorum_antientropy::exchange::{Held, answer_contents, answer_leaves, answer_range};
 use kvorum_antientropy::limits::EXTRA_KEYS;
@@ -19,7 +19,7 @@ use crate::engine::sync::rebuild::page::RefillPage;
 use crate::peer_message::{PeerMessage, ReplicaRefusal};
 
 impl Engine {
-    /// Answers a peer's question: one of an exchange, or one of a refill.
+    /// Answers a peer's anti-entropy or rebuild request.
     pub(crate) fn answer_question(
         &mut self,
         now: Now,
@@ -60,7 +60,6 @@ pub(crate) struct Asker {
 }
 
 impl Asker {
-    /// Answers the question.
     pub(crate) fn answer(self, turn: &mut Turn<'_>, answer: Answer) -> Progress {
         let Asker { node, token, number, credit } = self;
         let answer = Box::new(answer);
@@ -68,13 +67,12 @@ impl Asker {
         Progress::Done
     }
 
-    /// Refuses to answer it.
     pub(crate) fn refuse(self, turn: &mut Turn<'_>, reason: Refusal) -> Progress {
         self.answer(turn, Answer::Refused { reason })
     }
 }
 
-/// The answer to a question of an exchange.
+/// Serves one anti-entropy request.
 #[derive(Clone)]
 struct ExchangeAnswer {
     asker: Asker,
@@ -90,7 +88,7 @@ impl ExchangeAnswer {
                 // The peer has ended its last detailed comparison.
                 turn.exchanges.write(self).release(self.asker.node);
                 if turn.refill.awaits(self.asker.node) {
-                    // The refill brings what is lacking here.
+                    // The running rebuild will fetch the missing records.
                     return Err(Refusal::Busy);
                 }
                 if *theirs != scope(turn.view) {
@@ -174,7 +172,7 @@ impl ExchangeAnswer {
     }
 }
 
-/// The answer to an offer, by what was read of the key here.
+/// Compares an offered vector clock with the local record.
 fn offered(result: Result<Option<EncodedSet>, ReadError>, clock: &Clock, digest: Sum) -> Answer {
     let Ok(held) = result else {
         return Answer::Offered { set: None, wants: Transfer::of_damaged(clock).wants };
@@ -208,7 +206,7 @@ impl Machine for ExchangeAnswer {
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        // It sets no alarm: the store answers every request.
+        // It sets no timer: the store answers every request.
         Progress::Waiting
     }
 }

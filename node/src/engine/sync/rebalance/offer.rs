@@ -1,7 +1,7 @@
-//! An owner's side of handing over: it says which of a page of records it lacks.
+//! The owner's side of a handover: reports which records of an offered page it lacks.
 //!
-//! It reads the same range in the order of its index, which costs a fraction of looking each key up. The reading counts as background work
-//! here, because the former owner does not see this node's clients.
+//! The owner scans the same range in index order, which is much cheaper than looking up each key. It throttles the scan itself, because the
+//! former owner cannot see this node's client load.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::sync::rebuild::page::effort;
 use crate::peer_message::{OfferedPage, PeerMessage};
 
-/// Who offers: the node, its machine, and the number of the offer there.
+/// The sender of an offer: its node, its machine's token, and the offer's number.
 type Offerer = (NodeId, u64, u32);
 
 impl Engine {
@@ -37,7 +37,7 @@ impl Engine {
         let lacking: BTreeMap<_, _> =
             places.map(|((hash, it), place)| (hash, (place, it))).collect();
         if lacking.len() < count {
-            // Two keys with one hash are not told apart here.
+            // Two keys have the same hash and cannot be distinguished, so request all records.
             let places = Some((0..).take(count).collect());
             return self.send(from.0, from.1, PeerMessage::Lacking { number: from.2, places });
         }
@@ -46,20 +46,20 @@ impl Engine {
     }
 }
 
-/// See the module's page.
+/// Compares one offered page with the local store.
 #[derive(Clone)]
 struct OfferAnswer {
     from: Offerer,
     /// What is still to be read.
     range: Option<RecordsRange>,
-    /// What was offered and not found yet, each with its place in the page.
+    /// The offered records that have not been found yet, each with its index in the page.
     lacking: BTreeMap<u128, (u32, SetDigest)>,
-    /// Bytes of work for which no step was taken yet.
+    /// Bytes read that have not been charged to the scheduler yet.
     read: usize,
 }
 
 impl OfferAnswer {
-    /// Reads on, or waits until what was read is durable.
+    /// Reads the next page. After the last one, syncs the store so that the records found are durable.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.is_step(self.read) {
             if let Err(at_ns) = turn.begin_step(TaskKind::Moves, Some(self.from.0)) {

@@ -1,4 +1,4 @@
-//! One pass over everything that may be a stray.
+//! One scan of the local store for hints and records to hand over.
 
 use std::collections::VecDeque;
 
@@ -37,14 +37,13 @@ struct Offer {
     awaited: Owners,
 }
 
-/// See the module's page.
 #[derive(Clone)]
 pub(super) struct Pass {
-    /// It ends the node's duty, if it leaves nothing behind.
+    /// This pass completes the node's part of the layout change if it leaves nothing behind.
     is_duty: bool,
-    /// Those that this node has owned come first.
+    /// The partitions left to scan, formerly owned ones first.
     partitions: VecDeque<ClassPartition>,
-    /// How many there were, and how many of them it has owned.
+    /// The initial number of partitions, and how many of them this node owned.
     counts: (usize, usize),
     cursor: Cursor,
     /// The last offer has this number.
@@ -52,14 +51,14 @@ pub(super) struct Pass {
     offer: Option<Offer>,
     to_hand: VecDeque<Handing>,
     in_flight: usize,
-    /// A stray stays.
+    /// A misplaced record remains.
     has_left_some: bool,
-    /// A hint stays of which it is not known whom it is for.
+    /// A hint with unknown targets remains.
     is_unsure: bool,
 }
 
 impl Pass {
-    /// Only the duty looks at more than hints.
+    /// Without `is_duty`, the pass scans only hints.
     pub(super) fn new(me: NodeId, view: &ClusterView, is_duty: bool) -> Pass {
         let others = view.partitions().filter(|of| is_duty && !view.owns(me, of.0, of.1));
         let (mut partitions, rest): (VecDeque<_>, VecDeque<_>) =
@@ -80,7 +79,7 @@ impl Pass {
         }
     }
 
-    /// Hands over as many as may be in flight, and reads the next page after the last.
+    /// Starts handovers up to the concurrency limit. After the last one, reads the next page.
     fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         while self.in_flight < turn.shrink.size(limits::HANDED_RECORDS) && !self.to_hand.is_empty()
         {
@@ -142,13 +141,13 @@ impl Pass {
             let owners = turn.view.owners(key.class, key.partition);
             let stands_in = turn.view.stands_in(turn.me, key.class, key.partition);
             self.is_unsure |= targets.is_empty();
-            // Where all owners are gone, it waits for those who will take their place.
+            // If all owners are gone, the hint waits for their replacements.
             if owners.is_empty() || stands_in && targets.iter().all(|it| owners.contains(it)) {
                 continue;
             }
             let to = match owners.contains(&turn.me) {
                 _ if turn.has_planted(Planted::DropsForeignHints) => Owners::new(),
-                // The copy stays one. The other owners get it by an exchange.
+                // The hint becomes this node's replica, so no copy is lost. Anti-entropy updates the other owners.
                 true => Owners::from_slice(&[turn.me]),
                 false => owners,
             };
@@ -164,7 +163,7 @@ impl Pass {
             return Progress::Waiting;
         };
         let mut awaited = turn.view.owners(class, partition);
-        // The store may still have in memory what is damaged on its disk, and would mend it.
+        // The store may still have a damaged record in memory, and would restore it. So it is handed over too.
         let damaged = page.damaged.into_iter().filter(|_| !awaited.is_empty());
         self.to_hand.extend(damaged.map(|key| Handing::new(key, None, awaited.clone())));
         if awaited.is_empty() || page.records.is_empty() {
@@ -281,7 +280,7 @@ impl Machine for Pass {
     }
 
     fn carries_records(&self) -> bool {
-        // Of hints it has the keys alone.
+        // A pass over hints holds only their keys.
         self.is_duty
     }
 

@@ -1,4 +1,4 @@
-//! One stray on its way to the owners that lack it, and its removal here.
+//! Hands over one misplaced record: sends it to the owners that lack it, and then removes the local copy.
 
 use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
@@ -13,7 +13,6 @@ use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
 
-/// See the module's page.
 #[derive(Clone)]
 pub(super) struct Handing {
     key: RecordKey,
@@ -21,7 +20,7 @@ pub(super) struct Handing {
     set: Option<EncodedSet>,
     /// Owners that do not have it durably yet.
     awaited: Owners,
-    /// One of them will not, so it stays here.
+    /// An owner has failed, so the local copy must stay.
     has_failed: bool,
 }
 
@@ -30,7 +29,7 @@ impl Handing {
         Handing { key, set, awaited: to, has_failed: false }
     }
 
-    /// Those who can be reached get it, whether or not all can.
+    /// Sends the record to the reachable owners, even if others are down.
     fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
         self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node))
             && !turn.has_planted(Planted::HandoverSkipsUnreachable);

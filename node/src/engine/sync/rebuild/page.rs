@@ -1,4 +1,4 @@
-//! The side of a walk that is read: a page of records, without those that the asking node has.
+//! The source's side of a rebuild or streaming: returns a page of the records that the requester lacks.
 
 use bytes::Bytes;
 use kvorum_antientropy::{Answer, Refusal, walk};
@@ -12,10 +12,10 @@ use crate::engine::sync::anti_entropy::answer::Asker;
 use crate::engine::sync::anti_entropy::check_shared;
 use crate::limits;
 
-/// A page of records for a node that refills, or copies.
+/// Serves one page.
 ///
-/// That node takes its steps with its own clients in view, but not those of this one. So the page counts as background work here, too,
-/// and is sent when the scheduler allows it. The next page is asked for only after that.
+/// The requester throttles by its own client load, and cannot see this node's. So the page is throttled here too. The requester asks for
+/// the next page only after it has received this one.
 #[derive(Clone)]
 pub(crate) struct RefillPage {
     asker: Asker,
@@ -32,12 +32,12 @@ pub(crate) struct RefillPage {
     page: Option<(Answer, usize)>,
 }
 
-/// The work of reading records, as bytes of a step.
+/// The cost of reading these records, in bytes to charge to the scheduler.
 pub(crate) fn effort(records: &[(RecordKey, EncodedSet)]) -> usize {
     records.iter().map(|(_, set)| set.encoded().len() + limits::LOOKUP_BYTES).sum()
 }
 
-/// What pages count as.
+/// The task kind under which pages are scheduled.
 fn kind(turn: &Turn<'_>) -> TaskKind {
     if turn.view.epoch.target().is_some() { TaskKind::Moves } else { TaskKind::Refills }
 }
@@ -120,7 +120,7 @@ impl Machine for RefillPage {
     }
 
     fn carries_records(&self) -> bool {
-        // Whoever has asked for them does.
+        // The requester's walk counts as holding them.
         false
     }
 

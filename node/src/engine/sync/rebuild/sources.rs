@@ -1,4 +1,4 @@
-//! Whom a node has to read, and of which partitions.
+//! Selects the source nodes and partitions for a rebuild or streaming.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::planted::Planted;
 
-/// Why a node walks.
+/// Why a node fetches partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Reason {
-    /// It is an owner by a new layout. It reads every old owner, because any one of them may have missed a write. An owner that stays does
-    /// so only if the row becomes shorter: otherwise a read of the new row asks no fewer owners than one of the old.
+    /// It is an owner in a new layout. It reads every old owner, because any of them may have missed a write. An existing owner does so
+    /// only if the replica set shrinks: otherwise read quorums do not get smaller.
     Copying,
-    /// It lost records while others are handing over, and reads the former owners first. What they have removed by then, the owners have.
+    /// It lost records during a handover, and reads the former owners first. Any record that they have already removed is on the owners.
     LostFromFormer,
     /// It lost records, and reads all other owners.
     Lost,

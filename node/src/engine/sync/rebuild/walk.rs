@@ -1,4 +1,4 @@
-//! The walk through all that one other node holds of some partitions, and what ends the last of them.
+//! The requester's side of a rebuild or streaming: scans a source, merges its records, saves checkpoints, and syncs at the end.
 
 use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep};
 use kvorum_protocol::message::{Happened, TaskKind, Way};
@@ -17,18 +17,17 @@ use crate::epoch::Walked;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// What a walk is doing.
 #[derive(Clone)]
 enum WalkPhase {
     /// The store or the owner was asked for a page.
     Reading,
-    /// Until the alarm. Then the page is read again.
+    /// Waiting for the timer, after which the page is read again.
     Pausing,
     /// Records that the owner sent are being merged.
     Merging { records: Vec<(RecordKey, EncodedSet)>, in_flight: usize },
 }
 
-/// Reads the partitions that this node needs of another one, a page at a time.
+/// Reads the required partitions from one source, a page at a time.
 #[derive(Clone)]
 pub(super) struct RefillWalk {
     kind: TaskKind,
@@ -38,7 +37,7 @@ pub(super) struct RefillWalk {
     phase: WalkPhase,
     /// The number of the last question. Answers to earlier ones are ignored.
     question: u32,
-    /// Bytes read here for which no step was taken yet.
+    /// Bytes read locally that have not been charged to the scheduler yet.
     read: usize,
 }
 
@@ -90,8 +89,7 @@ impl RefillWalk {
         turn.report_progress((self.kind, Some(self.peer)), done, total);
     }
 
-    /// Takes steps of background work for what was read here, or says when to ask again. Even if two owners hold the same, both read
-    /// all of it.
+    /// Charges the local reads to the scheduler, or returns when to retry. Both nodes read all records, even if none differ.
     fn pay(&mut self, turn: &mut Turn<'_>) -> Result<(), u64> {
         if !turn.is_step(self.read) && !turn.scheduler.is_paused(self.kind) {
             return Ok(());
@@ -101,7 +99,7 @@ impl RefillWalk {
         Ok(())
     }
 
-    /// Merges as many records as may be in flight, and continues after the last.
+    /// Starts merges up to the concurrency limit. After the last one, continues the walk.
     fn merge_more(&mut self, turn: &mut Turn<'_>) -> Progress {
         let WalkPhase::Merging { records, in_flight } = &mut self.phase else {
             return Progress::Waiting;
@@ -137,7 +135,7 @@ impl RefillWalk {
         self.pause_until(turn, at_ns)
     }
 
-    /// The partition cannot be read completely, here or at the owner. The others come first.
+    /// Postpones a partition that either node cannot read completely.
     fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.refill.is_current(self.attempt) {
             turn.refill.write(self).postpone(self.peer);
@@ -211,7 +209,7 @@ impl Machine for RefillWalk {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        // Records that have arrived are merged all the same.
+        // Records that have arrived are merged anyway.
         if node == self.peer { self.break_off(turn) } else { Progress::Waiting }
     }
 
@@ -295,7 +293,7 @@ impl Machine for RefillRecord {
     }
 }
 
-/// Keeps how far the copying is, once all that is durable.
+/// Syncs the store, and then saves a checkpoint of the streaming progress.
 #[derive(Clone)]
 pub(super) struct Bookmark {
     pub(super) attempt: u64,
@@ -324,11 +322,11 @@ impl Machine for Bookmark {
     }
 }
 
-/// Makes what the walks have brought count, once all of it is durable: what was here already may not have been synced.
+/// Syncs the store, and then marks the rebuild or streaming as complete. Records that were already here may not have been durable.
 #[derive(Clone)]
 pub(super) struct RefillEnd {
     pub(super) attempt: u64,
-    /// Of a refill: the store is told that its absences count again.
+    /// Set for a rebuild: the store is told that its "no record" counts again.
     pub(super) run: Option<Run>,
 }
 
@@ -352,7 +350,7 @@ impl Machine for RefillEnd {
                 turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
                 return Progress::Waiting;
             }
-            // If more was lost meanwhile, the store has reported it, and a new refill has begun.
+            // If more was lost meanwhile, the store has reported it, and a new rebuild has begun.
             _ => return Progress::Done,
         }
         let epoch = &turn.view.epoch;

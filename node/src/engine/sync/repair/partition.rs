@@ -1,20 +1,19 @@
-//! Repair of a partition that an operator ordered, in steps of one page of keys in the order of their hashes.
+//! Manual repair of a partition. Each request is one *step*, which covers a page of keys in hash order.
 //!
 //! ```text
-//!   list the own keys with the digests of their live versions
+//!   list the local keys with the digests of their live versions
 //!     │
-//!   send the list to each other owner, which returns the keys that it holds differently
+//!   send the list to each other owner, which returns the keys that differ
 //!     │
-//!   repair these keys (`mod.rs`), a few at a time
+//!   repair these keys (../repair.rs), a few at a time
 //!     │
-//!   report, with the hash at which the next step begins
+//!   reply with the hash at which the next step starts
 //! ```
 //!
-//! A page ends where the shortest answer ends, or at the first key for which no time is left. Nothing is kept from one step to the
-//! next.
+//! A page ends where the shortest reply ends, or at the first key for which no time is left. The node keeps no state between steps.
 //!
-//! Hash trees are not compared: whoever orders a repair doubts them. An owner that is busy, or is comparing the partition with another
-//! owner, is asked again after a pause.
+//! Merkle trees are not used, because a manual repair must work even if they are wrong. An owner that is busy, or is comparing the
+//! partition with another owner, is asked again after a pause.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +43,6 @@ pub(crate) struct RepairRange {
     pub(crate) options: RequestOptions,
 }
 
-/// How far a step is.
 #[derive(Clone)]
 enum RepairPhase {
     Listing,
@@ -120,7 +118,7 @@ impl RepairPartition {
         leave(turn)
     }
 
-    /// Asks the owners that are awaited and have no question to answer.
+    /// Sends the page to each awaited owner that has no request pending.
     fn ask(&mut self, turn: &mut Turn<'_>) {
         let RepairPhase::Comparing(page) = &self.phase else { return };
         let RepairRange { class, partition, .. } = self.range;
@@ -172,7 +170,7 @@ impl RepairPartition {
         self.repair_on(turn)
     }
 
-    /// Starts as many repairs as may be in flight, and ends the step after the last.
+    /// Starts repairs up to the concurrency limit. After the last one, ends the step.
     fn repair_on(&mut self, turn: &mut Turn<'_>) -> Progress {
         let RepairPhase::Repairing { next } = &mut self.phase else { return Progress::Waiting };
         if turn.now.mono_ns >= self.start_until_ns {
@@ -343,7 +341,7 @@ enum Comparison {
 #[derive(Clone, Debug)]
 struct ComparedPage {
     from: KeyHash,
-    /// The last hash of the own list.
+    /// The last hash of the local list.
     listed_through: KeyHash,
     listed: Vec<Listed>,
     /// The last hash up to which all owners were compared.
@@ -400,7 +398,7 @@ impl ComparedPage {
         Comparison::Compared
     }
 
-    /// Ends the comparison. Returns how many keys were compared, those that differ, and the hash behind the page.
+    /// Ends the comparison. Returns how many keys were compared, those that differ, and the hash after the page.
     fn end(&mut self) -> (u64, BTreeMap<KeyHash, BucketKey>, Option<KeyHash>) {
         let listed = self.listed.partition_point(|listed| listed.hash <= self.through);
         let mut differing = std::mem::take(&mut self.differing);
