@@ -53,22 +53,22 @@ use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::epochs::Epochs;
 use crate::engine::gc::abandoned_uploads::Abandoned;
-use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::gc::tombstones::participant::SettleQueue;
 use crate::engine::gc::upload_state::Undecided;
 use crate::engine::kernel::events::Events;
-use crate::engine::kernel::machine::{ChildOutcome, Guarded, Machine, Part, Progress, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Guarded, Machine, Progress, SubRequest, Turn};
 use crate::engine::kernel::pace::{Foreground, Scheduler};
 use crate::engine::kernel::registry::{Deadlines, Kind, Machines, Origin, Running};
 use crate::engine::planted::{Edge, Planted};
 use crate::engine::replica::{Refused, Replica};
-use crate::engine::request::replay_guard::{Heard, Stamps};
-use crate::engine::request::resumed_write::{Again, Resumed};
-use crate::engine::request::route::{Arrival, Desk};
-use crate::engine::sync::anti_entropy::Exchanges;
+use crate::engine::request::replay_guard::{SeenRequests, Stamps};
+use crate::engine::request::resumed_write::{Restart, ResumedWrite};
+use crate::engine::request::route::{Arrival, RequestContext};
+use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::engine::sync::corruption_repair::DamagedRecords;
-use crate::engine::sync::rebalance::Strays;
-use crate::engine::sync::rebuild::Refill;
+use crate::engine::sync::rebalance::Rebalancing;
+use crate::engine::sync::rebuild::Rebuild;
 use crate::epoch::Kept;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutcome};
@@ -90,21 +90,21 @@ pub struct Engine {
     peers: Peers,
     machines: Machines,
     deadlines: Deadlines,
-    heard: Heard,
+    heard: SeenRequests,
     stamps: Stamps,
     clocks: Clocks,
     effects: VecDeque<Effect>,
     /// Results of sub-requests and child machines, queued for their parents.
-    part_answers: VecDeque<(Token, usize, ToParent)>,
+    child_results: VecDeque<(Token, usize, ToParent)>,
     /// The machines that deliver the hints for each owner. Some may have ended.
     hint_deliveries: BTreeMap<NodeId, Token>,
     scheduler: Scheduler,
-    exchanges: Exchanges,
+    anti_entropy: AntiEntropy,
     damaged: DamagedRecords,
     epochs: Epochs,
-    refill: Refill,
-    strays: Strays,
-    reclaims: Reclaims,
+    rebuild: Rebuild,
+    rebalancing: Rebalancing,
+    tombstone_gc: TombstoneGc,
     undecided: Undecided,
     abandoned: Abandoned,
     settle_queue: SettleQueue,
@@ -128,20 +128,20 @@ impl Engine {
             deadlines: Deadlines::default(),
             options,
             epochs: Epochs::new(Kept::new(0, view.epoch.clone())),
-            strays: Strays::default(),
+            rebalancing: Rebalancing::default(),
             view,
             peers: Peers::new(random_number(seed, "breakers")),
-            heard: Heard::default(),
+            heard: SeenRequests::default(),
             stamps: Stamps::new(seed, &options),
             clocks: Clocks::new(options.ask_clock_every_ms, options.planted),
             effects: VecDeque::new(),
-            part_answers: VecDeque::new(),
+            child_results: VecDeque::new(),
             hint_deliveries: BTreeMap::new(),
             scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
-            exchanges: Exchanges::new(options.exchange_every_ms),
+            anti_entropy: AntiEntropy::new(options.exchange_every_ms),
             damaged: DamagedRecords::new(options.shrink),
-            refill: Refill::new(options.shrink),
-            reclaims: Reclaims::new(&options),
+            rebuild: Rebuild::new(options.shrink),
+            tombstone_gc: TombstoneGc::new(&options),
             undecided: Undecided::default(),
             abandoned: Abandoned::new(options.abandoned_every_ms),
             settle_queue: SettleQueue::default(),
@@ -158,88 +158,91 @@ impl Engine {
         if cfg!(feature = "planted") {
             self.edge.enter(&mut input);
         }
-        self.clocks.pass(now);
+        self.clocks.tick(now);
         let now = self.clocks.time(now);
         self.events.begin(now);
-        self.stamps.pass(now);
-        self.begin_duties(now);
+        self.stamps.tick(now);
+        self.resume_migration(now);
         match input {
             Input::Client { client, request_id, request } => {
                 let origin = Origin::Client { client, request_id };
                 self.begin(now, origin, Arrival { request, hops: 0, deadline_ns: None });
             }
             Input::ClientGone { .. } | Input::Tick => {}
-            Input::Peer { from, frame } => self.hear_peer(now, from, frame),
-            Input::PeerUp { node } => self.rise(now, node),
-            Input::PeerDown { node } => self.fall(now, node),
+            Input::Peer { from, frame } => self.handle_peer(now, from, frame),
+            Input::PeerUp { node } => self.on_peer_up(now, node),
+            Input::PeerDown { node } => self.on_peer_down(now, node),
             Input::Store(event) => {
                 let early = if cfg!(feature = "planted") { self.edge.early(&event) } else { None };
-                self.hear_store(now, event);
-                early.into_iter().for_each(|event| self.hear_store(now, event));
+                self.handle_store(now, event);
+                early.into_iter().for_each(|event| self.handle_store(now, event));
             }
             Input::TaskPaused { kind, paused } => self.pause(now, kind, paused),
-            Input::Judge(judged) => self.judge(now, judged),
-            Input::ExchangeEvery(every_ms) => {
-                self.exchanges.set_every(now, (self.me, &self.view), every_ms, self.peers.all_up())
-            }
-            Input::View(view) => self.see(now, view),
-            Input::Kept => self.hear_kept(now),
+            Input::Judge(judged) => self.look_up_upload(now, judged),
+            Input::ExchangeEvery(every_ms) => self.anti_entropy.set_every(
+                now,
+                (self.me, &self.view),
+                every_ms,
+                self.peers.all_up(),
+            ),
+            Input::View(view) => self.set_view(now, view),
+            Input::Kept => self.handle_persisted(now),
             Input::Fragments { since, to_move, held } => {
                 self.epochs.note_fragments(since, FragmentsLeft { held, to_move });
             }
         }
         while let Some(token) = self.deadlines.take_due(now.mono_ns) {
-            self.ring(now, token);
+            self.fire_timer(now, token);
         }
-        self.hear_parts(now);
+        self.notify_parents(now);
         for (to, token) in self.clocks.take_due(now) {
             self.send(to, token, PeerMessage::AskClock);
         }
         if !self.stopped {
-            self.start_healing(now);
-            self.start_exchanges(now);
-            self.start_refill(now);
-            self.start_reclaiming(now);
-            self.start_giving_up(now);
-            self.start_handing_over(now);
-            self.start_stewarding(now);
+            self.start_corruption_repairs(now);
+            self.start_anti_entropy(now);
+            self.start_rebuild_walks(now);
+            self.start_tombstone_gc(now);
+            self.start_upload_cleanup(now);
+            self.start_rebalancing(now);
+            self.start_change_check(now);
         }
         self.keep(now);
-        self.hear_parts(now);
-        self.keep_up(now);
+        self.notify_parents(now);
+        self.update_store_limits(now);
     }
 
-    fn hear_parts(&mut self, now: Now) {
-        while let Some((parent, index, result)) = self.part_answers.pop_front() {
+    fn notify_parents(&mut self, now: Now) {
+        while let Some((parent, index, result)) = self.child_results.pop_front() {
             self.turn(now, parent, |machine, turn| match result {
-                ToParent::Response(response) => machine.on_part(turn, index, response),
+                ToParent::Response(response) => machine.on_response(turn, index, response),
                 ToParent::Outcome(outcome) => machine.on_child(turn, index, outcome),
             });
         }
     }
 
-    fn rise(&mut self, now: Now, node: NodeId) {
+    fn on_peer_up(&mut self, now: Now, node: NodeId) {
         self.greet(node);
         if self.view.epoch.gone.contains(&node) {
             return;
         }
-        self.peers.rise(node);
-        self.clocks.rise(now, node);
-        self.events.rise(now, node);
+        self.peers.on_peer_up(node);
+        self.clocks.on_peer_up(now, node);
+        self.events.on_peer_up(now, node);
         if !Planted::NotResumed.is_armed(self.options.planted) {
             self.deliver_hints(now, node);
         }
-        self.damaged.rise(now);
-        self.refill.rise(now, node);
-        self.exchanges.rise(now, self.me, &self.view, node);
+        self.damaged.on_peer_up(now);
+        self.rebuild.on_peer_up(now, node);
+        self.anti_entropy.on_peer_up(now, self.me, &self.view, node);
     }
 
-    fn fall(&mut self, now: Now, node: NodeId) {
-        self.peers.fall(node);
-        self.clocks.fall(node);
-        self.events.fall(now, node);
-        self.refill.fall(node);
-        self.exchanges.fall(node);
+    fn on_peer_down(&mut self, now: Now, node: NodeId) {
+        self.peers.on_peer_down(node);
+        self.clocks.on_peer_down(node);
+        self.events.on_peer_down(now, node);
+        self.rebuild.on_peer_down(node);
+        self.anti_entropy.on_peer_down(node);
         self.turn_all(now, |machine, turn| machine.on_peer_down(turn, node));
     }
 
@@ -255,9 +258,9 @@ impl Engine {
     /// When to call [`Engine::handle`] with [`Input::Tick`] at the latest, in monotonic nanoseconds.
     pub fn next_deadline(&self) -> Option<u64> {
         let upkeep_ns = self.scheduler.upkeep_until_ns(self.upkeep);
-        let own = [self.exchanges.next_ns(), self.damaged.next_ns(), self.refill.next_ns()];
-        let rare = [self.reclaims.next_ns(), self.abandoned.next_ns(), upkeep_ns];
-        let changing = [self.epochs.next_ns(), self.strays.next_ns()];
+        let own = [self.anti_entropy.next_ns(), self.damaged.next_ns(), self.rebuild.next_ns()];
+        let rare = [self.tombstone_gc.next_ns(), self.abandoned.next_ns(), upkeep_ns];
+        let changing = [self.epochs.next_ns(), self.rebalancing.next_ns()];
         let own = own.into_iter().chain(rare).chain(changing).flatten();
         own.filter(|_| !self.stopped).chain(self.deadlines.next_ns()).min()
     }
@@ -267,12 +270,14 @@ impl Engine {
 impl Engine {
     /// Validates a request and starts its machine, or replies with an error. A request that is refused here has changed nothing.
     fn begin(&mut self, now: Now, origin: Origin, arrival: Arrival) {
-        let (felt, retried) = (Foreground::of_request(&arrival.request), arrival.request.retried());
+        let (foreground, retried) =
+            (Foreground::of_request(&arrival.request), arrival.request.retried());
         let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
-        let desk = Desk { now, me, view, peers, clocks, planted: self.options.planted };
-        match self.request_room().and_then(|()| desk.admit(arrival)) {
+        let context =
+            RequestContext { now, me, view, peers, clocks, planted: self.options.planted };
+        match self.request_room().and_then(|()| context.admit(arrival)) {
             Ok(machine) => {
-                self.start_felt(now, machine, Some(origin), (Kind::Request, felt));
+                self.start_measured(now, machine, Some(origin), (Kind::Request, foreground));
             }
             Err(error) => {
                 let error = match retried {
@@ -286,12 +291,12 @@ impl Engine {
     }
 
     /// Restarts a request that an epoch change has interrupted.
-    fn begin_again(&mut self, now: Now, origin: Origin, again: Again) {
+    fn restart_request(&mut self, now: Now, origin: Origin, again: Restart) {
         let Some(operation) = again.request.retried() else {
             let (request, deadline_ns) = (again.request, Some(again.deadline_ns));
             return self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
         };
-        let resumed = Box::new(Resumed::new(again, operation));
+        let resumed = Box::new(ResumedWrite::new(again, operation));
         self.start(now, resumed, Some(origin), Kind::Background);
     }
 
@@ -303,19 +308,20 @@ impl Engine {
         origin: Option<Origin>,
         kind: Kind,
     ) -> Token {
-        self.start_felt(now, machine, origin, (kind, None))
+        self.start_measured(now, machine, origin, (kind, None))
     }
 
     /// Starts a machine. The latency of foreground work is reported to the background scheduler.
-    fn start_felt(
+    fn start_measured(
         &mut self,
         now: Now,
         machine: Box<dyn Machine>,
         origin: Option<Origin>,
-        (kind, felt): (Kind, Option<Foreground>),
+        (kind, foreground): (Kind, Option<Foreground>),
     ) -> Token {
-        let (felt, epoch) = (felt.map(|what| (what, now.mono_ns)), self.view.epoch.number);
-        self.run(now, Running { machine, origin, alarm_ns: None, kind, felt, epoch })
+        let (foreground, epoch) =
+            (foreground.map(|what| (what, now.mono_ns)), self.view.epoch.number);
+        self.run(now, Running { machine, origin, alarm_ns: None, kind, foreground, epoch })
     }
 
     fn run(&mut self, now: Now, running: Running) -> Token {
@@ -325,7 +331,7 @@ impl Engine {
         token
     }
 
-    fn ring(&mut self, now: Now, token: Token) {
+    fn fire_timer(&mut self, now: Now, token: Token) {
         if let Some(mut running) = self.machines.take(token) {
             running.alarm_ns = None;
             self.machines.put_back(token, running);
@@ -358,10 +364,12 @@ impl Engine {
             progress = running.machine.start(&mut turn);
         }
         let outcome = turn.outcome;
-        let Turn { response, alarm_ns, parts, children, hinted, to_any, again, epoch, .. } = turn;
+        let Turn {
+            response, alarm_ns, sub_requests, children, hinted, to_any, again, epoch, ..
+        } = turn;
         if response.is_some() || progress == Progress::Done {
-            let felt = running.felt.take();
-            felt.inspect(|(what, began_ns)| self.scheduler.pace.note(now, *what, *began_ns));
+            let foreground = running.foreground.take();
+            foreground.inspect(|(what, began_ns)| self.scheduler.pace.note(now, *what, *began_ns));
         }
         if let Some(response) = response {
             let origin = running.origin.take().expect("a machine answers once");
@@ -371,7 +379,7 @@ impl Engine {
             let Some(Origin::Machine { parent, index }) = running.origin.take() else {
                 unreachable!("only a child machine has an outcome")
             };
-            self.part_answers.push_back((parent, index, ToParent::Outcome(outcome)));
+            self.child_results.push_back((parent, index, ToParent::Outcome(outcome)));
         }
         let again = again.and_then(|again| running.origin.take().zip(Some(*again)));
         match progress {
@@ -387,16 +395,19 @@ impl Engine {
             }
         }
         if let Some((origin, again)) = again {
-            self.begin_again(now, origin, again);
+            self.restart_request(now, origin, again);
         }
-        for Part { index, request, deadline_ns } in parts {
+        for SubRequest { index, request, deadline_ns } in sub_requests {
             let origin = Origin::Machine { parent: token, index };
             let deadline_ns = Some(deadline_ns);
             self.begin(now, origin, Arrival { request, hops: 0, deadline_ns });
         }
         for (index, kind, machine) in children {
             let origin = Some(Origin::Machine { parent: token, index });
-            self.run(now, Running { machine, origin, alarm_ns: None, kind, felt: None, epoch });
+            self.run(
+                now,
+                Running { machine, origin, alarm_ns: None, kind, foreground: None, epoch },
+            );
         }
         for target in hinted {
             self.deliver_hints(now, target);
@@ -415,23 +426,23 @@ impl Engine {
             view: &self.view,
             epoch: running.epoch,
             epochs: Guarded::new(&mut self.epochs),
-            strays: Guarded::new(&mut self.strays),
+            rebalancing: Guarded::new(&mut self.rebalancing),
             clocks: &self.clocks,
             peers: Guarded::new(&mut self.peers),
             planted: self.options.planted,
             shrink: self.options.shrink,
             effects: Guarded::new(&mut self.effects),
             stats: &mut self.stats,
-            exchanges: Guarded::new(&mut self.exchanges),
+            anti_entropy: Guarded::new(&mut self.anti_entropy),
             damaged: Guarded::new(&mut self.damaged),
-            refill: Guarded::new(&mut self.refill),
-            reclaims: Guarded::new(&mut self.reclaims),
+            rebuild: Guarded::new(&mut self.rebuild),
+            tombstone_gc: Guarded::new(&mut self.tombstone_gc),
             undecided: Guarded::new(&mut self.undecided),
             events: Guarded::new(&mut self.events),
             response: None,
             outcome: None,
             alarm_ns: running.alarm_ns,
-            parts: Vec::new(),
+            sub_requests: Vec::new(),
             children: Vec::new(),
             hinted: Vec::new(),
             successor: None,
@@ -452,7 +463,7 @@ impl Engine {
                 self.send(node, token, PeerMessage::Forwarded { response, stamp });
             }
             Origin::Machine { parent, index } => {
-                self.part_answers.push_back((parent, index, ToParent::Response(response)));
+                self.child_results.push_back((parent, index, ToParent::Response(response)));
             }
         }
     }
@@ -466,8 +477,10 @@ impl Engine {
 
 /// Messages from peers and events from the store.
 impl Engine {
-    fn hear_peer(&mut self, now: Now, from: NodeId, frame: PeerFrame) {
-        let Some(PeerFrame { token, message, .. }) = self.screen(now, from, frame) else { return };
+    fn handle_peer(&mut self, now: Now, from: NodeId, frame: PeerFrame) {
+        let Some(PeerFrame { token, message, .. }) = self.check_epoch(now, from, frame) else {
+            return;
+        };
         self.note_peer(now, from, &message);
         match message {
             PeerMessage::Forward { request, stamp, .. } if !self.stamps.admits(&request, stamp) => {
@@ -488,20 +501,21 @@ impl Engine {
                 self.answer_question(now, from, (token, number), *question);
             }
             PeerMessage::Explain { key, .. } => self.explain(now, from, token, key),
-            PeerMessage::Reclaim { step } => self.take_part(now, (from, token), *step),
+            PeerMessage::Reclaim { step } => self.handle_gc_step(now, (from, token), *step),
             PeerMessage::Offer { number, page } => {
                 self.answer_offer(now, (from, token, number), *page);
             }
             PeerMessage::Hello
             | PeerMessage::Epoch { .. }
             | PeerMessage::Propose { .. }
-            | PeerMessage::AskDuty => self.hear_of_epochs(now, (from, token), message),
-            PeerMessage::Prune { key } => self.reclaims.prune(key),
+            | PeerMessage::AskDuty => self.handle_epoch_message(now, (from, token), message),
+            PeerMessage::Prune { key } => self.tombstone_gc.prune(key),
             PeerMessage::AskClock => {
                 let wall_ms = self.clocks.own_wall_ms(now);
                 self.send(from, token, PeerMessage::Clock { wall_ms });
             }
-            PeerMessage::Clock { wall_ms } if self.clocks.hear(now, from, token, wall_ms) => {}
+            PeerMessage::Clock { wall_ms }
+                if self.clocks.handle_reply(now, from, token, wall_ms) => {}
             PeerMessage::Clock { .. }
             | PeerMessage::Replicated { .. }
             | PeerMessage::Answered { .. }
@@ -523,7 +537,7 @@ impl Engine {
 
     /// Updates the sender's state in [`Peers`], whichever machine the message is for.
     fn note_peer(&mut self, now: Now, from: NodeId, message: &PeerMessage) {
-        self.peers.hear(from);
+        self.peers.note_message(from);
         match message {
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => {
                 self.peers.acknowledge(from, now.mono_ns);
@@ -547,13 +561,13 @@ impl Engine {
             true => Err(ReplicaRefusal::Late),
             false => self.replica_room(),
         };
-        let felt = Foreground::of_message(&message);
+        let foreground = Foreground::of_message(&message);
         let is_delivery = matches!(message, PeerMessage::Deliver { .. });
         let credit = if is_delivery { self.credit(now, true) } else { 0 };
         let here = (self.me, &*self.view);
         match Replica::admit(here, (from, token), message, room, credit) {
             Ok(replica) => {
-                self.start_felt(now, replica, None, (Kind::Replica, felt));
+                self.start_measured(now, replica, None, (Kind::Replica, foreground));
             }
             Err(refused) => {
                 let Refused { reply, noted } = *refused;
@@ -563,7 +577,7 @@ impl Engine {
         }
     }
 
-    fn hear_store(&mut self, now: Now, event: StoreEvent) {
+    fn handle_store(&mut self, now: Now, event: StoreEvent) {
         if let Some(token) = event.token() {
             return self.turn(now, token, |machine, turn| machine.on_store(turn, event));
         }
@@ -576,12 +590,12 @@ impl Engine {
                 self.turn_all(now, |machine, turn| machine.on_store(turn, event.clone()));
             }
             StoreEvent::Refilling { run } => {
-                self.reclaims.promises.lose();
-                self.begin_refilling(now, run);
+                self.tombstone_gc.promises.lose();
+                self.begin_rebuild(now, run);
             }
             StoreEvent::Damage(notice) => {
-                self.reclaims.promises.lose();
-                self.hear_damage(now, &notice);
+                self.tombstone_gc.promises.lose();
+                self.handle_damage(now, &notice);
             }
             StoreEvent::HintReadable { targets } => {
                 targets.into_iter().for_each(|target| self.deliver_hints(now, target));

@@ -63,7 +63,7 @@ pub(crate) struct Epochs {
     fragments: Option<(u64, FragmentsLeft)>,
     /// Records and bytes that were received or handed over in this phase.
     moved: (u64, u64),
-    steward: coordinator::Steward,
+    coordinator: coordinator::ChangeCoordinator,
     /// When the engine had its first input, or adopted an epoch last, in monotonic nanoseconds.
     adopted_ns: Option<u64>,
 }
@@ -80,7 +80,7 @@ impl Epochs {
             told: BTreeMap::new(),
             fragments: None,
             moved: (0, 0),
-            steward: coordinator::Steward::default(),
+            coordinator: coordinator::ChangeCoordinator::default(),
             adopted_ns: None,
         }
     }
@@ -118,7 +118,7 @@ impl Epochs {
     }
 
     /// Saves a checkpoint of the copy that began at epoch `since`.
-    pub(crate) fn note_walked(&mut self, since: u64, walked: Vec<Walked>) {
+    pub(crate) fn save_checkpoint(&mut self, since: u64, walked: Vec<Walked>) {
         if self.kept.epoch.since == since && self.kept.walked != walked {
             self.change().walked = walked;
         }
@@ -136,7 +136,7 @@ impl Epochs {
     }
 
     /// Records the end of a rebuild whose sources came from epoch `by`.
-    pub(crate) fn refilled(&mut self, me: NodeId, by: &Epoch) {
+    pub(crate) fn note_rebuilt(&mut self, me: NodeId, by: &Epoch) {
         if self.kept.lacks && self.kept.epoch.number == by.number && by.has_owner(me) {
             self.change().lacks = false;
         }
@@ -159,7 +159,7 @@ impl Epochs {
 
     /// When the change coordinator's next check is due, in monotonic nanoseconds.
     pub(super) fn next_ns(&self) -> Option<u64> {
-        self.steward.next_ns()
+        self.coordinator.next_ns()
     }
 
     /// Rate-limits the messages to a peer about an epoch mismatch.
@@ -191,10 +191,10 @@ impl Engine {
     pub fn duty(&self) -> Duty {
         let (epochs, epoch) = (&self.epochs, &self.view.epoch);
         let (partitions_done, partitions) = match epoch.former() {
-            Some(_) => self.strays.progress(),
-            None => self.refill.progress(),
+            Some(_) => self.rebalancing.progress(),
+            None => self.rebuild.progress(),
         };
-        let is_whole = !self.refill.is_refilling();
+        let is_whole = !self.rebuild.is_rebuilding();
         Duty {
             done: epochs.kept.epoch.since == epoch.since && epochs.kept.is_done() && is_whole,
             partitions_done,
@@ -206,7 +206,7 @@ impl Engine {
     }
 
     /// Installs a new view. Its epoch is ignored once an epoch has been chosen by Paxos.
-    pub(super) fn see(&mut self, now: Now, view: Arc<ClusterView>) {
+    pub(super) fn set_view(&mut self, now: Now, view: Arc<ClusterView>) {
         let epoch = &self.view.epoch;
         self.view = match epoch.number == 0 && view.epoch.number == 0 {
             true => view,
@@ -218,28 +218,28 @@ impl Engine {
     fn follow_view(&mut self, now: Now) {
         let members = &self.view.members;
         self.clocks.keep(|node| members.iter().any(|member| member.id == node));
-        self.exchanges.forget_shared();
-        self.reclaims.forget_owned();
+        self.anti_entropy.forget_shared();
+        self.tombstone_gc.forget_owned();
         self.plan_walks(now);
     }
 
     /// On the first input, resumes the migration work of the restored epoch.
-    pub(super) fn begin_duties(&mut self, now: Now) {
+    pub(super) fn resume_migration(&mut self, now: Now) {
         if self.epochs.adopted_ns.is_some() {
             return;
         }
         self.epochs.adopted_ns = Some(now.mono_ns);
         if self.view.epoch.number > 0 {
             self.plan_walks(now);
-            self.strays.look(now);
+            self.rebalancing.schedule(now);
         }
-        self.refill_if_lacking();
+        self.rebuild_if_lacking();
     }
 
-    fn refill_if_lacking(&mut self) {
+    fn rebuild_if_lacking(&mut self) {
         let lacks = self.epochs.kept.lacks && self.view.epoch.has_owner(self.me);
         let is_whole = Planted::DoneSurvivesWipe.is_armed(self.options.planted);
-        if lacks && !is_whole && !self.refill.will_refill() {
+        if lacks && !is_whole && !self.rebuild.will_rebuild() {
             // No machine waits for a reply: the store announces the rebuild with an event.
             self.effects.push_back(Effect::Store(StoreRequest::BeginRefilling { token: Token(0) }));
         }
@@ -259,7 +259,7 @@ impl Engine {
     }
 
     /// The last [`Effect::Keep`] is on disk.
-    pub(super) fn hear_kept(&mut self, now: Now) {
+    pub(super) fn handle_persisted(&mut self, now: Now) {
         let Some((durable, kept)) = self.epochs.keeping.take() else { return };
         self.epochs.durable = durable;
         self.adopt(now, kept.epoch.clone());
@@ -305,27 +305,27 @@ impl Engine {
         self.stats.epochs += 1;
         self.epochs.told.clear();
         self.epochs.adopted_ns = Some(now.mono_ns);
-        self.epochs.steward = coordinator::Steward::default();
+        self.epochs.coordinator = coordinator::ChangeCoordinator::default();
         if !Planted::ReclaimsAcross.is_armed(self.options.planted) {
-            self.reclaims.promises.forget_watches();
+            self.tombstone_gc.promises.forget_watches();
         }
-        self.refill_if_lacking();
+        self.rebuild_if_lacking();
         self.follow_view(now);
         let (gone, up): (Vec<NodeId>, Vec<NodeId>) =
             self.peers.all_up().into_iter().partition(|node| epoch.gone.contains(node));
-        gone.iter().for_each(|node| self.peers.fall(*node));
+        gone.iter().for_each(|node| self.peers.on_peer_down(*node));
         self.turn_all(now, |machine, turn| match turn.is_behind() {
             true => machine.on_epoch(turn),
             false => Progress::Waiting,
         });
-        gone.into_iter().for_each(|node| self.fall(now, node));
+        gone.into_iter().for_each(|node| self.on_peer_down(now, node));
         for node in up {
-            self.exchanges.rise(now, self.me, &self.view, node);
+            self.anti_entropy.on_peer_up(now, self.me, &self.view, node);
         }
-        self.damaged.rise(now);
-        self.strays.look(now);
+        self.damaged.on_peer_up(now);
+        self.rebalancing.schedule(now);
         for (from, frame) in std::mem::take(&mut self.epochs.parked) {
-            self.hear_peer(now, from, frame);
+            self.handle_peer(now, from, frame);
         }
     }
 
@@ -337,7 +337,12 @@ impl Engine {
     }
 
     /// Returns the frame if it may be handled now. If the epochs differ, also makes the older node catch up.
-    pub(super) fn screen(&mut self, now: Now, from: NodeId, frame: PeerFrame) -> Option<PeerFrame> {
+    pub(super) fn check_epoch(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        frame: PeerFrame,
+    ) -> Option<PeerFrame> {
         let epoch = &self.view.epoch;
         let is_gone = epoch.gone.contains(&from);
         if frame.epoch == epoch.number && !is_gone {
@@ -363,7 +368,12 @@ impl Engine {
     }
 
     /// Handles an epoch message from a peer or a local machine.
-    pub(super) fn hear_of_epochs(&mut self, now: Now, asker: (NodeId, u64), message: PeerMessage) {
+    pub(super) fn handle_epoch_message(
+        &mut self,
+        now: Now,
+        asker: (NodeId, u64),
+        message: PeerMessage,
+    ) {
         match message {
             PeerMessage::Epoch { epoch } => self.epochs.learn(self.me, epoch, self.options.planted),
             PeerMessage::AskDuty => {

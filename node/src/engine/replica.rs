@@ -16,7 +16,7 @@ use kvorum_store::{
 
 use crate::engine::cluster::view::ClusterView;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
-use crate::engine::sync::anti_entropy::Exchanges;
+use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::peer_message::{
     FetchOutcome, PeerEntry, PeerHold, PeerMessage, PeerPage, PeerScan, ReplicaRefusal,
     ReplicateOutcome, ScanOutcome,
@@ -99,7 +99,7 @@ pub(crate) struct Replica {
     /// For a single-key request: the key's hash, and the mechanism that sent the record.
     key: Option<(KeyHash, Way)>,
     /// A former owner that is asked for a hint then also reads this record, which it has yet to hand over.
-    stray: Option<RecordKey>,
+    misplaced: Option<RecordKey>,
     /// The hint, held during that second read.
     hinted: Option<EncodedSet>,
     /// Whether all that was read is synced.
@@ -141,7 +141,7 @@ impl Replica {
             message,
             targets,
             key,
-            stray: None,
+            misplaced: None,
             hinted: None,
             synced: true,
         }))
@@ -154,15 +154,15 @@ impl Replica {
         result: Result<Option<EncodedSet>, ReadError>,
     ) -> Option<FetchOutcome> {
         let Ok(set) = result else { return Some(FetchOutcome::Damaged) };
-        if let Some(key) = self.stray.take() {
+        if let Some(key) = self.misplaced.take() {
             self.hinted = set;
             turn.store(StoreRequest::Read { token: turn.token, key });
             return None;
         }
         Some(match (self.hinted.take(), set) {
-            (Some(hinted), Some(stray)) => {
+            (Some(hinted), Some(misplaced)) => {
                 let mut merged = hinted.set().clone();
-                merged.merge_into(&stray);
+                merged.merge_into(&misplaced);
                 match EncodedSet::bounded(&merged) {
                     Ok(set) => FetchOutcome::Held { set },
                     Err(_) => FetchOutcome::Refused { reason: ReplicaRefusal::Oversized },
@@ -272,7 +272,7 @@ fn misplaced(
 ) -> Option<ReplicaRefusal> {
     let belongs = match key.space {
         Space::Owned => view.owns(me, key.class, key.partition),
-        Space::Hinted => view.stands_in(me, key.class, key.partition),
+        Space::Hinted => view.is_fallback(me, key.class, key.partition),
     };
     if !belongs || !spaces.contains(&key.space) {
         return Some(ReplicaRefusal::NotAnOwner);
@@ -298,12 +298,12 @@ fn wrong_range(me: NodeId, view: &ClusterView, range: &PeerScan) -> Option<Repli
     range.partitions.iter().any(not_owned).then_some(ReplicaRefusal::NotAnOwner)
 }
 
-impl Writes<Exchanges> for Replica {}
+impl Writes<AntiEntropy> for Replica {}
 
 impl Machine for Replica {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.key.is_some_and(|(_, way)| way == Way::Exchange) {
-            turn.exchanges.write(self).renew(turn.now, self.from);
+            turn.anti_entropy.write(self).renew(turn.now, self.from);
         }
         let token = turn.token;
         let request = match self.message.take().expect("a machine starts once") {
@@ -322,7 +322,7 @@ impl Machine for Replica {
             }
             PeerMessage::Fetch { key, .. } => {
                 let has_owned = turn.view.has_owned(turn.me, key.class, key.partition);
-                self.stray = has_owned.then(|| key.clone().in_space(Space::Owned));
+                self.misplaced = has_owned.then(|| key.clone().in_space(Space::Owned));
                 StoreRequest::Read { token, key }
             }
             PeerMessage::Scan { range, .. } => {

@@ -64,7 +64,7 @@ impl Clocks {
     }
 
     /// Samples the local wall clock. If it has jumped, all peers are polled again.
-    pub(crate) fn pass(&mut self, now: Now) {
+    pub(crate) fn tick(&mut self, now: Now) {
         let own_ms = ahead_ms(now);
         if own_ms.abs_diff(self.own_ms) > BOUND_MS {
             let due = self.peers.values_mut().filter_map(|peer| peer.due_ns.as_mut());
@@ -73,14 +73,14 @@ impl Clocks {
         self.own_ms = own_ms;
     }
 
-    pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
         if self.every_ms > 0 {
             let peer = self.peers.entry(node).or_default();
             (peer.due_ns, peer.asked_ns) = (Some(now.mono_ns), None);
         }
     }
 
-    pub(crate) fn fall(&mut self, node: NodeId) {
+    pub(crate) fn on_peer_down(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             (peer.due_ns, peer.asked_ns) = (None, None);
         }
@@ -100,7 +100,13 @@ impl Clocks {
     }
 
     /// Records a peer's time. Returns false if the token belongs to no pending poll.
-    pub(crate) fn hear(&mut self, now: Now, from: NodeId, token: u64, wall_ms: u64) -> bool {
+    pub(crate) fn handle_reply(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        token: u64,
+        wall_ms: u64,
+    ) -> bool {
         // Scaling by the number of clocks known so far staggers the polls of peers that came up together.
         let every_ms = stretched_ms(self.every_ms, self.known());
         let Some(peer) = self.peers.get_mut(&from) else { return false };
@@ -219,10 +225,10 @@ mod tests {
     /// A node that has heard these clocks of its peers.
     fn clocks(own_ms: i64, others_ms: &[i64]) -> Clocks {
         let mut clocks = Clocks::new(EVERY_MS, None);
-        clocks.pass(at(0, own_ms));
-        (1..).zip(others_ms).for_each(|(node, _)| clocks.rise(at(0, own_ms), NodeId(node)));
+        clocks.tick(at(0, own_ms));
+        (1..).zip(others_ms).for_each(|(node, _)| clocks.on_peer_up(at(0, own_ms), NodeId(node)));
         for ((node, token), other_ms) in clocks.take_due(at(0, own_ms)).into_iter().zip(others_ms) {
-            assert!(clocks.hear(at(0, own_ms), node, token, at(0, *other_ms).wall_ms));
+            assert!(clocks.handle_reply(at(0, own_ms), node, token, at(0, *other_ms).wall_ms));
         }
         clocks
     }
@@ -249,17 +255,18 @@ mod tests {
     #[test]
     fn an_answer_counts_for_its_question_alone_and_only_if_it_came_soon() {
         let (mut clocks, peer) = (Clocks::new(EVERY_MS, None), NodeId(1));
-        clocks.rise(at(0, 0), peer);
+        clocks.on_peer_up(at(0, 0), peer);
         let asked = clocks.take_due(at(0, 0));
         assert_eq!(asked, [(peer, 0)]);
         assert!(
-            !clocks.hear(at(1, 0), peer, 7, WALL_MS) && !clocks.hear(at(1, 0), NodeId(2), 0, 1)
+            !clocks.handle_reply(at(1, 0), peer, 7, WALL_MS)
+                && !clocks.handle_reply(at(1, 0), NodeId(2), 0, 1)
         );
-        assert!(clocks.hear(at(BOUND_MS + 1, 0), peer, 0, WALL_MS), "it was the answer");
+        assert!(clocks.handle_reply(at(BOUND_MS + 1, 0), peer, 0, WALL_MS), "it was the answer");
         assert_eq!(clocks.known(), 0, "and came too late");
         let asked = clocks.take_due(at(BOUND_MS + 1, 0));
-        assert!(clocks.hear(at(BOUND_MS + 401, 0), peer, asked[0].1, WALL_MS));
-        assert!(!clocks.hear(at(BOUND_MS + 402, 0), peer, asked[0].1, 1), "a second copy");
+        assert!(clocks.handle_reply(at(BOUND_MS + 401, 0), peer, asked[0].1, WALL_MS));
+        assert!(!clocks.handle_reply(at(BOUND_MS + 402, 0), peer, asked[0].1, 1), "a second copy");
         assert_eq!(clocks.known(), 1);
         assert_eq!(clocks.take_due(at(BOUND_MS + 400 + EVERY_MS, 0)), []);
         assert_eq!(clocks.take_due(at(BOUND_MS + 401 + EVERY_MS, 0)).len(), 1);

@@ -98,13 +98,13 @@ impl Peers {
         self.up.iter().copied().collect()
     }
 
-    pub(crate) fn rise(&mut self, node: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         self.up.insert(node);
         self.owing.remove(&node);
         self.breakers.entry(node).and_modify(Breaker::reconnect);
     }
 
-    pub(crate) fn fall(&mut self, node: NodeId) {
+    pub(crate) fn on_peer_down(&mut self, node: NodeId) {
         self.up.remove(&node);
         self.credits.remove(&node);
     }
@@ -129,7 +129,7 @@ impl Peers {
     }
 
     /// Records that a peer has sent any message, which ends its silence.
-    pub(crate) fn hear(&mut self, node: NodeId) {
+    pub(crate) fn note_message(&mut self, node: NodeId) {
         self.owing.remove(&node);
     }
 
@@ -149,7 +149,7 @@ impl Peers {
     }
 
     /// Whether a peer is up and not silent.
-    pub(crate) fn speaks(&self, node: NodeId, now_ns: u64) -> bool {
+    pub(crate) fn is_responsive(&self, node: NodeId, now_ns: u64) -> bool {
         self.is_up(node) && !self.is_silent(node, now_ns)
     }
 

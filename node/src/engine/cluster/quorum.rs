@@ -18,7 +18,7 @@ pub(crate) type Owners = SmallVec<[NodeId; 3]>;
 
 /// The replica sets of a partition, one for each active layout, in preference order.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Rows {
+pub(crate) struct ReplicaSets {
     /// The owners in the epoch's layout.
     pub(crate) serving: Owners,
     /// The owners in the target layout while data is copied. Empty in other phases.
@@ -27,7 +27,7 @@ pub(crate) struct Rows {
     pub(crate) gone: Owners,
 }
 
-impl Rows {
+impl ReplicaSets {
     /// The owners in both sets that are not gone, without duplicates.
     pub(crate) fn owners(&self) -> Owners {
         let new = self.next.iter().filter(|node| !self.serving.contains(node));
@@ -37,7 +37,7 @@ impl Rows {
 
 /// The state of one owner in a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
+enum OwnerState {
     /// Has not replied yet.
     Awaited,
     Counted,
@@ -49,21 +49,21 @@ enum Standing {
 /// One replica set with the state of each owner, in preference order.
 #[derive(Clone, Debug)]
 struct OwnerSet {
-    owners: SmallVec<[(NodeId, Standing); 3]>,
+    owners: SmallVec<[(NodeId, OwnerState); 3]>,
 }
 
 impl OwnerSet {
     fn new(owners: &[NodeId], gone: &[NodeId], reachable: impl Fn(NodeId) -> bool) -> OwnerSet {
-        let standing = |node: &NodeId| match reachable(*node) {
-            _ if gone.contains(node) => (*node, Standing::Gone),
-            true => (*node, Standing::Awaited),
-            false => (*node, Standing::Failed(OwnerCause::Unreachable)),
+        let state = |node: &NodeId| match reachable(*node) {
+            _ if gone.contains(node) => (*node, OwnerState::Gone),
+            true => (*node, OwnerState::Awaited),
+            false => (*node, OwnerState::Failed(OwnerCause::Unreachable)),
         };
-        OwnerSet { owners: owners.iter().map(standing).collect() }
+        OwnerSet { owners: owners.iter().map(state).collect() }
     }
 
-    fn count(&self, wanted: impl Fn(NodeId, Standing) -> bool) -> usize {
-        self.owners.iter().filter(|(node, standing)| wanted(*node, *standing)).count()
+    fn count(&self, wanted: impl Fn(NodeId, OwnerState) -> bool) -> usize {
+        self.owners.iter().filter(|(node, state)| wanted(*node, *state)).count()
     }
 }
 
@@ -88,14 +88,14 @@ impl Quorum {
     }
 
     /// Like [`Quorum::new`], over all replica sets of a partition.
-    pub(crate) fn of_rows(
+    pub(crate) fn of_replica_sets(
         needed: usize,
-        rows: &Rows,
+        replica_sets: &ReplicaSets,
         reachable: impl Fn(NodeId) -> bool,
     ) -> Quorum {
-        let all =
-            std::iter::once(&rows.serving).chain(Some(&rows.next).filter(|it| !it.is_empty()));
-        let sets = all.map(|row| OwnerSet::new(row, &rows.gone, &reachable)).collect();
+        let all = std::iter::once(&replica_sets.serving)
+            .chain(Some(&replica_sets.next).filter(|it| !it.is_empty()));
+        let sets = all.map(|list| OwnerSet::new(list, &replica_sets.gone, &reachable)).collect();
         Quorum { needed, sets, ignores_growth: false }
     }
 
@@ -106,40 +106,40 @@ impl Quorum {
 
     /// Counts a node's reply, even if the node was marked as failed before.
     pub(crate) fn count(&mut self, node: NodeId) {
-        for (owner, standing) in self.slots_mut() {
+        for (owner, state) in self.slots_mut() {
             if *owner == node {
-                *standing = Standing::Counted;
+                *state = OwnerState::Counted;
             }
         }
     }
 
     /// Marks an awaited node as failed.
     pub(crate) fn fail(&mut self, node: NodeId, cause: OwnerCause) {
-        for (owner, standing) in self.slots_mut() {
-            if *owner == node && *standing == Standing::Awaited {
-                *standing = Standing::Failed(cause);
+        for (owner, state) in self.slots_mut() {
+            if *owner == node && *state == OwnerState::Awaited {
+                *state = OwnerState::Failed(cause);
             }
         }
     }
 
     /// Nodes that are awaited, each once, in preference order.
     pub(crate) fn awaited(&self) -> Owners {
-        self.nodes(|standing| standing == Standing::Awaited)
+        self.nodes(|state| state == OwnerState::Awaited)
     }
 
     /// Nodes that count, each once, in preference order.
     pub(crate) fn counted(&self) -> Owners {
-        self.nodes(|standing| standing == Standing::Counted)
+        self.nodes(|state| state == OwnerState::Counted)
     }
 
     /// Nodes that do not count, whatever the reason: those that a hint or a repair would be for.
     pub(crate) fn missing(&self) -> Owners {
-        self.nodes(|standing| standing != Standing::Counted)
+        self.nodes(|state| state != OwnerState::Counted)
     }
 
     /// Whether a node is still awaited.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
-        self.slots().any(|(owner, standing)| *owner == node && *standing == Standing::Awaited)
+        self.slots().any(|(owner, state)| *owner == node && *state == OwnerState::Awaited)
     }
 
     /// Answers that count in the set that has the fewest.
@@ -149,12 +149,12 @@ impl Quorum {
 
     /// Like [`Quorum::got`], but also counts `others`.
     pub(crate) fn got_with(&self, others: &[NodeId]) -> usize {
-        self.least(self.needed, |node, it| it == Standing::Counted || others.contains(&node))
+        self.least(self.needed, |node, it| it == OwnerState::Counted || others.contains(&node))
     }
 
     /// Whether the replies so far would satisfy a quorum of `needed`.
     pub(crate) fn would_reach(&self, needed: usize) -> bool {
-        self.least(needed, |_, standing| standing == Standing::Counted) >= needed
+        self.least(needed, |_, state| state == OwnerState::Counted) >= needed
     }
 
     /// The number of replica sets that contain a node.
@@ -174,7 +174,7 @@ impl Quorum {
 
     /// Answers that count or may come, in the set that has the fewest.
     pub(crate) fn possible(&self) -> usize {
-        self.least(self.needed, |_, it| matches!(it, Standing::Awaited | Standing::Counted))
+        self.least(self.needed, |_, it| matches!(it, OwnerState::Awaited | OwnerState::Counted))
     }
 
     /// Whether a node is an owner.
@@ -189,12 +189,12 @@ impl Quorum {
 
     /// Whether every owner has replied or failed.
     pub(crate) fn is_settled(&self) -> bool {
-        self.slots().all(|(_, standing)| *standing != Standing::Awaited)
+        self.slots().all(|(_, state)| *state != OwnerState::Awaited)
     }
 
     /// Whether every owner of every set counts, or is gone.
     pub(crate) fn is_complete(&self) -> bool {
-        self.slots().all(|(_, standing)| matches!(standing, Standing::Counted | Standing::Gone))
+        self.slots().all(|(_, state)| matches!(state, OwnerState::Counted | OwnerState::Gone))
     }
 
     /// Marks all awaited owners as timed out.
@@ -207,12 +207,12 @@ impl Quorum {
     /// The failed owners with their causes.
     pub(crate) fn failures(&self) -> Vec<OwnerFailure> {
         let mut failures: Vec<OwnerFailure> = Vec::new();
-        for (node, standing) in self.slots() {
+        for (node, state) in self.slots() {
             let is_new = failures.iter().all(|failure| failure.node != *node);
-            let cause = match *standing {
-                Standing::Failed(cause) => cause,
-                Standing::Gone => OwnerCause::Unreachable,
-                Standing::Awaited | Standing::Counted => continue,
+            let cause = match *state {
+                OwnerState::Failed(cause) => cause,
+                OwnerState::Gone => OwnerCause::Unreachable,
+                OwnerState::Awaited | OwnerState::Counted => continue,
             };
             if is_new {
                 failures.push(OwnerFailure { node: *node, cause });
@@ -221,10 +221,10 @@ impl Quorum {
         failures
     }
 
-    fn nodes(&self, wanted: impl Fn(Standing) -> bool) -> Owners {
+    fn nodes(&self, wanted: impl Fn(OwnerState) -> bool) -> Owners {
         let mut nodes = Owners::new();
-        for (node, standing) in self.slots() {
-            if wanted(*standing) && !nodes.contains(node) {
+        for (node, state) in self.slots() {
+            if wanted(*state) && !nodes.contains(node) {
                 nodes.push(*node);
             }
         }
@@ -232,21 +232,21 @@ impl Quorum {
     }
 
     /// Counts the `wanted` nodes in the set that is furthest from its quorum. The count is shifted as if that quorum were exactly `needed`.
-    fn least(&self, needed: usize, wanted: impl Fn(NodeId, Standing) -> bool) -> usize {
+    fn least(&self, needed: usize, wanted: impl Fn(NodeId, OwnerState) -> bool) -> usize {
         let [old, new] = &self.sets[..] else { return self.sets[0].count(wanted) };
         let grows = needed > 0 && !self.ignores_growth;
         let longer = if grows { new.owners.len().saturating_sub(old.owners.len()) } else { 0 };
-        let of_old = needed.min(old.count(|_, standing| standing != Standing::Gone));
+        let of_old = needed.min(old.count(|_, state| state != OwnerState::Gone));
         let of_new = (needed + longer).min(new.owners.len());
         let got = |set: &OwnerSet, its: usize| (set.count(&wanted) + needed).saturating_sub(its);
         got(old, of_old).min(got(new, of_new))
     }
 
-    fn slots(&self) -> impl Iterator<Item = &(NodeId, Standing)> {
+    fn slots(&self) -> impl Iterator<Item = &(NodeId, OwnerState)> {
         self.sets.iter().flat_map(|set| &set.owners)
     }
 
-    fn slots_mut(&mut self) -> impl Iterator<Item = &mut (NodeId, Standing)> {
+    fn slots_mut(&mut self) -> impl Iterator<Item = &mut (NodeId, OwnerState)> {
         self.sets.iter_mut().flat_map(|set| &mut set.owners)
     }
 }
@@ -256,7 +256,7 @@ mod tests {
     use kvorum_protocol::message::OwnerCause;
     use kvorum_ring::NodeId;
 
-    use super::{Quorum, Rows};
+    use super::{Quorum, ReplicaSets};
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
@@ -300,20 +300,21 @@ mod tests {
         assert!(quorum.is_reached());
     }
 
-    fn of_rows(needed: usize, [serving, next, gone]: [&[NodeId]; 3]) -> Quorum {
-        let rows = Rows { serving: serving.into(), next: next.into(), gone: gone.into() };
-        Quorum::of_rows(needed, &rows, |_| true)
+    fn of_replica_sets(needed: usize, [serving, next, gone]: [&[NodeId]; 3]) -> Quorum {
+        let replica_sets =
+            ReplicaSets { serving: serving.into(), next: next.into(), gone: gone.into() };
+        Quorum::of_replica_sets(needed, &replica_sets, |_| true)
     }
 
     #[test]
     fn a_longer_new_row_needs_as_many_more_and_a_shorter_one_no_more_than_it_has() {
-        let mut growing = of_rows(1, [&[A], &[A, B, C], &[]]);
+        let mut growing = of_replica_sets(1, [&[A], &[A, B, C], &[]]);
         growing.count(A);
         growing.count(B);
         assert!(!growing.is_reached());
         growing.count(C);
         assert!(growing.is_reached());
-        let mut shrinking = of_rows(2, [&[A, B, C], &[A], &[]]);
+        let mut shrinking = of_replica_sets(2, [&[A, B, C], &[A], &[]]);
         shrinking.count(B);
         shrinking.count(C);
         assert!(!shrinking.is_reached());
@@ -323,10 +324,10 @@ mod tests {
 
     #[test]
     fn owners_that_are_gone_are_done_without_only_while_new_ones_take_their_place() {
-        let mut alone = of_rows(2, [&[A, B, C], &[], &[B, C]]);
+        let mut alone = of_replica_sets(2, [&[A, B, C], &[], &[B, C]]);
         alone.count(A);
         assert!(!alone.is_reachable() && alone.is_complete());
-        let mut copying = of_rows(2, [&[A, B, C], &[A, D], &[B, C]]);
+        let mut copying = of_replica_sets(2, [&[A, B, C], &[A, D], &[B, C]]);
         copying.count(A);
         assert!(!copying.is_reached());
         copying.count(D);
@@ -335,7 +336,7 @@ mod tests {
 
     #[test]
     fn two_sets_need_their_quorum_each() {
-        let mut quorum = of_rows(2, [&[A, B, C], &[A, D, C], &[]]);
+        let mut quorum = of_replica_sets(2, [&[A, B, C], &[A, D, C], &[]]);
         quorum.count(A);
         quorum.count(B);
         assert!(!quorum.is_reached(), "only one owner of the second set holds it");

@@ -9,7 +9,7 @@ use kvorum_protocol::message::{BucketSettings, Features, RequestError};
 use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
 
-use crate::engine::cluster::quorum::{Owners, Quorum, Rows};
+use crate::engine::cluster::quorum::{Owners, Quorum, ReplicaSets};
 use crate::epoch::Epoch;
 
 /// A member of the cluster as this node sees it.
@@ -63,20 +63,22 @@ pub(crate) struct Place {
     /// As [`ClusterView::owners`] gives them.
     pub(crate) owners: Owners,
     /// Set only if `owners` is not simply one replica set: during a copy, or if an owner is gone.
-    rows: Option<Box<Rows>>,
+    replica_sets: Option<Box<ReplicaSets>>,
 }
 
 impl Place {
     /// The number of owners that quorums refer to.
     pub(crate) fn n(&self) -> usize {
-        self.rows.as_ref().map_or(self.owners.len(), |rows| rows.serving.len())
+        self.replica_sets
+            .as_ref()
+            .map_or(self.owners.len(), |replica_sets| replica_sets.serving.len())
     }
 
     /// The owners that may coordinate requests. New owners are excluded while they copy, unless no old owner is left: a put at an owner
     /// that lacks the latest version would create a sibling.
     pub(crate) fn coordinators(&self) -> &[NodeId] {
-        let Some(rows) = &self.rows else { return &self.owners };
-        match self.owners.iter().take_while(|node| rows.serving.contains(node)).count() {
+        let Some(replica_sets) = &self.replica_sets else { return &self.owners };
+        match self.owners.iter().take_while(|node| replica_sets.serving.contains(node)).count() {
             0 => &self.owners,
             old => &self.owners[..old],
         }
@@ -84,16 +86,16 @@ impl Place {
 
     /// A new quorum that needs `needed` owners.
     pub(crate) fn quorum(&self, needed: usize, reachable: impl Fn(NodeId) -> bool) -> Quorum {
-        match &self.rows {
+        match &self.replica_sets {
             None => Quorum::new(needed, &self.owners, reachable),
-            Some(rows) => Quorum::of_rows(needed, rows, reachable),
+            Some(replica_sets) => Quorum::of_replica_sets(needed, replica_sets, reachable),
         }
     }
 
     /// A planted bug: these nodes are needed like the owners of a new layout.
     pub(crate) fn piled_up(self, next: Owners) -> Place {
-        let rows = Rows { serving: self.owners, next, gone: Owners::new() };
-        Place { owners: rows.owners(), rows: Some(Box::new(rows)), ..self }
+        let replica_sets = ReplicaSets { serving: self.owners, next, gone: Owners::new() };
+        Place { owners: replica_sets.owners(), replica_sets: Some(Box::new(replica_sets)), ..self }
     }
 }
 
@@ -156,29 +158,41 @@ impl ClusterView {
 
     /// The placement of a record. `None` if its class or partition does not exist.
     pub(crate) fn place_of(&self, key: RecordKey, hash: KeyHash) -> Option<Place> {
-        let rows = self.rows(key.class, key.partition);
-        match (rows.serving.is_empty(), rows.next.is_empty() && rows.gone.is_empty()) {
+        let replica_sets = self.replica_sets(key.class, key.partition);
+        match (
+            replica_sets.serving.is_empty(),
+            replica_sets.next.is_empty() && replica_sets.gone.is_empty(),
+        ) {
             (true, _) => None,
-            (_, true) => Some(Place { key, hash, owners: rows.serving, rows: None }),
-            _ => Some(Place { key, hash, owners: rows.owners(), rows: Some(Box::new(rows)) }),
+            (_, true) => {
+                Some(Place { key, hash, owners: replica_sets.serving, replica_sets: None })
+            }
+            _ => Some(Place {
+                key,
+                hash,
+                owners: replica_sets.owners(),
+                replica_sets: Some(Box::new(replica_sets)),
+            }),
         }
     }
 
     /// The replica sets of a partition in the active layouts.
-    pub(crate) fn rows(&self, class: ClassId, partition: PartitionId) -> Rows {
-        let row = |layout: &Arc<Layout>| {
-            layout.preference(class, partition).map_or(Owners::new(), |row| row.owners().collect())
+    pub(crate) fn replica_sets(&self, class: ClassId, partition: PartitionId) -> ReplicaSets {
+        let list = |layout: &Arc<Layout>| {
+            layout
+                .preference(class, partition)
+                .map_or(Owners::new(), |list| list.owners().collect())
         };
         let (serving, next) =
-            (row(self.layout()), self.epoch.target().map(row).unwrap_or_default());
+            (list(self.layout()), self.epoch.target().map(list).unwrap_or_default());
         let gone = serving.iter().chain(&next).filter(|node| self.epoch.gone.contains(node));
-        Rows { gone: gone.copied().collect(), serving, next }
+        ReplicaSets { gone: gone.copied().collect(), serving, next }
     }
 
     /// The owners of a partition in preference order, old before new, without those that are gone. Empty if the class or partition does not
     /// exist.
     pub(crate) fn owners(&self, class: ClassId, partition: PartitionId) -> Owners {
-        self.rows(class, partition).owners()
+        self.replica_sets(class, partition).owners()
     }
 
     /// The fallbacks of a partition in preference order. Empty if every node is an owner.
@@ -199,9 +213,9 @@ impl ClusterView {
         partition: PartitionId,
     ) -> Owners {
         let layouts = std::iter::once(self.layout()).chain(second);
-        let rows = layouts.filter_map(|layout| layout.preference(class, partition));
+        let replica_sets = layouts.filter_map(|layout| layout.preference(class, partition));
         let mut others = Owners::new();
-        for node in rows.flat_map(|row| row.nodes()) {
+        for node in replica_sets.flat_map(|list| list.nodes()) {
             let is_other = !self.owns(node, class, partition) && !self.epoch.gone.contains(&node);
             if is_other && !others.contains(&node) {
                 others.push(node);
@@ -213,12 +227,12 @@ impl ClusterView {
     /// Whether a partition has fallbacks in either layout of the epoch.
     pub(crate) fn has_fallbacks(&self, class: ClassId, partition: PartitionId) -> bool {
         let mut layouts = std::iter::once(self.layout()).chain(self.epoch.other());
-        let has = |row: Preference<'_>| row.fallbacks().len() > 0;
+        let has = |list: Preference<'_>| list.fallbacks().len() > 0;
         layouts.any(|layout| layout.preference(class, partition).is_some_and(has))
     }
 
     /// Whether a node is a fallback of a partition.
-    pub(crate) fn stands_in(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
+    pub(crate) fn is_fallback(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
         self.fallbacks(class, partition).contains(&node)
     }
 
@@ -231,8 +245,8 @@ impl ClusterView {
 
     /// Whether a node may still hold records of a partition that it has owned.
     pub(crate) fn has_owned(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
-        let row = self.epoch.former().and_then(|former| former.preference(class, partition));
-        row.is_some_and(|row| row.is_owner(node)) && !self.owns(node, class, partition)
+        let list = self.epoch.former().and_then(|former| former.preference(class, partition));
+        list.is_some_and(|list| list.is_owner(node)) && !self.owns(node, class, partition)
     }
 
     /// All partitions of all classes.

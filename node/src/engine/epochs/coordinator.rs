@@ -26,7 +26,7 @@ use crate::peer_message::PeerMessage;
 
 /// Schedules this node's checks for an epoch to propose.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Steward {
+pub(super) struct ChangeCoordinator {
     /// The next check, in monotonic nanoseconds. `None` if none is needed.
     next_ns: Option<u64>,
     /// At least one check has run since the epoch was adopted.
@@ -37,7 +37,7 @@ pub(super) struct Steward {
     machine: Option<Token>,
 }
 
-impl Steward {
+impl ChangeCoordinator {
     pub(super) fn next_ns(&self) -> Option<u64> {
         self.next_ns
     }
@@ -51,22 +51,23 @@ impl Steward {
 
 impl Engine {
     /// Runs the check if it is due, and schedules the next one.
-    pub(in crate::engine) fn start_stewarding(&mut self, now: Now) {
-        let steward = &self.epochs.steward;
-        if steward.has_looked && steward.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
+    pub(in crate::engine) fn start_change_check(&mut self, now: Now) {
+        let coordinator = &self.epochs.coordinator;
+        if coordinator.has_looked && coordinator.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns)
+        {
             return;
         }
-        let pause_ms = match steward.machine.is_some_and(|token| self.machines.has(token)) {
+        let pause_ms = match coordinator.machine.is_some_and(|token| self.machines.has(token)) {
             true => Some(limits::STEWARD_MS),
-            false => self.steward(now),
+            false => self.check_change(now),
         };
-        let (steward, shrink) = (&mut self.epochs.steward, self.options.shrink);
-        (steward.has_looked, steward.next_ns) =
+        let (coordinator, shrink) = (&mut self.epochs.coordinator, self.options.shrink);
+        (coordinator.has_looked, coordinator.next_ns) =
             (true, pause_ms.map(|ms| now.after_ms(shrink.interval_ms(ms))));
     }
 
     /// Runs one check. Returns the milliseconds until the next one, if one is needed.
-    fn steward(&mut self, now: Now) -> Option<u64> {
+    fn check_change(&mut self, now: Now) -> Option<u64> {
         let (epoch, kept) = (self.view.epoch.clone(), &self.epochs.kept);
         let is_changing = !epoch.is_resting() || !epoch.leaving.is_empty();
         let taken = kept.vote.accepted.as_ref().map(|taken| taken.epoch.clone());
@@ -82,10 +83,13 @@ impl Engine {
         });
         let wanted = taken.or(renamed);
         if let Some(wanted) = &wanted
-            && self.epochs.steward.quiet_ns <= now.mono_ns
+            && self.epochs.coordinator.quiet_ns <= now.mono_ns
         {
             let deadline_ns = now.after_ms(limits::PROPOSAL_MS);
-            self.begin_for_steward(now, Proposal::new(&epoch, wanted.clone(), None, deadline_ns));
+            self.start_for_coordinator(
+                now,
+                Proposal::new(&epoch, wanted.clone(), None, deadline_ns),
+            );
             return Some(limits::GREET_STEWARD_MS);
         }
         if !is_changing {
@@ -93,7 +97,7 @@ impl Engine {
         }
         match voters.iter().copied().find(|node| *node == self.me || self.peers.is_up(*node)) {
             Some(node) if node == self.me => {
-                self.begin_for_steward(now, Advance { survey: Survey::default() });
+                self.start_for_coordinator(now, Advance { survey: Survey::default() });
                 return Some(limits::STEWARD_MS + limits::STEWARD_MEMBER_MS * voters.len() as u64);
             }
             Some(node) => self.greet(node),
@@ -102,9 +106,9 @@ impl Engine {
         Some(limits::GREET_STEWARD_MS)
     }
 
-    fn begin_for_steward(&mut self, now: Now, machine: impl Machine + 'static) {
+    fn start_for_coordinator(&mut self, now: Now, machine: impl Machine + 'static) {
         let token = self.start(now, Box::new(machine), None, Kind::Background);
-        self.epochs.steward.machine = Some(token);
+        self.epochs.coordinator.machine = Some(token);
     }
 }
 
@@ -138,14 +142,14 @@ impl Advance {
         })
     }
 
-    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&self, turn: &mut Turn<'_>) -> Progress {
         if !self.survey.is_over() {
             return Progress::Waiting;
         }
         let Some(wanted) = self.due(turn) else { return Progress::Done };
         let deadline_ns = turn.now.after_ms(limits::PROPOSAL_MS);
         let proposal = Proposal::new(&turn.view.epoch, Arc::new(wanted), None, deadline_ns);
-        turn.go_on_as(Box::new(proposal))
+        turn.replace_with(Box::new(proposal))
     }
 }
 
@@ -153,17 +157,17 @@ impl Machine for Advance {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let until_ns = turn.now.after_ms(limits::SURVEY_MS);
         self.survey = Survey::start(turn, Advance::awaited(&turn.view.epoch), until_ns);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        self.survey.hear(from, message);
-        self.judge(turn)
+        self.survey.handle_reply(from, message);
+        self.advance(turn)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.survey.lose(node);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_epoch(&mut self, _turn: &mut Turn<'_>) -> Progress {
@@ -176,6 +180,6 @@ impl Machine for Advance {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.survey.ask(turn);
-        self.judge(turn)
+        self.advance(turn)
     }
 }

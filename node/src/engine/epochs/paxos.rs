@@ -50,7 +50,7 @@ impl Engine {
         }
         if vote != kept.vote {
             self.epochs.change().vote = vote.clone();
-            self.epochs.steward.voted(now);
+            self.epochs.coordinator.voted(now);
         }
         // The proposer knows its own proposal, so the reply omits it. But a late message with a lower ballot gets the full vote, because
         // its proposer may treat that reply as one to the promised ballot.
@@ -175,7 +175,12 @@ impl Proposal {
         self.agreed.iter().filter(is_named).count()
     }
 
-    fn hear(&mut self, turn: &mut Turn<'_>, (node, store): (NodeId, u128), vote: Vote) -> Progress {
+    fn handle_reply(
+        &mut self,
+        turn: &mut Turn<'_>,
+        (node, store): (NodeId, u128),
+        vote: Vote,
+    ) -> Progress {
         let anew = self.voters.are_all_needed;
         let lineage = turn.view.epoch.lineage();
         let taken = vote.accepted.filter(|taken| !anew || taken.epoch.lineage() > lineage);
@@ -202,7 +207,7 @@ impl Proposal {
     }
 
     /// Backs off for a random time, so that the competing proposer can finish.
-    fn give_way(&mut self, turn: &mut Turn<'_>, to: Ballot) -> Progress {
+    fn back_off(&mut self, turn: &mut Turn<'_>, to: Ballot) -> Progress {
         turn.stats.ballots_outbid += 1;
         (self.round, self.stage) = (to.round.min(u64::MAX / 2), Stage::Yielding);
         let jitter_ms = random_number(turn.token.0 ^ self.round, "ballots") % limits::ASK_AGAIN_MS;
@@ -245,11 +250,11 @@ impl Machine for Proposal {
             || self.stage == Stage::Proposing && turn.has_planted(Planted::PromiseCountsAsAccept);
         match (self.stage, vote.promised) {
             (Stage::Yielding | Stage::Chosen, _) => Progress::Waiting,
-            (_, Some(promised)) if promised > ballot => self.give_way(turn, promised),
+            (_, Some(promised)) if promised > ballot => self.back_off(turn, promised),
             (stage, Some(promised))
                 if promised == ballot && is_voter && has_taken == (stage == Stage::Proposing) =>
             {
-                self.hear(turn, (from, store), *vote)
+                self.handle_reply(turn, (from, store), *vote)
             }
             // A reply to an earlier ballot or stage.
             _ => Progress::Waiting,
@@ -258,7 +263,7 @@ impl Machine for Proposal {
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.order.take() {
-            Some(order) => turn.again(Request::Change(order), self.deadline_ns),
+            Some(order) => turn.restart(Request::Change(order), self.deadline_ns),
             None => Progress::Done,
         }
     }

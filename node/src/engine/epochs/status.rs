@@ -25,7 +25,7 @@ impl Status {
         Status { ask, deadline_ns, survey: Survey::default() }
     }
 
-    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&self, turn: &mut Turn<'_>) -> Progress {
         if !self.survey.is_over() {
             return Progress::Waiting;
         }
@@ -74,21 +74,21 @@ impl Machine for Status {
         let until_ns = turn.now.after_ms(limits::SURVEY_MS).min(half_ns);
         let members = turn.view.members.iter().map(|member| member.id);
         self.survey = Survey::start(turn, members, until_ns);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        self.survey.hear(from, message);
-        self.judge(turn)
+        self.survey.handle_reply(from, message);
+        self.advance(turn)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.survey.lose(node);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.again(Request::Cluster(self.ask.clone()), self.deadline_ns)
+        turn.restart(Request::Cluster(self.ask.clone()), self.deadline_ns)
     }
 
     fn carries_records(&self) -> bool {
@@ -97,6 +97,6 @@ impl Machine for Status {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.survey.ask(turn);
-        self.judge(turn)
+        self.advance(turn)
     }
 }

@@ -10,13 +10,13 @@ use kvorum_ring::{Layout, NodeId, ReplicationClass};
 use crate::engine::epochs::paxos::{CarriedOut, Proposal};
 use crate::engine::kernel::machine::Machine;
 use crate::engine::planted::Planted;
-use crate::engine::request::route::Desk;
+use crate::engine::request::route::RequestContext;
 use crate::epoch::{Epoch, Phase, decode_layout};
 
 /// The epoch that a command asks for. `None` if the current epoch already satisfies it.
 type Asked = Result<Option<Epoch>, ChangeRefusal>;
 
-impl Desk<'_> {
+impl RequestContext<'_> {
     /// Creates the machine that executes a command.
     pub(crate) fn order(
         &self,

@@ -15,7 +15,7 @@ use kvorum_protocol::{BucketName, OperationId, limits as bounds};
 use kvorum_store::{Now, Token};
 
 use crate::engine::Engine;
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::limits;
 
@@ -43,7 +43,7 @@ impl Abandoned {
 
 impl Engine {
     /// Starts a search if one is due and this node has the lowest reachable id.
-    pub(crate) fn start_giving_up(&mut self, now: Now) {
+    pub(crate) fn start_upload_cleanup(&mut self, now: Now) {
         let every_ms = self.abandoned.every_ms;
         let first_ns = now.after_ms(limits::ABANDONED_FIRST_MS);
         if every_ms == 0 || now.mono_ns < *self.abandoned.next_ns.get_or_insert(first_ns) {
@@ -89,7 +89,7 @@ impl Search {
         Search { requests: buckets.map(page).collect(), asked: None }
     }
 
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.requests.is_empty() {
             return Progress::Done;
         }
@@ -103,7 +103,7 @@ impl Search {
                 _ => None,
             };
             let deadline_ns = turn.now.after_ms(bounds::DEADLINE_DEFAULT_MS.into());
-            turn.begin(Part { index: 0, request, deadline_ns });
+            turn.begin(SubRequest { index: 0, request, deadline_ns });
         }
         Progress::Waiting
     }
@@ -132,11 +132,11 @@ impl Machine for Search {
     }
 
     /// What could not be listed or aborted is left for the next day.
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+    fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         if let (Some(list), Response::Uploads(page)) = (self.asked.take(), response) {
             self.take(turn, list, page);
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     /// Its sub-requests are separate machines, and are tracked separately.
@@ -145,10 +145,10 @@ impl Machine for Search {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.move_on()
+        turn.enter_current_epoch()
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.go_on(turn)
+        self.proceed(turn)
     }
 }

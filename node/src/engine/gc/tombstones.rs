@@ -2,7 +2,7 @@
 //!
 //! A tombstone may be removed once no node can write an older version of its key. Such a *stale* version can be in four places: an owner's
 //! record, a hint, a machine's memory, or a message in flight. One owner leads a *round* for the tombstones of a partition
-//! ([`ReclaimRound`]), which rules out these places one by one. All owners and fallbacks take part (`tombstones/participant.rs`). If one of
+//! ([`GcRound`]), which rules out these places one by one. All owners and fallbacks take part (`tombstones/participant.rs`). If one of
 //! them is down or silent, the round is aborted: a timeout never counts as consent.
 //!
 //! 1. **Watch.** Each node confirms that it holds no hint. From then on, its watch is *disturbed* if it receives a hint or loses a record.
@@ -45,7 +45,7 @@ use kvorum_store::{Now, StoreEvent, StoreRequest, Token, TombstonePage, Tombston
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
-use crate::engine::gc::tombstones::participant::{Promises, ReclaimedClocks};
+use crate::engine::gc::tombstones::participant::{Promises, RemovedClocks};
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::options::EngineOptions;
@@ -59,21 +59,21 @@ impl Engine {
     /// The tombstones on this node, and what blocks their removal.
     pub fn tombstones(&self, now: Now) -> TombstonesDone {
         TombstonesDone {
-            paused: self.reclaims.is_paused(),
+            paused: self.tombstone_gc.is_paused(),
             reclaimed: self.stats.reclaimed,
             rounds: self.stats.reclaim_rounds,
             broken_off: self.stats.reclaim_rounds_broken,
-            partitions: self.reclaims.waiting(now),
+            partitions: self.tombstone_gc.waiting(now),
         }
     }
 
     /// Starts the rounds that are due, and answers those that waited for this node to settle.
-    pub(crate) fn start_reclaiming(&mut self, now: Now) {
+    pub(crate) fn start_tombstone_gc(&mut self, now: Now) {
         let may_begin =
             self.view.epoch.is_resting() || Planted::ReclaimsAcross.is_armed(self.options.planted);
-        let due = self.reclaims.take_due(now, self.me, &self.view);
+        let due = self.tombstone_gc.take_due(now, self.me, &self.view);
         for (partition, from) in due.into_iter().filter(|_| may_begin) {
-            self.start(now, Box::new(ReclaimRound::new(partition, from)), None, Kind::Background);
+            self.start(now, Box::new(GcRound::new(partition, from)), None, Kind::Background);
         }
         while let Some((round, settled)) = self.settle_queue.take_settled(&self.machines, self.me) {
             self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
@@ -121,9 +121,9 @@ pub(crate) struct FoundPage {
 /// A round handles one page of tombstones. If there are more, the next sweep starts a round for the next page while the first is still in
 /// its grace period. So GC keeps up with mass deletes, and a stuck round delays no other.
 #[derive(Clone, Debug)]
-pub(crate) struct Reclaims {
+pub(crate) struct TombstoneGc {
     pub(crate) promises: Promises,
-    pub(crate) reclaimed: ReclaimedClocks,
+    pub(crate) reclaimed: RemovedClocks,
     /// Milliseconds between two sweeps; 0 for no sweeps.
     every_ms: u64,
     rest_ms: u64,
@@ -145,12 +145,12 @@ pub(crate) struct Reclaims {
     to_prune: BTreeSet<RecordKey>,
 }
 
-impl Reclaims {
-    pub(crate) fn new(options: &EngineOptions) -> Reclaims {
+impl TombstoneGc {
+    pub(crate) fn new(options: &EngineOptions) -> TombstoneGc {
         let every_ms = options.reclaim_every_ms;
-        Reclaims {
+        TombstoneGc {
             promises: Promises::default(),
-            reclaimed: ReclaimedClocks::default(),
+            reclaimed: RemovedClocks::default(),
             every_ms,
             rest_ms: options.reclaim_rest_ms,
             page: options.shrink.size(options.reclaim_page as usize) as u32,
@@ -420,7 +420,7 @@ enum RoundPhase {
 
 /// The leader's side of a round.
 #[derive(Clone)]
-struct ReclaimRound {
+struct GcRound {
     partition: ClassPartition,
     /// The first key hash after the pages of earlier rounds.
     from: KeyHash,
@@ -445,9 +445,9 @@ struct ReclaimRound {
     settled: Vec<Settled>,
 }
 
-impl ReclaimRound {
-    pub(crate) fn new(partition: ClassPartition, from: KeyHash) -> ReclaimRound {
-        ReclaimRound {
+impl GcRound {
+    pub(crate) fn new(partition: ClassPartition, from: KeyHash) -> GcRound {
+        GcRound {
             partition,
             from,
             phase: RoundPhase::Listing,
@@ -470,7 +470,7 @@ impl ReclaimRound {
         let (class, partition) = self.partition;
         if self.from == KeyHash(0) {
             let listed: BTreeSet<RecordKey> = page.keys.iter().cloned().collect();
-            let to_prune = turn.reclaims.write(self).take_to_prune(self.partition);
+            let to_prune = turn.tombstone_gc.write(self).take_to_prune(self.partition);
             page.keys.extend(to_prune.into_iter().filter(|key| !listed.contains(key)));
         }
         self.owners = turn.view.owners(class, partition);
@@ -485,7 +485,7 @@ impl ReclaimRound {
             bytes: bytes.sum(),
             next: page.next,
         };
-        if !turn.reclaims.write(self).find(
+        if !turn.tombstone_gc.write(self).find(
             turn.now,
             (self.partition, turn.token),
             found,
@@ -503,8 +503,8 @@ impl ReclaimRound {
             self.owners.retain(reaches);
         }
         self.to_confirm = page.keys.into();
-        turn.reclaims.write(self).note(self.partition, ReclaimState::Confirming, 0);
-        let others = turn.reclaims.rounds_of(self.partition);
+        turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Confirming, 0);
+        let others = turn.tombstone_gc.rounds_of(self.partition);
         self.ask(turn, RoundPhase::Watching, |_| {
             let others = others.clone();
             ReclaimStep::Watch { class, partition, others }
@@ -516,9 +516,9 @@ impl ReclaimRound {
         &mut self,
         turn: &mut Turn<'_>,
         phase: RoundPhase,
-        step: impl Fn(&ReclaimRound) -> ReclaimStep,
+        step: impl Fn(&GcRound) -> ReclaimStep,
     ) -> Progress {
-        if turn.reclaims.is_paused() {
+        if turn.tombstone_gc.is_paused() {
             return self.pause(turn);
         }
         let asked = match phase {
@@ -545,22 +545,27 @@ impl ReclaimRound {
 
     fn break_off(&self, turn: &mut Turn<'_>, state: ReclaimState) -> Progress {
         turn.stats.reclaim_rounds_broken += 1;
-        turn.reclaims.write(self).note(self.partition, state, 0);
+        turn.tombstone_gc.write(self).note(self.partition, state, 0);
         self.leave(turn)
     }
 
     /// Ends the round because GC is paused or the epoch has changed. A later round starts over with these tombstones.
     fn pause(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.reclaims.write(self).note(self.partition, ReclaimState::Found, 0);
+        turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Found, 0);
         self.leave(turn)
     }
 
     fn leave(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.reclaims.write(self).end(self.partition, turn.token, false);
+        turn.tombstone_gc.write(self).end(self.partition, turn.token, false);
         Progress::Done
     }
 
-    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: ReclaimAnswer) -> Progress {
+    fn handle_reply(
+        &mut self,
+        turn: &mut Turn<'_>,
+        node: NodeId,
+        answer: ReclaimAnswer,
+    ) -> Progress {
         let state = match (self.phase, answer) {
             (RoundPhase::Watching, ReclaimAnswer::Watching { wall_ms }) => {
                 self.agreed_ms = self.agreed_ms.min(wall_ms);
@@ -584,20 +589,20 @@ impl ReclaimRound {
             return self.break_off(turn, state);
         }
         self.awaited.retain(|other| *other != node);
-        if self.awaited.is_empty() { self.go_on(turn) } else { Progress::Waiting }
+        if self.awaited.is_empty() { self.proceed(turn) } else { Progress::Waiting }
     }
 
     /// Starts the next phase, after all participants have replied or the grace period has ended.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (class, partition) = self.partition;
         match self.phase {
             RoundPhase::Watching => {
-                turn.reclaims.write(self).lag(turn.now.wall_ms.saturating_sub(self.agreed_ms));
+                turn.tombstone_gc.write(self).lag(turn.now.wall_ms.saturating_sub(self.agreed_ms));
                 self.phase = RoundPhase::Confirming;
                 self.confirm_on(turn)
             }
             RoundPhase::Resting => {
-                turn.reclaims.write(self).note(self.partition, ReclaimState::Settling, 0);
+                turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Settling, 0);
                 self.ask(turn, RoundPhase::Settling, |_| ReclaimStep::Settle)
             }
             RoundPhase::Settling => self.ask(turn, RoundPhase::Fencing, |round| {
@@ -605,7 +610,7 @@ impl ReclaimRound {
                 ReclaimStep::Fence { class, partition, settled }
             }),
             RoundPhase::Fencing => {
-                turn.reclaims.write(self).note(self.partition, ReclaimState::Dropping, 0);
+                turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Dropping, 0);
                 self.ask(turn, RoundPhase::Dropping, |round| {
                     let tombstones = round.confirmed.clone();
                     ReclaimStep::Drop { class, partition, tombstones }
@@ -613,7 +618,7 @@ impl ReclaimRound {
             }
             RoundPhase::Dropping => {
                 turn.stats.reclaim_rounds += 1;
-                turn.reclaims.write(self).end(self.partition, turn.token, true);
+                turn.tombstone_gc.write(self).end(self.partition, turn.token, true);
                 Progress::Done
             }
             RoundPhase::Listing | RoundPhase::Confirming => Progress::Waiting,
@@ -622,7 +627,7 @@ impl ReclaimRound {
 
     /// Starts confirmations up to the concurrency limit. After the last one, starts the grace period.
     fn confirm_on(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if turn.reclaims.is_paused() {
+        if turn.tombstone_gc.is_paused() {
             return self.pause(turn);
         }
         while self.in_flight.len() < turn.shrink.size(limits::RECLAIM_CONFIRMS)
@@ -633,7 +638,7 @@ impl ReclaimRound {
                 return Progress::Waiting;
             }
             let Some(key) = self.to_confirm.pop_front() else { break };
-            let expired_by_ms = self.agreed_ms.saturating_sub(turn.reclaims.rest_ms());
+            let expired_by_ms = self.agreed_ms.saturating_sub(turn.tombstone_gc.rest_ms());
             let Some(place) = turn.view.place_of(key.clone(), key.key_hash()) else { continue };
             let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
             let confirm = RepairKey::confirming(place, deadline_ns, expired_by_ms);
@@ -649,7 +654,7 @@ impl ReclaimRound {
         }
         let to_read = self.to_read.len() + usize::from(self.reading.is_some());
         let unconfirmed = self.in_flight.len() + self.to_confirm.len() + to_read;
-        turn.reclaims.write(self).confirm(self.partition, turn.token, unconfirmed);
+        turn.tombstone_gc.write(self).confirm(self.partition, turn.token, unconfirmed);
         if unconfirmed > 0 {
             // Each confirmation has a deadline of its own.
             return Progress::Waiting;
@@ -658,10 +663,10 @@ impl ReclaimRound {
             return self.break_off(turn, ReclaimState::Unconfirmed { node: self.without });
         }
         // A little longer than the participants check, because their clocks may be slower.
-        let rest_ms = turn.reclaims.rest_ms();
+        let rest_ms = turn.tombstone_gc.rest_ms();
         let until_ns = turn.now.after_ms(rest_ms + rest_ms / 64);
         self.phase = RoundPhase::Resting;
-        turn.reclaims.write(self).note(
+        turn.tombstone_gc.write(self).note(
             self.partition,
             ReclaimState::Resting { left_ms: 0 },
             until_ns,
@@ -671,7 +676,7 @@ impl ReclaimRound {
     }
 
     /// Handles the outcome of one confirmation.
-    fn hear_confirmed(
+    fn handle_confirmed(
         &mut self,
         turn: &mut Turn<'_>,
         index: usize,
@@ -702,7 +707,7 @@ impl ReclaimRound {
     }
 
     /// Selects the spent clock entries of a confirmed live key from its local record.
-    fn hear_own(&mut self, turn: &mut Turn<'_>, set: Option<&EncodedSet>) -> Progress {
+    fn handle_local_read(&mut self, turn: &mut Turn<'_>, set: Option<&EncodedSet>) -> Progress {
         if let (Some((key, digest)), Some(set)) = (self.reading.take(), set)
             && set.digest() == digest
         {
@@ -715,14 +720,15 @@ impl ReclaimRound {
     }
 }
 
-impl Writes<Reclaims> for ReclaimRound {}
+impl Writes<TombstoneGc> for GcRound {}
 
-impl Machine for ReclaimRound {
+impl Machine for GcRound {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.reclaims.write(self).enter(self.partition, turn.token);
-        let ((class, partition), from, limit) = (self.partition, self.from, turn.reclaims.page());
+        turn.tombstone_gc.write(self).enter(self.partition, turn.token);
+        let ((class, partition), from, limit) =
+            (self.partition, self.from, turn.tombstone_gc.page());
         // Any write that may still be retried was sent before the value expired. The margin covers the slowest clock seen in a round.
-        let expired_ms = turn.reclaims.rest_ms() + turn.reclaims.lag_ms();
+        let expired_ms = turn.tombstone_gc.rest_ms() + turn.tombstone_gc.lag_ms();
         let range = TombstoneRange { class, partition, from, limit, expired_ms };
         turn.store(StoreRequest::Tombstones { token: turn.token, range });
         Progress::Waiting
@@ -732,9 +738,11 @@ impl Machine for ReclaimRound {
         match event {
             StoreEvent::Read { result, .. } => {
                 let set = result.ok().flatten();
-                self.hear_own(turn, set.as_ref())
+                self.handle_local_read(turn, set.as_ref())
             }
-            StoreEvent::Refused { .. } if self.reading.is_some() => self.hear_own(turn, None),
+            StoreEvent::Refused { .. } if self.reading.is_some() => {
+                self.handle_local_read(turn, None)
+            }
             StoreEvent::Tombstones { result: Ok(page), .. } => self.begin(turn, page),
             StoreEvent::Tombstones { result: Err(_), .. } | StoreEvent::Refused { .. } => {
                 self.leave(turn)
@@ -747,14 +755,14 @@ impl Machine for ReclaimRound {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
             PeerMessage::Reclaimed { answer, .. } if self.awaited.contains(&from) => {
-                self.hear(turn, from, *answer)
+                self.handle_reply(turn, from, *answer)
             }
             _ => Progress::Waiting,
         }
     }
 
     fn on_child(&mut self, turn: &mut Turn<'_>, index: usize, outcome: ChildOutcome) -> Progress {
-        self.hear_confirmed(turn, index, outcome)
+        self.handle_confirmed(turn, index, outcome)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
@@ -766,7 +774,7 @@ impl Machine for ReclaimRound {
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         match turn.has_planted(Planted::ReclaimsAcross) {
-            true => turn.move_on(),
+            true => turn.enter_current_epoch(),
             false => self.pause(turn),
         }
     }
@@ -777,7 +785,7 @@ impl Machine for ReclaimRound {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match (self.phase, self.awaited.first().copied()) {
-            (RoundPhase::Resting, _) => self.go_on(turn),
+            (RoundPhase::Resting, _) => self.proceed(turn),
             (RoundPhase::Confirming, _) => self.confirm_on(turn),
             (_, Some(node)) => self.break_off(turn, ReclaimState::Silent { node }),
             // A stale timer: all participants have replied.

@@ -38,7 +38,7 @@ use kvorum_store::{Now, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
-use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
@@ -113,7 +113,7 @@ impl Undecided {
 
 /// The state of an upload on one owner or fallback.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Word {
+enum ReplicaState {
     Open,
     Value(Manifest),
     /// Durably replaced.
@@ -123,15 +123,15 @@ enum Word {
     Nothing,
 }
 
-impl Word {
-    fn of(set: &EncodedSet, upload: Actor, synced: bool) -> Word {
+impl ReplicaState {
+    fn of(set: &EncodedSet, upload: Actor, synced: bool) -> ReplicaState {
         let live = set.versions().iter().find(|(dot, _)| dot.actor == upload);
         match live.map(|(_, version)| version.large.as_deref()) {
-            Some(Some(Large::Whole(manifest))) => Word::Value(manifest.clone()),
-            Some(_) => Word::Open,
-            None if synced && set.clock().covers(Dot::new(upload, 2)) => Word::Replaced,
-            None if set.clock().get(upload) > 0 => Word::Ended,
-            None => Word::Nothing,
+            Some(Some(Large::Whole(manifest))) => ReplicaState::Value(manifest.clone()),
+            Some(_) => ReplicaState::Open,
+            None if synced && set.clock().covers(Dot::new(upload, 2)) => ReplicaState::Replaced,
+            None if set.clock().get(upload) > 0 => ReplicaState::Ended,
+            None => ReplicaState::Nothing,
         }
     }
 }
@@ -148,13 +148,13 @@ enum Phase {
 
 /// One lookup.
 #[derive(Clone)]
-struct Judge {
+struct UploadLookup {
     judged: Judged,
     phase: Phase,
     awaited: BTreeSet<NodeId>,
-    words: BTreeMap<NodeId, Word>,
+    states: BTreeMap<NodeId, ReplicaState>,
     /// A node has not replied, or has disconnected since its reply.
-    lacks_words: bool,
+    lacks_replies: bool,
     /// A replica holds the value, but its TTL has passed.
     has_expired: bool,
     /// When the lookup started, in monotonic nanoseconds.
@@ -163,13 +163,13 @@ struct Judge {
 
 impl Engine {
     /// Looks up the state of an upload. The result is an [`Effect::Judged`](crate::engine::Effect::Judged).
-    pub(crate) fn judge(&mut self, now: Now, judged: Judged) {
-        let judge = Judge {
+    pub(crate) fn look_up_upload(&mut self, now: Now, judged: Judged) {
+        let judge = UploadLookup {
             judged,
             phase: Phase::Waiting,
             awaited: BTreeSet::new(),
-            words: BTreeMap::new(),
-            lacks_words: false,
+            states: BTreeMap::new(),
+            lacks_replies: false,
             has_expired: false,
             asked_ns: now.mono_ns,
         };
@@ -177,12 +177,12 @@ impl Engine {
     }
 }
 
-impl Judge {
+impl UploadLookup {
     fn end(&self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
         let RecordKey { class, partition, .. } = self.judged.key;
         let is_undecided = matches!(verdict, Verdict::Unsure | Verdict::Ending);
-        if is_undecided && self.words.values().any(|word| *word == Word::Ended) {
-            self.have_pruned(turn);
+        if is_undecided && self.states.values().any(|state| *state == ReplicaState::Ended) {
+            self.request_pruning(turn);
         }
         let mut away = match is_undecided {
             true => turn.view.owners(class, partition),
@@ -203,11 +203,11 @@ impl Judge {
     }
 
     /// Asks the owners to prune an aborted upload from the vector clock. Until then it may still complete somewhere.
-    fn have_pruned(&self, turn: &mut Turn<'_>) {
+    fn request_pruning(&self, turn: &mut Turn<'_>) {
         let key = &self.judged.key;
         for node in turn.view.owners(key.class, key.partition) {
             if node == turn.me {
-                turn.reclaims.write(self).prune(key.clone());
+                turn.tombstone_gc.write(self).prune(key.clone());
             } else if turn.reaches(node) {
                 turn.send(node, PeerMessage::Prune { key: key.clone() });
             }
@@ -238,7 +238,7 @@ impl Judge {
             _ => (turn.view.owners(class, partition), Space::Owned),
         };
         self.phase = phase;
-        self.words.clear();
+        self.states.clear();
         let deadline_ms = limits::JUDGE_DEADLINE_MS;
         for node in nodes {
             let (token, key) = (turn.token, self.judged.key.clone().in_space(space));
@@ -247,7 +247,7 @@ impl Judge {
             } else if turn.reaches(node) {
                 turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
             } else {
-                self.lacks_words |= !turn.has_planted(Planted::UnreachableKnowsNothing);
+                self.lacks_replies |= !turn.has_planted(Planted::UnreachableKnowsNothing);
                 continue;
             }
             self.awaited.insert(node);
@@ -255,7 +255,7 @@ impl Judge {
         self.conclude(turn)
     }
 
-    fn hear(
+    fn handle_reply(
         &mut self,
         turn: &Turn<'_>,
         node: NodeId,
@@ -272,20 +272,22 @@ impl Judge {
             let expires_at_ms = live.and_then(|(_, version)| version.expires_at_ms);
             self.has_expired |= expires_at_ms.is_some_and(|at_ms| at_ms <= turn.now.wall_ms);
         }
-        let word = match outcome {
+        let state = match outcome {
             _ if refilling => None,
-            FetchOutcome::Held { set } => match Word::of(set, self.judged.upload, synced) {
-                Word::Ended if synced && turn.has_planted(Planted::AbortedCountsAsReplaced) => {
-                    Some(Word::Replaced)
+            FetchOutcome::Held { set } => match ReplicaState::of(set, self.judged.upload, synced) {
+                ReplicaState::Ended
+                    if synced && turn.has_planted(Planted::AbortedCountsAsReplaced) =>
+                {
+                    Some(ReplicaState::Replaced)
                 }
-                word => Some(word),
+                state => Some(state),
             },
-            FetchOutcome::Absent => Some(Word::Nothing),
+            FetchOutcome::Absent => Some(ReplicaState::Nothing),
             _ => None,
         };
-        match word {
-            Some(word) => drop(self.words.insert(node, word)),
-            None => self.lacks_words = true,
+        match state {
+            Some(state) => drop(self.states.insert(node, state)),
+            None => self.lacks_replies = true,
         }
     }
 
@@ -293,10 +295,10 @@ impl Judge {
         if turn.has_planted(Planted::RestartsIgnored) && !self.awaited.contains(&node) {
             return;
         }
-        let has_answered = self.words.remove(&node).is_some();
-        self.lacks_words |= self.awaited.remove(&node) || has_answered;
+        let has_answered = self.states.remove(&node).is_some();
+        self.lacks_replies |= self.awaited.remove(&node) || has_answered;
         // A node that replied in an earlier phase may have restarted too.
-        self.lacks_words |= self.phase != Phase::Owners;
+        self.lacks_replies |= self.phase != Phase::Owners;
     }
 
     /// Ends the phase once no reply is pending.
@@ -306,7 +308,7 @@ impl Judge {
         }
         let verdict = match self.phase {
             Phase::Owners => self.verdict(turn),
-            Phase::Fallbacks => match self.all_say(|word| *word == Word::Nothing) {
+            Phase::Fallbacks => match self.all_say(|state| *state == ReplicaState::Nothing) {
                 true if turn.has_planted(Planted::OwnersFirst) && !self.judged.thoroughly => {
                     Some(Verdict::Unknown)
                 }
@@ -322,8 +324,8 @@ impl Judge {
         }
     }
 
-    fn all_say(&self, what: impl Fn(&Word) -> bool) -> bool {
-        !self.lacks_words && self.words.values().all(what)
+    fn all_say(&self, what: impl Fn(&ReplicaState) -> bool) -> bool {
+        !self.lacks_replies && self.states.values().all(what)
     }
 
     /// The verdict from the owners' replies. `None` if the fallbacks must be read too.
@@ -334,60 +336,71 @@ impl Judge {
         if self.has_expired {
             return Some(Verdict::Ending);
         }
-        if self.words.values().any(|word| matches!(word, Word::Replaced | Word::Ended)) {
+        if self
+            .states
+            .values()
+            .any(|state| matches!(state, ReplicaState::Replaced | ReplicaState::Ended))
+        {
             // An owner that holds the upload live may have acknowledged a value, which outlives an abort.
-            let is_over = self.all_say(|word| !matches!(word, Word::Open | Word::Value(_)));
+            let is_over =
+                self.all_say(|state| !matches!(state, ReplicaState::Open | ReplicaState::Value(_)));
             return Some(if is_over { Verdict::Ending } else { Verdict::Unsure });
         }
         let is_resting = turn.view.epoch.is_resting() || turn.has_planted(Planted::UnknownInChange);
-        let value = self.words.values().find_map(|word| match word {
-            Word::Value(manifest) => Some(manifest.clone()),
+        let value = self.states.values().find_map(|state| match state {
+            ReplicaState::Value(manifest) => Some(manifest.clone()),
             _ => None,
         });
         if let Some(manifest) = value {
             let may_agree = is_resting && self.judged.thoroughly && self.agree_on(&manifest);
             return (!may_agree).then_some(Verdict::Value { manifest, is_agreed: false });
         }
-        if self.words.values().any(|word| *word == Word::Open) {
+        if self.states.values().any(|state| *state == ReplicaState::Open) {
             return Some(Verdict::Open);
         }
-        (!is_resting || !self.all_say(|word| *word == Word::Nothing)).then_some(Verdict::Unsure)
+        (!is_resting || !self.all_say(|state| *state == ReplicaState::Nothing))
+            .then_some(Verdict::Unsure)
     }
 
     /// Whether a majority of each replica set has durably replaced the value.
     fn is_replaced(&self, turn: &Turn<'_>) -> bool {
-        let rows = turn.view.rows(self.judged.key.class, self.judged.key.partition);
-        let agrees = |row: &Owners| {
-            let say = row.iter().filter(|node| self.words.get(node) == Some(&Word::Replaced));
-            let left = row.iter().filter(|node| !rows.gone.contains(node));
-            say.count() >= left.count().min(row.len() / 2 + 1)
+        let replica_sets = turn.view.replica_sets(self.judged.key.class, self.judged.key.partition);
+        let agrees = |list: &Owners| {
+            let say =
+                list.iter().filter(|node| self.states.get(node) == Some(&ReplicaState::Replaced));
+            let left = list.iter().filter(|node| !replica_sets.gone.contains(node));
+            say.count() >= left.count().min(list.len() / 2 + 1)
         };
-        let is_enough =
-            agrees(&rows.serving) && (agrees(&rows.next) || turn.has_planted(Planted::OldRowDrops));
-        self.words.values().any(|word| *word == Word::Replaced)
+        let is_enough = agrees(&replica_sets.serving)
+            && (agrees(&replica_sets.next) || turn.has_planted(Planted::OldRowDrops));
+        self.states.values().any(|state| *state == ReplicaState::Replaced)
             && (is_enough || turn.has_planted(Planted::OneWordDrops))
     }
 
     fn agree_on(&self, manifest: &Manifest) -> bool {
-        self.all_say(|word| matches!(word, Word::Value(other) if other == manifest))
+        self.all_say(|state| matches!(state, ReplicaState::Value(other) if other == manifest))
     }
 
     /// The verdict after the second read of the owners.
     fn last_verdict(&self) -> Verdict {
-        match self.words.values().next() {
-            Some(Word::Value(manifest)) if self.agree_on(manifest) => {
+        match self.states.values().next() {
+            Some(ReplicaState::Value(manifest)) if self.agree_on(manifest) => {
                 Verdict::Value { manifest: manifest.clone(), is_agreed: true }
             }
-            Some(Word::Nothing) if self.all_say(|word| *word == Word::Nothing) => Verdict::Unknown,
+            Some(ReplicaState::Nothing)
+                if self.all_say(|state| *state == ReplicaState::Nothing) =>
+            {
+                Verdict::Unknown
+            }
             _ => Verdict::Unsure,
         }
     }
 }
 
-impl Writes<Reclaims> for Judge {}
-impl Writes<Undecided> for Judge {}
+impl Writes<TombstoneGc> for UploadLookup {}
+impl Writes<Undecided> for UploadLookup {}
 
-impl Machine for Judge {
+impl Machine for UploadLookup {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.begin(turn)
     }
@@ -396,7 +409,7 @@ impl Machine for Judge {
         match event {
             StoreEvent::Read { result, refilling, synced, .. } => {
                 let me = turn.me;
-                self.hear(turn, me, &fetch_outcome(result), (refilling, synced));
+                self.handle_reply(turn, me, &fetch_outcome(result), (refilling, synced));
                 self.conclude(turn)
             }
             StoreEvent::Refused { .. } => {
@@ -411,7 +424,7 @@ impl Machine for Judge {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let PeerMessage::Fetched { outcome, refilling, synced, .. } = message {
-            self.hear(turn, from, &outcome, (refilling, synced));
+            self.handle_reply(turn, from, &outcome, (refilling, synced));
         }
         self.conclude(turn)
     }

@@ -23,14 +23,14 @@ struct Noted {
 
 /// When a peer last went down, came up and completed anti-entropy, in monotonic nanoseconds.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sight {
+struct PeerHistory {
     fell_ns: Option<u64>,
     rose_ns: Option<u64>,
     compared_ns: Option<u64>,
 }
 
 /// The logged events of one key.
-pub(crate) struct Remembered {
+pub(crate) struct KeyHistory {
     pub(crate) events: Vec<KeyEvent>,
     /// The list is complete for this many milliseconds into the past.
     pub(crate) remembers_ms: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Events {
     /// The time of the most recently overwritten event.
     forgot_ns: Option<u64>,
     /// Bounded, because only members can connect.
-    sights: BTreeMap<NodeId, Sight>,
+    sights: BTreeMap<NodeId, PeerHistory>,
 }
 
 impl Events {
@@ -76,11 +76,11 @@ impl Events {
         }
     }
 
-    pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
         self.sights.entry(node).or_default().rose_ns = Some(now.mono_ns);
     }
 
-    pub(crate) fn fall(&mut self, now: Now, node: NodeId) {
+    pub(crate) fn on_peer_down(&mut self, now: Now, node: NodeId) {
         self.sights.entry(node).or_default().fell_ns = Some(now.mono_ns);
     }
 
@@ -98,7 +98,7 @@ impl Events {
     }
 
     /// The events of a key, oldest first.
-    pub(crate) fn about(&self, now: Now, key: KeyHash) -> Remembered {
+    pub(crate) fn about(&self, now: Now, key: KeyHash) -> KeyHistory {
         let (newer, older) = self.ring.split_at(self.next.min(self.ring.len()));
         let of_key = older.iter().chain(newer).filter(|noted| noted.key == key);
         let found: Vec<&Noted> = of_key.collect();
@@ -110,7 +110,7 @@ impl Events {
         let up_ms = self.began_ns.map_or(0, |began_ns| ago_ms(now, began_ns));
         let forgot_ns = cut.last().map(|noted| noted.at_ns).max(self.forgot_ns);
         let remembers_ms = forgot_ns.map_or(up_ms, |forgot_ns| ago_ms(now, forgot_ns));
-        Remembered { events, remembers_ms, up_ms }
+        KeyHistory { events, remembers_ms, up_ms }
     }
 }
 
@@ -190,9 +190,9 @@ mod tests {
         let mut events = Events::new(4);
         let node = NodeId(5);
         assert_eq!(events.sight(at(1), node, false).fell_ms, None);
-        events.rise(at(1), node);
-        events.fall(at(4), node);
-        events.rise(at(6), node);
+        events.on_peer_up(at(1), node);
+        events.on_peer_down(at(4), node);
+        events.on_peer_up(at(6), node);
         events.compared(at(8), node);
         let sight = events.sight(at(10), node, true);
         assert_eq!((sight.fell_ms, sight.rose_ms, sight.compared_ms), (Some(6), Some(4), Some(2)));

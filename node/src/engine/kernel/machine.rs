@@ -6,7 +6,7 @@
 //! Every machine can send messages, use the store, set its timer, ask the scheduler for a step, and record metrics and events. It can read
 //! the engine's shared state, but can modify a subsystem directly only if it declares that with [`Writes`].
 //!
-//! A machine can delegate work. A [`Part`] is routed like a client's request and returns a [`Response`]. A child machine is started
+//! A machine can delegate work. A [`SubRequest`] is routed like a client's request and returns a [`Response`]. A child machine is started
 //! directly and returns a [`ChildOutcome`].
 //!
 //! A machine may reply long before it is done: a put continues in order to leave hints, and a get in order to do read repair.
@@ -26,19 +26,19 @@ use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::view::ClusterView;
 use crate::engine::effect::Effect;
 use crate::engine::epochs::Epochs;
-use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::gc::upload_state::{Undecided, Verdict};
-use crate::engine::kernel::events::{Events, Remembered};
+use crate::engine::kernel::events::{Events, KeyHistory};
 use crate::engine::kernel::pace::{Scheduler, TaskName};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::kernel::stats::EngineStats;
 use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
-use crate::engine::request::resumed_write::Again;
-use crate::engine::sync::anti_entropy::Exchanges;
+use crate::engine::request::resumed_write::Restart;
+use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::engine::sync::corruption_repair::DamagedRecords;
-use crate::engine::sync::rebalance::Strays;
-use crate::engine::sync::rebuild::Refill;
+use crate::engine::sync::rebalance::Rebalancing;
+use crate::engine::sync::rebuild::Rebuild;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
@@ -93,8 +93,8 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// A [`Part`] of this machine has been answered.
-    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+    /// A [`SubRequest`] of this machine has been answered.
+    fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let _ = (turn, index, response);
         Progress::Waiting
     }
@@ -105,7 +105,7 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// The node has adopted a newer epoch. The machine can no longer reach any peer unless it calls [`Turn::move_on`]. So the default
+    /// The node has adopted a newer epoch. The machine can no longer reach any peer unless it calls [`Turn::enter_current_epoch`]. So the default
     /// treats all peers as down.
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         let mut peers = turn.peers.all_up().into_iter();
@@ -143,7 +143,7 @@ impl Clone for Box<dyn Machine> {
 }
 
 /// A request that a machine makes on its own behalf, such as an item of a batch.
-pub(crate) struct Part {
+pub(crate) struct SubRequest {
     /// Identifies the sub-request when its response arrives.
     pub(crate) index: usize,
     pub(crate) request: Request,
@@ -187,23 +187,23 @@ pub(crate) struct Turn<'a> {
     /// The number of the epoch that the machine belongs to.
     pub(crate) epoch: u64,
     pub(crate) epochs: Guarded<'a, Epochs>,
-    pub(crate) strays: Guarded<'a, Strays>,
+    pub(crate) rebalancing: Guarded<'a, Rebalancing>,
     pub(crate) clocks: &'a Clocks,
     pub(crate) peers: Guarded<'a, Peers>,
     pub(crate) planted: Option<Planted>,
     pub(crate) shrink: Shrink,
     pub(crate) stats: &'a mut EngineStats,
-    pub(crate) exchanges: Guarded<'a, Exchanges>,
+    pub(crate) anti_entropy: Guarded<'a, AntiEntropy>,
     pub(crate) damaged: Guarded<'a, DamagedRecords>,
-    pub(crate) refill: Guarded<'a, Refill>,
-    pub(crate) reclaims: Guarded<'a, Reclaims>,
+    pub(crate) rebuild: Guarded<'a, Rebuild>,
+    pub(crate) tombstone_gc: Guarded<'a, TombstoneGc>,
     pub(crate) undecided: Guarded<'a, Undecided>,
     pub(crate) events: Guarded<'a, Events>,
     pub(crate) effects: Guarded<'a, VecDeque<Effect>>,
     pub(crate) response: Option<Response>,
     pub(crate) outcome: Option<ChildOutcome>,
     pub(crate) alarm_ns: Option<u64>,
-    pub(crate) parts: Vec<Part>,
+    pub(crate) sub_requests: Vec<SubRequest>,
     /// Child machines to start, each with the index that identifies its outcome.
     pub(crate) children: Vec<(usize, Kind, Box<dyn Machine>)>,
     /// Owners for whom there are new hints.
@@ -211,7 +211,7 @@ pub(crate) struct Turn<'a> {
     /// The machine that takes this one's place.
     pub(crate) successor: Option<Box<dyn Machine>>,
     /// The request to restart in place of this machine.
-    pub(crate) again: Option<Box<Again>>,
+    pub(crate) again: Option<Box<Restart>>,
     pub(crate) scheduler: Guarded<'a, Scheduler>,
     /// Messages whose recipient may be this node.
     pub(crate) to_any: Vec<(NodeId, u64, PeerMessage)>,
@@ -229,15 +229,15 @@ impl Turn<'_> {
     }
 
     /// Moves the machine to the current epoch. This is safe only if its state does not depend on ownership.
-    pub(crate) fn move_on(&mut self) -> Progress {
+    pub(crate) fn enter_current_epoch(&mut self) -> Progress {
         self.epoch = self.view.epoch.number;
         Progress::Waiting
     }
 
     /// Ends this machine and restarts the request. The new machine sends the response.
-    pub(crate) fn again(&mut self, request: Request, deadline_ns: u64) -> Progress {
+    pub(crate) fn restart(&mut self, request: Request, deadline_ns: u64) -> Progress {
         self.stats.begun_again += 1;
-        self.again = Some(Box::new(Again { request, deadline_ns, retry_checked: true }));
+        self.again = Some(Box::new(Restart { request, deadline_ns, retry_checked: true }));
         Progress::Done
     }
 
@@ -270,7 +270,7 @@ impl Turn<'_> {
     }
 
     /// The logged events of a key.
-    pub(crate) fn remembered(&self, key: KeyHash) -> Remembered {
+    pub(crate) fn remembered(&self, key: KeyHash) -> KeyHistory {
         self.events.about(self.now, key)
     }
 
@@ -302,7 +302,7 @@ impl Turn<'_> {
         if let StoreRequest::Write { key, hint: Some(_), .. } = &request
             && !self.has_planted(Planted::GivenUnseen)
         {
-            self.reclaims.0.promises.given(key);
+            self.tombstone_gc.0.promises.given(key);
         }
         self.effects.0.push_back(Effect::Store(request));
     }
@@ -326,7 +326,7 @@ impl Turn<'_> {
     }
 
     /// Hands the request to another machine, which replies in this one's place.
-    pub(crate) fn go_on_as(&mut self, machine: Box<dyn Machine>) -> Progress {
+    pub(crate) fn replace_with(&mut self, machine: Box<dyn Machine>) -> Progress {
         self.successor = Some(machine);
         Progress::Waiting
     }
@@ -378,9 +378,9 @@ impl Turn<'_> {
         }
     }
 
-    /// Starts a request on the machine's own behalf, which answers through [`Machine::on_part`].
-    pub(crate) fn begin(&mut self, part: Part) {
-        self.parts.push(part);
+    /// Starts a request on the machine's own behalf, which answers through [`Machine::on_response`].
+    pub(crate) fn begin(&mut self, part: SubRequest) {
+        self.sub_requests.push(part);
     }
 }
 

@@ -48,7 +48,7 @@ struct Lane {
 impl Lane {
     /// Rescales the remaining wait to the current rate. One part of a large value costs thousands of steps, and the rate may change greatly
     /// during such a wait.
-    fn reckon(&mut self, now: Now, interval_ns: u64) {
+    fn rescale(&mut self, now: Now, interval_ns: u64) {
         let left_ns = self.next_ns.saturating_sub(now.mono_ns);
         let Some(charged_ns) = self.charged_ns.take().filter(|_| left_ns > 0) else { return };
         let left_ns = left_ns.saturating_mul(interval_ns) / charged_ns.max(1);
@@ -116,7 +116,7 @@ impl Scheduler {
         let interval_ns = self.interval_ns(now);
         let lane = self.lanes.entry(kind).or_default();
         lane.asked_ns = now.mono_ns;
-        lane.reckon(now, interval_ns);
+        lane.rescale(now, interval_ns);
         let due_ns = lane.next_ns.max(now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS));
         if due_ns > now.mono_ns {
             self.pace.fall_short();
@@ -141,7 +141,7 @@ impl Scheduler {
         let more = bytes as u64 / limits::STEP_BYTES;
         let interval_ns = self.interval_ns(now);
         if let Some(lane) = self.lanes.get_mut(&kind).filter(|_| more > 0) {
-            lane.reckon(now, interval_ns);
+            lane.rescale(now, interval_ns);
             lane.charged_ns = Some(interval_ns);
             lane.next_ns = lane.next_ns.saturating_add(interval_ns.saturating_mul(more));
         }
@@ -190,7 +190,7 @@ impl Scheduler {
 
     /// The progress of all tasks, by kind and peer. An idle kind is listed once. `waiting` gives the tasks that are blocked by a node that
     /// is down, each with its completed and total work.
-    pub(crate) fn figures(
+    pub(crate) fn tasks(
         &self,
         now: Now,
         waiting: impl Iterator<Item = (TaskName, u64, u64)>,
@@ -359,7 +359,7 @@ pub(crate) struct Pace {
     yields: u64,
     yielded_ns: Option<u64>,
     /// Baseline latencies, indexed by [`Foreground`].
-    calm: [Latency; 3],
+    baseline: [Latency; 3],
     /// Requests that take longer than this are late, in microseconds. `None` until enough were measured in rests.
     longest_us: [Option<u64>; 3],
     /// Requests since the last adjustment: those with a baseline, the late ones among them, and those without a baseline.
@@ -382,7 +382,7 @@ impl Pace {
             per_s: options.first_per_s,
             yields: 0,
             yielded_ns: None,
-            calm: Default::default(),
+            baseline: Default::default(),
             longest_us: [None; 3],
             judged: 0,
             late: 0,
@@ -439,7 +439,7 @@ impl Pace {
             // Steps that were in flight when the rest began still delay the first requests.
             let settled_ns = self.rest_from_ns + self.options.rest_ms * NS_PER_MS / 5;
             if began_ns >= settled_ns {
-                self.calm[what as usize].note(took_ns);
+                self.baseline[what as usize].note(took_ns);
             }
             return;
         }
@@ -469,10 +469,11 @@ impl Pace {
             let more = self.per_s * passed_ms.min(1_000) / 1_000;
             self.per_s = (self.per_s + more).min(self.options.most_per_s);
         }
-        for (longest_us, calm) in self.longest_us.iter_mut().zip(&self.calm) {
-            let calm_us = calm.p95_us_of(self.options.samples);
+        for (longest_us, baseline) in self.longest_us.iter_mut().zip(&self.baseline) {
+            let baseline_us = baseline.p95_us_of(self.options.samples);
             // The percentile itself is rounded up by up to a quarter, so the limit is at most half above it.
-            *longest_us = calm_us.map(|calm_us| calm_us + calm_us / 4 + limits::UNFELT_US);
+            *longest_us =
+                baseline_us.map(|baseline_us| baseline_us + baseline_us / 4 + limits::UNFELT_US);
         }
         (self.judged, self.late, self.unknown, self.is_short) = (0, 0, 0, false);
         self.adjusted_ns = now.mono_ns;
@@ -606,14 +607,14 @@ impl Engine {
             TaskKind::Hints => {
                 self.peers.all_up().into_iter().for_each(|target| self.deliver_hints(now, target));
             }
-            TaskKind::Exchanges => self.exchanges.pause(paused),
-            TaskKind::Reclaims => self.reclaims.pause(now, paused),
+            TaskKind::Exchanges => self.anti_entropy.pause(paused),
+            TaskKind::Reclaims => self.tombstone_gc.pause(now, paused),
             _ => {}
         }
     }
 
     /// Sends the store its limits if they have changed.
-    pub(crate) fn keep_up(&mut self, now: Now) {
+    pub(crate) fn update_store_limits(&mut self, now: Now) {
         let upkeep = self.scheduler.upkeep(now);
         if std::mem::replace(&mut self.upkeep, upkeep) != upkeep {
             self.effects.push_back(Effect::KeepUp(upkeep));
@@ -663,7 +664,7 @@ mod tests {
         now: Now,
         pace: Pace,
         /// What a request takes while nothing else is done, in microseconds.
-        calm_us: u64,
+        baseline_us: u64,
         /// The background rate at which that latency doubles.
         feels_per_s: u64,
         /// Whether its wall clock advances.
@@ -671,10 +672,10 @@ mod tests {
     }
 
     impl Node {
-        fn new(calm_us: u64) -> Node {
+        fn new(baseline_us: u64) -> Node {
             let now = Now { mono_ns: 0, wall_ms: 1_700_000_001_234 };
             let pace = Pace::new(PaceOptions::default());
-            Node { now, pace, calm_us, feels_per_s: 8_000, has_clock: true }
+            Node { now, pace, baseline_us, feels_per_s: 8_000, has_clock: true }
         }
 
         /// Runs with unlimited background demand. Returns the mean steps per second, and the p99 request latency in microseconds.
@@ -689,7 +690,7 @@ mod tests {
                 steps += per_s;
                 for number in 0..REQUESTS {
                     // Some take longer for reasons of their own.
-                    let own_us = self.calm_us + self.calm_us * number / REQUESTS / 2;
+                    let own_us = self.baseline_us + self.baseline_us * number / REQUESTS / 2;
                     let us = own_us + own_us * per_s / self.feels_per_s;
                     took_us.push(us);
                     let began_ns = self.now.mono_ns.saturating_sub(us * 1_000);
@@ -754,7 +755,7 @@ mod tests {
     fn requests_that_take_longer_by_themselves_hold_it_back_for_a_while_only() {
         let mut node = Node::new(1_000);
         node.run(20_000);
-        node.calm_us = 8_000;
+        node.baseline_us = 8_000;
         let (per_s, _) = node.run(3_000);
         assert!(per_s < 2_000, "{per_s} steps a second, before it is known that this is calm");
         node.run(60_000);

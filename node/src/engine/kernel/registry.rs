@@ -24,7 +24,7 @@ pub(crate) struct Running {
     /// Which bound it counts against.
     pub(crate) kind: Kind,
     /// For foreground work: its kind and start time, in monotonic nanoseconds. Cleared by the reply.
-    pub(crate) felt: Option<(Foreground, u64)>,
+    pub(crate) foreground: Option<(Foreground, u64)>,
     /// The number of the epoch that it belongs to.
     pub(crate) epoch: u64,
 }

@@ -140,15 +140,15 @@ impl Engine {
             replica_tasks: self.machines.replica_tasks(),
             deliveries: self.machines.deliveries(),
             healing: self.damaged.len(),
-            refill_left: self.refill.left(),
+            refill_left: self.rebuild.left(),
             hints_paused: self.scheduler.is_paused(TaskKind::Hints),
             pace_per_s: self.scheduler.pace.per_s(),
             yields: self.scheduler.pace.yields(),
             waits: self.scheduler.waits(),
             clock_off_ms: self.clocks.off_ms(),
-            tombstones: self.reclaims.count(),
-            unconfirmed: self.reclaims.unconfirmed(),
-            reclaim_paused: self.reclaims.is_paused(),
+            tombstones: self.tombstone_gc.count(),
+            unconfirmed: self.tombstone_gc.unconfirmed(),
+            reclaim_paused: self.tombstone_gc.is_paused(),
             ..self.stats
         }
     }
@@ -165,14 +165,14 @@ impl Engine {
 
     /// The background tasks, by kind and peer. An idle kind is listed once.
     pub fn tasks(&self, now: Now) -> Vec<TaskFigures> {
-        let waiting = self.refill.away().map(|(node, done, total)| {
-            ((self.refill.kind(), Some(node)), done as u64, total as u64)
+        let waiting = self.rebuild.away().map(|(node, done, total)| {
+            ((self.rebuild.kind(), Some(node)), done as u64, total as u64)
         });
         let undecided = self
             .undecided
             .away()
             .map(|(node, uploads)| ((TaskKind::Collections, Some(node)), 0, uploads as u64));
-        self.scheduler.figures(now, waiting.chain(undecided))
+        self.scheduler.tasks(now, waiting.chain(undecided))
     }
 
     /// Steps of a kind of background work since the engine began.
@@ -184,7 +184,7 @@ impl Engine {
     pub fn peer_stats(&self, node: NodeId) -> PeerStats {
         PeerStats {
             clock_off_ms: self.clocks.peer_off_ms(node),
-            uncompared: self.exchanges.is_uncompared(node),
+            uncompared: self.anti_entropy.is_uncompared(node),
             ..self.peers.stats(node)
         }
     }

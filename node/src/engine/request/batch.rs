@@ -12,7 +12,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{About, Session};
 use kvorum_ring::KeyHash;
 
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, error_of};
+use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn, error_of};
 
 /// A batch whose items are in progress.
 #[derive(Clone)]
@@ -91,12 +91,12 @@ impl Machine for Batch {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let deadline_ns = self.deadline_ns;
         for (index, request) in std::mem::take(&mut self.requests).into_iter().enumerate() {
-            turn.begin(Part { index, request, deadline_ns });
+            turn.begin(SubRequest { index, request, deadline_ns });
         }
         Progress::Waiting
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+    fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let response = match &mut self.session {
             Some(session) => session.take(index, response),
             None => response,
@@ -116,7 +116,7 @@ impl Machine for Batch {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.move_on()
+        turn.enter_current_epoch()
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {

@@ -103,7 +103,7 @@ impl Forward {
     }
 
     fn note_refusal(&mut self, node: NodeId, refusal: RequestError) {
-        let cause = own_reason(&refusal).expect("a refusal for a reason of its own");
+        let cause = local_cause(&refusal).expect("a refusal for a reason of its own");
         self.failures.push(OwnerFailure { node, cause });
         self.refusal = Some(refusal);
     }
@@ -194,7 +194,7 @@ impl Forward {
     }
 
     /// Handles an owner's response. Responses after the first success only update its latency and breaker.
-    fn hear(&mut self, turn: &mut Turn<'_>, from: NodeId, response: Response) -> Progress {
+    fn handle_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, response: Response) -> Progress {
         let Some(asked) = self.asked.iter().position(|asked| asked.node == from) else {
             return Progress::Waiting;
         };
@@ -206,12 +206,12 @@ impl Forward {
             false => turn.peers.write(self).serve(from),
         }
         if self.answered {
-            return self.go_on(turn);
+            return self.proceed(turn);
         }
         match response {
-            Response::Error { error } if own_reason(&error).is_some() => {
+            Response::Error { error } if local_cause(&error).is_some() => {
                 self.note_refusal(from, error.of_attempt().clone());
-                self.go_on(turn)
+                self.proceed(turn)
             }
             // The other owner that has the request may do better.
             Response::Error { error } if !self.asked.is_empty() => {
@@ -223,7 +223,7 @@ impl Forward {
                 self.answered = true;
                 self.untried.clear();
                 turn.wake_at(self.deadline_ns);
-                self.go_on(turn)
+                self.proceed(turn)
             }
         }
     }
@@ -235,11 +235,11 @@ impl Forward {
             return self.fail(turn, RequestError::OutcomeUnknown { operation });
         }
         self.failures.push(OwnerFailure { node, cause: OwnerCause::Unreachable });
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     /// Continues after one attempt has ended.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
         match (self.asked.is_empty(), self.answered) {
             (true, true) => Progress::Done,
             (true, false) => self.try_next(turn),
@@ -299,7 +299,7 @@ impl Forward {
 }
 
 /// The cause of a node-local refusal. Such an attempt has applied nothing, and another owner may succeed.
-fn own_reason(error: &RequestError) -> Option<OwnerCause> {
+fn local_cause(error: &RequestError) -> Option<OwnerCause> {
     match error.of_attempt() {
         RequestError::Stopping => Some(OwnerCause::Stopping),
         RequestError::DiskFull => Some(OwnerCause::DiskFull),
@@ -309,8 +309,8 @@ fn own_reason(error: &RequestError) -> Option<OwnerCause> {
 }
 
 /// Whether a coordinator forwards a write that fails with this error. A stopping node does not, because its clients must fail over anyway.
-pub(crate) fn may_yield(error: &RequestError) -> bool {
-    own_reason(error).is_some_and(|cause| cause != OwnerCause::Stopping)
+pub(crate) fn may_forward(error: &RequestError) -> bool {
+    local_cause(error).is_some_and(|cause| cause != OwnerCause::Stopping)
 }
 
 impl Writes<Peers> for Forward {}
@@ -322,7 +322,7 @@ impl Machine for Forward {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Forwarded { response, .. } => self.hear(turn, from, *response),
+            PeerMessage::Forwarded { response, .. } => self.handle_reply(turn, from, *response),
             PeerMessage::Stamped { .. } => {
                 self.send_again(turn, from);
                 Progress::Waiting
@@ -339,7 +339,7 @@ impl Machine for Forward {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.move_on()
+        turn.enter_current_epoch()
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -49,11 +49,13 @@ use smallvec::SmallVec;
 use crate::engine::cluster::peers::{Asking, Peers};
 use crate::engine::cluster::quorum::Quorum;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, Writes, remaining_ms, small};
+use crate::engine::kernel::machine::{
+    Machine, Progress, SubRequest, Turn, Writes, remaining_ms, small,
+};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
 use crate::engine::request::resolve::{self, Shown};
-use crate::engine::request::route::Desk;
+use crate::engine::request::route::RequestContext;
 use crate::engine::request::session::KeySession;
 use crate::engine::sync::read_repair::{Holdings, give};
 use crate::limits;
@@ -61,7 +63,7 @@ use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
 
 /// The form in which a get returns the record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Look {
+pub(crate) enum ReadMode {
     /// The values, resolved by the bucket's merge rule.
     Shown,
     /// Like `Shown`, but metadata only.
@@ -76,7 +78,7 @@ pub(crate) struct Read {
     pub(crate) place: Place,
     /// The bucket's merge rule.
     pub(crate) rule: MergeRule,
-    pub(crate) look: Look,
+    pub(crate) look: ReadMode,
     /// Answers to wait for.
     pub(crate) r: usize,
     /// Durable copies that the bucket's writes wait for.
@@ -155,12 +157,17 @@ pub(crate) struct Get {
 
 impl Get {
     /// Creates a get on one of the key's owners or fallbacks.
-    pub(crate) fn new(read: Read, deadline_ns: u64, desk: &Desk<'_>, request: Request) -> Get {
+    pub(crate) fn new(
+        read: Read,
+        deadline_ns: u64,
+        context: &RequestContext<'_>,
+        request: Request,
+    ) -> Get {
         Get {
             deadline_ns,
             phase: Phase::Reading,
             asked_ns: 0,
-            owners: read.place.quorum(read.r, |node| desk.reaches(node)),
+            owners: read.place.quorum(read.r, |node| context.reaches(node)),
             fallbacks: None,
             handover: Handover::None,
             holdings: Holdings::default(),
@@ -185,9 +192,15 @@ impl Get {
     }
 
     /// Handles one node's read result.
-    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, outcome: FetchOutcome, refilling: bool) {
+    fn handle_reply(
+        &mut self,
+        turn: &mut Turn<'_>,
+        node: NodeId,
+        outcome: FetchOutcome,
+        refilling: bool,
+    ) {
         if !self.owners.awaits(node) {
-            return self.hear_fallback(turn, node, outcome, refilling);
+            return self.handle_fallback(turn, node, outcome, refilling);
         }
         let is_absent = matches!(outcome, FetchOutcome::Absent);
         match outcome {
@@ -217,7 +230,7 @@ impl Get {
     }
 
     /// Advances as far as the replies allow.
-    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if matches!(self.phase, Phase::Reading | Phase::Rereading) {
             let (rule, wall_ms) = (self.read.rule, turn.now.wall_ms);
             let is_found = self.holdings.is_found(|set| resolve::finds(set, rule, wall_ms));
@@ -289,7 +302,7 @@ impl Get {
             Own::Holds(set) if set.digest() == digest => {
                 let set = set.clone();
                 turn.stats.digests_agreed += 1;
-                self.hear(turn, node, FetchOutcome::Held { set }, refilling);
+                self.handle_reply(turn, node, FetchOutcome::Held { set }, refilling);
             }
             Own::Holds(_) => {
                 turn.stats.digests_differed += 1;
@@ -365,7 +378,7 @@ impl Get {
         self.fallbacks = Some(asked);
     }
 
-    fn hear_fallback(
+    fn handle_fallback(
         &mut self,
         turn: &Turn<'_>,
         node: NodeId,
@@ -455,13 +468,13 @@ impl Get {
             };
             let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
             let (request, deadline_ns) = (Request::Get(get), self.deadline_ns);
-            turn.begin(Part { index: 0, request, deadline_ns });
+            turn.begin(SubRequest { index: 0, request, deadline_ns });
         }
         self.phase == Phase::Rereading
     }
 
     /// Handles the result of the second read.
-    fn hear_again(&mut self, turn: &mut Turn<'_>, response: Response) {
+    fn handle_second_read(&mut self, turn: &mut Turn<'_>, response: Response) {
         if self.phase != Phase::Rereading {
             return;
         }
@@ -496,7 +509,7 @@ impl Get {
 
 /// What has to be durable before the reply, so that later reads see no less.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Lasting {
+enum Durability {
     /// Nothing more.
     Enough,
     /// A copy at this node.
@@ -509,18 +522,19 @@ impl Get {
     /// The quorum is reached: replies, or first makes the result durable.
     fn conclude(&mut self, turn: &mut Turn<'_>) {
         let Some(merged) = self.holdings.merged().cloned() else { return self.succeed(turn, None) };
-        match self.lasting(&merged) {
-            Lasting::Enough => self.succeed(turn, Some(&merged)),
-            Lasting::Here => self.confirm_here(turn, merged),
-            Lasting::AtOwners(needed) => self.confirm(turn, merged, needed),
+        match self.durability(&merged) {
+            Durability::Enough => self.succeed(turn, Some(&merged)),
+            Durability::Here => self.confirm_here(turn, merged),
+            Durability::AtOwners(needed) => self.confirm(turn, merged, needed),
         }
     }
 
     /// Like [`Get::conclude`], but at the deadline, when there is no time to make the result durable.
     fn conclude_late(&mut self, turn: &mut Turn<'_>) {
         let merged = self.holdings.merged().cloned();
-        let lasts = merged.as_ref().is_none_or(|merged| self.lasting(merged) == Lasting::Enough)
-            || turn.has_planted(Planted::LateGetUnconfirmed);
+        let lasts =
+            merged.as_ref().is_none_or(|merged| self.durability(merged) == Durability::Enough)
+                || turn.has_planted(Planted::LateGetUnconfirmed);
         match self.has_enough() {
             true if self.is_behind() => self.fail_unmet(turn),
             true if lasts => self.succeed(turn, merged.as_ref()),
@@ -528,21 +542,21 @@ impl Get {
         }
     }
 
-    fn lasting(&self, merged: &EncodedSet) -> Lasting {
+    fn durability(&self, merged: &EncodedSet) -> Durability {
         let Read { strict, bucket_w, .. } = self.read;
         match &self.read.session {
-            None if strict => Lasting::AtOwners(
+            None if strict => Durability::AtOwners(
                 (self.read.place.n() + 1).saturating_sub(self.owners.needed()).max(1),
             ),
-            None => Lasting::Enough,
+            None => Durability::Enough,
             // Versions that the token does not list must be visible to every strict read of the session, whatever its R.
             Some(session)
                 if strict || !(self.is_everywhere() || session.has_room(merged.tips().len())) =>
             {
-                Lasting::AtOwners(bucket_w)
+                Durability::AtOwners(bucket_w)
             }
-            Some(_) if self.is_volatile => Lasting::Here,
-            Some(_) => Lasting::Enough,
+            Some(_) if self.is_volatile => Durability::Here,
+            Some(_) => Durability::Enough,
         }
     }
 
@@ -558,7 +572,7 @@ impl Get {
             give(turn, node, &place.key, &merged, (Way::ReadRepair, self.deadline_ns));
         }
         (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
-        self.judge_copies(turn);
+        self.check_copies(turn);
     }
 
     /// Stores the merged record locally: as a replica on an owner, or as a hint on a fallback.
@@ -589,17 +603,17 @@ impl Get {
             copies.count(node);
             self.holdings.was_given(node, merged);
         }
-        self.judge_copies(turn);
+        self.check_copies(turn);
     }
 
     fn unconfirmed_at(&mut self, turn: &mut Turn<'_>, node: NodeId, cause: OwnerCause) {
         if let Some((_, copies)) = &mut self.confirmed {
             copies.fail(node, cause);
         }
-        self.judge_copies(turn);
+        self.check_copies(turn);
     }
 
-    fn judge_copies(&mut self, turn: &mut Turn<'_>) {
+    fn check_copies(&mut self, turn: &mut Turn<'_>) {
         let Some((merged, copies)) = &self.confirmed else { return };
         if self.is_answered() {
             return;
@@ -621,8 +635,8 @@ impl Get {
         let context = seen.map(|clock| keys.seal(hash, &clock));
         let Read { look, rule, .. } = self.read;
         let shown = match look {
-            Look::Stored => resolve::stored(merged, rule, turn.now.wall_ms),
-            Look::Shown | Look::About => resolve::shown(merged, rule, turn.now.wall_ms),
+            ReadMode::Stored => resolve::stored(merged, rule, turn.now.wall_ms),
+            ReadMode::Shown | ReadMode::About => resolve::shown(merged, rule, turn.now.wall_ms),
         };
         let shown = match shown {
             Ok(shown) => shown,
@@ -633,11 +647,11 @@ impl Get {
         let needed = small(self.owners.needed());
         let response = match shown {
             Shown::Values(mut values) => {
-                if look == Look::About {
+                if look == ReadMode::About {
                     values.iter_mut().for_each(GetValue::leave_out);
                 }
                 let done = GetDone { values, context, complete, owners, fallbacks, needed };
-                if look == Look::Stored { Response::Stored(done) } else { Response::Get(done) }
+                if look == ReadMode::Stored { Response::Stored(done) } else { Response::Get(done) }
             }
             Shown::Merged(value) => {
                 let written_ms = merged.and_then(|set| set.written_ms());
@@ -704,7 +718,7 @@ impl Get {
         let hash = self.read.place.hash;
         let Some(session) = self.read.session.as_mut() else { return false };
         // A version whose tombstone was removed here was deleted on all owners.
-        session.forget(|dot| turn.reclaims.reclaimed.covers(hash, dot));
+        session.forget(|dot| turn.tombstone_gc.reclaimed.covers(hash, dot));
         if !self.has_enough() {
             return false;
         }
@@ -764,7 +778,7 @@ impl Machine for Get {
                 turn.send(node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
             }
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -776,7 +790,7 @@ impl Machine for Get {
                     FetchOutcome::Held { set } => Own::Holds(set.clone()),
                     _ => Own::Nothing,
                 };
-                self.hear(turn, turn.me, outcome, refilling);
+                self.handle_reply(turn, turn.me, outcome, refilling);
                 self.compare_with(turn, own);
             }
             StoreEvent::Applied { set, changed: true, .. } => {
@@ -800,7 +814,7 @@ impl Machine for Get {
             }
             _ => {}
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
@@ -811,7 +825,7 @@ impl Machine for Get {
                 if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
                     self.note_time(turn, from);
                 }
-                self.hear(turn, from, outcome, refilling);
+                self.handle_reply(turn, from, outcome, refilling);
             }
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => {
                 self.confirmed_at(turn, from);
@@ -821,19 +835,19 @@ impl Machine for Get {
             }
             _ => {}
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
-        self.hear_again(turn, response);
-        self.judge(turn)
+    fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        self.handle_second_read(turn, response);
+        self.advance(turn)
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.hand_over_kept(turn);
         match self.is_answered() {
             true => Progress::Done,
-            false => turn.again(self.request.clone(), self.deadline_ns),
+            false => turn.restart(self.request.clone(), self.deadline_ns),
         }
     }
 
@@ -843,7 +857,7 @@ impl Machine for Get {
             self.lose(node, OwnerCause::Unreachable);
         }
         self.unconfirmed_at(turn, node, OwnerCause::Unreachable);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -851,7 +865,7 @@ impl Machine for Get {
             // The local disk is slow, or the session has waited for long enough.
             turn.wake_at(self.deadline_ns);
             self.compare_with(turn, Own::Nothing);
-            return self.judge(turn);
+            return self.advance(turn);
         }
         for node in self.owners.awaited() {
             self.note_time(turn, node);

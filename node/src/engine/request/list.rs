@@ -28,7 +28,7 @@ use self::merge::Pages;
 use self::page::{NoCursor, Page};
 use crate::engine::cluster::quorum::{Owners, Quorum};
 use crate::engine::epochs::survey::Survey;
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn, remaining_ms, small};
+use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn, remaining_ms, small};
 use crate::engine::replica::{scan_outcome, store_range};
 use crate::limits;
 use crate::peer_message::{PeerMessage, PeerPage, PeerScan, ScanOutcome};
@@ -120,10 +120,11 @@ impl List {
     fn await_survey(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some(survey) = &self.survey {
             let lacks = |partition: &PartitionId| {
-                let rows = turn.view.rows(self.listing.class, *partition);
-                let mut quorum = Quorum::of_rows(self.listing.r, &rows, |_| true);
-                let heard = rows.next.iter().filter(|node| survey.duty(**node).is_some());
-                let old = rows.serving.iter().filter(|node| !rows.next.contains(node));
+                let replica_sets = turn.view.replica_sets(self.listing.class, *partition);
+                let mut quorum = Quorum::of_replica_sets(self.listing.r, &replica_sets, |_| true);
+                let heard = replica_sets.next.iter().filter(|node| survey.duty(**node).is_some());
+                let old =
+                    replica_sets.serving.iter().filter(|node| !replica_sets.next.contains(node));
                 heard.chain(old).for_each(|node| quorum.count(*node));
                 !quorum.is_reached()
             };
@@ -147,7 +148,7 @@ impl List {
             let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
             self.cover(turn, each.collect(), self.listing.after.clone());
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     /// Assigns partitions to nodes, and asks each node for the keys that follow `after`.
@@ -179,7 +180,7 @@ impl List {
 
     /// The owners of a partition that can be asked, and have not been.
     fn owners(&self, turn: &Turn<'_>, partition: PartitionId) -> Owners {
-        let mut owners = turn.view.rows(self.listing.class, partition).serving;
+        let mut owners = turn.view.replica_sets(self.listing.class, partition).serving;
         let is_asked = |node: NodeId| {
             self.scans
                 .iter()
@@ -217,7 +218,7 @@ impl List {
     }
 
     /// A scan brought a page, or failed.
-    fn hear(&mut self, turn: &mut Turn<'_>, scan: usize, outcome: ScanOutcome) -> Progress {
+    fn handle_reply(&mut self, turn: &mut Turn<'_>, scan: usize, outcome: ScanOutcome) -> Progress {
         if !self.pages.awaits(scan) {
             return Progress::Waiting;
         }
@@ -225,7 +226,7 @@ impl List {
             ScanOutcome::Page(page) if self.is_sound(scan, &page) => self.pages.take(scan, page),
             _ => self.lose(turn, self.scans[scan].node),
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     /// Validates a page: within the limit, sorted, past the previous page, and matching the prefix. An unsorted page would hide other
@@ -253,7 +254,7 @@ impl List {
                 self.lose(turn, node);
             }
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn can_do_without(&self, turn: &Turn<'_>, node: NodeId) -> bool {
@@ -275,7 +276,7 @@ impl List {
         }
     }
 
-    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.disputed.is_some() {
             return Progress::Waiting;
         }
@@ -291,7 +292,7 @@ impl List {
             return self.confirm(turn, page);
         }
         for scan in scans {
-            self.pages.go_on(scan);
+            self.pages.proceed(scan);
             self.ask(turn, scan);
         }
         Progress::Waiting
@@ -325,7 +326,7 @@ impl List {
             if !self.uncovered.contains(&partition) {
                 let (bucket, key) = (self.listing.bucket.clone(), found.entry.key.clone());
                 let get = Get { bucket, key, options: options.clone(), about_only: true };
-                turn.begin(Part {
+                turn.begin(SubRequest {
                     index,
                     request: Request::Get(get),
                     deadline_ns: self.deadline_ns,
@@ -361,7 +362,7 @@ impl List {
             }
             Err(NoCursor(key)) => {
                 self.listing.after = Some(key);
-                self.pages.begin_anew(self.listing.rollup());
+                self.pages.reset(self.listing.rollup());
                 return self.scan_all(turn);
             }
         }
@@ -396,7 +397,7 @@ impl Machine for List {
             Wanted::Siblings => Request::Conflicts(list),
             Wanted::Uploads => Request::Uploads(list),
         };
-        turn.again(request, self.deadline_ns)
+        turn.restart(request, self.deadline_ns)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -406,10 +407,10 @@ impl Machine for List {
         };
         match event {
             StoreEvent::Scanned { result, refilling, .. } => {
-                self.hear(turn, scan, scan_outcome(result, refilling))
+                self.handle_reply(turn, scan, scan_outcome(result, refilling))
             }
             StoreEvent::Refused { .. } | StoreEvent::Poisoned { .. } => {
-                self.hear(turn, scan, ScanOutcome::Damaged)
+                self.handle_reply(turn, scan, ScanOutcome::Damaged)
             }
             _ => Progress::Waiting,
         }
@@ -417,14 +418,14 @@ impl Machine for List {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let Some(survey) = &mut self.survey {
-            survey.hear(from, message);
+            survey.handle_reply(from, message);
             return self.await_survey(turn);
         }
         match message {
             PeerMessage::Scanned { scan, outcome, .. } => {
                 let scan = scan as usize;
                 match self.scans.get(scan).is_some_and(|asked| asked.node == from) {
-                    true => self.hear(turn, scan, outcome),
+                    true => self.handle_reply(turn, scan, outcome),
                     false => Progress::Waiting,
                 }
             }
@@ -432,7 +433,7 @@ impl Machine for List {
         }
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+    fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let Some((mut page, gets)) = self.disputed.take() else { return Progress::Waiting };
         let found = &mut page.entries[index];
         if found.correct(response).is_err() {
@@ -447,7 +448,7 @@ impl Machine for List {
             return self.await_survey(turn);
         }
         self.lose(turn, node);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -55,17 +55,17 @@ use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{
-    Machine, Part, Progress, Turn, Writes, error_of, remaining_ms, small,
+    Machine, Progress, SubRequest, Turn, Writes, error_of, remaining_ms, small,
 };
 use crate::engine::planted::Planted;
 use crate::engine::replica::cause_of;
 use crate::engine::request::forward::{self, Forward, Relay};
 use crate::engine::request::lww_clock_check::ClockCheck;
 use crate::engine::request::resolve;
-use crate::engine::request::retry_lookup::{Recall, Recalled, Sought};
-use crate::engine::request::route::Desk;
+use crate::engine::request::retry_lookup::{LookupResult, LookupTarget, RetryLookup};
+use crate::engine::request::route::RequestContext;
 use crate::engine::request::session::KeySession;
-use crate::engine::request::sloppy_quorum::Copies;
+use crate::engine::request::sloppy_quorum::SloppyQuorum;
 use crate::limits;
 use crate::peer_message::{PeerHold, PeerMessage, ReplicateOutcome};
 
@@ -100,7 +100,7 @@ enum Phase {
     /// The owners are asked for their clocks.
     CheckingClock(ClockCheck),
     /// Owners and fallbacks are asked for an earlier attempt.
-    Recalling(Recall),
+    LookingUp(RetryLookup),
     /// The local store mints a dot, or merges the record of an earlier attempt.
     Applying { earlier: Option<Found> },
     /// The local store lacks the value to delete or the upload to end, and is catching up from other nodes.
@@ -132,7 +132,7 @@ pub(crate) struct Put {
     is_operation: bool,
     deadline_ns: u64,
     phase: Phase,
-    copies: Copies,
+    copies: SloppyQuorum,
     /// Owners that fallbacks stand in for because they are silent.
     silent: Owners,
     /// It is certain whether an earlier attempt was applied.
@@ -146,14 +146,19 @@ pub(crate) struct Put {
 
 impl Put {
     /// Creates a write on one of the key's owners or fallbacks.
-    pub(crate) fn new(write: Write, deadline_ns: u64, desk: &Desk<'_>, request: Relay) -> Put {
-        let mut owners = write.place.quorum(write.w, |node| desk.reaches(node));
-        owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(desk.planted);
-        let mut copies = match write.place.owners.contains(&desk.me) {
-            true => Copies::new(owners, write.sloppy),
-            false => Copies::at_fallback(owners, desk.me, desk.fallbacks(&write.place)),
+    pub(crate) fn new(
+        write: Write,
+        deadline_ns: u64,
+        context: &RequestContext<'_>,
+        request: Relay,
+    ) -> Put {
+        let mut owners = write.place.quorum(write.w, |node| context.reaches(node));
+        owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(context.planted);
+        let mut copies = match write.place.owners.contains(&context.me) {
+            true => SloppyQuorum::new(owners, write.sloppy),
+            false => SloppyQuorum::at_fallback(owners, context.me, context.fallbacks(&write.place)),
         };
-        copies.counts_twice = Planted::FallbackCountsTwice.is_armed(desk.planted);
+        copies.counts_twice = Planted::FallbackCountsTwice.is_armed(context.planted);
         Put {
             is_operation: matches!(write.change, Change::Operation(_)),
             write,
@@ -171,9 +176,9 @@ impl Put {
     /// Starts the write, after the clock check if there is one.
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.write.retry {
-            let sought = Sought::Operation(self.write.operation, self.write.rule);
-            let recall = Recall::start(turn, &self.write.place, sought, self.deadline_ns);
-            self.phase = Phase::Recalling(recall);
+            let sought = LookupTarget::Operation(self.write.operation, self.write.rule);
+            let lookup = RetryLookup::start(turn, &self.write.place, sought, self.deadline_ns);
+            self.phase = Phase::LookingUp(lookup);
             return Progress::Waiting;
         }
         turn.wake_at(self.patience_ns(turn));
@@ -181,31 +186,31 @@ impl Put {
     }
 
     /// Acts on the result of the lookup for an earlier attempt or an upload.
-    fn follow(&mut self, turn: &mut Turn<'_>, recalled: Recalled) -> Progress {
-        if matches!(recalled, Recalled::Searching) {
+    fn follow(&mut self, turn: &mut Turn<'_>, result: LookupResult) -> Progress {
+        if matches!(result, LookupResult::Searching) {
             return Progress::Waiting;
         }
         turn.wake_at(self.patience_ns(turn).max(turn.now.mono_ns + 1));
-        match recalled {
-            Recalled::Searching => Progress::Waiting,
-            Recalled::Found { set, .. } if self.has_searched => {
+        match result {
+            LookupResult::Searching => Progress::Waiting,
+            LookupResult::Found { set, .. } if self.has_searched => {
                 self.phase = Phase::Searching;
                 self.apply(turn, StoreWrite::Merge { set });
                 Progress::Waiting
             }
-            Recalled::NotFound { certain } if self.has_searched => {
+            LookupResult::NotFound { certain } if self.has_searched => {
                 let error = match &self.phase {
-                    Phase::Recalling(recall) if !certain => recall.unavailable(),
+                    Phase::LookingUp(lookup) if !certain => lookup.unavailable(),
                     _ => RequestError::NoSuchUpload,
                 };
                 self.fail(turn, error)
             }
-            Recalled::Found { set, found } => {
+            LookupResult::Found { set, found } => {
                 self.phase = Phase::Applying { earlier: Some(found) };
                 self.apply(turn, StoreWrite::Merge { set });
                 Progress::Waiting
             }
-            Recalled::NotFound { certain } => {
+            LookupResult::NotFound { certain } => {
                 self.retry_checked = certain;
                 self.mint(turn)
             }
@@ -281,8 +286,9 @@ impl Put {
     fn search(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.has_searched = true;
         if let Some(dot) = self.write.change.end_dot() {
-            let (place, sought) = (&self.write.place, Sought::Upload(dot.actor));
-            self.phase = Phase::Recalling(Recall::start(turn, place, sought, self.deadline_ns));
+            let (place, sought) = (&self.write.place, LookupTarget::Upload(dot.actor));
+            self.phase =
+                Phase::LookingUp(RetryLookup::start(turn, place, sought, self.deadline_ns));
             return Progress::Waiting;
         }
         self.phase = Phase::Searching;
@@ -291,7 +297,7 @@ impl Put {
         let options = RequestOptions::new(self.write.operation);
         let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
         let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
-        turn.begin(Part { index: 0, request, deadline_ns });
+        turn.begin(SubRequest { index: 0, request, deadline_ns });
         Progress::Waiting
     }
 
@@ -339,11 +345,11 @@ impl Put {
         turn.peers.write(self).earn_stand_in();
         let sent_ns = turn.now.mono_ns;
         self.phase = Phase::Replicating(Applied { set, sent_ns, dot, replaced, context, value });
-        self.judge(turn)
+        self.advance(turn)
     }
 
     /// Replies as soon as the outcome is certain, and ends when every node has answered.
-    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !matches!(self.phase, Phase::Replicating(_)) {
             return Progress::Waiting;
         }
@@ -430,15 +436,16 @@ impl Put {
 
     /// Ends an attempt that has applied nothing. If the cause is node-local, forwards the write to another owner.
     fn fail(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
-        let may_yield = self.is_owner(turn) && forward::may_yield(&error);
-        if let Some(request) = self.request.take_if(|it| may_yield && it.hops <= limits::MAX_HOPS) {
+        let may_forward = self.is_owner(turn) && forward::may_forward(&error);
+        if let Some(request) = self.request.take_if(|it| may_forward && it.hops <= limits::MAX_HOPS)
+        {
             let Write { place, sloppy, .. } = &self.write;
             let mut fallbacks = turn.view.fallbacks(place.key.class, place.key.partition);
             fallbacks.retain(|node| *sloppy && *node != turn.me);
             let nodes = (place.coordinators(), fallbacks);
             let needed = small(self.copies.needed());
             let forward = Forward::new(request, self.deadline_ns, needed, nodes);
-            return turn.go_on_as(Box::new(forward.after(turn.me, error)));
+            return turn.replace_with(Box::new(forward.after(turn.me, error)));
         }
         let error = match self.write.retry {
             true => error.of_retry(self.write.operation),
@@ -471,7 +478,7 @@ impl Put {
             let mut away = self.away();
             away.retain(|node| !turn.view.epoch.gone.contains(node));
             if !away.is_empty() {
-                self.call_in(turn, &away);
+                self.assign_fallbacks(turn, &away);
             }
         }
         if matches!(self.phase, Phase::Replicating(_)) && !self.is_owner(turn) {
@@ -510,7 +517,7 @@ impl Put {
     }
 
     /// Replaces owners that have been silent for too long with fallbacks.
-    fn lose_patience(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn handle_timeout(&mut self, turn: &mut Turn<'_>) -> Progress {
         let again_ns = self.patience_ns(turn).max(turn.now.after_ms(limits::STAND_IN_AGAIN_MS));
         turn.wake_at(again_ns.min(self.deadline_ns));
         let Phase::Replicating(Applied { sent_ns, .. }) = self.phase else {
@@ -518,7 +525,7 @@ impl Put {
         };
         if self.copies.is_reached() {
             // The reply was delayed only for the session.
-            return self.judge(turn);
+            return self.advance(turn);
         }
         if !self.copies.counts_fallbacks() {
             return Progress::Waiting;
@@ -534,8 +541,8 @@ impl Put {
                 turn.stats.slow_owners_spared += 1;
             }
         }
-        self.copies.lose_patience();
-        self.judge(turn)
+        self.copies.handle_timeout();
+        self.advance(turn)
     }
 
     /// Uses fallbacks if too few owners are left, or some are silent.
@@ -545,7 +552,7 @@ impl Put {
             let mut missing = self.away();
             let awaited = self.copies.owners().awaited();
             missing.extend(awaited.into_iter().filter(|owner| self.silent.contains(owner)));
-            self.call_in(turn, &missing);
+            self.assign_fallbacks(turn, &missing);
         }
     }
 
@@ -565,11 +572,11 @@ impl Put {
     }
 
     /// Sends hints for these owners to fallbacks.
-    fn call_in(&mut self, turn: &mut Turn<'_>, missing: &Owners) {
+    fn assign_fallbacks(&mut self, turn: &mut Turn<'_>, missing: &Owners) {
         let Phase::Replicating(Applied { set, .. }) = &self.phase else { return };
         let (view, me, place) = (turn.view, turn.me, &self.write.place);
         let spare = self.copies.has_enough_owners();
-        let calls = self.copies.call_in(
+        let calls = self.copies.assign_fallbacks(
             missing,
             || view.fallbacks(place.key.class, place.key.partition),
             |node| node != me && turn.reaches(node),
@@ -663,7 +670,7 @@ impl Machine for Put {
                 let deadline_ns = self.deadline_ns;
                 let check = ClockCheck::start(turn, stamping.wall_ms, place, sloppy, deadline_ns);
                 self.phase = Phase::CheckingClock(check);
-                self.judge_clock(turn)
+                self.check_clocks(turn)
             }
             _ => self.begin(turn),
         }
@@ -685,16 +692,16 @@ impl Machine for Put {
             (Phase::Searching, StoreEvent::Refused { reason, .. }) => {
                 self.fail(turn, refusal_of(reason))
             }
-            (Phase::Recalling(recall), event) => {
-                let recalled = recall.hear_own(turn, event);
-                self.follow(turn, recalled)
+            (Phase::LookingUp(lookup), event) => {
+                let result = lookup.handle_local_read(turn, event);
+                self.follow(turn, result)
             }
             (_, StoreEvent::Applied { set, minted, changed, .. }) => {
                 self.replicate(turn, set, minted, changed)
             }
             (_, StoreEvent::Durable { .. }) => {
                 self.copies.count_own(turn.me);
-                self.judge(turn)
+                self.advance(turn)
             }
             (_, StoreEvent::Refused { reason, .. }) => self.refused(turn, reason),
             _ => Progress::Waiting,
@@ -704,13 +711,13 @@ impl Machine for Put {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match (&mut self.phase, message) {
             (Phase::CheckingClock(check), PeerMessage::Clock { wall_ms }) => {
-                check.hear(from, wall_ms, turn.now.mono_ns);
-                self.judge_clock(turn)
+                check.handle_reply(from, wall_ms, turn.now.mono_ns);
+                self.check_clocks(turn)
             }
-            (Phase::Recalling(recall), PeerMessage::Fetched { outcome, refilling, .. }) => {
-                recall.note_handovers(turn, from);
-                let recalled = recall.hear(from, outcome, refilling);
-                self.follow(turn, recalled)
+            (Phase::LookingUp(lookup), PeerMessage::Fetched { outcome, refilling, .. }) => {
+                lookup.note_handovers(turn, from);
+                let result = lookup.handle_reply(from, outcome, refilling);
+                self.follow(turn, result)
             }
             (Phase::Replicating(_), PeerMessage::Replicated { outcome, held_for }) => {
                 match outcome {
@@ -719,7 +726,7 @@ impl Machine for Put {
                         self.copies.fail(from, held_for, cause_of(reason));
                     }
                 }
-                self.judge(turn)
+                self.advance(turn)
             }
             _ => Progress::Waiting,
         }
@@ -730,26 +737,26 @@ impl Machine for Put {
         match &mut self.phase {
             Phase::CheckingClock(check) => {
                 check.lose(node, OwnerCause::Unreachable);
-                self.judge_clock(turn)
+                self.check_clocks(turn)
             }
-            Phase::Recalling(recall) => {
-                let recalled = recall.lose(node, OwnerCause::Unreachable);
-                self.follow(turn, recalled)
+            Phase::LookingUp(lookup) => {
+                let result = lookup.lose(node, OwnerCause::Unreachable);
+                self.follow(turn, result)
             }
-            _ => self.judge(turn),
+            _ => self.advance(turn),
         }
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         let is_applying = matches!(self.phase, Phase::Applying { .. });
         if is_applying && turn.has_planted(Planted::MintsLate) {
-            return turn.move_on();
+            return turn.enter_current_epoch();
         }
         let is_out = is_applying || matches!(self.phase, Phase::Replicating(_));
         let owed = self.request.take().filter(|_| !self.answered);
         if let Some(Relay { mut request, .. }) = owed {
             request.options_mut().into_iter().for_each(|options| options.retry |= is_out);
-            turn.again(request, self.deadline_ns);
+            turn.restart(request, self.deadline_ns);
             turn.again.iter_mut().for_each(|it| it.retry_checked = self.retry_checked || !is_out);
         }
         self.answered = true;
@@ -758,12 +765,12 @@ impl Machine for Put {
             // Wait for the store: the result may be a hint that needs handoff.
             Phase::Applying { .. } => Progress::Waiting,
             Phase::Replicating(_) => self.finish(turn),
-            Phase::CheckingClock(_) | Phase::Recalling(_) | Phase::Searching => Progress::Done,
+            Phase::CheckingClock(_) | Phase::LookingUp(_) | Phase::Searching => Progress::Done,
         }
     }
 
     /// Handles the result of the search for a value to delete. "Nothing to delete" needs a complete read.
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+    fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         let (is_found, is_complete, got) = match response {
             Response::Get(done) => (done.is_found(), done.complete, done.owners),
             Response::Merged(done) => (done.value.is_some(), done.complete, done.owners),
@@ -788,14 +795,14 @@ impl Machine for Put {
         match &mut self.phase {
             Phase::CheckingClock(check) => {
                 check.expire();
-                self.judge_clock(turn)
+                self.check_clocks(turn)
             }
-            Phase::Recalling(recall) if !is_over => {
-                let recalled = recall.lose_patience(turn);
-                self.follow(turn, recalled)
+            Phase::LookingUp(lookup) if !is_over => {
+                let result = lookup.handle_timeout(turn);
+                self.follow(turn, result)
             }
-            _ if !is_over => self.lose_patience(turn),
-            Phase::Recalling(_) | Phase::Searching => {
+            _ if !is_over => self.handle_timeout(turn),
+            Phase::LookingUp(_) | Phase::Searching => {
                 self.fail(turn, RequestError::DeadlineExceeded)
             }
             Phase::Applying { .. } => {
@@ -815,7 +822,7 @@ impl Machine for Put {
 }
 
 impl Put {
-    fn judge_clock(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn check_clocks(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Phase::CheckingClock(check) = &mut self.phase else { return Progress::Waiting };
         match check.verdict(turn) {
             None => Progress::Waiting,

@@ -28,12 +28,12 @@ use crate::limits;
 
 /// The most recently received forwarded requests.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct SeenRequests {
     known: BTreeSet<(NodeId, u64)>,
     oldest_first: VecDeque<(NodeId, u64)>,
 }
 
-impl Heard {
+impl SeenRequests {
     /// Records a request. Returns false for a duplicate.
     pub(crate) fn first_time(&mut self, from: NodeId, token: u64) -> bool {
         if !self.known.insert((from, token)) {
@@ -68,7 +68,7 @@ impl Stamps {
         Stamps { first, latest: first, valid_ms }
     }
 
-    pub(crate) fn pass(&mut self, now: Now) {
+    pub(crate) fn tick(&mut self, now: Now) {
         self.latest = self.first.wrapping_add(now.mono_ns / NS_PER_MS);
     }
 
@@ -89,13 +89,13 @@ mod tests {
     use kvorum_ring::NodeId;
     use kvorum_store::Now;
 
-    use super::{Heard, Stamps};
+    use super::{SeenRequests, Stamps};
     use crate::engine::options::EngineOptions;
     use crate::limits::HEARD_FORWARDS;
 
     #[test]
     fn a_second_copy_is_known_as_one_and_memory_is_bounded() {
-        let mut heard = Heard::default();
+        let mut heard = SeenRequests::default();
         assert!(heard.first_time(NodeId(1), 7));
         assert!(!heard.first_time(NodeId(1), 7));
         assert!(heard.first_time(NodeId(2), 7), "tokens are the sender's own");
@@ -121,15 +121,15 @@ mod tests {
             Request::Delete(Delete { bucket, key, replaces, options: settings }),
         );
         let mut stamps = Stamps::new(7, &options);
-        stamps.pass(at(50));
+        stamps.tick(at(50));
         let stamp = stamps.latest();
         for (ms, is_admitted) in [(50, true), (150, true), (151, false)] {
-            stamps.pass(at(ms));
+            stamps.tick(at(ms));
             assert_eq!(stamps.admits(&write, stamp), is_admitted, "{ms}");
         }
         assert!(stamps.admits(&read, stamp) && !stamps.admits(&write, 0));
         let mut other = Stamps::new(8, &options);
-        other.pass(at(50));
+        other.tick(at(50));
         assert!(!other.admits(&write, stamp));
         assert!(
             Stamps::new(8, &EngineOptions::default()).admits(&write, 0),

@@ -9,10 +9,10 @@
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{Request, RequestError, Response};
 
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn};
 
 /// A request to restart in a new epoch.
-pub(crate) struct Again {
+pub(crate) struct Restart {
     pub(crate) request: Request,
     pub(crate) deadline_ns: u64,
     /// False if an attempt so far minted a dot without a conclusive retry lookup.
@@ -21,7 +21,7 @@ pub(crate) struct Again {
 
 /// Runs the retry as a sub-request, and corrects its response.
 #[derive(Clone)]
-pub(crate) struct Resumed {
+pub(crate) struct ResumedWrite {
     /// None once it has begun.
     request: Option<Request>,
     operation: OperationId,
@@ -29,10 +29,10 @@ pub(crate) struct Resumed {
     retry_checked: bool,
 }
 
-impl Resumed {
-    pub(crate) fn new(again: Again, operation: OperationId) -> Resumed {
-        let Again { request, deadline_ns, retry_checked } = again;
-        Resumed { request: Some(request), operation, deadline_ns, retry_checked }
+impl ResumedWrite {
+    pub(crate) fn new(again: Restart, operation: OperationId) -> ResumedWrite {
+        let Restart { request, deadline_ns, retry_checked } = again;
+        ResumedWrite { request: Some(request), operation, deadline_ns, retry_checked }
     }
 
     fn amend(&self, response: &mut Response) {
@@ -48,23 +48,28 @@ impl Resumed {
     }
 }
 
-impl Machine for Resumed {
+impl Machine for ResumedWrite {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let deadline_ns = self.deadline_ns;
         if let Some(request) = self.request.take() {
-            turn.begin(Part { index: 0, request, deadline_ns });
+            turn.begin(SubRequest { index: 0, request, deadline_ns });
         }
         Progress::Waiting
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, _index: usize, mut response: Response) -> Progress {
+    fn on_response(
+        &mut self,
+        turn: &mut Turn<'_>,
+        _index: usize,
+        mut response: Response,
+    ) -> Progress {
         self.amend(&mut response);
         turn.answer(response);
         Progress::Done
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.move_on()
+        turn.enter_current_epoch()
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {

@@ -27,7 +27,7 @@ use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage};
 
 /// The result so far.
-pub(crate) enum Recalled {
+pub(crate) enum LookupResult {
     /// Answers are outstanding.
     Searching,
     /// A record contains the operation, so it took effect.
@@ -46,18 +46,18 @@ pub(crate) enum Recalled {
 
 /// What is looked for in the records of a key.
 #[derive(Clone, Copy)]
-pub(crate) enum Sought {
+pub(crate) enum LookupTarget {
     /// An operation, in a bucket of this rule.
     Operation(OperationId, MergeRule),
     /// An upload in any state.
     Upload(Actor),
 }
 
-impl Sought {
+impl LookupTarget {
     fn find(self, set: &VersionSet) -> Option<Found> {
         match self {
-            Sought::Operation(operation, rule) => find_operation(set, rule, operation),
-            Sought::Upload(upload) => {
+            LookupTarget::Operation(operation, rule) => find_operation(set, rule, operation),
+            LookupTarget::Upload(upload) => {
                 let last = Dot::new(upload, set.clock().get(upload));
                 (last.counter > 0).then_some(Found::Live(last))
             }
@@ -67,9 +67,9 @@ impl Sought {
 
 /// A search among a key's owners and fallbacks.
 #[derive(Clone)]
-pub(crate) struct Recall {
+pub(crate) struct RetryLookup {
     key: RecordKey,
-    sought: Sought,
+    sought: LookupTarget,
     deadline_ns: u64,
     owners: Owners,
     answers: Quorum,
@@ -87,14 +87,14 @@ pub(crate) struct Recall {
     until_ns: u64,
 }
 
-impl Recall {
+impl RetryLookup {
     /// Reads the local record. The search may take half of the time that is left; the write needs the other half.
     pub(crate) fn start(
         turn: &mut Turn<'_>,
         place: &Place,
-        sought: Sought,
+        sought: LookupTarget,
         deadline_ns: u64,
-    ) -> Recall {
+    ) -> RetryLookup {
         let key = place.key.clone();
         let mut all = place.owners.clone();
         all.extend(turn.view.holders(key.class, key.partition));
@@ -102,7 +102,7 @@ impl Recall {
         let until_ns = now_ns + deadline_ns.saturating_sub(now_ns) / 2;
         // What this node has yet to hand over is not read.
         let may_hide = turn.view.has_owned(turn.me, key.class, key.partition);
-        let recall = Recall {
+        let lookup = RetryLookup {
             key,
             sought,
             deadline_ns,
@@ -116,8 +116,8 @@ impl Recall {
             until_ns,
         };
         turn.wake_at(until_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
-        turn.store(StoreRequest::Read { token: turn.token, key: recall.record_at(turn.me) });
-        recall
+        turn.store(StoreRequest::Read { token: turn.token, key: lookup.record_at(turn.me) });
+        lookup
     }
 
     /// The key under which a node stores the record: as a replica or as a hint.
@@ -127,20 +127,24 @@ impl Recall {
     }
 
     /// Handles the local read. If the operation is not found there, asks the other nodes.
-    pub(crate) fn hear_own(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Recalled {
+    pub(crate) fn handle_local_read(
+        &mut self,
+        turn: &mut Turn<'_>,
+        event: StoreEvent,
+    ) -> LookupResult {
         if std::mem::replace(&mut self.is_own_read, true) {
-            return Recalled::Searching;
+            return LookupResult::Searching;
         }
         let (outcome, refilling) = match event {
             StoreEvent::Read { result, refilling, .. } => (fetch_outcome(result), refilling),
             _ => (FetchOutcome::Damaged, false),
         };
-        let recalled = self.hear(turn.me, outcome, refilling);
-        if !matches!(recalled, Recalled::Searching) {
-            return recalled;
+        let result = self.handle_reply(turn.me, outcome, refilling);
+        if !matches!(result, LookupResult::Searching) {
+            return result;
         }
         if turn.has_planted(Planted::RecallsAlone) {
-            return Recalled::NotFound { certain: true };
+            return LookupResult::NotFound { certain: true };
         }
         let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
         for node in self.answers.awaited() {
@@ -150,7 +154,7 @@ impl Recall {
         self.pass_over_silent(turn)
     }
 
-    fn pass_over_silent(&mut self, turn: &Turn<'_>) -> Recalled {
+    fn pass_over_silent(&mut self, turn: &Turn<'_>) -> LookupResult {
         for node in self.answers.awaited() {
             if turn.peers.is_silent(node, turn.now.mono_ns) {
                 self.answers.fail(node, OwnerCause::TimedOut);
@@ -167,21 +171,21 @@ impl Recall {
     }
 
     /// Handles one node's read result.
-    pub(crate) fn hear(
+    pub(crate) fn handle_reply(
         &mut self,
         node: NodeId,
         outcome: FetchOutcome,
         refilling: bool,
-    ) -> Recalled {
+    ) -> LookupResult {
         match outcome {
             FetchOutcome::Held { set } => {
                 self.heard.merge_into(&set);
                 if let Some(found) = self.sought.find(&set) {
                     // If the merge exceeds the limits of a record, the replying node's record is sufficient.
                     let set = EncodedSet::bounded(&self.heard).unwrap_or(set);
-                    return Recalled::Found { set, found };
+                    return LookupResult::Found { set, found };
                 }
-                let is_operation = matches!(self.sought, Sought::Operation(..));
+                let is_operation = matches!(self.sought, LookupTarget::Operation(..));
                 self.has_full_list |= is_operation && set.operation_ids_full();
                 match refilling {
                     // The node may have lost an earlier record that contained the operation.
@@ -200,15 +204,15 @@ impl Recall {
     }
 
     /// Stops waiting for a node.
-    pub(crate) fn lose(&mut self, node: NodeId, cause: OwnerCause) -> Recalled {
+    pub(crate) fn lose(&mut self, node: NodeId, cause: OwnerCause) -> LookupResult {
         self.answers.fail(node, cause);
         self.verdict()
     }
 
     /// Handles the timer: stops waiting for silent nodes, and for all nodes halfway to the deadline.
-    pub(crate) fn lose_patience(&mut self, turn: &mut Turn<'_>) -> Recalled {
+    pub(crate) fn handle_timeout(&mut self, turn: &mut Turn<'_>) -> LookupResult {
         if turn.now.mono_ns >= self.until_ns {
-            return Recalled::NotFound { certain: false };
+            return LookupResult::NotFound { certain: false };
         }
         turn.wake_at(self.until_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
         self.pass_over_silent(turn)
@@ -220,13 +224,13 @@ impl Recall {
         RequestError::Unavailable { needed, got, causes: self.answers.failures() }
     }
 
-    fn verdict(&self) -> Recalled {
+    fn verdict(&self) -> LookupResult {
         match self.answers.is_settled() {
             true => {
                 let certain = self.answers.is_complete() && !self.has_full_list && !self.may_hide;
-                Recalled::NotFound { certain }
+                LookupResult::NotFound { certain }
             }
-            false => Recalled::Searching,
+            false => LookupResult::Searching,
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::engine::kernel::machine::{Machine, small};
 use crate::engine::planted::Planted;
 use crate::engine::request::batch::Batch;
 use crate::engine::request::forward::{Forward, Relay};
-use crate::engine::request::get::{Get, Look, Read};
+use crate::engine::request::get::{Get, Read, ReadMode};
 use crate::engine::request::list::{List, Listing};
 use crate::engine::request::put::{Put, Write};
 use crate::engine::request::session::KeySession;
@@ -46,7 +46,7 @@ pub(crate) struct Arrival {
 }
 
 /// The read-only engine state that validation and routing need.
-pub(crate) struct Desk<'a> {
+pub(crate) struct RequestContext<'a> {
     pub(crate) now: Now,
     pub(crate) me: NodeId,
     pub(crate) view: &'a Arc<ClusterView>,
@@ -61,7 +61,7 @@ enum Task {
     Read(Read),
 }
 
-impl Desk<'_> {
+impl RequestContext<'_> {
     /// Whether a node can be asked: this one, or a peer that is believed up.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.peers.is_up(node)
@@ -85,7 +85,7 @@ impl Desk<'_> {
             Request::AbortUpload(ref abort) => Task::Write(self.check_abort(abort)?),
             Request::Get(ref get) => Task::Read(self.check_get(get)?),
             Request::GetStored(ref get) => {
-                Task::Read(Read { look: Look::Stored, ..self.check_get(get)? })
+                Task::Read(Read { look: ReadMode::Stored, ..self.check_get(get)? })
             }
             Request::InSession { session, request } => {
                 return self.in_session(session, *request, hops, deadline_ns);
@@ -112,13 +112,13 @@ impl Desk<'_> {
             // The runtime handles requests for cluster metadata.
             _ => return Err(invalid(ArgumentKind::UnknownRequest)),
         };
-        self.carry(task, request, hops, deadline_ns)
+        self.route(task, request, hops, deadline_ns)
     }
 
     /// Chooses the coordinator. Any owner coordinates, even if it is not first in the preference list: forwarding would add a hop, and
     /// would hang if the first owner had just died. A fallback coordinates if all owners are down or silent. Any other node forwards the
     /// request.
-    fn carry(
+    fn route(
         &self,
         task: Task,
         request: Request,
@@ -132,14 +132,16 @@ impl Desk<'_> {
         let owners = place.coordinators();
         let is_owner = owners.contains(&self.me);
         let is_last_resort = || {
-            let speaks = |node: &NodeId| self.peers.speaks(*node, self.now.mono_ns);
+            let speaks = |node: &NodeId| self.peers.is_responsive(*node, self.now.mono_ns);
             let is_alone = hops >= limits::MAX_HOPS || !owners.iter().any(speaks);
-            sloppy && is_alone && self.view.stands_in(self.me, place.key.class, place.key.partition)
+            sloppy
+                && is_alone
+                && self.view.is_fallback(self.me, place.key.class, place.key.partition)
         };
         if !is_owner && !is_last_resort() {
             let mut fallbacks = if sloppy { self.fallbacks(place) } else { Owners::new() };
             fallbacks.retain(|node| *node != self.me);
-            return self.pass_on(request, (owners, fallbacks), hops, deadline_ns, needed);
+            return self.forward(request, (owners, fallbacks), hops, deadline_ns, needed);
         }
         Ok(match task {
             Task::Read(read) => Box::new(Get::new(read, deadline_ns, self, request)),
@@ -150,7 +152,7 @@ impl Desk<'_> {
         })
     }
 
-    fn pass_on(
+    fn forward(
         &self,
         request: Request,
         (owners, fallbacks): (&[NodeId], Owners),
@@ -206,16 +208,16 @@ impl Desk<'_> {
             }
         }
         let request = Request::InSession { session: token, request: Box::new(request) };
-        self.carry(task, request, hops, deadline_ns)
+        self.route(task, request, hops, deadline_ns)
     }
 
     fn check_put(&self, put: &PutRequest) -> Result<Write, RequestError> {
         let mut place = self.view.place(&put.bucket, &put.key)?;
         if let Some(former) = self.view.epoch.former()
             && Planted::SetsPileUp.is_armed(self.planted)
-            && let Some(row) = former.preference(place.key.class, place.key.partition)
+            && let Some(list) = former.preference(place.key.class, place.key.partition)
         {
-            place = place.piled_up(row.owners().collect());
+            place = place.piled_up(list.owners().collect());
         }
         check_size(LimitKind::Value, put.value.len(), bounds::INLINE_VALUE_BYTES)?;
         let settings = self.view.bucket(&put.bucket)?;
@@ -376,7 +378,7 @@ impl Desk<'_> {
         let Quorums { r, bucket_w, .. } = quorums(settings, &get.options, &place)?;
         let (strict, sloppy) = (get.options.strict, is_sloppy(&get.options));
         let (rule, session) = (settings.rule, None);
-        let look = if get.about_only { Look::About } else { Look::Shown };
+        let look = if get.about_only { ReadMode::About } else { ReadMode::Shown };
         Ok(Read { place, rule, look, r, bucket_w, strict, sloppy, session })
     }
 
@@ -400,7 +402,7 @@ impl Desk<'_> {
         }
         let ListRequest { bucket, prefix, delimiter, after, partial, quorum, options, .. } = list;
         // Any n - W + 1 owners include one of the W that have a write.
-        let n = self.view.rows(class, PartitionId(0)).serving.len();
+        let n = self.view.replica_sets(class, PartitionId(0)).serving.len();
         let w = w.map_or(n / 2 + 1, usize::from).max(1);
         let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
         let listing = Listing {
@@ -445,7 +447,7 @@ impl Desk<'_> {
                     let request = Request::Repair(Repair { target, options });
                     let (owners, needed) = (&place.owners[..], place.owners.len());
                     let nodes = (owners, Owners::new());
-                    return self.pass_on(request, nodes, hops, deadline_ns, needed);
+                    return self.forward(request, nodes, hops, deadline_ns, needed);
                 }
                 let fallbacks = self.fallbacks(&place);
                 Ok(Box::new(RepairKey::new(place, &fallbacks, deadline_ns)))

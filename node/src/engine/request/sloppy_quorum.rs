@@ -19,7 +19,7 @@ use crate::engine::cluster::quorum::{Owners, Quorum};
 
 /// A fallback that was asked to store a hint.
 #[derive(Clone, Debug)]
-struct StandIn {
+struct Fallback {
     node: NodeId,
     /// The owners that it replaces, in the order of assignment.
     targets: Owners,
@@ -31,7 +31,7 @@ struct StandIn {
     is_overdue: bool,
 }
 
-impl StandIn {
+impl Fallback {
     /// Whether it may still answer for some of its owners.
     fn is_awaited(&self) -> bool {
         self.failed.is_none() && self.held < self.targets.len()
@@ -61,14 +61,14 @@ impl StandIn {
 #[derive(Clone, Debug)]
 struct Fallbacks {
     untried: Owners,
-    called: Vec<StandIn>,
+    called: Vec<Fallback>,
     /// Set if the coordinator is a fallback, whose hint is for all owners. The inner value is the local write's result, once known.
     own: Option<Option<Result<(), OwnerCause>>>,
 }
 
 /// The sloppy quorum of one write.
 #[derive(Clone, Debug)]
-pub(crate) struct Copies {
+pub(crate) struct SloppyQuorum {
     owners: Quorum,
     /// Whether copies at fallbacks count.
     sloppy: bool,
@@ -78,15 +78,15 @@ pub(crate) struct Copies {
     pub(crate) counts_twice: bool,
 }
 
-impl Copies {
+impl SloppyQuorum {
     /// For a coordinator that is an owner.
-    pub(crate) fn new(owners: Quorum, sloppy: bool) -> Copies {
-        Copies { owners, sloppy, fallbacks: None, counts_twice: false }
+    pub(crate) fn new(owners: Quorum, sloppy: bool) -> SloppyQuorum {
+        SloppyQuorum { owners, sloppy, fallbacks: None, counts_twice: false }
     }
 
     /// For a coordinator that is one of the `fallbacks`.
-    pub(crate) fn at_fallback(owners: Quorum, me: NodeId, fallbacks: Owners) -> Copies {
-        let mut copies = Copies::new(owners, true);
+    pub(crate) fn at_fallback(owners: Quorum, me: NodeId, fallbacks: Owners) -> SloppyQuorum {
+        let mut copies = SloppyQuorum::new(owners, true);
         let untried = fallbacks.into_iter().filter(|node| *node != me).collect();
         copies.fallbacks =
             Some(Box::new(Fallbacks { untried, called: Vec::new(), own: Some(None) }));
@@ -120,7 +120,7 @@ impl Copies {
         let mut missing = self.owners.missing();
         missing.sort_by_key(|owner| std::cmp::Reverse(self.owners.sets_of(*owner)));
         // Match the fallbacks with the fewest targets first, since the others have more choice.
-        let mut called: SmallVec<[&StandIn; 3]> = fallbacks.called.iter().collect();
+        let mut called: SmallVec<[&Fallback; 3]> = fallbacks.called.iter().collect();
         called.sort_by_key(|one| one.held);
         let own = (fallbacks.own == Some(Some(Ok(())))).then_some(&missing[..]);
         for held in called.iter().map(|one| &one.targets[..one.held]).chain(own) {
@@ -174,7 +174,7 @@ impl Copies {
     /// Whether no reply is pending.
     pub(crate) fn is_settled(&self) -> bool {
         let Some(fallbacks) = &self.fallbacks else { return self.owners.is_settled() };
-        let is_awaited = fallbacks.called.iter().any(StandIn::is_awaited);
+        let is_awaited = fallbacks.called.iter().any(Fallback::is_awaited);
         self.owners.is_settled() && !is_awaited && fallbacks.own != Some(None)
     }
 
@@ -203,12 +203,12 @@ impl Copies {
     }
 
     /// Marks all pending fallbacks as overdue.
-    pub(crate) fn lose_patience(&mut self) {
+    pub(crate) fn handle_timeout(&mut self) {
         let called = self.fallbacks.iter_mut().flat_map(|fallbacks| &mut fallbacks.called);
         called.filter(|one| one.is_awaited()).for_each(|one| one.is_overdue = true);
     }
 
-    fn called_mut(&mut self, node: NodeId) -> Option<&mut StandIn> {
+    fn called_mut(&mut self, node: NodeId) -> Option<&mut Fallback> {
         self.fallbacks.as_mut()?.called.iter_mut().find(|one| one.node == node)
     }
 
@@ -228,7 +228,7 @@ impl Copies {
     pub(crate) fn failures(&self) -> Vec<OwnerFailure> {
         let mut failures = self.owners.failures();
         let called = self.fallbacks.iter().flat_map(|fallbacks| &fallbacks.called);
-        failures.extend(called.filter_map(|StandIn { node, failed, .. }| {
+        failures.extend(called.filter_map(|Fallback { node, failed, .. }| {
             failed.map(|cause| OwnerFailure { node: *node, cause })
         }));
         failures
@@ -236,7 +236,7 @@ impl Copies {
 
     /// Assigns fallbacks to the `missed` owners that have none. Returns each fallback to contact, with all of its targets. `all` gives the
     /// key's fallbacks.
-    pub(crate) fn call_in(
+    pub(crate) fn assign_fallbacks(
         &mut self,
         missed: &[NodeId],
         all: impl FnOnce() -> Owners,
@@ -250,14 +250,14 @@ impl Copies {
             if fallbacks.called.iter().any(|one| one.stands_for(*owner)) {
                 continue;
             }
-            let willing = |one: &&mut StandIn| {
+            let willing = |one: &&mut Fallback| {
                 one.failed.is_none() && !one.is_overdue && !one.targets.contains(owner)
             };
             if let Some(next) = fallbacks.untried.iter().position(|node| reaches(*node)) {
                 let (node, targets) =
                     (fallbacks.untried.remove(next), Owners::from_slice(&[*owner]));
                 let (held, failed, is_overdue) = (0, None, false);
-                fallbacks.called.push(StandIn { node, targets, held, failed, is_overdue });
+                fallbacks.called.push(Fallback { node, targets, held, failed, is_overdue });
                 asked.push(node);
             } else if fallbacks.own.is_none()
                 && let Some(first) = fallbacks.called.iter_mut().find(willing)

@@ -1,7 +1,7 @@
 //! `kv key why`: collects a report on a key from each of its owners and fallbacks.
 //!
 //! The coordinator ([`Why`]) asks each of them, including itself. Each node reads its store, its Merkle tree and its event log
-//! ([`OwnTestimony`]), and replies ([`Explain`]). A node that does not reply in time is listed as silent.
+//! ([`LocalReport`]), and replies ([`Explain`]). A node that does not reply in time is listed as silent.
 //!
 //! The request changes nothing and transfers no values. The client interprets the reports with `kvorum_protocol::explain`.
 
@@ -18,7 +18,7 @@ use kvorum_store::{Inspected, Inspection, Now, StoreEvent, StoreRequest};
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::events::Remembered;
+use crate::engine::kernel::events::KeyHistory;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::replica::{cause_of, refusal_of};
@@ -32,7 +32,7 @@ pub(crate) struct Why {
     fallbacks: Owners,
     deadline_ns: u64,
     asked_ns: u64,
-    own: OwnTestimony,
+    own: LocalReport,
     /// Nodes that have not answered.
     awaited: Owners,
     testimonies: Vec<Testimony>,
@@ -43,7 +43,7 @@ impl Why {
     pub(crate) fn new(place: Place, fallbacks: Owners, deadline_ns: u64) -> Why {
         let Place { key, hash, owners, .. } = place;
         Why {
-            own: OwnTestimony::new(key.clone(), hash),
+            own: LocalReport::new(key.clone(), hash),
             key,
             owners,
             fallbacks,
@@ -66,7 +66,7 @@ impl Why {
         }
     }
 
-    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !self.awaited.is_empty() {
             return Progress::Waiting;
         }
@@ -105,7 +105,7 @@ impl Machine for Why {
                 self.fail(node, OwnerCause::Unreachable);
             }
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -113,12 +113,12 @@ impl Machine for Why {
             turn.answer(Response::Error { error: RequestError::Stopping });
             return Progress::Done;
         }
-        if self.own.hear(event) {
+        if self.own.handle_reply(event) {
             let testimony = self.own.testimony(turn, &self.all());
             self.testimonies.push(testimony);
             self.awaited.retain(|node| *node != turn.me);
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
@@ -131,23 +131,23 @@ impl Machine for Why {
             PeerMessage::NotExplained { reason, .. } => self.fail(from, cause_of(reason)),
             _ => {}
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.fail(node, OwnerCause::Unreachable);
-        self.judge(turn)
+        self.advance(turn)
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.move_on()
+        turn.enter_current_epoch()
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         for node in self.awaited.clone() {
             self.fail(node, OwnerCause::TimedOut);
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 }
 
@@ -170,19 +170,19 @@ pub(crate) struct Explain {
     from: NodeId,
     token: u64,
     key: RecordKey,
-    witness: OwnTestimony,
+    report: LocalReport,
 }
 
 impl Explain {
     pub(crate) fn new(from: NodeId, token: u64, key: RecordKey) -> Explain {
-        let witness = OwnTestimony::new(key.clone(), key.key_hash());
-        Explain { from, token, key, witness }
+        let report = LocalReport::new(key.clone(), key.key_hash());
+        Explain { from, token, key, report }
     }
 }
 
 impl Machine for Explain {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.witness.start(turn);
+        self.report.start(turn);
         Progress::Waiting
     }
 
@@ -190,12 +190,12 @@ impl Machine for Explain {
         if let StoreEvent::Poisoned { .. } = event {
             return Progress::Done;
         }
-        if !self.witness.hear(event) {
+        if !self.report.handle_reply(event) {
             return Progress::Waiting;
         }
         let mut others = turn.view.owners(self.key.class, self.key.partition);
         others.extend(turn.view.holders(self.key.class, self.key.partition));
-        let testimony = Box::new(self.witness.testimony(turn, &others));
+        let testimony = Box::new(self.report.testimony(turn, &others));
         turn.reply(self.from, self.token, PeerMessage::Explained { testimony });
         Progress::Done
     }
@@ -208,7 +208,7 @@ impl Machine for Explain {
 
 /// Builds this node's report on a key from the store and the event log.
 #[derive(Clone)]
-struct OwnTestimony {
+struct LocalReport {
     key: RecordKey,
     hash: KeyHash,
     owned: KeptCopy,
@@ -219,11 +219,11 @@ struct OwnTestimony {
     awaited: u8,
 }
 
-impl OwnTestimony {
-    fn new(key: RecordKey, hash: KeyHash) -> OwnTestimony {
+impl LocalReport {
+    fn new(key: RecordKey, hash: KeyHash) -> LocalReport {
         let unread = KeptCopy::Unread { cause: OwnerCause::Stopping };
         let (owned, hinted) = (unread.clone(), unread);
-        OwnTestimony { key, hash, owned, hinted, leaf: None, refilling: false, awaited: 0 }
+        LocalReport { key, hash, owned, hinted, leaf: None, refilling: false, awaited: 0 }
     }
 
     fn start(&mut self, turn: &mut Turn<'_>) {
@@ -240,7 +240,7 @@ impl OwnTestimony {
     }
 
     /// Takes an answer of the store. Returns whether it was the last one.
-    fn hear(&mut self, event: StoreEvent) -> bool {
+    fn handle_reply(&mut self, event: StoreEvent) -> bool {
         match event {
             StoreEvent::Inspected { inspection, refilling, .. } => {
                 self.refilling = refilling;
@@ -268,7 +268,7 @@ impl OwnTestimony {
 
     /// The finished report, including the recent history of the peers in `others`.
     fn testimony(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
-        let Remembered { events, remembers_ms, up_ms } = turn.remembered(self.hash);
+        let KeyHistory { events, remembers_ms, up_ms } = turn.remembered(self.hash);
         let others = others.iter().filter(|node| **node != turn.me);
         let name = turn.view.layout().name();
         Testimony {

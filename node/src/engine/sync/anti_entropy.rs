@@ -4,7 +4,7 @@
 //! [`kvorum_antientropy::Exchange`], which compares the trees of the shared partitions, and then the keys under the leaves that differ. The
 //! peer replies from its store (`anti_entropy/answer.rs`). [`PairRepair`] synchronises one key in both directions.
 //!
-//! - **Schedule** ([`Exchanges`]). The interval grows with the number of pairs. It is shorter when the peer has just come up, and after an
+//! - **Schedule** ([`AntiEntropy`]). The interval grows with the number of pairs. It is shorter when the peer has just come up, and after an
 //!   exchange that found differences or was aborted.
 //! - **No duplicate work.** A node compares a partition in detail with one peer at a time. A third owner gets "busy" and skips the
 //!   partition.
@@ -38,14 +38,14 @@ use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
 impl Engine {
     /// Starts the exchanges that are due.
-    pub(crate) fn start_exchanges(&mut self, now: Now) {
-        while let Some((peer, class)) = self.exchanges.take_due(now) {
-            let shared = self.exchanges.shared(&self.view, class, (self.me, peer));
+    pub(crate) fn start_anti_entropy(&mut self, now: Now) {
+        while let Some((peer, class)) = self.anti_entropy.take_due(now) {
+            let shared = self.anti_entropy.shared(&self.view, class, (self.me, peer));
             if shared.is_empty() {
-                self.exchanges.compared(peer, class, &[]);
+                self.anti_entropy.compared(peer, class, &[]);
             }
-            if shared.is_empty() || self.refill.awaits(peer) {
-                self.exchanges.end(now, peer, class, !shared.is_empty());
+            if shared.is_empty() || self.rebuild.awaits(peer) {
+                self.anti_entropy.end(now, peer, class, !shared.is_empty());
             } else {
                 let exchange = PeerExchange::new(peer, class, scope(&self.view), shared.to_vec());
                 self.start(now, Box::new(exchange), None, Kind::Background);
@@ -70,7 +70,7 @@ struct Claim {
 
 /// The state that all exchanges of this node share.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Exchanges {
+pub(crate) struct AntiEntropy {
     /// The interval between exchanges of replicas that are in sync. 0 disables anti-entropy.
     every_ms: u64,
     is_paused: bool,
@@ -90,9 +90,9 @@ pub(crate) struct Exchanges {
     shared: BTreeMap<(NodeId, ClassId), Arc<[PartitionId]>>,
 }
 
-impl Exchanges {
-    pub(crate) fn new(every_ms: u64) -> Exchanges {
-        Exchanges { every_ms, ..Exchanges::default() }
+impl AntiEntropy {
+    pub(crate) fn new(every_ms: u64) -> AntiEntropy {
+        AntiEntropy { every_ms, ..AntiEntropy::default() }
     }
 
     /// The partitions of a class that this node owns together with a peer, ascending.
@@ -122,7 +122,7 @@ impl Exchanges {
         self.every_ms = every_ms;
         self.times.retain(|_, time| time.is_running);
         for node in up {
-            self.rise(now, me, view, node);
+            self.on_peer_up(now, me, view, node);
         }
         self.update_next();
     }
@@ -133,7 +133,7 @@ impl Exchanges {
     }
 
     /// A peer is up. The next exchange with it is soon, because either may have missed writes.
-    pub(crate) fn rise(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
         if self.every_ms == 0 || node < me {
             return;
         }
@@ -183,7 +183,7 @@ impl Exchanges {
     }
 
     /// A peer is down. A running exchange with it ends by itself.
-    pub(crate) fn fall(&mut self, node: NodeId) {
+    pub(crate) fn on_peer_down(&mut self, node: NodeId) {
         self.times.retain(|(peer, _), time| *peer != node || time.is_running);
         self.update_next();
     }
@@ -389,8 +389,9 @@ impl PeerExchange {
                     return Progress::Waiting;
                 }
                 Step::OwnLeaves(partition) => {
-                    self.tell_progress(turn, partition);
-                    if turn.exchanges.write(self).claim(turn.now, self.peer, (class, partition)) {
+                    self.report_progress(turn, partition);
+                    if turn.anti_entropy.write(self).claim(turn.now, self.peer, (class, partition))
+                    {
                         turn.store(StoreRequest::Leaves { token, class, partition });
                         return Progress::Waiting;
                     }
@@ -411,7 +412,7 @@ impl PeerExchange {
     }
 
     /// Reports how many partitions come before this one.
-    fn tell_progress(&self, turn: &mut Turn<'_>, partition: PartitionId) {
+    fn report_progress(&self, turn: &mut Turn<'_>, partition: PartitionId) {
         let shared = self.exchange.shared();
         let done = shared.partition_point(|other| *other < partition) as u64;
         let name = (TaskKind::Exchanges, Some(self.peer));
@@ -452,7 +453,7 @@ impl PeerExchange {
         // Both the peer's credit and this node's limit apply. One repair may always start, or an exchange would stall for good when others
         // use up the limit.
         let most = turn.shrink.size(limits::EXCHANGE_REPAIRS).min(turn.peers.credit(self.peer));
-        while *in_flight == 0 || turn.exchanges.may_repair() && *in_flight < most {
+        while *in_flight == 0 || turn.anti_entropy.may_repair() && *in_flight < most {
             if keys.is_empty() {
                 break;
             }
@@ -479,22 +480,26 @@ impl PeerExchange {
             turn.note_compared(self.peer);
         }
         if is_compared && self.failed == 0 {
-            turn.exchanges.write(self).compared(self.peer, self.class, self.exchange.passed_over());
+            turn.anti_entropy.write(self).compared(
+                self.peer,
+                self.class,
+                self.exchange.passed_over(),
+            );
         }
         // A repair that failed would fail again in a second, so it is no reason to come back soon.
         let has_more =
             !self.exchange.passed_over().is_empty() || self.exchange.differing() > self.failed;
         let is_soon = !is_compared || has_more;
         if turn.reaches(self.peer) {
-            turn.exchanges.write(self).end(turn.now, self.peer, self.class, is_soon);
+            turn.anti_entropy.write(self).end(turn.now, self.peer, self.class, is_soon);
         } else {
-            turn.exchanges.write(self).break_off(self.peer, self.class);
+            turn.anti_entropy.write(self).break_off(self.peer, self.class);
         }
         Progress::Done
     }
 }
 
-impl Writes<Exchanges> for PeerExchange {}
+impl Writes<AntiEntropy> for PeerExchange {}
 
 impl Machine for PeerExchange {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -558,8 +563,8 @@ impl Machine for PeerExchange {
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         match turn.peers.is_up(self.peer) {
-            true => turn.exchanges.write(self).end(turn.now, self.peer, self.class, true),
-            false => turn.exchanges.write(self).break_off(self.peer, self.class),
+            true => turn.anti_entropy.write(self).end(turn.now, self.peer, self.class, true),
+            false => turn.anti_entropy.write(self).break_off(self.peer, self.class),
         }
         Progress::Done
     }
@@ -618,7 +623,7 @@ impl PairRepair {
         let keeps_claim =
             turn.has_planted(Planted::FailedRepairKeepsClaim) && outcome != ChildOutcome::Done;
         if self.is_claimed && !keeps_claim {
-            turn.exchanges.write(self).end_repair(&self.key);
+            turn.anti_entropy.write(self).end_repair(&self.key);
         }
         turn.finish(outcome)
     }
@@ -674,7 +679,7 @@ impl PairRepair {
         }
     }
 
-    fn hear_offered(&mut self, turn: &mut Turn<'_>, answer: Answer) -> Progress {
+    fn handle_offered(&mut self, turn: &mut Turn<'_>, answer: Answer) -> Progress {
         let PairPhase::Offered(held) = &mut self.phase else { return Progress::Waiting };
         match answer {
             Answer::Offered { set: None, wants } => {
@@ -695,7 +700,7 @@ impl PairRepair {
 }
 
 impl Writes<Scheduler> for PairRepair {}
-impl Writes<Exchanges> for PairRepair {}
+impl Writes<AntiEntropy> for PairRepair {}
 
 impl Machine for PairRepair {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -703,7 +708,7 @@ impl Machine for PairRepair {
         if wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]).is_some() {
             return self.fail(turn);
         }
-        self.is_claimed = turn.exchanges.write(self).begin_repair(&self.key);
+        self.is_claimed = turn.anti_entropy.write(self).begin_repair(&self.key);
         if !self.is_claimed {
             return self.end(turn, ChildOutcome::Done);
         }
@@ -738,7 +743,7 @@ impl Machine for PairRepair {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match (&mut self.phase, message) {
             _ if from != self.peer => Progress::Waiting,
-            (_, PeerMessage::Answered { answer, .. }) => self.hear_offered(turn, *answer),
+            (_, PeerMessage::Answered { answer, .. }) => self.handle_offered(turn, *answer),
             (_, PeerMessage::Delivered { outcome: ReplicateOutcome::Refused { reason }, .. }) => {
                 match reason {
                     ReplicaRefusal::Overloaded { retry_after_ms } => {

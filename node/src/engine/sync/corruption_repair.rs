@@ -27,7 +27,7 @@ use crate::peer_message::PeerMessage;
 
 impl Engine {
     /// Queues a damaged record for repair. Hints are not repaired, because the owners have no copy of them.
-    pub(crate) fn hear_damage(&mut self, now: Now, notice: &DamageNotice) {
+    pub(crate) fn handle_damage(&mut self, now: Now, notice: &DamageNotice) {
         match notice {
             DamageNotice::Record { key, .. } | DamageNotice::Doubt { key } => {
                 if key.space == Space::Owned && self.damaged.add(now, key) {
@@ -43,16 +43,16 @@ impl Engine {
     }
 
     /// Starts the attempts that are due.
-    pub(crate) fn start_healing(&mut self, now: Now) {
+    pub(crate) fn start_corruption_repairs(&mut self, now: Now) {
         while let Some(key) = self.damaged.take_due(now) {
-            let heal = HealRecord { key, phase: HealPhase::Waiting };
-            self.start(now, Box::new(heal), None, Kind::Background);
+            let repair = CorruptionRepair { key, phase: AttemptPhase::Waiting };
+            self.start(now, Box::new(repair), None, Kind::Background);
         }
     }
 }
 
 #[derive(Clone)]
-enum HealPhase {
+enum AttemptPhase {
     /// Waiting for the background scheduler.
     Waiting,
     /// Other nodes are being asked.
@@ -76,14 +76,14 @@ enum Asked {
 
 /// One attempt to repair a record.
 #[derive(Clone)]
-struct HealRecord {
+struct CorruptionRepair {
     key: RecordKey,
-    phase: HealPhase,
+    phase: AttemptPhase,
 }
 
-impl HealRecord {
-    fn end(&self, turn: &mut Turn<'_>, outcome: HealOutcome) -> Progress {
-        turn.stats.healed += u64::from(outcome == HealOutcome::Healed);
+impl CorruptionRepair {
+    fn end(&self, turn: &mut Turn<'_>, outcome: AttemptOutcome) -> Progress {
+        turn.stats.healed += u64::from(outcome == AttemptOutcome::Repaired);
         turn.damaged.write(self).end(turn.now, &self.key, outcome);
         let (done, total) = turn.damaged.progress();
         turn.report_progress((TaskKind::Healings, None), done, total);
@@ -94,7 +94,7 @@ impl HealRecord {
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         // A former owner removes the record instead. A repair could recreate it after the handover.
         if !turn.view.owners(self.key.class, self.key.partition).contains(&turn.me) {
-            return self.end(turn, HealOutcome::Hopeless);
+            return self.end(turn, AttemptOutcome::Unrecoverable);
         }
         if let Err(at_ns) = turn.begin_step(TaskKind::Healings, None) {
             turn.wake_at(at_ns);
@@ -117,13 +117,13 @@ impl HealRecord {
             let key = self.key.clone().in_space(space);
             turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
         }
-        self.phase = HealPhase::Asking { asked, nodes, holdings };
+        self.phase = AttemptPhase::Asking { asked, nodes, holdings };
         self.write(turn)
     }
 
     /// Writes the merged record once no reply is pending.
     fn write(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let HealPhase::Asking { asked, nodes, holdings } = &self.phase else {
+        let AttemptPhase::Asking { asked, nodes, holdings } = &self.phase else {
             return Progress::Waiting;
         };
         if !nodes.is_settled() {
@@ -142,41 +142,41 @@ impl HealRecord {
             return self.ask(turn, next, holdings.clone());
         }
         let write = match (holdings.merged().cloned(), is_complete) {
-            (None, false) => return self.end(turn, HealOutcome::Unfinished),
+            (None, false) => return self.end(turn, AttemptOutcome::Unfinished),
             // This clears the damage only if the key was written here since it was damaged.
             (None, true) => StoreWrite::Heal { set: EncodedSet::new(&VersionSet::empty()) },
             (Some(set), false) => StoreWrite::Merge { set },
             (Some(set), true) => StoreWrite::Heal { set },
         };
-        self.phase = HealPhase::Writing { is_complete, is_absent: false };
+        self.phase = AttemptPhase::Writing { is_complete, is_absent: false };
         let (token, key) = (turn.token, self.key.clone());
         turn.store(StoreRequest::Write { token, key, hint: None, write });
         Progress::Waiting
     }
 }
 
-impl Writes<DamagedRecords> for HealRecord {}
+impl Writes<DamagedRecords> for CorruptionRepair {}
 
-impl Machine for HealRecord {
+impl Machine for CorruptionRepair {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.begin(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match (&mut self.phase, event) {
-            (HealPhase::Writing { is_absent, .. }, StoreEvent::Applied { set, .. }) => {
+            (AttemptPhase::Writing { is_absent, .. }, StoreEvent::Applied { set, .. }) => {
                 *is_absent = set.is_empty();
                 Progress::Waiting
             }
-            (HealPhase::Writing { is_complete, is_absent }, StoreEvent::Durable { .. }) => {
+            (AttemptPhase::Writing { is_complete, is_absent }, StoreEvent::Durable { .. }) => {
                 let outcome = match (*is_complete, *is_absent) {
-                    (false, _) => HealOutcome::Unfinished,
-                    (true, true) => HealOutcome::Hopeless,
-                    (true, false) => HealOutcome::Healed,
+                    (false, _) => AttemptOutcome::Unfinished,
+                    (true, true) => AttemptOutcome::Unrecoverable,
+                    (true, false) => AttemptOutcome::Repaired,
                 };
                 self.end(turn, outcome)
             }
-            (_, StoreEvent::Refused { .. }) => self.end(turn, HealOutcome::Unfinished),
+            (_, StoreEvent::Refused { .. }) => self.end(turn, AttemptOutcome::Unfinished),
             (_, StoreEvent::Poisoned { .. }) => Progress::Done,
             _ => Progress::Waiting,
         }
@@ -184,7 +184,7 @@ impl Machine for HealRecord {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let (
-            HealPhase::Asking { nodes, holdings, .. },
+            AttemptPhase::Asking { nodes, holdings, .. },
             PeerMessage::Fetched { outcome, transient, .. },
         ) = (&mut self.phase, message)
             && nodes.awaits(from)
@@ -199,7 +199,7 @@ impl Machine for HealRecord {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        if let HealPhase::Asking { nodes, .. } = &mut self.phase {
+        if let AttemptPhase::Asking { nodes, .. } = &mut self.phase {
             nodes.fail(node, OwnerCause::Unreachable);
         }
         self.write(turn)
@@ -207,9 +207,9 @@ impl Machine for HealRecord {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match &mut self.phase {
-            HealPhase::Waiting => return self.begin(turn),
-            HealPhase::Asking { nodes, .. } => nodes.expire(),
-            HealPhase::Writing { .. } => {}
+            AttemptPhase::Waiting => return self.begin(turn),
+            AttemptPhase::Asking { nodes, .. } => nodes.expire(),
+            AttemptPhase::Writing { .. } => {}
         }
         self.write(turn)
     }
@@ -217,11 +217,11 @@ impl Machine for HealRecord {
 
 /// The result of one attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum HealOutcome {
+pub(crate) enum AttemptOutcome {
     /// The merge of all other owners is durable here.
-    Healed,
+    Repaired,
     /// Retrying is useless: no node has a record, or this node is no longer an owner.
-    Hopeless,
+    Unrecoverable,
     /// A node did not answer, or the store refused the write.
     Unfinished,
 }
@@ -307,16 +307,16 @@ impl DamagedRecords {
     }
 
     /// An attempt has ended.
-    pub(crate) fn end(&mut self, now: Now, key: &RecordKey, outcome: HealOutcome) {
+    pub(crate) fn end(&mut self, now: Now, key: &RecordKey, outcome: AttemptOutcome) {
         self.in_flight -= 1;
         match (outcome, self.records.get_mut(key)) {
-            (HealOutcome::Unfinished, Some(record)) => {
+            (AttemptOutcome::Unfinished, Some(record)) => {
                 let due_ns = now.after_ms(self.shrink.interval_ms(record.pause_ms));
                 record.due_ns = Some(due_ns);
                 record.pause_ms = (record.pause_ms * 2).min(limits::HEAL_REST_LONGEST_MS);
                 self.due.insert((due_ns, key.clone()));
             }
-            (HealOutcome::Hopeless, Some(record)) if record.is_reported_again => {
+            (AttemptOutcome::Unrecoverable, Some(record)) if record.is_reported_again => {
                 *record = DamagedRecord::due(now);
                 self.due.insert((now.mono_ns, key.clone()));
             }
@@ -325,7 +325,7 @@ impl DamagedRecords {
     }
 
     /// A peer is up. It may be the one that was missing, so all pauses end.
-    pub(crate) fn rise(&mut self, now: Now) {
+    pub(crate) fn on_peer_up(&mut self, now: Now) {
         for (_, key) in std::mem::take(&mut self.due) {
             if let Some(record) = self.records.get_mut(&key) {
                 *record = DamagedRecord::due(now);
@@ -341,7 +341,7 @@ mod tests {
     use kvorum_ring::{ClassId, PartitionCount};
     use kvorum_store::Now;
 
-    use super::{DamagedRecords, HealOutcome};
+    use super::{AttemptOutcome, DamagedRecords};
     use crate::limits;
 
     fn key(number: usize) -> RecordKey {
@@ -359,19 +359,19 @@ mod tests {
         assert_eq!(records.len(), limits::HEALS, "bounded, and each once");
         let taken: Vec<RecordKey> = std::iter::from_fn(|| records.take_due(now)).collect();
         assert_eq!((taken.len(), records.next_ns()), (limits::HEALS_AT_ONCE, None));
-        taken[1..].iter().for_each(|key| records.end(now, key, HealOutcome::Healed));
+        taken[1..].iter().for_each(|key| records.end(now, key, AttemptOutcome::Repaired));
         assert_eq!(records.len(), limits::HEALS - taken.len() + 1);
         while let Some(key) = records.take_due(now) {
-            records.end(now, &key, HealOutcome::Hopeless);
+            records.end(now, &key, AttemptOutcome::Unrecoverable);
         }
         assert_eq!(records.len(), 1);
         // A record that is reported again during an attempt gets another attempt.
         records.add(now, &taken[0]);
-        records.end(now, &taken[0], HealOutcome::Hopeless);
+        records.end(now, &taken[0], AttemptOutcome::Unrecoverable);
         assert_eq!(records.take_due(now).as_ref(), Some(&taken[0]));
         let mut rests = Vec::new();
         for _ in 0..20 {
-            records.end(now, &taken[0], HealOutcome::Unfinished);
+            records.end(now, &taken[0], AttemptOutcome::Unfinished);
             assert_eq!(records.take_due(now), None);
             let due_ns = records.next_ns().unwrap();
             rests.push(due_ns - now.mono_ns);
@@ -380,8 +380,8 @@ mod tests {
         }
         assert!(rests.is_sorted() && rests[1] > rests[0]);
         assert_eq!(rests[19], limits::HEAL_REST_LONGEST_MS * 1_000_000);
-        records.end(now, &taken[0], HealOutcome::Unfinished);
-        records.rise(now);
+        records.end(now, &taken[0], AttemptOutcome::Unfinished);
+        records.on_peer_up(now);
         assert_eq!(records.take_due(now).as_ref(), Some(&taken[0]), "a peer is back");
     }
 }

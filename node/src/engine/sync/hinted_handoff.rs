@@ -29,7 +29,7 @@ use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writ
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::cause_of;
-use crate::engine::sync::rebalance::Strays;
+use crate::engine::sync::rebalance::Rebalancing;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
@@ -37,7 +37,7 @@ impl Engine {
     /// Delivers the hints for an owner, if it is up.
     pub(crate) fn deliver_hints(&mut self, now: Now, target: NodeId) {
         if self.view.epoch.gone.contains(&target) {
-            return self.strays.look_soon(now);
+            return self.rebalancing.schedule_soon(now);
         }
         if self.stopped || self.scheduler.is_paused(TaskKind::Hints) || !self.peers.is_up(target) {
             return;
@@ -123,7 +123,7 @@ impl OwnerDelivery {
     }
 
     /// Starts as many deliveries as the owner's credit allows.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.scheduler.is_paused(TaskKind::Hints) || !turn.reaches(self.target) {
             // Deliveries in flight end by themselves.
             return Progress::Done;
@@ -201,7 +201,7 @@ impl Machine for OwnerDelivery {
                 self.page.extend(keys);
                 self.list = if more { HintList::More } else { HintList::Ended };
                 self.is_incomplete = unread;
-                self.go_on(turn)
+                self.proceed(turn)
             }
             StoreEvent::Refused { .. } => {
                 self.list = HintList::More;
@@ -214,7 +214,7 @@ impl Machine for OwnerDelivery {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, _node: NodeId) -> Progress {
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_child(&mut self, turn: &mut Turn<'_>, index: usize, outcome: ChildOutcome) -> Progress {
@@ -225,7 +225,7 @@ impl Machine for OwnerDelivery {
             }
             failure => self.fail(turn, key, failure),
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_hinted(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -242,7 +242,7 @@ impl Machine for OwnerDelivery {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.move_on()
+        turn.enter_current_epoch()
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -251,7 +251,7 @@ impl Machine for OwnerDelivery {
             self.begin_pass(turn);
             return Progress::Waiting;
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 }
 
@@ -283,7 +283,7 @@ impl HintDelivery {
         }
         if !turn.view.owns(self.target, self.key.class, self.key.partition) {
             // The target is no longer an owner. Rebalancing sends the hint to the current owners.
-            turn.strays.write(self).look_soon(turn.now);
+            turn.rebalancing.write(self).schedule_soon(turn.now);
             return turn.finish(ChildOutcome::Failed);
         }
         turn.charge(TaskKind::Hints, set.encoded().len());
@@ -335,7 +335,7 @@ impl HintDelivery {
 const UNAVAILABLE: ChildOutcome = ChildOutcome::Unavailable { retry_after_ms: 0 };
 
 impl Writes<Peers> for HintDelivery {}
-impl Writes<Strays> for HintDelivery {}
+impl Writes<Rebalancing> for HintDelivery {}
 
 impl Machine for HintDelivery {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -24,12 +24,12 @@ use kvorum_store::Now;
 
 use crate::engine::Engine;
 use crate::engine::kernel::registry::Kind;
-use crate::engine::sync::rebalance::pass::Pass;
+use crate::engine::sync::rebalance::pass::HandoverPass;
 use crate::limits;
 
 /// Schedules the handover passes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Strays {
+pub(crate) struct Rebalancing {
     /// In monotonic nanoseconds.
     due_ns: Option<u64>,
     is_running: bool,
@@ -37,18 +37,18 @@ pub(crate) struct Strays {
     progress: (u64, u64),
 }
 
-impl Strays {
+impl Rebalancing {
     /// Schedules a pass now.
-    pub(crate) fn look(&mut self, now: Now) {
-        self.look_at(now.mono_ns);
+    pub(crate) fn schedule(&mut self, now: Now) {
+        self.schedule_at(now.mono_ns);
     }
 
     /// Schedules a pass after a short delay, because more misplaced records are likely to follow.
-    pub(crate) fn look_soon(&mut self, now: Now) {
+    pub(crate) fn schedule_soon(&mut self, now: Now) {
         self.due_ns.get_or_insert(now.after_ms(limits::STRAYS_SOON_MS));
     }
 
-    fn look_at(&mut self, at_ns: u64) {
+    fn schedule_at(&mut self, at_ns: u64) {
         self.due_ns = Some(self.due_ns.map_or(at_ns, |due_ns| due_ns.min(at_ns)));
     }
 
@@ -70,21 +70,21 @@ impl Strays {
 
 impl Engine {
     /// Starts a pass if one is due.
-    pub(crate) fn start_handing_over(&mut self, now: Now) {
-        if self.strays.next_ns().is_none_or(|next_ns| next_ns > now.mono_ns) {
+    pub(crate) fn start_rebalancing(&mut self, now: Now) {
+        if self.rebalancing.next_ns().is_none_or(|next_ns| next_ns > now.mono_ns) {
             return;
         }
-        self.strays.due_ns = None;
+        self.rebalancing.due_ns = None;
         let epoch = &self.view.epoch;
         if epoch.gone.contains(&self.me) {
             return;
         }
         if self.machines.has_carrier_behind(epoch.number) {
-            return self.strays.look_soon(now);
+            return self.rebalancing.schedule_soon(now);
         }
-        self.strays.is_running = true;
-        let is_duty = epoch.target().is_none() && !self.epochs.kept().is_done();
-        let pass = Pass::new(self.me, &self.view, is_duty);
+        self.rebalancing.is_running = true;
+        let is_migration = epoch.target().is_none() && !self.epochs.kept().is_done();
+        let pass = HandoverPass::new(self.me, &self.view, is_migration);
         self.start(now, Box::new(pass), None, Kind::Background);
     }
 }

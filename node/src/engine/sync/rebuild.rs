@@ -48,24 +48,24 @@ use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::scope;
 use crate::engine::sync::rebuild::sources::{Reason, sources};
-use crate::engine::sync::rebuild::walk::{Bookmark, RefillEnd, RefillWalk};
+use crate::engine::sync::rebuild::walk::{Checkpoint, RebuildEnd, RebuildWalk};
 use crate::epoch::Walked;
 use crate::limits;
 
 impl Engine {
     /// The store lost records, and cannot tell which.
-    pub(crate) fn begin_refilling(&mut self, now: Now, run: Run) {
-        self.refill.run = Some(run);
+    pub(crate) fn begin_rebuild(&mut self, now: Now, run: Run) {
+        self.rebuild.run = Some(run);
         self.epochs.lose(self.view.epoch.has_owner(self.me));
         self.plan_walks(now);
         if self.view.epoch.number > 0 {
-            self.strays.look(now);
+            self.rebalancing.schedule(now);
         }
     }
 
     /// Restarts the walks if their [`Purpose`] has changed.
     pub(crate) fn plan_walks(&mut self, now: Now) {
-        let (epoch, run) = (&self.view.epoch, self.refill.run);
+        let (epoch, run) = (&self.view.epoch, self.rebuild.run);
         let has_to_copy = epoch.target().is_some() && !self.epochs.kept().is_done();
         let purpose = (run.is_some() || has_to_copy).then(|| Purpose {
             run,
@@ -73,14 +73,14 @@ impl Engine {
             since: epoch.since,
             is_resting: epoch.is_resting(),
         });
-        self.refill.is_outdated = false;
-        if purpose == self.refill.purpose {
+        self.rebuild.is_outdated = false;
+        if purpose == self.rebuild.purpose {
             let is_planted = Planted::CountsIncompleteSource.is_armed(self.options.planted);
-            let mut lost = self.refill.others.iter().filter(|(node, _)| epoch.gone.contains(node));
+            let mut lost = self.rebuild.others.iter().filter(|(node, _)| epoch.gone.contains(node));
             if lost.any(|(_, owner)| owner.state != WalkState::Done) && !is_planted {
-                self.refill.start_over();
+                self.rebuild.start_over();
             }
-            return self.refill.others.retain(|node, _| !epoch.gone.contains(node));
+            return self.rebuild.others.retain(|node, _| !epoch.gone.contains(node));
         }
         let skips_former = Planted::RefillsOwnRow.is_armed(self.options.planted);
         let reason = purpose.map(|_| match run {
@@ -88,7 +88,7 @@ impl Engine {
             Some(_) if epoch.former().is_some() && !skips_former => Reason::LostFromFormer,
             Some(_) => Reason::Lost,
         });
-        self.refill.purpose = purpose;
+        self.rebuild.purpose = purpose;
         self.begin_walks(now, reason);
     }
 
@@ -97,46 +97,46 @@ impl Engine {
         let (kept, sources) = (self.epochs.kept(), reason.map(of).unwrap_or_default());
         let is_same_copy =
             reason == Some(Reason::Copying) && kept.epoch.since == self.view.epoch.since;
-        // A bookmark is void if one of its sources was declared lost since.
+        // A checkpoint is void if one of its sources was declared lost since.
         let has_sources = kept.walked.iter().all(|walked| sources.contains_key(&walked.node))
             || Planted::CountsIncompleteSource.is_armed(self.options.planted);
         let walked = if is_same_copy && has_sources { &kept.walked[..] } else { &[] };
-        self.refill.answers.clear();
-        self.refill.begin(now, reason, (sources, walked), &self.peers.all_up());
+        self.rebuild.answers.clear();
+        self.rebuild.begin(now, reason, (sources, walked), &self.peers.all_up());
     }
 
     /// Reads all sources again from the start, but remembers the rebuilds that they have reported.
     fn repeat_walks(&mut self, now: Now, reason: Reason) {
         let sources = sources(&self.view, self.me, reason, self.options.planted);
-        self.refill.begin(now, Some(reason), (sources, &[]), &self.peers.all_up());
+        self.rebuild.begin(now, Some(reason), (sources, &[]), &self.peers.all_up());
     }
 
     /// Starts the walks that are due, a checkpoint, or the final sync.
-    pub(crate) fn start_refill(&mut self, now: Now) {
-        if self.refill.is_outdated {
+    pub(crate) fn start_rebuild_walks(&mut self, now: Now) {
+        if self.rebuild.is_outdated {
             self.plan_walks(now);
         }
-        if let Some(reason) = self.refill.reason.filter(|_| self.refill.must_start_over) {
+        if let Some(reason) = self.rebuild.reason.filter(|_| self.rebuild.must_start_over) {
             self.repeat_walks(now, reason);
         }
         let is_early = Planted::RefilledByOne.is_armed(self.options.planted);
-        if self.refill.reason == Some(Reason::LostFromFormer) && self.refill.take_end(is_early) {
+        if self.rebuild.reason == Some(Reason::LostFromFormer) && self.rebuild.take_end(is_early) {
             self.begin_walks(now, Some(Reason::Lost));
         }
-        while let Some(due) = self.refill.take_due(now) {
+        while let Some(due) = self.rebuild.take_due(now) {
             self.start(
                 now,
-                Box::new(RefillWalk::new(due, self.refill.kind())),
+                Box::new(RebuildWalk::new(due, self.rebuild.kind())),
                 None,
                 Kind::Background,
             );
         }
-        if let Some(walked) = self.refill.take_walked(now) {
-            let bookmark = Bookmark { attempt: self.refill.attempt, walked };
-            self.start(now, Box::new(bookmark), None, Kind::Background);
+        if let Some(walked) = self.rebuild.take_checkpoint(now) {
+            let checkpoint = Checkpoint { attempt: self.rebuild.attempt, walked };
+            self.start(now, Box::new(checkpoint), None, Kind::Background);
         }
-        if self.refill.take_end(is_early) {
-            let end = RefillEnd { attempt: self.refill.attempt, run: self.refill.run };
+        if self.rebuild.take_end(is_early) {
+            let end = RebuildEnd { attempt: self.rebuild.attempt, run: self.rebuild.run };
             self.start(now, Box::new(end), None, Kind::Background);
         }
     }
@@ -166,7 +166,7 @@ enum WalkState {
 
 /// The progress with one source.
 #[derive(Clone, Debug)]
-struct OwnerRefill {
+struct SourceProgress {
     state: WalkState,
     /// The position at which an interrupted walk resumes. Earlier pages are already merged, and new writes arrive by normal replication.
     walk: Walk,
@@ -176,7 +176,7 @@ struct OwnerRefill {
     in_order: Option<usize>,
 }
 
-impl OwnerRefill {
+impl SourceProgress {
     /// Partitions that were read.
     fn done(&self) -> usize {
         if self.state == WalkState::Done { self.walk.total() } else { self.walk.done() }
@@ -192,7 +192,7 @@ struct DueWalk {
 
 /// The state of this node's rebuild or streaming.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Refill {
+pub(crate) struct Rebuild {
     shrink: Shrink,
     /// Incremented whenever the walks restart. Walks of earlier attempts then stop.
     attempt: u64,
@@ -200,7 +200,7 @@ pub(crate) struct Refill {
     run: Option<Run>,
     purpose: Option<Purpose>,
     reason: Option<Reason>,
-    others: BTreeMap<NodeId, OwnerRefill>,
+    others: BTreeMap<NodeId, SourceProgress>,
     /// The sources that have answered, each with the last rebuild that it has reported.
     answers: BTreeMap<NodeId, Option<u64>>,
     /// A source may have lost records. The walks start over at the end of the engine's turn.
@@ -210,12 +210,12 @@ pub(crate) struct Refill {
     /// The walks have ended, so the plan must be checked again.
     is_outdated: bool,
     /// When the next streaming checkpoint is due, in monotonic nanoseconds.
-    bookmark_ns: u64,
+    checkpoint_ns: u64,
 }
 
-impl Refill {
-    pub(crate) fn new(shrink: Shrink) -> Refill {
-        Refill { shrink, ..Refill::default() }
+impl Rebuild {
+    pub(crate) fn new(shrink: Shrink) -> Rebuild {
+        Rebuild { shrink, ..Rebuild::default() }
     }
 
     fn begin(
@@ -235,10 +235,10 @@ impl Refill {
             let walk = Walk::new(scope, places.into()).behind(count as usize);
             let state =
                 if up.contains(&node) { WalkState::Due(now.mono_ns) } else { WalkState::Away };
-            (node, OwnerRefill { state, walk, first, in_order: None })
+            (node, SourceProgress { state, walk, first, in_order: None })
         });
         self.others = others.collect();
-        self.bookmark_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
+        self.checkpoint_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
         (self.attempt, self.reason, self.is_ending) = (self.attempt + 1, reason, false);
         self.must_start_over = false;
     }
@@ -250,7 +250,7 @@ impl Refill {
 
     /// Whether a source needs no first answer, or has given it.
     fn has_answered(&self, source: NodeId) -> bool {
-        !self.is_refilling() || self.answers.contains_key(&source)
+        !self.is_rebuilding() || self.answers.contains_key(&source)
     }
 
     /// Records a source's page, and restarts the walks if the source may have lost data. `rebuild` identifies the source's own rebuild.
@@ -270,36 +270,37 @@ impl Refill {
     }
 
     /// Whether the store may lack records that it had.
-    pub(crate) fn is_refilling(&self) -> bool {
+    pub(crate) fn is_rebuilding(&self) -> bool {
         self.run.is_some()
     }
 
     /// Whether a rebuild is running and has not reached its final sync.
-    pub(crate) fn will_refill(&self) -> bool {
-        self.is_refilling() && !self.is_ending
+    pub(crate) fn will_rebuild(&self) -> bool {
+        self.is_rebuilding() && !self.is_ending
     }
 
     /// The task kind under which the walks are scheduled.
     pub(crate) fn kind(&self) -> TaskKind {
-        if self.is_refilling() { TaskKind::Refills } else { TaskKind::Moves }
+        if self.is_rebuilding() { TaskKind::Refills } else { TaskKind::Moves }
     }
 
     /// Whether a rebuild has yet to finish reading this source.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
-        let owner = self.others.get(&node).filter(|_| self.is_refilling());
+        let owner = self.others.get(&node).filter(|_| self.is_rebuilding());
         owner.is_some_and(|owner| owner.state != WalkState::Done)
     }
 
-    pub(crate) fn rise(&mut self, now: Now, node: NodeId) {
-        if let Some(OwnerRefill { state: state @ WalkState::Away, .. }) = self.others.get_mut(&node)
+    pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
+        if let Some(SourceProgress { state: state @ WalkState::Away, .. }) =
+            self.others.get_mut(&node)
         {
             *state = WalkState::Due(now.mono_ns);
         }
     }
 
     /// An owner is down. A running walk with it ends by itself.
-    pub(crate) fn fall(&mut self, node: NodeId) {
-        if let Some(OwnerRefill { state: state @ WalkState::Due(_), .. }) =
+    pub(crate) fn on_peer_down(&mut self, node: NodeId) {
+        if let Some(SourceProgress { state: state @ WalkState::Due(_), .. }) =
             self.others.get_mut(&node)
         {
             *state = WalkState::Away;
@@ -339,12 +340,12 @@ impl Refill {
     }
 
     /// The streaming progress, if a checkpoint is due.
-    fn take_walked(&mut self, now: Now) -> Option<Vec<Walked>> {
-        if self.reason != Some(Reason::Copying) || now.mono_ns < self.bookmark_ns {
+    fn take_checkpoint(&mut self, now: Now) -> Option<Vec<Walked>> {
+        if self.reason != Some(Reason::Copying) || now.mono_ns < self.checkpoint_ns {
             return None;
         }
-        self.bookmark_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
-        let walked = |(node, owner): (&NodeId, &OwnerRefill)| {
+        self.checkpoint_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
+        let walked = |(node, owner): (&NodeId, &SourceProgress)| {
             let count = owner.in_order.unwrap_or(owner.done()) as u32;
             Walked { node: *node, first: owner.first, count }
         };
@@ -402,7 +403,7 @@ impl Refill {
     /// The partitions that a rebuild has yet to read.
     pub(crate) fn left(&self) -> usize {
         let (done, all) = self.progress();
-        if self.is_refilling() { (all - done) as usize } else { 0 }
+        if self.is_rebuilding() { (all - done) as usize } else { 0 }
     }
 }
 
@@ -413,7 +414,7 @@ mod tests {
     use kvorum_ring::{ClassId, NodeId, PartitionId};
     use kvorum_store::Now;
 
-    use super::{OwnerRefill, Reason, Refill, WalkState};
+    use super::{Reason, Rebuild, SourceProgress, WalkState};
     use crate::limits;
 
     const RUN: Run = Run(7);
@@ -421,50 +422,50 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
 
     /// A rebuild from two owners, the first of which can be reached.
-    fn refill() -> Refill {
+    fn rebuild() -> Rebuild {
         let places = (0..4).map(|number| (ClassId(0), PartitionId(number)));
         let walk = Walk::new(7, places.collect());
-        let owner = |state| OwnerRefill { state, walk: walk.clone(), first: 0, in_order: None };
+        let owner = |state| SourceProgress { state, walk: walk.clone(), first: 0, in_order: None };
         let others = [(ONE, owner(WalkState::Due(0))), (OTHER, owner(WalkState::Away))];
         let (run, reason) = (Some(RUN), Some(Reason::Lost));
-        Refill { attempt: 1, run, reason, others: others.into(), ..Refill::default() }
+        Rebuild { attempt: 1, run, reason, others: others.into(), ..Rebuild::default() }
     }
 
     #[test]
     fn it_is_over_when_every_other_owner_was_gone_through() {
-        let (mut refill, now) = (refill(), Now::default());
-        let due = refill.take_due(now).unwrap();
-        assert_eq!((due.peer, due.walk.done(), refill.next_ns()), (ONE, 0, None));
-        refill.end_walk(ONE);
-        assert_eq!((refill.awaits(ONE), refill.awaits(OTHER), refill.left()), (false, true, 4));
-        assert!(!refill.take_end(false));
-        assert_eq!(refill.away().collect::<Vec<_>>(), [(OTHER, 0, 4)]);
-        refill.rise(now, OTHER);
-        assert_eq!(refill.take_due(now).unwrap().peer, OTHER);
-        refill.end_walk(OTHER);
-        assert_eq!((refill.take_end(false), refill.take_end(false)), (true, false), "once");
-        refill.end(Some(Run(8)));
-        assert!(refill.is_refilling(), "that was another loss");
-        refill.end(Some(RUN));
-        assert!(!refill.is_refilling() && !refill.awaits(OTHER));
+        let (mut rebuild, now) = (rebuild(), Now::default());
+        let due = rebuild.take_due(now).unwrap();
+        assert_eq!((due.peer, due.walk.done(), rebuild.next_ns()), (ONE, 0, None));
+        rebuild.end_walk(ONE);
+        assert_eq!((rebuild.awaits(ONE), rebuild.awaits(OTHER), rebuild.left()), (false, true, 4));
+        assert!(!rebuild.take_end(false));
+        assert_eq!(rebuild.away().collect::<Vec<_>>(), [(OTHER, 0, 4)]);
+        rebuild.on_peer_up(now, OTHER);
+        assert_eq!(rebuild.take_due(now).unwrap().peer, OTHER);
+        rebuild.end_walk(OTHER);
+        assert_eq!((rebuild.take_end(false), rebuild.take_end(false)), (true, false), "once");
+        rebuild.end(Some(Run(8)));
+        assert!(rebuild.is_rebuilding(), "that was another loss");
+        rebuild.end(Some(RUN));
+        assert!(!rebuild.is_rebuilding() && !rebuild.awaits(OTHER));
     }
 
     #[test]
     fn a_walk_that_was_broken_off_goes_on_where_it_was() {
-        let (mut refill, mut now) = (refill(), Now::default());
-        let mut walk = refill.take_due(now).unwrap().walk;
+        let (mut rebuild, mut now) = (rebuild(), Now::default());
+        let mut walk = rebuild.take_due(now).unwrap().walk;
         assert!(matches!(walk.taken(), WalkStep::Own(_, PartitionId(1), None)));
-        refill.save(ONE, &walk);
-        refill.break_off(now, ONE, true);
-        assert_eq!(refill.take_due(now).map(|due| due.peer), None, "it rests");
+        rebuild.save(ONE, &walk);
+        rebuild.break_off(now, ONE, true);
+        assert_eq!(rebuild.take_due(now).map(|due| due.peer), None, "it rests");
         now.mono_ns = now.after_ms(limits::REFILL_REST_MS);
-        assert_eq!(refill.take_due(now).unwrap().walk.done(), 1);
-        refill.break_off(now, ONE, false);
-        assert_eq!(refill.next_ns(), None, "it is away");
-        refill.rise(now, ONE);
-        refill.fall(ONE);
-        assert_eq!(refill.next_ns(), None);
-        refill.rise(now, ONE);
-        assert_eq!(refill.take_due(now).unwrap().walk.done(), 1);
+        assert_eq!(rebuild.take_due(now).unwrap().walk.done(), 1);
+        rebuild.break_off(now, ONE, false);
+        assert_eq!(rebuild.next_ns(), None, "it is away");
+        rebuild.on_peer_up(now, ONE);
+        rebuild.on_peer_down(ONE);
+        assert_eq!(rebuild.next_ns(), None);
+        rebuild.on_peer_up(now, ONE);
+        assert_eq!(rebuild.take_due(now).unwrap().walk.done(), 1);
     }
 }

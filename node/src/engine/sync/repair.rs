@@ -101,7 +101,7 @@ impl RepairKey {
         }
     }
 
-    fn hear(&mut self, node: NodeId, outcome: FetchOutcome) {
+    fn handle_reply(&mut self, node: NodeId, outcome: FetchOutcome) {
         if !matches!(self.phase, KeyPhase::Asking) {
             return;
         }
@@ -141,7 +141,7 @@ impl RepairKey {
         }
     }
 
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
         let is_asked = self.owners.is_settled() && self.fallbacks.is_settled();
         if matches!(self.phase, KeyPhase::Asking) && is_asked {
             self.write(turn);
@@ -209,14 +209,14 @@ impl RepairKey {
             let given = merged.filter(|_| cause.is_none() && held.is_some_and(lacks));
             RepairedOwner {
                 node: *node,
-                before: held.map(told),
+                before: held.map(summarise),
                 given: u64::from(given.is_some()),
                 bytes: given.map_or(0, |merged| merged.encoded().len() as u64),
                 cause,
             }
         };
         let owners: Vec<RepairedOwner> = self.place.owners.iter().map(owner).collect();
-        let after = merged.map_or(RepairHolding::Nothing, told_set);
+        let after = merged.map_or(RepairHolding::Nothing, summarise_set);
         if self.confirms.is_some() {
             let lacking = owners.iter().find(|owner| owner.cause.is_some()).map(|owner| owner.node);
             return turn.finish(ChildOutcome::Repaired { merged: after, lacking });
@@ -237,15 +237,15 @@ impl RepairKey {
     }
 }
 
-fn told(holding: &Holding) -> RepairHolding {
+fn summarise(holding: &Holding) -> RepairHolding {
     match holding {
         Holding::Nothing => RepairHolding::Nothing,
         Holding::Damaged => RepairHolding::Damaged,
-        Holding::Set(set) => told_set(set),
+        Holding::Set(set) => summarise_set(set),
     }
 }
 
-fn told_set(set: &EncodedSet) -> RepairHolding {
+fn summarise_set(set: &EncodedSet) -> RepairHolding {
     RepairHolding::Record {
         values: set.live(),
         bytes: set.encoded().len() as u64,
@@ -263,12 +263,12 @@ impl Machine for RepairKey {
         for node in self.fallbacks.awaited() {
             self.ask(turn, node, Space::Hinted);
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Read { result, .. } => self.hear(turn.me, fetch_outcome(result)),
+            StoreEvent::Read { result, .. } => self.handle_reply(turn.me, fetch_outcome(result)),
             StoreEvent::Applied { set, changed: true, .. } => {
                 let (from, way, live) = (self.source(turn.me), self.way(), set.live());
                 turn.note(self.place.hash, Happened::Merged { from, way, live });
@@ -280,24 +280,24 @@ impl Machine for RepairKey {
             StoreEvent::Poisoned { .. } => self.fail(turn.me, OwnerCause::Stopping),
             _ => {}
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Fetched { outcome, .. } => self.hear(from, outcome),
+            PeerMessage::Fetched { outcome, .. } => self.handle_reply(from, outcome),
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => self.count(from),
             PeerMessage::Replicated { outcome: ReplicateOutcome::Refused { reason }, .. } => {
                 self.fail(from, cause_of(reason));
             }
             _ => {}
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.fail(node, OwnerCause::Unreachable);
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -308,6 +308,6 @@ impl Machine for RepairKey {
                 self.fallbacks.expire();
             }
         }
-        self.go_on(turn)
+        self.proceed(turn)
     }
 }

@@ -9,7 +9,7 @@ use kvorum_store::{Now, Obsolete, StoreEvent, StoreRequest, Token};
 
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClassPartition;
-use crate::engine::gc::tombstones::Reclaims;
+use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::{Kind, Machines, number_of, since};
 use crate::engine::planted::Planted;
@@ -24,7 +24,7 @@ pub(crate) type RoundId = (NodeId, u64);
 
 impl Engine {
     /// Does this node's part of a step.
-    pub(crate) fn take_part(&mut self, now: Now, round: RoundId, step: ReclaimStep) {
+    pub(crate) fn handle_gc_step(&mut self, now: Now, round: RoundId, step: ReclaimStep) {
         if let Err(reason) = self.replica_room() {
             return self.answer_leader(now, round, ReclaimAnswer::Refused { reason });
         }
@@ -54,7 +54,7 @@ impl Engine {
                 return;
             }
             ReclaimStep::Fence { class, partition, settled } => {
-                let promises = &mut self.reclaims.promises;
+                let promises = &mut self.tombstone_gc.promises;
                 promises.fence(settled, self.options.planted);
                 let is_quiet = promises.is_quiet((class, partition), round)
                     || Planted::MissingWatchIsQuiet.is_armed(self.options.planted)
@@ -65,7 +65,7 @@ impl Engine {
         let owners = self.view.owners(partition.0, partition.1);
         let rank = |node: NodeId| owners.iter().position(|owner| *owner == node);
         if rank(round.0) < rank(self.me) {
-            self.reclaims.leave(now, partition);
+            self.tombstone_gc.leave(now, partition);
         }
         self.start(now, machine, None, Kind::Replica);
     }
@@ -83,9 +83,9 @@ impl Engine {
     pub(crate) fn send_to_any(&mut self, now: Now, to: NodeId, token: u64, message: PeerMessage) {
         match message {
             message if to != self.me => self.send(to, token, message),
-            PeerMessage::Reclaim { step } => self.take_part(now, (to, token), *step),
+            PeerMessage::Reclaim { step } => self.handle_gc_step(now, (to, token), *step),
             PeerMessage::Epoch { .. } | PeerMessage::Propose { .. } | PeerMessage::AskDuty => {
-                self.hear_of_epochs(now, (to, token), message);
+                self.handle_epoch_message(now, (to, token), message);
             }
             message => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, to, message));
@@ -108,7 +108,7 @@ impl Engine {
         {
             return false;
         }
-        self.reclaims.promises.refuses(from, token)
+        self.tombstone_gc.promises.refuses(from, token)
     }
 }
 
@@ -126,12 +126,12 @@ struct WatchStep {
     others: Vec<u64>,
 }
 
-impl Writes<Reclaims> for WatchStep {}
+impl Writes<TombstoneGc> for WatchStep {}
 
 impl Machine for WatchStep {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (class, partition) = self.partition;
-        turn.reclaims.write(self).promises.watch(
+        turn.tombstone_gc.write(self).promises.watch(
             turn.now,
             self.partition,
             self.round,
@@ -191,21 +191,21 @@ impl DropStep {
             return Progress::Waiting;
         }
         if self.round.0 != turn.me {
-            turn.reclaims.write(self).look_again(self.partition);
+            turn.tombstone_gc.write(self).look_again(self.partition);
         }
         answer(turn, self.round, ReclaimAnswer::Dropped { count: self.dropped })
     }
 }
 
-impl Writes<Reclaims> for DropStep {}
+impl Writes<TombstoneGc> for DropStep {}
 
 impl Machine for DropStep {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let (me, view, partition) = (turn.me, turn.view, self.partition);
-        let (now, rest_ms) = (turn.now, turn.reclaims.rest_ms());
+        let (now, rest_ms) = (turn.now, turn.tombstone_gc.rest_ms());
         // The grace period must have passed by this node's clock too.
         let has_rested =
-            turn.reclaims.write(self).promises.has_rested(now, partition, self.round, rest_ms);
+            turn.tombstone_gc.write(self).promises.has_rested(now, partition, self.round, rest_ms);
         self.tombstones.retain(|one| {
             has_rested
                 && (one.key.class, one.key.partition) == partition
@@ -233,7 +233,7 @@ impl Machine for DropStep {
 #[derive(Clone)]
 struct DropTombstone(Tombstone);
 
-impl Writes<Reclaims> for DropTombstone {}
+impl Writes<TombstoneGc> for DropTombstone {}
 
 impl Machine for DropTombstone {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -253,7 +253,7 @@ impl Machine for DropTombstone {
         let outcome = match event {
             StoreEvent::Reclaiming { clock, .. } => {
                 let hash = self.0.key.key_hash();
-                turn.reclaims.write(self).reclaimed.note(hash, &clock);
+                turn.tombstone_gc.write(self).reclaimed.note(hash, &clock);
                 // The store does not show the tombstone any more.
                 turn.note(hash, Happened::Reclaimed);
                 return Progress::Waiting;
@@ -424,14 +424,14 @@ impl SettleQueue {
 /// version that it never received, and would have to ask all owners. But if one of these clocks covers the version, it was deleted on all
 /// of them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ReclaimedClocks {
+pub(crate) struct RemovedClocks {
     clocks: BTreeMap<KeyHash, Clock>,
     oldest_first: VecDeque<KeyHash>,
     /// Clock entries of all keys.
     entries: usize,
 }
 
-impl ReclaimedClocks {
+impl RemovedClocks {
     /// A tombstone with this clock is being removed.
     pub(crate) fn note(&mut self, key: KeyHash, clock: &Clock) {
         let known = self.clocks.entry(key).or_default();
@@ -460,7 +460,7 @@ mod tests {
     use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
     use kvorum_store::Now;
 
-    use super::{Promises, ReclaimedClocks};
+    use super::{Promises, RemovedClocks};
     use crate::engine::cluster::view::ClassPartition;
     use crate::limits::RECLAIMED_ENTRIES;
     use crate::peer_message::Settled;
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn the_latest_are_remembered_with_all_that_they_deleted() {
-        let mut reclaimed = ReclaimedClocks::default();
+        let mut reclaimed = RemovedClocks::default();
         let key = KeyHash(1);
         let clock = |actor, counter| Clock::of([(Actor(actor), counter)]);
         reclaimed.note(key, &clock(1, 5));

@@ -46,7 +46,7 @@ impl Pages {
     }
 
     /// Discards the keys. Old scans keep their numbers, so that a late reply is not attributed to a new scan.
-    pub(super) fn begin_anew(&mut self, rollup: Rollup) {
+    pub(super) fn reset(&mut self, rollup: Rollup) {
         self.entries.clear();
         self.rollup = rollup;
     }
@@ -122,7 +122,7 @@ impl Pages {
     }
 
     /// A scan is asked for its next page.
-    pub(super) fn go_on(&mut self, scan: usize) {
+    pub(super) fn proceed(&mut self, scan: usize) {
         self.positions[scan].state = State::Asked;
     }
 

@@ -14,8 +14,8 @@ use crate::engine::Engine;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::replica::wrong_place;
-use crate::engine::sync::anti_entropy::{Exchanges, check_shared, scope};
-use crate::engine::sync::rebuild::page::RefillPage;
+use crate::engine::sync::anti_entropy::{AntiEntropy, check_shared, scope};
+use crate::engine::sync::rebuild::page::RebuildPage;
 use crate::peer_message::{PeerMessage, ReplicaRefusal};
 
 impl Engine {
@@ -40,7 +40,7 @@ impl Engine {
         let machine: Box<dyn Machine> = match question {
             Question::Records { class, partition, scope, after, through, held, sync_first } => {
                 let range = RecordsRange { class, partition, after, through };
-                Box::new(RefillPage::new(asker, range, scope, held, sync_first))
+                Box::new(RebuildPage::new(asker, range, scope, held, sync_first))
             }
             question => Box::new(ExchangeAnswer { asker, question }),
         };
@@ -86,8 +86,8 @@ impl ExchangeAnswer {
         match &self.question {
             Question::Range { class, scope: theirs, first, count, .. } => {
                 // The peer has ended its last detailed comparison.
-                turn.exchanges.write(self).release(self.asker.node);
-                if turn.refill.awaits(self.asker.node) {
+                turn.anti_entropy.write(self).release(self.asker.node);
+                if turn.rebuild.awaits(self.asker.node) {
                     // The running rebuild will fetch the missing records.
                     return Err(Refusal::Busy);
                 }
@@ -95,7 +95,7 @@ impl ExchangeAnswer {
                     return Err(Refusal::OtherScope);
                 }
                 let pair = (turn.me, self.asker.node);
-                let shared = turn.exchanges.write(self).shared(turn.view, *class, pair);
+                let shared = turn.anti_entropy.write(self).shared(turn.view, *class, pair);
                 let range = usize::try_from(*first).ok().zip(usize::try_from(*count).ok());
                 let partitions = range.and_then(|(first, count)| {
                     shared.get(first..first.checked_add(count)?).map(<[PartitionId]>::to_vec)
@@ -116,13 +116,13 @@ impl ExchangeAnswer {
                 Ok(StoreRequest::Contents { token, range })
             }
             Question::Offer { key, .. } => {
-                turn.exchanges.write(self).renew(turn.now, self.asker.node);
+                turn.anti_entropy.write(self).renew(turn.now, self.asker.node);
                 match wrong_place(turn.me, turn.view, key, &[Space::Owned]) {
                     Some(_) => Err(Refusal::NotShared),
                     None => Ok(StoreRequest::Read { token, key: key.clone() }),
                 }
             }
-            // `RefillPage` answers it.
+            // `RebuildPage` answers it.
             Question::Records { .. } => Err(Refusal::Busy),
         }
     }
@@ -137,7 +137,7 @@ impl ExchangeAnswer {
     ) -> Result<(), Refusal> {
         check_shared(turn.view, (turn.me, self.asker.node), (class, partition), theirs)?;
         let is_free =
-            turn.exchanges.write(self).claim_for(turn.now, self.asker.node, (class, partition));
+            turn.anti_entropy.write(self).claim_for(turn.now, self.asker.node, (class, partition));
         if is_free { Ok(()) } else { Err(Refusal::Busy) }
     }
 
@@ -182,7 +182,7 @@ fn offered(result: Result<Option<EncodedSet>, ReadError>, clock: &Clock, digest:
     Answer::Offered { set: held.filter(|_| gives), wants }
 }
 
-impl Writes<Exchanges> for ExchangeAnswer {}
+impl Writes<AntiEntropy> for ExchangeAnswer {}
 
 impl Machine for ExchangeAnswer {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -60,7 +60,7 @@ struct OfferAnswer {
 
 impl OfferAnswer {
     /// Reads the next page. After the last one, syncs the store so that the records found are durable.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.is_step(self.read) {
             if let Err(at_ns) = turn.begin_step(TaskKind::Moves, Some(self.from.0)) {
                 turn.wake_at(at_ns);
@@ -85,7 +85,7 @@ impl OfferAnswer {
 
 impl Machine for OfferAnswer {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -101,7 +101,7 @@ impl Machine for OfferAnswer {
                 let rest = self.range.take().filter(|range| page.through != range.through);
                 let rest = rest.zip(page.through);
                 self.range = rest.map(|(range, last)| RecordsRange { after: Some(last), ..range });
-                self.go_on(turn)
+                self.proceed(turn)
             }
             StoreEvent::Durable { .. } => {
                 self.answer(turn, Some(self.lacking.values().map(|(place, _)| *place).collect()))
@@ -120,6 +120,6 @@ impl Machine for OfferAnswer {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.go_on(turn)
+        self.proceed(turn)
     }
 }

@@ -15,8 +15,8 @@ use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writ
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
-use crate::engine::sync::rebalance::Strays;
-use crate::engine::sync::rebalance::record::Handing;
+use crate::engine::sync::rebalance::Rebalancing;
+use crate::engine::sync::rebalance::record::RecordHandover;
 use crate::limits;
 use crate::peer_message::{OfferedPage, PeerMessage};
 
@@ -38,9 +38,9 @@ struct Offer {
 }
 
 #[derive(Clone)]
-pub(super) struct Pass {
+pub(super) struct HandoverPass {
     /// This pass completes the node's part of the layout change if it leaves nothing behind.
-    is_duty: bool,
+    is_migration: bool,
     /// The partitions left to scan, formerly owned ones first.
     partitions: VecDeque<ClassPartition>,
     /// The initial number of partitions, and how many of them this node owned.
@@ -49,7 +49,7 @@ pub(super) struct Pass {
     /// The last offer has this number.
     offers: u32,
     offer: Option<Offer>,
-    to_hand: VecDeque<Handing>,
+    to_hand_over: VecDeque<RecordHandover>,
     in_flight: usize,
     /// A misplaced record remains.
     has_left_some: bool,
@@ -57,22 +57,22 @@ pub(super) struct Pass {
     is_unsure: bool,
 }
 
-impl Pass {
-    /// Without `is_duty`, the pass scans only hints.
-    pub(super) fn new(me: NodeId, view: &ClusterView, is_duty: bool) -> Pass {
-        let others = view.partitions().filter(|of| is_duty && !view.owns(me, of.0, of.1));
+impl HandoverPass {
+    /// Without `is_migration`, the pass scans only hints.
+    pub(super) fn new(me: NodeId, view: &ClusterView, is_migration: bool) -> HandoverPass {
+        let others = view.partitions().filter(|of| is_migration && !view.owns(me, of.0, of.1));
         let (mut partitions, rest): (VecDeque<_>, VecDeque<_>) =
             others.partition(|of| view.has_owned(me, of.0, of.1));
         let owned = partitions.len();
         partitions.extend(rest);
-        Pass {
-            is_duty,
+        HandoverPass {
+            is_migration,
             counts: (partitions.len(), owned),
             partitions,
             cursor: Cursor::Hints(None),
             offers: 0,
             offer: None,
-            to_hand: VecDeque::new(),
+            to_hand_over: VecDeque::new(),
             in_flight: 0,
             has_left_some: false,
             is_unsure: false,
@@ -80,22 +80,23 @@ impl Pass {
     }
 
     /// Starts handovers up to the concurrency limit. After the last one, reads the next page.
-    fn go_on(&mut self, turn: &mut Turn<'_>) -> Progress {
-        while self.in_flight < turn.shrink.size(limits::HANDED_RECORDS) && !self.to_hand.is_empty()
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
+        while self.in_flight < turn.shrink.size(limits::HANDED_RECORDS)
+            && !self.to_hand_over.is_empty()
         {
             if let Err(at_ns) = turn.begin_step(TaskKind::Moves, None) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;
             }
-            let Some(handing) = self.to_hand.pop_front() else { break };
+            let Some(handover) = self.to_hand_over.pop_front() else { break };
             self.in_flight += 1;
-            turn.start(0, Kind::Background, Box::new(handing));
+            turn.start(0, Kind::Background, Box::new(handover));
         }
         if self.in_flight > 0 {
             return Progress::Waiting;
         }
         turn.alarm_ns = None;
-        self.tell_progress(turn);
+        self.report_progress(turn);
         let token = turn.token;
         match (self.cursor.clone(), self.partitions.front().copied()) {
             (Cursor::Hints(after), _) => {
@@ -111,11 +112,11 @@ impl Pass {
         Progress::Waiting
     }
 
-    fn tell_progress(&self, turn: &mut Turn<'_>) {
+    fn report_progress(&self, turn: &mut Turn<'_>) {
         let (all, owned) = self.counts;
         let (done, total) = (owned.min(all - self.partitions.len()) as u64, owned as u64);
-        if self.is_duty
-            && std::mem::replace(&mut turn.strays.write(self).progress, (done, total))
+        if self.is_migration
+            && std::mem::replace(&mut turn.rebalancing.write(self).progress, (done, total))
                 != (done, total)
             && total > 0
         {
@@ -124,22 +125,24 @@ impl Pass {
     }
 
     fn end(&self, turn: &mut Turn<'_>) -> Progress {
-        if self.is_duty && !self.has_left_some {
+        if self.is_migration && !self.has_left_some {
             turn.epochs.write(self).finish(turn.view.epoch.since);
         }
         let again_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::STRAYS_REST_MS));
-        turn.strays.write(self).end((self.has_left_some || self.is_unsure).then_some(again_ns));
+        turn.rebalancing
+            .write(self)
+            .end((self.has_left_some || self.is_unsure).then_some(again_ns));
         Progress::Done
     }
 
-    fn hear_hints(&mut self, turn: &Turn<'_>, hints: Vec<(RecordKey, Vec<NodeId>)>, more: bool) {
+    fn handle_hints(&mut self, turn: &Turn<'_>, hints: Vec<(RecordKey, Vec<NodeId>)>, more: bool) {
         self.cursor = match hints.last().filter(|_| more) {
             Some((last, _)) => Cursor::Hints(Some(last.clone())),
             None => Cursor::Records(None),
         };
         for (key, targets) in hints {
             let owners = turn.view.owners(key.class, key.partition);
-            let stands_in = turn.view.stands_in(turn.me, key.class, key.partition);
+            let stands_in = turn.view.is_fallback(turn.me, key.class, key.partition);
             self.is_unsure |= targets.is_empty();
             // If all owners are gone, the hint waits for their replacements.
             if owners.is_empty() || stands_in && targets.iter().all(|it| owners.contains(it)) {
@@ -151,7 +154,7 @@ impl Pass {
                 true => Owners::from_slice(&[turn.me]),
                 false => owners,
             };
-            self.to_hand.push_back(Handing::new(key, None, to));
+            self.to_hand_over.push_back(RecordHandover::new(key, None, to));
         }
     }
 
@@ -165,10 +168,11 @@ impl Pass {
         let mut awaited = turn.view.owners(class, partition);
         // The store may still have a damaged record in memory, and would restore it. So it is handed over too.
         let damaged = page.damaged.into_iter().filter(|_| !awaited.is_empty());
-        self.to_hand.extend(damaged.map(|key| Handing::new(key, None, awaited.clone())));
+        self.to_hand_over
+            .extend(damaged.map(|key| RecordHandover::new(key, None, awaited.clone())));
         if awaited.is_empty() || page.records.is_empty() {
             self.turn_page(page.through);
-            return self.go_on(turn);
+            return self.proceed(turn);
         }
         if !awaited.iter().all(|node| turn.reaches(*node)) {
             return self.leave_partition(turn);
@@ -184,17 +188,18 @@ impl Pass {
         turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
         let records = page.records.into_iter().map(|(key, set)| (key, set, Owners::new()));
         self.offer = Some(Offer { records: records.collect(), through: page.through, awaited });
-        self.judge_offer(turn)
+        self.check_offer(turn)
     }
 
-    fn judge_offer(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn check_offer(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Some(offer) = self.offer.take_if(|offer| offer.awaited.is_empty()) else {
             return Progress::Waiting;
         };
         let records = offer.records.into_iter();
-        self.to_hand.extend(records.map(|(key, set, to)| Handing::new(key, Some(set), to)));
+        self.to_hand_over
+            .extend(records.map(|(key, set, to)| RecordHandover::new(key, Some(set), to)));
         self.turn_page(offer.through);
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn turn_page(&mut self, through: Option<Named>) {
@@ -208,7 +213,7 @@ impl Pass {
     fn leave_partition(&mut self, turn: &mut Turn<'_>) -> Progress {
         (self.offer, self.has_left_some) = (None, true);
         self.turn_page(None);
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn awaits(&self, node: NodeId) -> bool {
@@ -216,22 +221,22 @@ impl Pass {
     }
 }
 
-impl Writes<Epochs> for Pass {}
-impl Writes<Strays> for Pass {}
+impl Writes<Epochs> for HandoverPass {}
+impl Writes<Rebalancing> for HandoverPass {}
 
-impl Machine for Pass {
+impl Machine for HandoverPass {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
             StoreEvent::AllHints { hints, more, awaited, .. } => {
                 let spaces = [Space::Owned, Space::Hinted];
-                let is_stray = |key| wrong_place(turn.me, turn.view, key, &spaces).is_some();
-                self.has_left_some |= awaited.iter().any(is_stray);
-                self.hear_hints(turn, hints, more);
-                self.go_on(turn)
+                let is_misplaced = |key| wrong_place(turn.me, turn.view, key, &spaces).is_some();
+                self.has_left_some |= awaited.iter().any(is_misplaced);
+                self.handle_hints(turn, hints, more);
+                self.proceed(turn)
             }
             StoreEvent::Records { result: Ok(page), .. } => self.offer(turn, page),
             StoreEvent::Records { result: Err(_), .. } => self.leave_partition(turn),
@@ -260,14 +265,14 @@ impl Machine for Pass {
                 to.push(from);
             }
         }
-        self.judge_offer(turn)
+        self.check_offer(turn)
     }
 
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         self.in_flight -= 1;
         self.has_left_some |=
             outcome != ChildOutcome::Done && !turn.has_planted(Planted::FailedHandoverForgotten);
-        self.go_on(turn)
+        self.proceed(turn)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
@@ -275,16 +280,16 @@ impl Machine for Pass {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.strays.write(self).end(None);
+        turn.rebalancing.write(self).end(None);
         Progress::Done
     }
 
     fn carries_records(&self) -> bool {
         // A pass over hints holds only their keys.
-        self.is_duty
+        self.is_migration
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if self.offer.is_some() { self.leave_partition(turn) } else { self.go_on(turn) }
+        if self.offer.is_some() { self.leave_partition(turn) } else { self.proceed(turn) }
     }
 }

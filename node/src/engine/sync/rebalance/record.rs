@@ -14,7 +14,7 @@ use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
 
 #[derive(Clone)]
-pub(super) struct Handing {
+pub(super) struct RecordHandover {
     key: RecordKey,
     /// None until it was read.
     set: Option<EncodedSet>,
@@ -24,9 +24,9 @@ pub(super) struct Handing {
     has_failed: bool,
 }
 
-impl Handing {
-    pub(super) fn new(key: RecordKey, set: Option<EncodedSet>, to: Owners) -> Handing {
-        Handing { key, set, awaited: to, has_failed: false }
+impl RecordHandover {
+    pub(super) fn new(key: RecordKey, set: Option<EncodedSet>, to: Owners) -> RecordHandover {
+        RecordHandover { key, set, awaited: to, has_failed: false }
     }
 
     /// Sends the record to the reachable owners, even if others are down.
@@ -48,10 +48,10 @@ impl Handing {
             turn.wake_at(turn.now.after_ms(deadline_ms.into()));
         }
         self.set = Some(set);
-        self.judge(turn)
+        self.advance(turn)
     }
 
-    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, is_durable: bool) -> Progress {
+    fn handle_reply(&mut self, turn: &mut Turn<'_>, node: NodeId, is_durable: bool) -> Progress {
         if self.set.is_none() || !self.awaited.contains(&node) {
             return Progress::Waiting;
         }
@@ -60,10 +60,10 @@ impl Handing {
         if is_durable && node != turn.me && self.key.space == Space::Hinted {
             turn.note(self.key.key_hash(), Happened::HintDelivered { to: node });
         }
-        self.judge(turn)
+        self.advance(turn)
     }
 
-    fn judge(&self, turn: &mut Turn<'_>) -> Progress {
+    fn advance(&self, turn: &mut Turn<'_>) -> Progress {
         let Some(set) = self.set.as_ref().filter(|_| self.awaited.is_empty()) else {
             return Progress::Waiting;
         };
@@ -87,10 +87,10 @@ impl Handing {
     }
 }
 
-impl Writes<Peers> for Handing {}
-impl Writes<Epochs> for Handing {}
+impl Writes<Peers> for RecordHandover {}
+impl Writes<Epochs> for RecordHandover {}
 
-impl Machine for Handing {
+impl Machine for RecordHandover {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.set.take() {
             Some(set) => self.send(turn, set),
@@ -120,7 +120,7 @@ impl Machine for Handing {
                 Progress::Waiting
             }
             StoreEvent::Durable { .. } if self.awaited.is_empty() => self.removed(turn),
-            StoreEvent::Durable { .. } => self.hear(turn, turn.me, true),
+            StoreEvent::Durable { .. } => self.handle_reply(turn, turn.me, true),
             StoreEvent::Read { result: Err(_), .. }
             | StoreEvent::Refused { .. }
             | StoreEvent::Poisoned { .. } => turn.finish(ChildOutcome::Failed),
@@ -130,11 +130,11 @@ impl Machine for Handing {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         let PeerMessage::Delivered { outcome, .. } = message else { return Progress::Waiting };
-        self.hear(turn, from, outcome == ReplicateOutcome::Durable)
+        self.handle_reply(turn, from, outcome == ReplicateOutcome::Durable)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        self.hear(turn, node, false)
+        self.handle_reply(turn, node, false)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {

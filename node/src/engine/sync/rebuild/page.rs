@@ -17,7 +17,7 @@ use crate::limits;
 /// The requester throttles by its own client load, and cannot see this node's. So the page is throttled here too. The requester asks for
 /// the next page only after it has received this one.
 #[derive(Clone)]
-pub(crate) struct RefillPage {
+pub(crate) struct RebuildPage {
     asker: Asker,
     range: RecordsRange,
     /// The scope of the asking node.
@@ -42,15 +42,15 @@ fn kind(turn: &Turn<'_>) -> TaskKind {
     if turn.view.epoch.target().is_some() { TaskKind::Moves } else { TaskKind::Refills }
 }
 
-impl RefillPage {
+impl RebuildPage {
     pub(crate) fn new(
         asker: Asker,
         range: RecordsRange,
         scope: u64,
         held: Bytes,
         sync_first: bool,
-    ) -> RefillPage {
-        RefillPage { asker, range, scope, held, sync_first, rebuild: None, page: None }
+    ) -> RebuildPage {
+        RebuildPage { asker, range, scope, held, sync_first, rebuild: None, page: None }
     }
 
     fn read(&self, turn: &mut Turn<'_>) -> Progress {
@@ -73,7 +73,7 @@ impl RefillPage {
     }
 }
 
-impl Machine for RefillPage {
+impl Machine for RebuildPage {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let partition = (self.range.class, self.range.partition);
         let asker = self.asker.node;
@@ -86,7 +86,7 @@ impl Machine for RefillPage {
         if turn.scheduler.is_paused(kind(turn)) {
             return self.asker.refuse(turn, Refusal::Busy);
         }
-        self.rebuild = turn.refill.run;
+        self.rebuild = turn.rebuild.run;
         if !self.sync_first {
             return self.read(turn);
         }
@@ -100,7 +100,7 @@ impl Machine for RefillPage {
             StoreEvent::Records { result: Ok(page), .. } => {
                 let bytes = effort(&page.records);
                 if let Some(records) = walk::lacking(page.records, &self.held) {
-                    let rebuild = turn.refill.run.or(self.rebuild).map(|run| run.0);
+                    let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
                     let through = match turn.has_planted(Planted::SkipsBehindShortPage) {
                         true => self.range.through.clone(),
                         false => page.through,

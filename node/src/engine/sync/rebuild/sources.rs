@@ -32,20 +32,21 @@ pub(super) fn sources(
         if !view.owns(me, class, partition) {
             continue;
         }
-        let rows = view.rows(class, partition);
+        let replica_sets = view.replica_sets(class, partition);
         let mut nodes = match reason {
             Reason::Copying => {
-                let shrinks =
-                    rows.next.len() < rows.serving.len() && !Planted::GainersOnly.is_armed(planted);
-                let copies = rows.next.contains(&me) && (shrinks || !rows.serving.contains(&me));
-                if copies { rows.serving } else { Owners::new() }
+                let shrinks = replica_sets.next.len() < replica_sets.serving.len()
+                    && !Planted::GainersOnly.is_armed(planted);
+                let copies = replica_sets.next.contains(&me)
+                    && (shrinks || !replica_sets.serving.contains(&me));
+                if copies { replica_sets.serving } else { Owners::new() }
             }
             Reason::LostFromFormer => {
                 let mut holders = view.holders(class, partition);
                 holders.retain(|node| view.has_owned(*node, class, partition));
                 holders
             }
-            Reason::Lost => rows.owners(),
+            Reason::Lost => replica_sets.owners(),
         };
         nodes.retain(|node| *node != me && !view.epoch.gone.contains(node));
         nodes

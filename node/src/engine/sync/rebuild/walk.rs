@@ -12,7 +12,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
 use crate::engine::sync::rebuild::page::effort;
-use crate::engine::sync::rebuild::{DueWalk, Refill};
+use crate::engine::sync::rebuild::{DueWalk, Rebuild};
 use crate::epoch::Walked;
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -29,7 +29,7 @@ enum WalkPhase {
 
 /// Reads the required partitions from one source, a page at a time.
 #[derive(Clone)]
-pub(super) struct RefillWalk {
+pub(super) struct RebuildWalk {
     kind: TaskKind,
     attempt: u64,
     peer: NodeId,
@@ -41,22 +41,22 @@ pub(super) struct RefillWalk {
     read: usize,
 }
 
-impl RefillWalk {
-    pub(super) fn new(due: DueWalk, kind: TaskKind) -> RefillWalk {
+impl RebuildWalk {
+    pub(super) fn new(due: DueWalk, kind: TaskKind) -> RebuildWalk {
         let DueWalk { attempt, peer, walk } = due;
-        RefillWalk { kind, attempt, peer, walk, phase: WalkPhase::Reading, question: 0, read: 0 }
+        RebuildWalk { kind, attempt, peer, walk, phase: WalkPhase::Reading, question: 0, read: 0 }
     }
 
     /// Does the next step of the walk.
     fn follow(&mut self, turn: &mut Turn<'_>, step: WalkStep) -> Progress {
-        if !turn.refill.is_current(self.attempt) {
+        if !turn.rebuild.is_current(self.attempt) {
             return Progress::Done;
         }
         self.phase = WalkPhase::Reading;
         let token = turn.token;
         match step {
             WalkStep::Own(class, partition, after) => {
-                self.tell_progress(turn);
+                self.report_progress(turn);
                 if let Err(at_ns) = self.pay(turn) {
                     return self.pause_until(turn, at_ns);
                 }
@@ -76,15 +76,15 @@ impl RefillWalk {
                 self.merge_more(turn)
             }
             WalkStep::End => {
-                self.tell_progress(turn);
-                turn.refill.write(self).end_walk(self.peer);
+                self.report_progress(turn);
+                turn.rebuild.write(self).end_walk(self.peer);
                 Progress::Done
             }
         }
     }
 
-    fn tell_progress(&self, turn: &mut Turn<'_>) {
-        turn.refill.write(self).save(self.peer, &self.walk);
+    fn report_progress(&self, turn: &mut Turn<'_>) {
+        turn.rebuild.write(self).save(self.peer, &self.walk);
         let (done, total) = (self.walk.done() as u64, self.walk.total() as u64);
         turn.report_progress((self.kind, Some(self.peer)), done, total);
     }
@@ -112,7 +112,7 @@ impl RefillWalk {
             let Some((key, set)) = records.pop() else { break };
             turn.charge(self.kind, set.encoded().len());
             *in_flight += 1;
-            let record = RefillRecord { from: self.peer, key, set };
+            let record = RebuildRecord { from: self.peer, key, set };
             turn.start(0, Kind::Background, Box::new(record));
         }
         if *in_flight > 0 {
@@ -137,25 +137,25 @@ impl RefillWalk {
 
     /// Postpones a partition that either node cannot read completely.
     fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if turn.refill.is_current(self.attempt) {
-            turn.refill.write(self).postpone(self.peer);
+        if turn.rebuild.is_current(self.attempt) {
+            turn.rebuild.write(self).postpone(self.peer);
         }
         self.walk.postpone();
         self.pause(turn)
     }
 
     fn break_off(&self, turn: &mut Turn<'_>) -> Progress {
-        if turn.refill.is_current(self.attempt) {
+        if turn.rebuild.is_current(self.attempt) {
             let is_up = turn.peers.is_up(self.peer);
-            turn.refill.write(self).break_off(turn.now, self.peer, is_up);
+            turn.rebuild.write(self).break_off(turn.now, self.peer, is_up);
         }
         Progress::Done
     }
 }
 
-impl Writes<Refill> for RefillWalk {}
+impl Writes<Rebuild> for RebuildWalk {}
 
-impl Machine for RefillWalk {
+impl Machine for RebuildWalk {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let step = self.walk.go_on();
         self.follow(turn, step)
@@ -165,7 +165,7 @@ impl Machine for RefillWalk {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.read += effort(&page.records);
-                let sync_first = !turn.refill.has_answered(self.peer);
+                let sync_first = !turn.rebuild.has_answered(self.peer);
                 let step = self.walk.on_own(&page.records, page.through, sync_first);
                 self.follow(turn, step)
             }
@@ -187,10 +187,10 @@ impl Machine for RefillWalk {
         self.question += 1;
         match *answer {
             Answer::Records { records, through, rebuild } => {
-                if turn.refill.is_current(self.attempt)
+                if turn.rebuild.is_current(self.attempt)
                     && !turn.has_planted(Planted::CountsIncompleteSource)
                 {
-                    turn.refill.write(self).note_answer(self.peer, rebuild);
+                    turn.rebuild.write(self).note_answer(self.peer, rebuild);
                 }
                 let step = self.walk.on_records(records, through);
                 self.follow(turn, step)
@@ -231,13 +231,13 @@ impl Machine for RefillWalk {
 
 /// Merges one record that another owner holds.
 #[derive(Clone)]
-struct RefillRecord {
+struct RebuildRecord {
     from: NodeId,
     key: RecordKey,
     set: EncodedSet,
 }
 
-impl RefillRecord {
+impl RebuildRecord {
     fn merge(&self, turn: &mut Turn<'_>) -> Progress {
         turn.merge(self.key.clone(), self.set.clone());
         Progress::Waiting
@@ -248,9 +248,9 @@ impl RefillRecord {
     }
 }
 
-impl Writes<Epochs> for RefillRecord {}
+impl Writes<Epochs> for RebuildRecord {}
 
-impl Machine for RefillRecord {
+impl Machine for RebuildRecord {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         // The owner may have listed a key under a partition that it does not belong to.
         match wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]) {
@@ -262,13 +262,13 @@ impl Machine for RefillRecord {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
             StoreEvent::Applied { set, changed: true, .. } => {
-                match turn.refill.is_refilling() {
+                match turn.rebuild.is_rebuilding() {
                     true => turn.stats.refilled += 1,
                     false => turn.stats.copied += 1,
                 }
                 turn.epochs.write(self).count(set.encoded().len());
                 let live = set.live();
-                let way = if turn.refill.is_refilling() { Way::Rebuild } else { Way::Streaming };
+                let way = if turn.rebuild.is_rebuilding() { Way::Rebuild } else { Way::Streaming };
                 let from = self.from;
                 turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
                 Progress::Waiting
@@ -295,24 +295,24 @@ impl Machine for RefillRecord {
 
 /// Syncs the store, and then saves a checkpoint of the streaming progress.
 #[derive(Clone)]
-pub(super) struct Bookmark {
+pub(super) struct Checkpoint {
     pub(super) attempt: u64,
     pub(super) walked: Vec<Walked>,
 }
 
-impl Writes<Epochs> for Bookmark {}
+impl Writes<Epochs> for Checkpoint {}
 
-impl Machine for Bookmark {
+impl Machine for Checkpoint {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.store(StoreRequest::Sync { token: turn.token });
         Progress::Waiting
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        if matches!(event, StoreEvent::Durable { .. }) && turn.refill.is_current(self.attempt) {
+        if matches!(event, StoreEvent::Durable { .. }) && turn.rebuild.is_current(self.attempt) {
             turn.epochs
                 .write(self)
-                .note_walked(turn.view.epoch.since, std::mem::take(&mut self.walked));
+                .save_checkpoint(turn.view.epoch.since, std::mem::take(&mut self.walked));
         }
         Progress::Done
     }
@@ -324,16 +324,16 @@ impl Machine for Bookmark {
 
 /// Syncs the store, and then marks the rebuild or streaming as complete. Records that were already here may not have been durable.
 #[derive(Clone)]
-pub(super) struct RefillEnd {
+pub(super) struct RebuildEnd {
     pub(super) attempt: u64,
     /// Set for a rebuild: the store is told that its "no record" counts again.
     pub(super) run: Option<Run>,
 }
 
-impl Writes<Epochs> for RefillEnd {}
-impl Writes<Refill> for RefillEnd {}
+impl Writes<Epochs> for RebuildEnd {}
+impl Writes<Rebuild> for RebuildEnd {}
 
-impl Machine for RefillEnd {
+impl Machine for RebuildEnd {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let token = turn.token;
         turn.store(match self.run {
@@ -354,16 +354,16 @@ impl Machine for RefillEnd {
             _ => return Progress::Done,
         }
         let epoch = &turn.view.epoch;
-        if turn.refill.is_current(self.attempt) {
+        if turn.rebuild.is_current(self.attempt) {
             if self.run.is_some() {
-                turn.epochs.write(self).refilled(turn.me, epoch);
+                turn.epochs.write(self).note_rebuilt(turn.me, epoch);
             }
             if epoch.target().is_some() {
                 turn.epochs.write(self).finish(epoch.since);
             }
         }
         turn.stats.refills += u64::from(self.run.is_some());
-        turn.refill.write(self).end(self.run);
+        turn.rebuild.write(self).end(self.run);
         Progress::Done
     }
 

@@ -28,7 +28,7 @@ use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionCount, PartitionId};
 use kvorum_store::{ContentsPage, ContentsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::cluster::quorum::{Owners, Quorum};
-use crate::engine::kernel::machine::{Machine, Part, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn};
 use crate::engine::sync::anti_entropy::{list_live, scope};
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -138,7 +138,7 @@ impl RepairPartition {
         }
     }
 
-    fn hear(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: Answer) -> Progress {
+    fn handle_reply(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: Answer) -> Progress {
         let partitions = turn.view.layout().partitions();
         let RepairPhase::Comparing(page) = &mut self.phase else { return Progress::Waiting };
         match page.take(answer, self.range.partition, partitions) {
@@ -194,7 +194,7 @@ impl RepairPartition {
             let options = self.range.options.clone();
             let request = Request::Repair(Repair { target, options });
             let (index, deadline_ns) = (self.started, self.deadline_ns);
-            turn.begin(Part { index, request, deadline_ns });
+            turn.begin(SubRequest { index, request, deadline_ns });
             self.in_flight.insert(index, (hash, named));
             self.started += 1;
         }
@@ -271,7 +271,7 @@ impl Machine for RepairPartition {
                 if self.asked.get(&from) == Some(&number) =>
             {
                 self.asked.remove(&from);
-                self.hear(turn, from, *answer)
+                self.handle_reply(turn, from, *answer)
             }
             _ => Progress::Waiting,
         }
@@ -282,7 +282,7 @@ impl Machine for RepairPartition {
         self.compare_on(turn)
     }
 
-    fn on_part(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+    fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let Some((hash, named)) = self.in_flight.remove(&index) else { return Progress::Waiting };
         match response {
             Response::Error { error: RequestError::Overloaded { retry_after_ms } } => {
