@@ -1,4 +1,4 @@
-//! Uploads that nobody ends: given up after 30 days by one node for all, and not sooner where one clock is wrong.
+//! One node aborts abandoned uploads after 30 days. A single wrong clock does not make that happen earlier.
 
 use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_protocol::Actor;

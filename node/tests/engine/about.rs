@@ -1,4 +1,4 @@
-//! What is known about a value is part of it: it comes and goes with the value, and changes nothing else.
+//! A value's metadata is written and removed with the value, and affects nothing else.
 
 use std::sync::Arc;
 

@@ -1,24 +1,22 @@
-//! The actor rule, checked exhaustively at small scope: three nodes, two writes, every order, over the real engine and the real store.
+//! Exhaustive check that no dot is minted twice, with three nodes and two writes in every order, on the real engine and store.
 //!
-//! The key begins with one old version that every owner has durably and that the first owner minted in an earlier run. From
-//! there on anything may happen, in any order: two puts at any nodes, each replacing all or nothing; every message arrives
-//! or does not; and one node, the victim, syncs or does not, and crashes, losing what it had not synced, or loses its record.
+//! The key starts with one version that is durable on all owners, and that the first owner minted before a restart. Then these events occur
+//! in any order: two puts at any nodes, each replacing all versions or none; the arrival or loss of each message; and the syncs of one
+//! node, the victim, which crashes and loses its unsynced data, or loses its record.
 //!
-//! There are two scopes. In the first all nodes are owners. In the second one of the three is a fallback. It has lost sight of both owners,
-//! and they of each other, so that it coordinates in their place; they come back for it, which has it hand over what it took, and
-//! may go once more, so that it begins again with a record that it gave away. There each put replaces all that it finds.
+//! There are two scopes. In the first, all nodes are owners. In the second, one is a fallback. All three are disconnected, so the fallback
+//! coordinates. The owners reconnect to it and receive its hint. They may disconnect again, so that it coordinates a key whose hint it has
+//! deleted. In this scope each put replaces all versions that it finds.
 //!
-//! In every state that can be reached:
+//! In every reachable state:
 //!
-//! - no dot was given to two writes (P5);
-//! - no clock covers a write that its set neither holds nor holds a successor of (P4);
-//! - every acknowledged write, or a successor, is in the merge of what is durable (P1). Not where a write asks for one copy and
-//!   that one is lost: those of the second scope do, because a lone fallback has no more to give.
+//! - no dot belongs to two writes (P5);
+//! - a vector clock covers a write only if its set holds that write or a successor (P4);
+//! - every acknowledged write, or a successor, is in the merge of the durable records (P1). The exception is a write with W = 1 whose only
+//!   copy is lost. The second scope uses W = 1, because a lone fallback can provide no more.
 //!
-//! Three things keep the search small without hiding anything. Acknowledgements arrive at once: a write is then
-//! answered as early as it ever could be, which is the hardest case for the last property. Only a victim that may
-//! crash syncs at chosen moments; the others, which lose nothing, sync at once. And of two owners that are alike only one is the
-//! victim, or takes the first write.
+//! Three reductions keep the search small without hiding failures. Acknowledgements arrive at once, which is the hardest case for the last
+//! property. Nodes that cannot crash sync at once. Of two symmetric owners, only one is the victim or receives the first write.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
-//! Whatever reaches an engine, in whatever order: it never panics, it answers every client exactly once, and when all is
-//! over nothing is left behind.
+//! Random inputs in random order: the engine never panics, answers every request exactly once, and leaks no state.
 //!
-//! Inputs are drawn from a seed, which a failure prints; [`run`] with that seed repeats it. The store's answers are drawn,
-//! too, but honest: each request is answered once, in order.
+//! A failure prints its seed, and [`run`] with that seed reproduces it. The store's replies are random too, but follow its contract: each
+//! request is answered once, in order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

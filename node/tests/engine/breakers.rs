@@ -1,4 +1,4 @@
-//! An owner that fails again and again is asked last, and always asked when nobody else is left.
+//! Circuit breakers: an owner that fails repeatedly is tried last, but is still tried when no other is left.
 
 use kvorum_node::engine::PeerStats;
 use kvorum_node::limits::{BREAKER_FAILURES, BREAKER_FIRST_MS, BREAKER_PATIENCE_MS};

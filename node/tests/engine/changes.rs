@@ -1,4 +1,4 @@
-//! A cluster that grows, shrinks and replaces its nodes: what is chosen, where records end up, and what clients see meanwhile.
+//! Layout changes that add, remove and replace nodes: the chosen epochs, the placement of records, and what clients see.
 
 use std::sync::Arc;
 

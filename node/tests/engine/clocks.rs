@@ -1,4 +1,4 @@
-//! Nodes go by the time that most of them share: one wrong clock hides nothing, loses nothing, and is named.
+//! Cluster time: one wrong clock neither hides nor loses values, and is reported.
 
 use std::sync::Arc;
 

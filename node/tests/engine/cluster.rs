@@ -1,4 +1,4 @@
-//! Engines wired by hand: the test decides which message arrives, which disk syncs, who dies.
+//! A test cluster of engines. The test decides which message arrives, which disk syncs, and which node crashes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Gets by digest: one record is read whole while all owners hold the same, and nothing is missed when they do not.
+//! Digest reads: a get reads one full record if the replicas agree, and misses nothing if they differ.
 
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::{FetchOutcome, PeerMessage};

@@ -1,5 +1,4 @@
-//! A node's store under test control: the real shard and its real workers over a simulated disk, with one difference.
-//! Batches wait for the test's word before they are written and synced.
+//! A store for tests: the real shard and workers on a simulated disk. The test decides when each batch is written and synced.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

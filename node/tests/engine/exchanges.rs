@@ -1,4 +1,4 @@
-//! Exchanges between owners: what one of them missed comes to it without a read, once, and nothing else travels.
+//! Anti-entropy delivers a missed write once, without a client's read, and transfers nothing else.
 
 use kvorum_node::engine::{EngineOptions, EngineStats};
 use kvorum_node::peer_message::PeerMessage;

@@ -1,4 +1,4 @@
-//! Any node takes any request.
+//! Forwarding: any node accepts any request.
 
 use kvorum_node::limits::SILENCE_MS;
 use kvorum_node::peer_message::PeerMessage;

@@ -1,4 +1,4 @@
-//! A full disk costs clients nothing while other owners have room: whoever is asked, the write is taken, once.
+//! One full disk is invisible to clients while other owners have space: a write through any node is applied exactly once.
 
 use kvorum_node::engine::EngineOptions;
 use kvorum_protocol::Replaces;

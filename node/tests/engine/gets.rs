@@ -1,4 +1,4 @@
-//! Gets: enough owners heard, nothing hidden, stale owners healed.
+//! Gets: read quorums, no hidden writes, and read repair.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A record that is on its way from a fallback to its owner is never hidden: not from who reads it, nor from who repeats the write.
+//! A hint in transit from a fallback to its owner is missed neither by a get nor by a retry.
 
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::PeerMessage;

@@ -1,4 +1,4 @@
-//! Bug 38: a record that rots on one disk spreads nowhere, hides nothing, and is whole again soon.
+//! Corruption repair (bug 38): a damaged record does not spread or hide writes, and is soon repaired.
 
 use kvorum_node::engine::Input;
 use kvorum_protocol::message::{Request, RequestError, Response, TaskKind};

@@ -1,4 +1,4 @@
-//! Fallbacks in the place of owners: what they take, who counts them, what they answer, and how it comes to the owners.
+//! Sloppy quorum and hinted handoff: how fallbacks store hints, count towards quorums, serve reads, and deliver to the owners.
 
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage, ReplicateOutcome};

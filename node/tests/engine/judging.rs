@@ -1,4 +1,4 @@
-//! What became of an upload: nobody drops what may still be needed, and one node that is down keeps no space from coming back.
+//! Upload state lookups: needed fragments are never released, and one node that is down does not block fragment GC.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Listings: each key once, whoever is slow, counted as a reader sees it.
+//! Listings return each key once, even with slow owners, and count siblings as a get would.
 
 use bytes::Bytes;
 use kvorum_protocol::Replaces;

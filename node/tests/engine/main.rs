@@ -1,4 +1,4 @@
-//! What the engine guarantees, shown on a few engines wired by hand: every message, sync and crash is the test's choice.
+//! Tests of the engine's guarantees on small clusters, in which the test controls every message, sync and crash.
 
 mod abandoned;
 mod about;

@@ -1,4 +1,4 @@
-//! Buckets that merge: an operation takes effect once and is never lost, and the last write wins by clocks that agree.
+//! CRDT and last-write-wins buckets: an operation takes effect exactly once, and timestamps come from clocks that agree.
 
 use bytes::Bytes;
 use kvorum_node::engine::Now;

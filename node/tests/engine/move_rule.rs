@@ -1,14 +1,16 @@
-//! The smallest move, disturbed in every way at every moment, over the real engine and the real store.
+//! Exhaustive fault injection into the smallest layout change, on the real engine and store.
 //!
-//! Node 3 replaces node 2 in a cluster of three, which carries the whole protocol. An acknowledged value lies on two of the old owners only.
-//! Majorities of those two rows nearly always meet, and hide much; so the same is played with a single copy, where nothing does. A
-//! *moment* is a point of the undisturbed course at which some node's epoch, vote, duty or record has just changed. Every [`Fault`] strikes at
-//! every moment. After some of them, a client also writes through every node at every later moment, and reads through every node at once
-//! when the write is acknowledged. With `KVORUM_WHOLE_SCOPE` set it does so after all of them, which takes minutes.
+//! Node 3 replaces node 2 in a cluster of three, which exercises the whole protocol. An acknowledged value is stored on only two of the old
+//! owners. Majorities of the old and new replica sets nearly always intersect, which hides bugs, so the test also runs with a single
+//! replica.
 //!
-//! Judged are: one epoch for each number; no strict read misses an acknowledged write; the change ends; then the owners hold the last write,
-//! and nobody else holds anything. One copy may stay: that of a wiped node which began a write by the founders' layout, and then learned
-//! that it is gone. The owners must have that write all the same, if it was acknowledged.
+//! A *moment* is a point in the fault-free run at which a node's epoch, vote, migration progress or record has just changed. Every
+//! [`Fault`] is injected at every moment. After some faults, a client also writes through every node at every later moment, and reads
+//! through every node as soon as the write is acknowledged. Set `KVORUM_WHOLE_SCOPE` to do that after all faults, which takes minutes.
+//!
+//! The checks: each epoch number has one epoch, no strict read misses an acknowledged write, and the change finishes. Then the owners hold
+//! the last write, and no other node holds a record. One exception is allowed: a wiped node may keep a write that it started under the
+//! initial layout before it learned that it is gone. If that write was acknowledged, the owners must still have it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

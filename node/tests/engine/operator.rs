@@ -1,4 +1,4 @@
-//! What an operator does to a cluster of engines, and sees of it.
+//! Operator commands and status queries for the test cluster.
 
 use std::sync::Arc;
 

@@ -1,16 +1,14 @@
-//! Every order in which things can happen to a few nodes, over the real engine and the real store.
+//! A model checker that explores every order of events in a small cluster, on the real engine and store.
 //!
-//! A cluster has very many states and each of its nodes has few: what a node does next depends on its own past alone. So what happens to
-//! a node in one state is carried out once, by its engine and its store, and kept. A state of the cluster is then a list of
-//! numbers, and tens of thousands of them are visited in seconds without leaving one out.
+//! A cluster has very many states, but each node has few, and a node's next step depends only on its own history. So each transition of a
+//! node is executed once and cached. A cluster state is then a list of numbers, and tens of thousands can be visited in seconds.
 //!
-//! Two pasts of a node are one state when nothing tells them apart for the future: its record with its marks, what of it is durable, what
-//! clients and connections did there and how often, and what was said and heard for requests that are not at their end. What
-//! cannot matter while time stands still is left out: the engine's figures, its latencies, its memory of events. Machines are numbered in
-//! the order in which they began, and their numbers stand in messages; here a message bears the cause of its machine in their place, or
-//! else nothing would ever be equal.
+//! Two histories of a node count as one state if they cannot lead to different behaviour. The state consists of the record with its marks,
+//! its durable part, the client and connection events with their counts, and the messages of unfinished requests. Metrics, latencies and
+//! the event log are left out, because they cannot matter while time is frozen. Tokens depend on the order in which machines started, so
+//! messages identify a machine by its cause instead. Otherwise no two states would be equal.
 //!
-//! A message may arrive at any later moment or never. Each state is judged, so that one in which it has not arrived stands for the loss.
+//! A message may arrive at any later moment or never. Every state is checked, so a state with a pending message also covers its loss.
 
 mod search;
 

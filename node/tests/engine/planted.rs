@@ -1,4 +1,4 @@
-//! The tests find the bugs that they are for. Only in a build with the `planted` feature.
+//! Checks that the tests detect their planted bugs. Needs the `planted` feature.
 
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{EngineOptions, Verdict};

@@ -1,4 +1,4 @@
-//! Listings with a delimiter or from a quorum show what a sorted set of the live keys would, however they are paged.
+//! Delimiter and quorum listings match a sorted set of the live keys, for any page size.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Puts and deletes: durable before acknowledged, honest below that, exact about what they replace.
+//! Puts and deletes: durability before acknowledgement, accurate errors below W, and which versions a write replaces.
 
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::Replaces;

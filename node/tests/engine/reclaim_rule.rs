@@ -1,15 +1,14 @@
-//! The reclaim round, disturbed at every moment, over the real engine and the real store.
+//! Exhaustive fault injection into a tombstone GC round, on the real engine and store.
 //!
-//! Three owners take a value and its delete, and the round for the tombstone begins and ends. Meanwhile one message that brings a
-//! record arrives at any later moment or never; and at any moment a client writes anew or repeats the first write, or an owner
-//! crashes and loses what it had not synced. In every state that can be reached:
+//! Three owners store a value and its delete, and a round removes the tombstone. One message with a record is delayed until any later
+//! moment, or lost. At any moment a client writes again or retries the first write, or an owner crashes and loses its unsynced data. In
+//! every reachable state:
 //!
-//! - what was deleted is not found by any reader (P8; bugs 9 and 52);
-//! - an acknowledged write is there (P1; bug 10).
+//! - no read returns the deleted value (P8; bugs 9 and 52);
+//! - no acknowledged write is lost (P1; bug 10).
 //!
-//! The late message goes to the second owner, which is like the third one, and ends with its connection when a node at either end crashes.
-//! The others arrive in the order in which they were sent. Unlike in `orders.rs` no two states are taken for one: rounds go by
-//! numbers that depend on all that came before, so each course is followed to its end.
+//! The delayed message goes to the second owner; the third is symmetric. It is lost if either end crashes. All other messages arrive in
+//! order. Unlike in `orders.rs`, states are not deduplicated, because rounds use sequence numbers that depend on the whole history.
 
 use kvorum_node::engine::{EngineOptions, PaceOptions};
 use kvorum_node::peer_message::PeerMessage;

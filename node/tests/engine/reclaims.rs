@@ -1,4 +1,4 @@
-//! Reclaim rounds over the real engine and store, step by step: tombstones go, and nothing that they deleted comes back.
+//! Tombstone GC step by step, on the real engine and store: tombstones are removed, and deleted values never return.
 
 use kvorum_node::engine::{EngineOptions, Input, PaceOptions, Verdict};
 use kvorum_node::peer_message::PeerMessage;

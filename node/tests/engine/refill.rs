@@ -1,4 +1,4 @@
-//! Bug 45: a node that lost its whole disk gets everything back, and is not believed before.
+//! Rebuild (bug 45): a node that lost its disk recovers all records, and its "no record" does not count until then.
 
 use std::sync::Arc;
 

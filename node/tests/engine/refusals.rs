@@ -1,4 +1,4 @@
-//! What is refused changes nothing: not at this node, not at any other.
+//! A refused request changes nothing on any node.
 
 use bytes::Bytes;
 use kvorum_node::engine::EngineOptions;

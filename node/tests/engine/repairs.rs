@@ -1,4 +1,4 @@
-//! Repair by order: all owners hold the same durably afterwards, or the answer says which does not and why.
+//! Manual repair: afterwards all owners durably hold the same record, or the reply says which do not and why.
 
 use kvorum_antientropy::Question;
 use kvorum_node::engine::Input;

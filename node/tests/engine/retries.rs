@@ -1,4 +1,4 @@
-//! Retries: one operation id makes one effect, whoever coordinates the second attempt.
+//! Retries are idempotent: an operation id takes effect once, whichever node coordinates the second attempt.
 
 use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_node::limits::SILENCE_MS;

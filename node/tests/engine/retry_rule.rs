@@ -1,19 +1,16 @@
-//! The retry of an operation id, checked exhaustively at small scope: three owners, two writes, every order, over the real engine and
-//! the real store.
+//! Exhaustive check of retries with three owners and two writes in every order, on the real engine and store.
 //!
-//! One write goes to the first owner; another one, of another client, to any. The first is repeated once through any owner, whatever has
-//! become of it by then: it may have reached nobody else or all, and the other write may have replaced it already. Every message
-//! arrives at any moment or never, and the repetition stops waiting for who does not answer. In the second scope nobody else writes,
-//! and the first owner syncs at a chosen moment, or crashes and forgets, or the time of the first attempt runs out before. In every
-//! state that can be reached:
+//! One write goes to the first owner, and another client's write to any owner. The first write is retried once through any owner, at any
+//! stage: it may have reached no other owner or all of them, or may already be replaced. Every message arrives at any moment or never, and
+//! the retry times out on silent nodes. A second scope has no other writer. There the first owner syncs at a chosen moment, or crashes and
+//! loses the write, or the first attempt times out. In every reachable state:
 //!
-//! - the write is not shown beside, or in the place of, what had replaced it (bug 56), and the other one is not lost;
-//! - an increment is counted once wherever it is known, together and at each owner (bugs 56 and 61);
-//! - what was answered as not applied is nowhere (bug 31).
+//! - the write never reappears beside or instead of its successor (bug 56), and the other write is not lost;
+//! - an increment counts once, on each owner and in their merge (bugs 56 and 61);
+//! - a write that was reported as not applied is stored nowhere (bug 31).
 //!
-//! Each write asks for one durable copy, so that branches that have not heard of each other go on apart as long as they can. That
-//! others have it durably is then news without consequence, and is told at once. So are questions: the answers that come of them arrive
-//! when they will, and are as old then as they can be.
+//! Each write uses W = 1, so that replicas diverge for as long as possible. Further acknowledgements then have no effect, and are delivered
+//! at once. Read requests are delivered at once too, but their replies may be delayed, which makes them as stale as possible.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Sessions: a client reads what it wrote, and nothing older than what it has read, through whichever node it asks.
+//! Sessions guarantee read-your-writes and monotonic reads through any node.
 
 use bytes::Bytes;
 use kvorum_node::engine::{EngineOptions, Input};

@@ -1,4 +1,4 @@
-//! Who stands in for owners that do not answer: the next fallback when one does not take it, and few for owners that are only slow.
+//! Choosing fallbacks: the next one replaces a fallback that fails, and a budget limits their use for slow owners.
 
 use kvorum_protocol::message::{PutDone, Request};
 use kvorum_protocol::{Key, Replaces};

@@ -1,4 +1,4 @@
-//! What one cluster stores another one takes in, once, and nothing of it wins against what was written later.
+//! Export and import of stored values: an import takes effect once, and never wins over later writes.
 
 use bytes::Bytes;
 use kvorum_protocol::Replaces;

@@ -1,4 +1,4 @@
-//! The store's own work goes by the word of the one scheduler.
+//! The background scheduler controls the store's compaction and scrubbing.
 
 use kvorum_node::engine::Input;
 use kvorum_protocol::message::TaskKind;

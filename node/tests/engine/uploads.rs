@@ -1,4 +1,4 @@
-//! Uploads of large values: what a key shows meanwhile, and who may end one, once.
+//! Uploads of large values: what a get returns during one, which nodes can end one, and that it ends only once.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Why a key holds what it holds: whoever is asked collects what everybody knows, and the reasons that follow are what happened.
+//! `kv key why`: any node can collect the replica reports, and the explanation matches what happened.
 
 use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_protocol::explain::{

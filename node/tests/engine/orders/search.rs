@@ -1,4 +1,4 @@
-//! The search itself: from a first state to all that can follow from it, each visited once.
+//! The state-space search: visits each reachable state once.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
