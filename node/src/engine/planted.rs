@@ -15,352 +15,198 @@ use crate::engine::effect::Effect;
 use crate::engine::input::Input;
 use crate::peer_message::PeerMessage;
 
-/// A bug that can be armed in the engine.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Planted {
+/// Defines [`Planted`] from one list of bugs and their names.
+macro_rules! planted_bugs {
+    ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
+        /// A bug that can be armed in the engine.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        pub enum Planted {
+            $($(#[$doc])* $bug,)*
+        }
+
+        impl Planted {
+            /// All bugs.
+            pub const ALL: [Planted; [$($name),*].len()] = [$(Planted::$bug),*];
+
+            /// The name that arms the bug. It starts with the bug's number.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Planted::$bug => $name,)*
+                }
+            }
+        }
+    };
+}
+
+planted_bugs! {
     /// Bug 4: tombstone GC does not check the fallbacks for hints.
-    FallbacksUnasked,
+    FallbacksUnasked = "4-fallbacks-unasked",
     /// Bug 4, variant: a new hint does not abort a tombstone GC round.
-    GivenUnseen,
+    GivenUnseen = "4-given-unseen",
     /// Bug 5: tombstone GC continues without unreachable nodes.
-    SilentPassedOver,
+    SilentPassedOver = "5-silent-owner-passed-over",
     /// Bug 9: tombstone GC assumes that all owners have the tombstone, and sends it to none.
-    Unconfirmed,
+    Unconfirmed = "9-unconfirmed",
     /// Bug 10: tombstone GC removes a record without checking that it is still the tombstone.
-    ReapsBlindly,
+    ReapsBlindly = "10-reaps-blindly",
     /// Bug 52: writes from machines that tombstone GC has fenced off are accepted.
-    LateWritesTaken,
+    LateWritesTaken = "52-late-writes-taken",
     /// Bug 52, variant: forwarded writes are accepted however old they are.
-    OldStampsTaken,
+    OldStampsTaken = "52-old-stamps-taken",
     /// Bug 52, variant: only deliveries, such as those of hints, bypass the fence.
-    LateDeliveriesTaken,
+    LateDeliveriesTaken = "52-late-deliveries-taken",
     /// Bug 56: a retry looks for its first attempt only in the coordinator's record, but reports a complete check.
-    RecallsAlone,
+    RecallsAlone = "56-recalls-alone",
     /// Bug 7: a put's context is ignored, so that every read-modify-write leaves a sibling.
-    SiblingExplosion,
+    SiblingExplosion = "7-sibling-explosion",
     /// Bug 18: hinted handoff does not start when an owner comes up.
-    NotResumed,
+    NotResumed = "18-not-resumed",
     /// Bug 18, variant: hinted handoff delivers only the first page of hints.
-    FirstPageAlone,
+    FirstPageAlone = "18-first-page-alone",
     /// Bug 20: a hint is deleted when it is sent, before it is durable at its owner.
-    HintForgottenEarly,
+    HintForgottenEarly = "20-hint-forgotten-early",
     /// Bug 31: a write that was applied with too few copies is reported as not applied.
-    DeniesApplied,
+    DeniesApplied = "31-denies-applied",
     /// Bug 40, for writes: the coordinator counts its own copy before it is synced.
-    CountsUnsynced,
+    CountsUnsynced = "40-engine-counts-unsynced",
     /// Bug 40, for reads: a strict get replies before its result is durable on enough owners.
-    StrictGetUnsynced,
+    StrictGetUnsynced = "40-strict-get-unsynced",
     /// Bug 44: throttled background work loses the slot that it waits for, and starves.
-    TurnLost,
+    TurnLost = "44-turn-lost",
     /// Bug 45: a rebuild ends after reading only one of the other owners.
-    RefilledByOne,
+    RefilledByOne = "45-refilled-by-one",
     /// Bug 61: a retry whose first attempt was not found gets a new operation id. So an increment counts twice, and a put appears twice
     /// (bug 56).
-    CountsTwice,
+    CountsTwice = "61-counts-twice",
     /// Bug 63: a session's write counts as known to all owners when it has its quorum.
-    SessionForgetsEarly,
+    SessionForgetsEarly = "63-session-forgets-early",
     /// Bug 70: a coordinator does not log which owners missed a write.
-    LeftBehindUntold,
+    LeftBehindUntold = "70-left-behind-untold",
     /// Bug 71: a node trusts only its own clock, so a wrong clock hides and loses values.
-    OwnClockTrusted,
+    OwnClockTrusted = "71-own-clock-trusted",
     /// Bug 80: fragments are removed when a single owner reports their value as replaced.
-    OneWordDrops,
+    OneWordDrops = "80-one-word-drops",
     /// Bug 81: an upload lookup trusts an owner that is being rebuilt.
-    RefillingCounts,
+    RefillingCounts = "81-refilling-counts",
     /// Bug 82: an upload lookup does not read the owners again after the fallbacks, and misses a hint in transit.
-    OwnersFirst,
+    OwnersFirst = "82-owners-first",
     /// Bug 83: an upload lookup counts the reply of a node that has since disconnected.
-    RestartsIgnored,
+    RestartsIgnored = "83-restarts-ignored",
     /// Bug 84: an upload lookup counts records that are not durable.
-    MemoryCounts,
+    MemoryCounts = "84-memory-counts",
     /// Bug 85: fragments are reconstructed without checking that they are still needed.
-    MendedUnasked,
+    MendedUnasked = "85-mended-unasked",
     /// Bug 90: a tombstone is removed while a running write or repair still holds an older version.
-    NoSettling,
+    NoSettling = "90-no-settling",
     /// Bug 91: the old replica set alone decides that a large value was replaced.
-    OldRowDrops,
+    OldRowDrops = "91-old-row-drops",
     /// Bug 92: an upload is declared unknown while records are moving to new owners.
-    UnknownInChange,
+    UnknownInChange = "92-unknown-in-change",
     /// Bug 93: a leaving node reports no fragments before they have moved.
-    OffEarly,
+    OffEarly = "93-off-early",
     /// Bug 94: a holder that does not answer is credited with the fragments that were not found.
-    AbsentHolderCounts,
+    AbsentHolderCounts = "94-absent-holder-counts",
     /// Bug 95: status and readiness ignore fragments.
-    ReadyWithoutFragments,
+    ReadyWithoutFragments = "95-ready-without-fragments",
     /// Bug 96: an upload ends although a part has no fragment to spare.
-    FinishWithBareK,
+    FinishWithBareK = "96-finish-with-bare-k",
     /// Bug 97: a holder vouches for a fragment that it is about to remove.
-    VouchesForOffered,
+    VouchesForOffered = "97-vouches-for-what-it-offers",
     /// Bug 98: an owner that has seen an upload aborted says that its value was replaced.
-    AbortedCountsAsReplaced,
+    AbortedCountsAsReplaced = "98-aborted-counts-as-replaced",
     /// Bug 99: fragments are placed without regard to zones.
-    ZonesIgnored,
+    ZonesIgnored = "99-zones-ignored",
     /// Bug 100: replicas serve requests of an earlier epoch.
-    ReadsOldEpoch,
+    ReadsOldEpoch = "100-read-old-epoch",
     /// Bug 101: a change can be cancelled after the new layout has served alone.
-    CancelsLate,
+    CancelsLate = "101-cancel-late",
     /// Bug 102: a write from an earlier epoch continues, and counts its quorum among that epoch's owners.
-    MintsLate,
+    MintsLate = "102-late-mint",
     /// Bug 103: a node adopts an epoch before it is on disk.
-    ActsBeforeKeeping,
+    ActsBeforeKeeping = "103-act-before-saving",
     /// Bug 104: one fallback counts for every owner that it holds a write for.
-    FallbackCountsTwice,
+    FallbackCountsTwice = "104-fallback-counts-twice",
     /// Bug 105: a hint for a former owner is dropped instead of being sent to the current owners.
-    DropsForeignHints,
+    DropsForeignHints = "105-drop-foreign-hints",
     /// Bug 106: tombstone GC ignores layout changes.
-    ReclaimsAcross,
+    ReclaimsAcross = "106-reclaim-across",
     /// Bug 107: a voter counts although it has lost its disk.
-    WipedVotes,
+    WipedVotes = "107-wiped-votes",
     /// Bug 108: a wiped node considers its data complete under a layout that it has not copied data for.
-    DoneSurvivesWipe,
+    DoneSurvivesWipe = "108-done-survives-wipe",
     /// Bug 109: writes still need a quorum in a retired layout.
-    SetsPileUp,
+    SetsPileUp = "109-sets-pile-up",
     /// Bug 110: former owners remove their copies without handing them over.
-    RemovesUnasked,
+    RemovesUnasked = "110-remove-unasked",
     /// Bug 111: only new owners copy data, even if the replica set shrinks.
-    GainersOnly,
+    GainersOnly = "111-gainers-only",
     /// Bug 112: a rebuild skips former owners that still have records to hand over.
-    RefillsOwnRow,
+    RefillsOwnRow = "112-refill-own-row",
     /// Bug 113: a layout change starts before all nodes have finished the previous one.
-    ChangesEarly,
+    ChangesEarly = "113-change-early",
     /// Bug 114: the cluster switches to a layout that has too few owners left.
-    AdvancesOntoLost,
+    AdvancesOntoLost = "114-advance-onto-lost",
     /// Bug 117: the bookmark of a cancelled copy is used for the next one.
-    BookmarkOutlivesChange,
+    BookmarkOutlivesChange = "117-bookmark-outlives-its-change",
     /// Bug 118: a voter answers before its vote is on disk.
-    VoteToldBeforeKept,
+    VoteToldBeforeKept = "118-vote-told-before-kept",
     /// Bug 119: a copy or rebuild does not read its sources again after one of them has lost data.
-    CountsIncompleteSource,
+    CountsIncompleteSource = "119-counts-incomplete-source",
     /// Bug 120: a source reports a page that was cut short as covering the whole range.
-    SkipsBehindShortPage,
+    SkipsBehindShortPage = "120-walk-skips-behind-short-page",
     /// Bug 130: the end of an upload counts confirmed fragments on a node that was declared lost.
-    LostHolderCounts,
+    LostHolderCounts = "130-lost-holder-counts",
     /// Bug 131: the confirmation of a part lists its planned holders, not those that sealed it.
-    ConfirmsPlannedHolders,
+    ConfirmsPlannedHolders = "131-confirms-planned-holders",
     /// Bug 132: a check marks a value as checked although the value was doubted again after the check began.
-    StaleCheckClearsMark,
+    StaleCheckClearsMark = "132-stale-check-clears-mark",
     /// Bug 133: spare fragments are removed while a node of the preference list is down.
-    DropsSparesInOutage,
+    DropsSparesInOutage = "133-drops-spares-in-outage",
     /// Bug 134: a fragment stays offered after its keeper has failed to vouch for it.
-    OfferNotWithdrawn,
+    OfferNotWithdrawn = "134-offer-not-withdrawn",
     /// Bug 135: a layout that raises the tolerance does not mark large values as unchecked.
-    StricterPolicyUnchecked,
+    StricterPolicyUnchecked = "135-stricter-policy-unchecked",
     /// Bug 136: a proposer adopts the first accepted proposal that it hears of, not the one with the highest ballot.
-    AdoptsFirstAccepted,
+    AdoptsFirstAccepted = "136-adopts-first-accepted",
     /// Bug 137: a record that is handed over is removed although an owner that needs it was unreachable.
-    HandoverSkipsUnreachable,
-    /// Bug 138: a node that lost its watch in a restart tells a reclaim round that the watch was undisturbed.
-    MissingWatchIsQuiet,
+    HandoverSkipsUnreachable = "137-handover-skips-unreachable",
+    /// Bug 138: a node that lost its watch in a restart tells a tombstone GC round that the watch was undisturbed.
+    MissingWatchIsQuiet = "138-missing-watch-is-quiet",
     /// Bug 139: a strict get counts the record of an owner that is being rebuilt.
-    StrictCountsRefilling,
+    StrictCountsRefilling = "139-strict-counts-refilling",
     /// Bug 140: hint delivery ends after one pass without failures, and misses hints that were stored meanwhile.
-    SingleHintPass,
+    SingleHintPass = "140-single-hint-pass",
     /// Bug 141: a get in a session treats a peer's unsynced record as durable.
-    PeerReadAssumedSynced,
+    PeerReadAssumedSynced = "141-peer-read-assumed-synced",
     /// Bug 142: a put's context covers unseen writes of an actor that the client's context does not list.
-    ContextSkipsGap,
+    ContextSkipsGap = "142-context-skips-gap",
     /// Bug 143: a write needs no more copies of a preference list that grows than of the old one.
-    LongerRowSameQuorum,
+    LongerRowSameQuorum = "143-longer-row-same-quorum",
     /// Bug 144: a get that reaches its deadline replies before its result is durable on enough nodes.
-    LateGetUnconfirmed,
+    LateGetUnconfirmed = "144-late-get-unconfirmed",
     /// Bug 145: a session does not list what it has read once all owners have answered, even if they differ.
-    SessionIgnoresDisagreement,
+    SessionIgnoresDisagreement = "145-session-ignores-disagreement",
     /// Bug 146: a delivery removes the whole hint, although it has changed or is for other owners, too.
-    DeliveryRemovesHint,
+    DeliveryRemovesHint = "146-delivery-removes-hint",
     /// Bug 147: anti-entropy does not release its claim on a key whose repair has failed.
-    FailedRepairKeepsClaim,
-    /// Bug 148: a node keeps the first fence for each process, and later reclaim rounds do not advance it.
-    FenceNotAdvanced,
+    FailedRepairKeepsClaim = "147-failed-repair-keeps-claim",
+    /// Bug 148: a node keeps the first fence for each process, and later tombstone GC rounds do not advance it.
+    FenceNotAdvanced = "148-fence-not-advanced",
     /// Bug 149: a copy or rebuild skips a record that its own store has refused for the moment.
-    RefillSkipsRefused,
+    RefillSkipsRefused = "149-refill-skips-refused",
     /// Bug 150: a proposer counts a late promise as an acceptance of its proposal.
-    PromiseCountsAsAccept,
+    PromiseCountsAsAccept = "150-promise-counts-as-accept",
     /// Bug 151: a former owner reports that it has handed everything over although single records have failed.
-    FailedHandoverForgotten,
+    FailedHandoverForgotten = "151-failed-handover-forgotten",
     /// Bug 152: an upload is taken for unknown although some owners or fallbacks could not be asked.
-    UnreachableKnowsNothing,
+    UnreachableKnowsNothing = "152-unreachable-knows-nothing",
     /// Bug 153: a holder checks its large values after the first start of a peer, and not after its restarts.
-    RestartUnnoticed,
+    RestartUnnoticed = "153-restart-unnoticed",
     /// Bug 154: a spare fragment is removed when its own copy is vouched for, whatever other holders are removing.
-    AsksKeeperAlone,
+    AsksKeeperAlone = "154-asks-keeper-alone",
 }
 
 impl Planted {
-    /// All of them.
-    pub const ALL: [Planted; 82] = [
-        Planted::FallbacksUnasked,
-        Planted::GivenUnseen,
-        Planted::SilentPassedOver,
-        Planted::Unconfirmed,
-        Planted::ReapsBlindly,
-        Planted::LateWritesTaken,
-        Planted::OldStampsTaken,
-        Planted::LateDeliveriesTaken,
-        Planted::RecallsAlone,
-        Planted::SiblingExplosion,
-        Planted::NotResumed,
-        Planted::FirstPageAlone,
-        Planted::HintForgottenEarly,
-        Planted::DeniesApplied,
-        Planted::CountsUnsynced,
-        Planted::StrictGetUnsynced,
-        Planted::TurnLost,
-        Planted::RefilledByOne,
-        Planted::CountsTwice,
-        Planted::SessionForgetsEarly,
-        Planted::LeftBehindUntold,
-        Planted::OwnClockTrusted,
-        Planted::OneWordDrops,
-        Planted::RefillingCounts,
-        Planted::OwnersFirst,
-        Planted::RestartsIgnored,
-        Planted::MemoryCounts,
-        Planted::MendedUnasked,
-        Planted::NoSettling,
-        Planted::OldRowDrops,
-        Planted::UnknownInChange,
-        Planted::OffEarly,
-        Planted::AbsentHolderCounts,
-        Planted::ReadyWithoutFragments,
-        Planted::FinishWithBareK,
-        Planted::VouchesForOffered,
-        Planted::AbortedCountsAsReplaced,
-        Planted::ZonesIgnored,
-        Planted::ReadsOldEpoch,
-        Planted::CancelsLate,
-        Planted::MintsLate,
-        Planted::ActsBeforeKeeping,
-        Planted::FallbackCountsTwice,
-        Planted::DropsForeignHints,
-        Planted::ReclaimsAcross,
-        Planted::WipedVotes,
-        Planted::DoneSurvivesWipe,
-        Planted::SetsPileUp,
-        Planted::RemovesUnasked,
-        Planted::GainersOnly,
-        Planted::RefillsOwnRow,
-        Planted::ChangesEarly,
-        Planted::AdvancesOntoLost,
-        Planted::BookmarkOutlivesChange,
-        Planted::VoteToldBeforeKept,
-        Planted::CountsIncompleteSource,
-        Planted::SkipsBehindShortPage,
-        Planted::LostHolderCounts,
-        Planted::ConfirmsPlannedHolders,
-        Planted::StaleCheckClearsMark,
-        Planted::DropsSparesInOutage,
-        Planted::OfferNotWithdrawn,
-        Planted::StricterPolicyUnchecked,
-        Planted::AdoptsFirstAccepted,
-        Planted::HandoverSkipsUnreachable,
-        Planted::MissingWatchIsQuiet,
-        Planted::StrictCountsRefilling,
-        Planted::SingleHintPass,
-        Planted::PeerReadAssumedSynced,
-        Planted::ContextSkipsGap,
-        Planted::LongerRowSameQuorum,
-        Planted::LateGetUnconfirmed,
-        Planted::SessionIgnoresDisagreement,
-        Planted::DeliveryRemovesHint,
-        Planted::FailedRepairKeepsClaim,
-        Planted::FenceNotAdvanced,
-        Planted::RefillSkipsRefused,
-        Planted::PromiseCountsAsAccept,
-        Planted::FailedHandoverForgotten,
-        Planted::UnreachableKnowsNothing,
-        Planted::RestartUnnoticed,
-        Planted::AsksKeeperAlone,
-    ];
-
-    /// The name by which it is armed, which begins with its number in the list of known bugs.
-    #[expect(clippy::too_many_lines, reason = "one line for each bug")]
-    pub fn name(self) -> &'static str {
-        match self {
-            Planted::FallbacksUnasked => "4-fallbacks-unasked",
-            Planted::GivenUnseen => "4-given-unseen",
-            Planted::SilentPassedOver => "5-silent-owner-passed-over",
-            Planted::Unconfirmed => "9-unconfirmed",
-            Planted::ReapsBlindly => "10-reaps-blindly",
-            Planted::LateWritesTaken => "52-late-writes-taken",
-            Planted::OldStampsTaken => "52-old-stamps-taken",
-            Planted::LateDeliveriesTaken => "52-late-deliveries-taken",
-            Planted::RecallsAlone => "56-recalls-alone",
-            Planted::SiblingExplosion => "7-sibling-explosion",
-            Planted::NotResumed => "18-not-resumed",
-            Planted::FirstPageAlone => "18-first-page-alone",
-            Planted::HintForgottenEarly => "20-hint-forgotten-early",
-            Planted::DeniesApplied => "31-denies-applied",
-            Planted::CountsUnsynced => "40-engine-counts-unsynced",
-            Planted::StrictGetUnsynced => "40-strict-get-unsynced",
-            Planted::TurnLost => "44-turn-lost",
-            Planted::RefilledByOne => "45-refilled-by-one",
-            Planted::CountsTwice => "61-counts-twice",
-            Planted::SessionForgetsEarly => "63-session-forgets-early",
-            Planted::LeftBehindUntold => "70-left-behind-untold",
-            Planted::OwnClockTrusted => "71-own-clock-trusted",
-            Planted::OneWordDrops => "80-one-word-drops",
-            Planted::RefillingCounts => "81-refilling-counts",
-            Planted::OwnersFirst => "82-owners-first",
-            Planted::RestartsIgnored => "83-restarts-ignored",
-            Planted::MemoryCounts => "84-memory-counts",
-            Planted::MendedUnasked => "85-mended-unasked",
-            Planted::NoSettling => "90-no-settling",
-            Planted::OldRowDrops => "91-old-row-drops",
-            Planted::UnknownInChange => "92-unknown-in-change",
-            Planted::OffEarly => "93-off-early",
-            Planted::AbsentHolderCounts => "94-absent-holder-counts",
-            Planted::ReadyWithoutFragments => "95-ready-without-fragments",
-            Planted::FinishWithBareK => "96-finish-with-bare-k",
-            Planted::VouchesForOffered => "97-vouches-for-what-it-offers",
-            Planted::AbortedCountsAsReplaced => "98-aborted-counts-as-replaced",
-            Planted::ZonesIgnored => "99-zones-ignored",
-            Planted::ReadsOldEpoch => "100-read-old-epoch",
-            Planted::CancelsLate => "101-cancel-late",
-            Planted::MintsLate => "102-late-mint",
-            Planted::ActsBeforeKeeping => "103-act-before-saving",
-            Planted::FallbackCountsTwice => "104-fallback-counts-twice",
-            Planted::DropsForeignHints => "105-drop-foreign-hints",
-            Planted::ReclaimsAcross => "106-reclaim-across",
-            Planted::WipedVotes => "107-wiped-votes",
-            Planted::DoneSurvivesWipe => "108-done-survives-wipe",
-            Planted::SetsPileUp => "109-sets-pile-up",
-            Planted::RemovesUnasked => "110-remove-unasked",
-            Planted::GainersOnly => "111-gainers-only",
-            Planted::RefillsOwnRow => "112-refill-own-row",
-            Planted::ChangesEarly => "113-change-early",
-            Planted::AdvancesOntoLost => "114-advance-onto-lost",
-            Planted::BookmarkOutlivesChange => "117-bookmark-outlives-its-change",
-            Planted::VoteToldBeforeKept => "118-vote-told-before-kept",
-            Planted::CountsIncompleteSource => "119-counts-incomplete-source",
-            Planted::SkipsBehindShortPage => "120-walk-skips-behind-short-page",
-            Planted::LostHolderCounts => "130-lost-holder-counts",
-            Planted::ConfirmsPlannedHolders => "131-confirms-planned-holders",
-            Planted::StaleCheckClearsMark => "132-stale-check-clears-mark",
-            Planted::DropsSparesInOutage => "133-drops-spares-in-outage",
-            Planted::OfferNotWithdrawn => "134-offer-not-withdrawn",
-            Planted::StricterPolicyUnchecked => "135-stricter-policy-unchecked",
-            Planted::AdoptsFirstAccepted => "136-adopts-first-accepted",
-            Planted::HandoverSkipsUnreachable => "137-handover-skips-unreachable",
-            Planted::MissingWatchIsQuiet => "138-missing-watch-is-quiet",
-            Planted::StrictCountsRefilling => "139-strict-counts-refilling",
-            Planted::SingleHintPass => "140-single-hint-pass",
-            Planted::PeerReadAssumedSynced => "141-peer-read-assumed-synced",
-            Planted::ContextSkipsGap => "142-context-skips-gap",
-            Planted::LongerRowSameQuorum => "143-longer-row-same-quorum",
-            Planted::LateGetUnconfirmed => "144-late-get-unconfirmed",
-            Planted::SessionIgnoresDisagreement => "145-session-ignores-disagreement",
-            Planted::DeliveryRemovesHint => "146-delivery-removes-hint",
-            Planted::FailedRepairKeepsClaim => "147-failed-repair-keeps-claim",
-            Planted::FenceNotAdvanced => "148-fence-not-advanced",
-            Planted::RefillSkipsRefused => "149-refill-skips-refused",
-            Planted::PromiseCountsAsAccept => "150-promise-counts-as-accept",
-            Planted::FailedHandoverForgotten => "151-failed-handover-forgotten",
-            Planted::UnreachableKnowsNothing => "152-unreachable-knows-nothing",
-            Planted::RestartUnnoticed => "153-restart-unnoticed",
-            Planted::AsksKeeperAlone => "154-asks-keeper-alone",
-        }
-    }
-
     /// The bug of this name.
     pub fn named(name: &str) -> Option<Planted> {
         Planted::ALL.into_iter().find(|planted| planted.name() == name)
