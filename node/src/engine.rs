@@ -514,8 +514,7 @@ impl Engine {
                 let wall_ms = self.clocks.own_wall_ms(now);
                 self.send(from, token, PeerMessage::Clock { wall_ms });
             }
-            PeerMessage::Clock { wall_ms }
-                if self.clocks.handle_reply(now, from, token, wall_ms) => {}
+            PeerMessage::Clock { wall_ms } if self.clocks.receive(now, from, token, wall_ms) => {}
             PeerMessage::Clock { .. }
             | PeerMessage::Replicated { .. }
             | PeerMessage::Answered { .. }

@@ -100,13 +100,7 @@ impl Clocks {
     }
 
     /// Records a peer's time. Returns false if the token belongs to no pending poll.
-    pub(crate) fn handle_reply(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        token: u64,
-        wall_ms: u64,
-    ) -> bool {
+    pub(crate) fn receive(&mut self, now: Now, from: NodeId, token: u64, wall_ms: u64) -> bool {
         // Scaling by the number of clocks known so far staggers the polls of peers that came up together.
         let every_ms = stretched_ms(self.every_ms, self.known());
         let Some(peer) = self.peers.get_mut(&from) else { return false };
@@ -228,7 +222,7 @@ mod tests {
         clocks.tick(at(0, own_ms));
         (1..).zip(others_ms).for_each(|(node, _)| clocks.on_peer_up(at(0, own_ms), NodeId(node)));
         for ((node, token), other_ms) in clocks.take_due(at(0, own_ms)).into_iter().zip(others_ms) {
-            assert!(clocks.handle_reply(at(0, own_ms), node, token, at(0, *other_ms).wall_ms));
+            assert!(clocks.receive(at(0, own_ms), node, token, at(0, *other_ms).wall_ms));
         }
         clocks
     }
@@ -259,14 +253,14 @@ mod tests {
         let asked = clocks.take_due(at(0, 0));
         assert_eq!(asked, [(peer, 0)]);
         assert!(
-            !clocks.handle_reply(at(1, 0), peer, 7, WALL_MS)
-                && !clocks.handle_reply(at(1, 0), NodeId(2), 0, 1)
+            !clocks.receive(at(1, 0), peer, 7, WALL_MS)
+                && !clocks.receive(at(1, 0), NodeId(2), 0, 1)
         );
-        assert!(clocks.handle_reply(at(BOUND_MS + 1, 0), peer, 0, WALL_MS), "it was the answer");
+        assert!(clocks.receive(at(BOUND_MS + 1, 0), peer, 0, WALL_MS), "it was the answer");
         assert_eq!(clocks.known(), 0, "and came too late");
         let asked = clocks.take_due(at(BOUND_MS + 1, 0));
-        assert!(clocks.handle_reply(at(BOUND_MS + 401, 0), peer, asked[0].1, WALL_MS));
-        assert!(!clocks.handle_reply(at(BOUND_MS + 402, 0), peer, asked[0].1, 1), "a second copy");
+        assert!(clocks.receive(at(BOUND_MS + 401, 0), peer, asked[0].1, WALL_MS));
+        assert!(!clocks.receive(at(BOUND_MS + 402, 0), peer, asked[0].1, 1), "a second copy");
         assert_eq!(clocks.known(), 1);
         assert_eq!(clocks.take_due(at(BOUND_MS + 400 + EVERY_MS, 0)), []);
         assert_eq!(clocks.take_due(at(BOUND_MS + 401 + EVERY_MS, 0)).len(), 1);

@@ -90,12 +90,12 @@ impl Quorum {
     /// Like [`Quorum::new`], over all replica sets of a partition.
     pub(crate) fn of_replica_sets(
         needed: usize,
-        replica_sets: &ReplicaSets,
+        replicas: &ReplicaSets,
         reachable: impl Fn(NodeId) -> bool,
     ) -> Quorum {
-        let all = std::iter::once(&replica_sets.serving)
-            .chain(Some(&replica_sets.next).filter(|it| !it.is_empty()));
-        let sets = all.map(|list| OwnerSet::new(list, &replica_sets.gone, &reachable)).collect();
+        let all = std::iter::once(&replicas.serving)
+            .chain(Some(&replicas.next).filter(|it| !it.is_empty()));
+        let sets = all.map(|list| OwnerSet::new(list, &replicas.gone, &reachable)).collect();
         Quorum { needed, sets, ignores_growth: false }
     }
 
@@ -301,9 +301,9 @@ mod tests {
     }
 
     fn of_replica_sets(needed: usize, [serving, next, gone]: [&[NodeId]; 3]) -> Quorum {
-        let replica_sets =
+        let replicas =
             ReplicaSets { serving: serving.into(), next: next.into(), gone: gone.into() };
-        Quorum::of_replica_sets(needed, &replica_sets, |_| true)
+        Quorum::of_replica_sets(needed, &replicas, |_| true)
     }
 
     #[test]

@@ -63,22 +63,20 @@ pub(crate) struct Place {
     /// As [`ClusterView::owners`] gives them.
     pub(crate) owners: Owners,
     /// Set only if `owners` is not simply one replica set: during a copy, or if an owner is gone.
-    replica_sets: Option<Box<ReplicaSets>>,
+    replicas: Option<Box<ReplicaSets>>,
 }
 
 impl Place {
     /// The number of owners that quorums refer to.
     pub(crate) fn n(&self) -> usize {
-        self.replica_sets
-            .as_ref()
-            .map_or(self.owners.len(), |replica_sets| replica_sets.serving.len())
+        self.replicas.as_ref().map_or(self.owners.len(), |replicas| replicas.serving.len())
     }
 
     /// The owners that may coordinate requests. New owners are excluded while they copy, unless no old owner is left: a put at an owner
     /// that lacks the latest version would create a sibling.
     pub(crate) fn coordinators(&self) -> &[NodeId] {
-        let Some(replica_sets) = &self.replica_sets else { return &self.owners };
-        match self.owners.iter().take_while(|node| replica_sets.serving.contains(node)).count() {
+        let Some(replicas) = &self.replicas else { return &self.owners };
+        match self.owners.iter().take_while(|node| replicas.serving.contains(node)).count() {
             0 => &self.owners,
             old => &self.owners[..old],
         }
@@ -86,16 +84,16 @@ impl Place {
 
     /// A new quorum that needs `needed` owners.
     pub(crate) fn quorum(&self, needed: usize, reachable: impl Fn(NodeId) -> bool) -> Quorum {
-        match &self.replica_sets {
+        match &self.replicas {
             None => Quorum::new(needed, &self.owners, reachable),
-            Some(replica_sets) => Quorum::of_replica_sets(needed, replica_sets, reachable),
+            Some(replicas) => Quorum::of_replica_sets(needed, replicas, reachable),
         }
     }
 
     /// A planted bug: these nodes are needed like the owners of a new layout.
     pub(crate) fn piled_up(self, next: Owners) -> Place {
-        let replica_sets = ReplicaSets { serving: self.owners, next, gone: Owners::new() };
-        Place { owners: replica_sets.owners(), replica_sets: Some(Box::new(replica_sets)), ..self }
+        let replicas = ReplicaSets { serving: self.owners, next, gone: Owners::new() };
+        Place { owners: replicas.owners(), replicas: Some(Box::new(replicas)), ..self }
     }
 }
 
@@ -158,20 +156,15 @@ impl ClusterView {
 
     /// The placement of a record. `None` if its class or partition does not exist.
     pub(crate) fn place_of(&self, key: RecordKey, hash: KeyHash) -> Option<Place> {
-        let replica_sets = self.replica_sets(key.class, key.partition);
-        match (
-            replica_sets.serving.is_empty(),
-            replica_sets.next.is_empty() && replica_sets.gone.is_empty(),
-        ) {
+        let replicas = self.replica_sets(key.class, key.partition);
+        match (replicas.serving.is_empty(), replicas.next.is_empty() && replicas.gone.is_empty()) {
             (true, _) => None,
-            (_, true) => {
-                Some(Place { key, hash, owners: replica_sets.serving, replica_sets: None })
-            }
+            (_, true) => Some(Place { key, hash, owners: replicas.serving, replicas: None }),
             _ => Some(Place {
                 key,
                 hash,
-                owners: replica_sets.owners(),
-                replica_sets: Some(Box::new(replica_sets)),
+                owners: replicas.owners(),
+                replicas: Some(Box::new(replicas)),
             }),
         }
     }
@@ -213,9 +206,9 @@ impl ClusterView {
         partition: PartitionId,
     ) -> Owners {
         let layouts = std::iter::once(self.layout()).chain(second);
-        let replica_sets = layouts.filter_map(|layout| layout.preference(class, partition));
+        let replicas = layouts.filter_map(|layout| layout.preference(class, partition));
         let mut others = Owners::new();
-        for node in replica_sets.flat_map(|list| list.nodes()) {
+        for node in replicas.flat_map(|list| list.nodes()) {
             let is_other = !self.owns(node, class, partition) && !self.epoch.gone.contains(&node);
             if is_other && !others.contains(&node) {
                 others.push(node);

@@ -161,7 +161,7 @@ impl Machine for Advance {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        self.survey.handle_reply(from, message);
+        self.survey.receive(from, message);
         self.advance(turn)
     }
 

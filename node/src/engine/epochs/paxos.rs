@@ -175,7 +175,7 @@ impl Proposal {
         self.agreed.iter().filter(is_named).count()
     }
 
-    fn handle_reply(
+    fn receive(
         &mut self,
         turn: &mut Turn<'_>,
         (node, store): (NodeId, u128),
@@ -254,7 +254,7 @@ impl Machine for Proposal {
             (stage, Some(promised))
                 if promised == ballot && is_voter && has_taken == (stage == Stage::Proposing) =>
             {
-                self.handle_reply(turn, (from, store), *vote)
+                self.receive(turn, (from, store), *vote)
             }
             // A reply to an earlier ballot or stage.
             _ => Progress::Waiting,

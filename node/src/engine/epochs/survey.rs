@@ -48,7 +48,7 @@ impl Survey {
         );
     }
 
-    pub(crate) fn handle_reply(&mut self, from: NodeId, message: PeerMessage) {
+    pub(crate) fn receive(&mut self, from: NodeId, message: PeerMessage) {
         if let PeerMessage::Duty { store, duty } = message
             && self.awaited.remove(&from)
         {

@@ -560,12 +560,7 @@ impl GcRound {
         Progress::Done
     }
 
-    fn handle_reply(
-        &mut self,
-        turn: &mut Turn<'_>,
-        node: NodeId,
-        answer: ReclaimAnswer,
-    ) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: ReclaimAnswer) -> Progress {
         let state = match (self.phase, answer) {
             (RoundPhase::Watching, ReclaimAnswer::Watching { wall_ms }) => {
                 self.agreed_ms = self.agreed_ms.min(wall_ms);
@@ -755,7 +750,7 @@ impl Machine for GcRound {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
             PeerMessage::Reclaimed { answer, .. } if self.awaited.contains(&from) => {
-                self.handle_reply(turn, from, *answer)
+                self.receive(turn, from, *answer)
             }
             _ => Progress::Waiting,
         }

@@ -255,7 +255,7 @@ impl UploadLookup {
         self.conclude(turn)
     }
 
-    fn handle_reply(
+    fn receive(
         &mut self,
         turn: &Turn<'_>,
         node: NodeId,
@@ -364,15 +364,15 @@ impl UploadLookup {
 
     /// Whether a majority of each replica set has durably replaced the value.
     fn is_replaced(&self, turn: &Turn<'_>) -> bool {
-        let replica_sets = turn.view.replica_sets(self.judged.key.class, self.judged.key.partition);
+        let replicas = turn.view.replica_sets(self.judged.key.class, self.judged.key.partition);
         let agrees = |list: &Owners| {
             let say =
                 list.iter().filter(|node| self.states.get(node) == Some(&ReplicaState::Replaced));
-            let left = list.iter().filter(|node| !replica_sets.gone.contains(node));
+            let left = list.iter().filter(|node| !replicas.gone.contains(node));
             say.count() >= left.count().min(list.len() / 2 + 1)
         };
-        let is_enough = agrees(&replica_sets.serving)
-            && (agrees(&replica_sets.next) || turn.has_planted(Planted::OldRowDrops));
+        let is_enough = agrees(&replicas.serving)
+            && (agrees(&replicas.next) || turn.has_planted(Planted::OldRowDrops));
         self.states.values().any(|state| *state == ReplicaState::Replaced)
             && (is_enough || turn.has_planted(Planted::OneWordDrops))
     }
@@ -409,7 +409,7 @@ impl Machine for UploadLookup {
         match event {
             StoreEvent::Read { result, refilling, synced, .. } => {
                 let me = turn.me;
-                self.handle_reply(turn, me, &fetch_outcome(result), (refilling, synced));
+                self.receive(turn, me, &fetch_outcome(result), (refilling, synced));
                 self.conclude(turn)
             }
             StoreEvent::Refused { .. } => {
@@ -424,7 +424,7 @@ impl Machine for UploadLookup {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let PeerMessage::Fetched { outcome, refilling, synced, .. } = message {
-            self.handle_reply(turn, from, &outcome, (refilling, synced));
+            self.receive(turn, from, &outcome, (refilling, synced));
         }
         self.conclude(turn)
     }

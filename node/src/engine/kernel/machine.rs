@@ -105,8 +105,8 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// The node has adopted a newer epoch. The machine can no longer reach any peer unless it calls [`Turn::enter_current_epoch`]. So the default
-    /// treats all peers as down.
+    /// The node has adopted a newer epoch. The machine can no longer reach any peer unless it calls [`Turn::enter_current_epoch`]. So the
+    /// default treats all peers as down.
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         let mut peers = turn.peers.all_up().into_iter();
         match peers.any(|node| self.on_peer_down(turn, node) == Progress::Done) {

@@ -194,7 +194,7 @@ impl Forward {
     }
 
     /// Handles an owner's response. Responses after the first success only update its latency and breaker.
-    fn handle_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, response: Response) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, from: NodeId, response: Response) -> Progress {
         let Some(asked) = self.asked.iter().position(|asked| asked.node == from) else {
             return Progress::Waiting;
         };
@@ -322,7 +322,7 @@ impl Machine for Forward {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Forwarded { response, .. } => self.handle_reply(turn, from, *response),
+            PeerMessage::Forwarded { response, .. } => self.receive(turn, from, *response),
             PeerMessage::Stamped { .. } => {
                 self.send_again(turn, from);
                 Progress::Waiting

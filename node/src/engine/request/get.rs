@@ -192,7 +192,7 @@ impl Get {
     }
 
     /// Handles one node's read result.
-    fn handle_reply(
+    fn receive(
         &mut self,
         turn: &mut Turn<'_>,
         node: NodeId,
@@ -302,7 +302,7 @@ impl Get {
             Own::Holds(set) if set.digest() == digest => {
                 let set = set.clone();
                 turn.stats.digests_agreed += 1;
-                self.handle_reply(turn, node, FetchOutcome::Held { set }, refilling);
+                self.receive(turn, node, FetchOutcome::Held { set }, refilling);
             }
             Own::Holds(_) => {
                 turn.stats.digests_differed += 1;
@@ -790,7 +790,7 @@ impl Machine for Get {
                     FetchOutcome::Held { set } => Own::Holds(set.clone()),
                     _ => Own::Nothing,
                 };
-                self.handle_reply(turn, turn.me, outcome, refilling);
+                self.receive(turn, turn.me, outcome, refilling);
                 self.compare_with(turn, own);
             }
             StoreEvent::Applied { set, changed: true, .. } => {
@@ -825,7 +825,7 @@ impl Machine for Get {
                 if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
                     self.note_time(turn, from);
                 }
-                self.handle_reply(turn, from, outcome, refilling);
+                self.receive(turn, from, outcome, refilling);
             }
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => {
                 self.confirmed_at(turn, from);

@@ -120,11 +120,10 @@ impl List {
     fn await_survey(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some(survey) = &self.survey {
             let lacks = |partition: &PartitionId| {
-                let replica_sets = turn.view.replica_sets(self.listing.class, *partition);
-                let mut quorum = Quorum::of_replica_sets(self.listing.r, &replica_sets, |_| true);
-                let heard = replica_sets.next.iter().filter(|node| survey.duty(**node).is_some());
-                let old =
-                    replica_sets.serving.iter().filter(|node| !replica_sets.next.contains(node));
+                let replicas = turn.view.replica_sets(self.listing.class, *partition);
+                let mut quorum = Quorum::of_replica_sets(self.listing.r, &replicas, |_| true);
+                let heard = replicas.next.iter().filter(|node| survey.duty(**node).is_some());
+                let old = replicas.serving.iter().filter(|node| !replicas.next.contains(node));
                 heard.chain(old).for_each(|node| quorum.count(*node));
                 !quorum.is_reached()
             };
@@ -218,7 +217,7 @@ impl List {
     }
 
     /// A scan brought a page, or failed.
-    fn handle_reply(&mut self, turn: &mut Turn<'_>, scan: usize, outcome: ScanOutcome) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, scan: usize, outcome: ScanOutcome) -> Progress {
         if !self.pages.awaits(scan) {
             return Progress::Waiting;
         }
@@ -407,10 +406,10 @@ impl Machine for List {
         };
         match event {
             StoreEvent::Scanned { result, refilling, .. } => {
-                self.handle_reply(turn, scan, scan_outcome(result, refilling))
+                self.receive(turn, scan, scan_outcome(result, refilling))
             }
             StoreEvent::Refused { .. } | StoreEvent::Poisoned { .. } => {
-                self.handle_reply(turn, scan, ScanOutcome::Damaged)
+                self.receive(turn, scan, ScanOutcome::Damaged)
             }
             _ => Progress::Waiting,
         }
@@ -418,14 +417,14 @@ impl Machine for List {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let Some(survey) = &mut self.survey {
-            survey.handle_reply(from, message);
+            survey.receive(from, message);
             return self.await_survey(turn);
         }
         match message {
             PeerMessage::Scanned { scan, outcome, .. } => {
                 let scan = scan as usize;
                 match self.scans.get(scan).is_some_and(|asked| asked.node == from) {
-                    true => self.handle_reply(turn, scan, outcome),
+                    true => self.receive(turn, scan, outcome),
                     false => Progress::Waiting,
                 }
             }

@@ -72,7 +72,7 @@ impl ClockCheck {
         turn.wake_at(deadline_ns.min(useless_ns));
         for node in asked {
             if node == turn.me {
-                check.handle_reply(node, turn.clocks.own_wall_ms(turn.now), turn.now.mono_ns);
+                check.receive(node, turn.clocks.own_wall_ms(turn.now), turn.now.mono_ns);
             } else if turn.reaches(node) {
                 turn.send(node, PeerMessage::AskClock);
             } else {
@@ -83,7 +83,7 @@ impl ClockCheck {
     }
 
     /// Compares a node's time with the timestamp.
-    pub(crate) fn handle_reply(&mut self, node: NodeId, theirs_ms: u64, now_ns: u64) {
+    pub(crate) fn receive(&mut self, node: NodeId, theirs_ms: u64, now_ns: u64) {
         let took_ms = now_ns.saturating_sub(self.asked_ns).div_ceil(1_000_000);
         if took_ms > limits::CLOCK_SKEW_MS {
             return self.lose(node, OwnerCause::TimedOut);

@@ -711,12 +711,12 @@ impl Machine for Put {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match (&mut self.phase, message) {
             (Phase::CheckingClock(check), PeerMessage::Clock { wall_ms }) => {
-                check.handle_reply(from, wall_ms, turn.now.mono_ns);
+                check.receive(from, wall_ms, turn.now.mono_ns);
                 self.check_clocks(turn)
             }
             (Phase::LookingUp(lookup), PeerMessage::Fetched { outcome, refilling, .. }) => {
                 lookup.note_handovers(turn, from);
-                let result = lookup.handle_reply(from, outcome, refilling);
+                let result = lookup.receive(from, outcome, refilling);
                 self.follow(turn, result)
             }
             (Phase::Replicating(_), PeerMessage::Replicated { outcome, held_for }) => {

@@ -139,7 +139,7 @@ impl RetryLookup {
             StoreEvent::Read { result, refilling, .. } => (fetch_outcome(result), refilling),
             _ => (FetchOutcome::Damaged, false),
         };
-        let result = self.handle_reply(turn.me, outcome, refilling);
+        let result = self.receive(turn.me, outcome, refilling);
         if !matches!(result, LookupResult::Searching) {
             return result;
         }
@@ -171,7 +171,7 @@ impl RetryLookup {
     }
 
     /// Handles one node's read result.
-    pub(crate) fn handle_reply(
+    pub(crate) fn receive(
         &mut self,
         node: NodeId,
         outcome: FetchOutcome,

@@ -113,7 +113,7 @@ impl Machine for Why {
             turn.answer(Response::Error { error: RequestError::Stopping });
             return Progress::Done;
         }
-        if self.own.handle_reply(event) {
+        if self.own.receive(event) {
             let testimony = self.own.testimony(turn, &self.all());
             self.testimonies.push(testimony);
             self.awaited.retain(|node| *node != turn.me);
@@ -190,7 +190,7 @@ impl Machine for Explain {
         if let StoreEvent::Poisoned { .. } = event {
             return Progress::Done;
         }
-        if !self.report.handle_reply(event) {
+        if !self.report.receive(event) {
             return Progress::Waiting;
         }
         let mut others = turn.view.owners(self.key.class, self.key.partition);
@@ -240,7 +240,7 @@ impl LocalReport {
     }
 
     /// Takes an answer of the store. Returns whether it was the last one.
-    fn handle_reply(&mut self, event: StoreEvent) -> bool {
+    fn receive(&mut self, event: StoreEvent) -> bool {
         match event {
             StoreEvent::Inspected { inspection, refilling, .. } => {
                 self.refilling = refilling;

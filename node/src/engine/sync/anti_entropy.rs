@@ -4,7 +4,7 @@
 //! [`kvorum_antientropy::Exchange`], which compares the trees of the shared partitions, and then the keys under the leaves that differ. The
 //! peer replies from its store (`anti_entropy/answer.rs`). [`PairRepair`] synchronises one key in both directions.
 //!
-//! - **Schedule** ([`AntiEntropy`]). The interval grows with the number of pairs. It is shorter when the peer has just come up, and after an
+//! - **Schedule** ([`AntiEntropy`]). The interval grows with the number of pairs. It is shorter when the peer has come up, and after an
 //!   exchange that found differences or was aborted.
 //! - **No duplicate work.** A node compares a partition in detail with one peer at a time. A third owner gets "busy" and skips the
 //!   partition.

@@ -81,7 +81,8 @@ impl RepairKey {
         if self.confirms.is_some() { Way::TombstoneGc } else { Way::Repair }
     }
 
-    /// The node that `kv key why` names as the sender of what this node merges: another owner that had all of it, or else any that had a record.
+    /// The node that `kv key why` names as the sender of what this node merges: another owner that had all of it, or else any that had a
+    /// record.
     fn source(&self, me: NodeId) -> NodeId {
         let is_behind = |it: &Holding| self.holdings.merged().is_some_and(|all| it.is_behind(all));
         let others = self.holdings.owners().filter(|(node, _)| *node != me);
@@ -101,7 +102,7 @@ impl RepairKey {
         }
     }
 
-    fn handle_reply(&mut self, node: NodeId, outcome: FetchOutcome) {
+    fn receive(&mut self, node: NodeId, outcome: FetchOutcome) {
         if !matches!(self.phase, KeyPhase::Asking) {
             return;
         }
@@ -268,7 +269,7 @@ impl Machine for RepairKey {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Read { result, .. } => self.handle_reply(turn.me, fetch_outcome(result)),
+            StoreEvent::Read { result, .. } => self.receive(turn.me, fetch_outcome(result)),
             StoreEvent::Applied { set, changed: true, .. } => {
                 let (from, way, live) = (self.source(turn.me), self.way(), set.live());
                 turn.note(self.place.hash, Happened::Merged { from, way, live });
@@ -285,7 +286,7 @@ impl Machine for RepairKey {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Fetched { outcome, .. } => self.handle_reply(from, outcome),
+            PeerMessage::Fetched { outcome, .. } => self.receive(from, outcome),
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => self.count(from),
             PeerMessage::Replicated { outcome: ReplicateOutcome::Refused { reason }, .. } => {
                 self.fail(from, cause_of(reason));

@@ -51,7 +51,7 @@ impl RecordHandover {
         self.advance(turn)
     }
 
-    fn handle_reply(&mut self, turn: &mut Turn<'_>, node: NodeId, is_durable: bool) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, is_durable: bool) -> Progress {
         if self.set.is_none() || !self.awaited.contains(&node) {
             return Progress::Waiting;
         }
@@ -120,7 +120,7 @@ impl Machine for RecordHandover {
                 Progress::Waiting
             }
             StoreEvent::Durable { .. } if self.awaited.is_empty() => self.removed(turn),
-            StoreEvent::Durable { .. } => self.handle_reply(turn, turn.me, true),
+            StoreEvent::Durable { .. } => self.receive(turn, turn.me, true),
             StoreEvent::Read { result: Err(_), .. }
             | StoreEvent::Refused { .. }
             | StoreEvent::Poisoned { .. } => turn.finish(ChildOutcome::Failed),
@@ -130,11 +130,11 @@ impl Machine for RecordHandover {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         let PeerMessage::Delivered { outcome, .. } = message else { return Progress::Waiting };
-        self.handle_reply(turn, from, outcome == ReplicateOutcome::Durable)
+        self.receive(turn, from, outcome == ReplicateOutcome::Durable)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        self.handle_reply(turn, node, false)
+        self.receive(turn, node, false)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {

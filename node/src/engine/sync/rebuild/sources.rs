@@ -32,21 +32,21 @@ pub(super) fn sources(
         if !view.owns(me, class, partition) {
             continue;
         }
-        let replica_sets = view.replica_sets(class, partition);
+        let replicas = view.replica_sets(class, partition);
         let mut nodes = match reason {
             Reason::Copying => {
-                let shrinks = replica_sets.next.len() < replica_sets.serving.len()
+                let shrinks = replicas.next.len() < replicas.serving.len()
                     && !Planted::GainersOnly.is_armed(planted);
-                let copies = replica_sets.next.contains(&me)
-                    && (shrinks || !replica_sets.serving.contains(&me));
-                if copies { replica_sets.serving } else { Owners::new() }
+                let copies =
+                    replicas.next.contains(&me) && (shrinks || !replicas.serving.contains(&me));
+                if copies { replicas.serving } else { Owners::new() }
             }
             Reason::LostFromFormer => {
                 let mut holders = view.holders(class, partition);
                 holders.retain(|node| view.has_owned(*node, class, partition));
                 holders
             }
-            Reason::Lost => replica_sets.owners(),
+            Reason::Lost => replicas.owners(),
         };
         nodes.retain(|node| *node != me && !view.epoch.gone.contains(node));
         nodes

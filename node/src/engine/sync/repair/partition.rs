@@ -138,7 +138,7 @@ impl RepairPartition {
         }
     }
 
-    fn handle_reply(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: Answer) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: Answer) -> Progress {
         let partitions = turn.view.layout().partitions();
         let RepairPhase::Comparing(page) = &mut self.phase else { return Progress::Waiting };
         match page.take(answer, self.range.partition, partitions) {
@@ -271,7 +271,7 @@ impl Machine for RepairPartition {
                 if self.asked.get(&from) == Some(&number) =>
             {
                 self.asked.remove(&from);
-                self.handle_reply(turn, from, *answer)
+                self.receive(turn, from, *answer)
             }
             _ => Progress::Waiting,
         }
