@@ -99,7 +99,7 @@ fn an_owner_that_recovers_is_asked_first_again_after_one_probe() {
 }
 
 #[test]
-fn an_owner_that_was_connected_to_anew_is_probed_at_once() {
+fn an_owner_that_was_reconnected_is_probed_at_once() {
     let mut scene = Scene::new();
     scene.open();
     scene.cluster.cuts.clear();

@@ -83,7 +83,7 @@ fn bug_48_a_new_owner_reads_every_old_one() {
 }
 
 #[test]
-fn bug_23_while_copying_a_write_needs_a_quorum_of_both_rows() {
+fn bug_23_while_copying_a_write_needs_a_quorum_of_both_replica_sets() {
     let (mut cluster, keys) = filled(3, 2);
     pause_moves(&mut cluster, 3, true);
     cluster.move_to(0, &[0, 3, 4]);
@@ -260,7 +260,7 @@ fn bug_53_two_members_go_on_when_one_was_wiped() {
 }
 
 #[test]
-fn without_a_majority_only_a_new_lineage_helps() {
+fn without_a_majority_only_forced_recovery_helps() {
     let (mut cluster, keys) = filled(3, 2);
     cluster.kill(1);
     cluster.kill(2);
@@ -274,7 +274,7 @@ fn without_a_majority_only_a_new_lineage_helps() {
 }
 
 #[test]
-fn bug_45_a_new_owner_that_is_wiped_when_it_has_copied_says_nothing_until_it_is_refilled() {
+fn bug_45_a_new_owner_that_is_wiped_when_it_has_copied_says_nothing_until_it_is_rebuilt() {
     let settings = Settings { owners: 1, doors: 1, ..Settings::default() };
     let mut cluster = Cluster::with(2, settings);
     let key = key("k");

@@ -53,7 +53,7 @@ fn owners_that_agree_send_no_record() {
 }
 
 #[test]
-fn an_owner_that_differs_is_asked_for_its_record_and_healed() {
+fn an_owner_that_differs_is_asked_for_its_record_and_repaired() {
     for coordinator in 0..3 {
         let (mut cluster, owners, key) = one_behind();
         let get = cluster.get_request(&key);

@@ -24,7 +24,7 @@ fn one_owner_behind() -> (Cluster, Vec<usize>) {
 }
 
 #[test]
-fn a_get_heals_the_owner_that_missed_a_write() {
+fn a_get_repairs_the_owner_that_missed_a_write() {
     let (mut cluster, owners) = one_owner_behind();
     let read = cluster.get(owners[2], &key("k"));
     assert_eq!(values(&read), ["v"]);
@@ -41,7 +41,7 @@ fn a_get_heals_the_owner_that_missed_a_write() {
 }
 
 #[test]
-fn a_get_answers_at_r_and_the_late_owner_is_healed_after_the_answer() {
+fn a_get_answers_at_r_and_the_late_owner_is_repaired_after_the_answer() {
     let (mut cluster, owners) = one_owner_behind();
     let get = cluster.get_request(&key("k"));
     let request = cluster.ask(owners[0], Request::Get(get));
@@ -144,7 +144,7 @@ fn a_get_whose_last_owner_stays_silent_says_not_found_and_not_complete_at_its_de
 }
 
 #[test]
-fn a_damaged_or_refilling_owner_counts_for_no_r() {
+fn a_damaged_or_rebuilding_owner_counts_for_no_r() {
     let mut cluster = Cluster::new(3);
     let key = key("k");
     let owners = cluster.owners(&key);
@@ -175,7 +175,7 @@ fn a_damaged_or_refilling_owner_counts_for_no_r() {
 }
 
 #[test]
-fn what_a_refilling_owner_holds_counts_for_no_strict_get() {
+fn what_a_rebuilding_owner_holds_counts_for_no_strict_get() {
     let mut cluster = Cluster::new(3);
     let key = key("k");
     let owners = cluster.owners(&key);

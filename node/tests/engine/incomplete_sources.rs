@@ -128,8 +128,8 @@ fn two_rebuilds(planted: Option<Planted>) -> bool {
     cluster.holders(&key).contains(&0)
 }
 
-/// Node 1 acknowledges a write, is wiped, and reads node 2 before the write arrives there. Node 0 then acknowledges the write to its client,
-/// and crashes before its own copy is synced.
+/// Node 1 acknowledges a write, is wiped, and reads node 2 before the write arrives there. Node 0 then acknowledges the write to its
+/// client, and crashes before its own copy is synced.
 fn crashed_coordinator(planted: Option<Planted>) -> bool {
     let (mut cluster, key) = cluster(3, 0, planted);
     cluster.nodes[0].holds_syncs = true;

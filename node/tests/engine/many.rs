@@ -138,7 +138,7 @@ fn an_owner_that_cannot_scan_is_replaced_by_another() {
 }
 
 #[test]
-fn an_owner_that_is_being_refilled_lists_nothing() {
+fn an_owner_that_is_being_rebuilt_lists_nothing() {
     let (mut cluster, all) = filled();
     for node in [3, 4] {
         cluster.nodes[node].disk.refilling = true;

@@ -243,7 +243,7 @@ fn a_field_keeps_its_kind_and_a_refused_change_changes_none() {
 }
 
 #[test]
-fn a_deleted_counter_is_not_found_and_begins_anew() {
+fn a_deleted_counter_is_not_found_and_begins_again() {
     let (mut cluster, owners) = cluster_of(MergeRule::Counter);
     update(&mut cluster, owners[0], increment(7));
     let delete = cluster.delete_request(&key("k"), Replaces::Latest);

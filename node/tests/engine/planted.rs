@@ -9,11 +9,11 @@ use kvorum_store::ShardOptions;
 use crate::actor_rule::{self, Fault, Nodes};
 use crate::cluster::{Cluster, Settings, context, key};
 use crate::incomplete_sources;
-use crate::judging;
 use crate::move_rule;
-use crate::reclaim_rule::{self, Disturbance};
-use crate::refill;
+use crate::rebuild;
 use crate::retry_rule;
+use crate::tombstone_rule::{self, Disturbance};
+use crate::upload_state;
 
 fn in_store(planted: kvorum_store::Planted) -> Settings {
     let store = ShardOptions { planted: Some(planted), ..ShardOptions::small() };
@@ -60,19 +60,22 @@ fn bug_119_a_source_that_counts_although_it_was_incomplete_is_found() {
 }
 
 #[test]
-fn bug_81_an_owner_that_is_believed_while_it_is_refilled_is_found() {
-    let found = refill::unknown_upload(Some(Planted::RefillingCounts));
+fn bug_81_an_owner_that_is_believed_while_it_is_rebuilt_is_found() {
+    let found = rebuild::unknown_upload(Some(Planted::RefillingCounts));
     assert_eq!(found[0], Verdict::Unknown);
 }
 
 #[test]
 fn bug_91_new_owners_that_have_no_say_are_found() {
-    assert_eq!(judging::replaced_while_copying(Some(Planted::OldRowDrops))[0], Verdict::Replaced);
+    assert_eq!(
+        upload_state::replaced_while_copying(Some(Planted::OldRowDrops))[0],
+        Verdict::Replaced
+    );
 }
 
 #[test]
 fn bug_92_an_upload_that_is_unknown_during_a_change_is_found() {
-    let found = judging::unknown_while_handing_over(Some(Planted::UnknownInChange));
+    let found = upload_state::unknown_while_handing_over(Some(Planted::UnknownInChange));
     assert_eq!(found[0], Verdict::Unknown);
 }
 
@@ -93,9 +96,9 @@ fn bug_31_a_write_that_is_denied_though_it_is_there_is_found() {
 }
 
 #[test]
-fn bugs_09_10_and_52_of_reclaim_rounds_are_found() {
+fn bugs_09_10_and_52_of_tombstone_gc_are_found() {
     let find = |disturbance, planted| {
-        reclaim_rule::explore(disturbance, in_engine(planted).engine).unwrap_err()
+        tombstone_rule::explore(disturbance, in_engine(planted).engine).unwrap_err()
     };
     for bug in [Planted::Unconfirmed, Planted::LateWritesTaken] {
         let found = find(Disturbance::Crash, bug);

@@ -221,7 +221,7 @@ fn reclaimed() -> (Cluster, Vec<usize>, Client) {
 }
 
 #[test]
-fn a_session_whose_delete_was_reclaimed_reads_on() {
+fn a_session_whose_tombstone_was_removed_reads_on() {
     let (mut cluster, owners, mut client) = reclaimed();
     let mut other = Client { token: client.token.clone() };
     let read = client.read(&mut cluster, owners[1], &key("k"));
@@ -233,7 +233,7 @@ fn a_session_whose_delete_was_reclaimed_reads_on() {
 }
 
 #[test]
-fn a_session_whose_delete_was_reclaimed_reads_on_while_an_owner_is_away() {
+fn a_session_whose_tombstone_was_removed_reads_on_while_an_owner_is_away() {
     let (mut cluster, owners, mut client) = reclaimed();
     let mut other = Client { token: client.token.clone() };
     cluster.kill(owners[2]);

@@ -39,7 +39,7 @@ fn held(cluster: &mut Cluster, node: usize, key: &Key) -> Option<String> {
 }
 
 #[test]
-fn bug_38_a_damaged_record_is_healed_from_the_others_though_nobody_reads_it() {
+fn bug_38_a_damaged_record_is_repaired_from_the_others_though_nobody_reads_it() {
     for node in 0..3 {
         let keys: Vec<Key> = (0..12).map(|number| key(&format!("key{number}"))).collect();
         let mut cluster = rested(|cluster| {
@@ -59,7 +59,7 @@ fn bug_38_a_damaged_record_is_healed_from_the_others_though_nobody_reads_it() {
 }
 
 #[test]
-fn healing_waits_for_an_owner_that_cannot_read_its_record_at_the_moment() {
+fn corruption_repair_waits_for_an_owner_that_cannot_read_its_record_at_the_moment() {
     let key = key("key");
     let mut cluster = rested(|cluster| drop(cluster.put(0, &key, "value", Replaces::Latest)));
     rot(&mut cluster, 1, &key);
@@ -74,7 +74,7 @@ fn healing_waits_for_an_owner_that_cannot_read_its_record_at_the_moment() {
 }
 
 #[test]
-fn healing_can_be_told_to_wait_and_says_how_far_it_is() {
+fn corruption_repair_can_be_told_to_wait_and_says_how_far_it_is() {
     let key = key("key");
     let mut cluster = rested(|cluster| drop(cluster.put(0, &key, "value", Replaces::Latest)));
     rot(&mut cluster, 1, &key);

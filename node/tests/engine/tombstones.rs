@@ -7,7 +7,7 @@ use kvorum_protocol::{Key, Replaces, VersionSet};
 use kvorum_store::ShardOptions;
 
 use crate::cluster::{Cluster, Flight, Settings, key, node_id, put_done, values};
-use crate::judging::judge;
+use crate::upload_state::judge;
 use crate::uploads::{abort, begin, finish};
 
 const EVERY_MS: u64 = 1_000;
@@ -290,7 +290,7 @@ fn a_flood_of_deletes_is_worked_off_page_by_page_while_the_first_rest() {
 }
 
 #[test]
-fn a_pause_ends_rounds_and_a_resumption_begins_them_anew() {
+fn a_pause_ends_rounds_and_a_resumption_begins_them_again() {
     let mut cluster = cluster(3);
     let (key, owners) = deleted(&mut cluster);
     let pause = |cluster: &mut Cluster, paused| {

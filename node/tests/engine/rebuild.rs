@@ -80,7 +80,7 @@ pub(crate) fn unknown_upload(planted: Option<Planted>) -> [Verdict; 2] {
 }
 
 #[test]
-fn an_owner_that_is_being_refilled_has_no_word_in_what_became_of_an_upload() {
+fn an_owner_that_is_being_rebuilt_does_not_count_in_an_upload_lookup() {
     assert_eq!(unknown_upload(None), [Verdict::Unsure, Verdict::Unknown]);
 }
 
@@ -133,7 +133,7 @@ fn a_store_that_takes_few_records_at_a_time_gets_them_all() {
 }
 
 #[test]
-fn refilling_keeps_to_the_pace_waits_when_told_to_and_says_how_far_it_is() {
+fn rebuilding_keeps_to_the_pace_waits_when_told_to_and_says_how_far_it_is() {
     let (mut cluster, keys) = wiped(slow());
     cluster.restart(0);
     pass(&mut cluster, 1_500);
@@ -183,7 +183,7 @@ fn two_nodes_that_lost_their_disks_fill_each_other() {
 }
 
 #[test]
-fn where_partitions_are_shared_out_otherwise_it_begins_anew() {
+fn where_partitions_are_shared_out_otherwise_it_begins_again() {
     let (mut cluster, keys) = wiped(slow());
     cluster.restart(0);
     pass(&mut cluster, 1_000);

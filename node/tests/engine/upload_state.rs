@@ -202,7 +202,7 @@ fn nothing_rests_on_what_everybody_says_while_the_layout_changes() {
 }
 
 #[test]
-fn a_later_epoch_voids_the_words_that_have_come() {
+fn a_later_epoch_voids_the_replies_that_have_come() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
     let (key, work) = (cluster.record(&key), Some((TaskKind::Collections, 0)));
     let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };

@@ -100,7 +100,7 @@ fn a_strict_request_counts_owners_only() {
 }
 
 #[test]
-fn an_owner_that_is_away_is_left_a_spare_copy_that_nobody_waits_for() {
+fn an_owner_that_is_away_is_left_a_best_effort_hint_that_nobody_waits_for() {
     let (mut cluster, key, owners, fallbacks) = six();
     cluster.kill(owners[2]);
     let done = cluster.put(owners[0], &key, "v", Replaces::Latest);
