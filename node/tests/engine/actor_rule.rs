@@ -155,7 +155,7 @@ impl Minting {
     }
 }
 
-/// Every connection is made anew once.
+/// Every connection is re-established once.
 fn rise(other: usize) -> Act {
     Act::Rise { other, time: 0 }
 }

@@ -503,7 +503,7 @@ impl World {
         PeerMessage::Deliver { key, set, deadline_ms, way }
     }
 
-    /// Part of a reclaim round, which may be none that was begun.
+    /// A message of a tombstone GC round, which may never have been started.
     fn reclaimed(&mut self, token: u64, reason: ReplicaRefusal) -> PeerMessage {
         let (key, digest) = (self.record(), self.set().digest());
         let (class, partition) = (key.class, key.partition);

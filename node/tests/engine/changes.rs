@@ -14,7 +14,7 @@ use kvorum_protocol::{Key, Replaces};
 use crate::cluster::{Cluster, Settings, bucket, error, key, node_id, put_done, values};
 use crate::operator::losing;
 
-/// So many nodes that hold 24 keys, and so many doors.
+/// A cluster that holds 24 keys, with the given numbers of storage nodes and gateway nodes.
 fn filled(owning: usize, doors: usize) -> (Cluster, Vec<Key>) {
     let mut cluster = Cluster::with(owning + doors, Settings { doors, ..Settings::default() });
     let keys: Vec<Key> = (0..24).map(|number| key(&format!("key {number}"))).collect();

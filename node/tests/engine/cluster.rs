@@ -331,7 +331,7 @@ impl Cluster {
         }
     }
 
-    /// Has every node sync that does so by itself.
+    /// Syncs every node that is set to sync automatically.
     pub(crate) fn sync_all(&mut self) {
         for node in 0..self.nodes.len() {
             if self.nodes[node].up && !self.nodes[node].holds_syncs {
@@ -380,7 +380,7 @@ impl Cluster {
         }
     }
 
-    /// A node's process begins anew with what was durable. It can reach nobody yet.
+    /// Restarts a node from its durable state, with no peer connected.
     pub(crate) fn reboot(&mut self, node: usize) {
         let restarted = &mut self.nodes[node];
         restarted.run += 1;
@@ -419,7 +419,7 @@ impl Cluster {
         self.nodes.iter_mut().for_each(|node| node.disk.freeze());
     }
 
-    /// Puts all disks back to what they held when this copy was frozen. Copies share them, so only one goes on at a time.
+    /// Restores all disks to their state when this copy was frozen. Copies share the disks, so only one can run at a time.
     pub(crate) fn thaw(&self) {
         self.nodes.iter().for_each(|node| node.disk.thaw());
     }

@@ -163,7 +163,7 @@ fn a_record_that_nobody_else_holds_stays_damaged_and_is_not_called_absent() {
 #[test]
 fn a_last_tombstone_that_rots_is_got_rid_of_by_a_put_and_then_a_delete() {
     let key = key("key");
-    // One owner alone has the tombstone, as when the others have reclaimed theirs.
+    // Only one owner has the tombstone, as if the others had garbage-collected theirs.
     let mut cluster = rested(|cluster| {
         cluster.cuts = vec![(0, 1), (0, 2), (1, 0), (2, 0)];
         let mut put = cluster.put_request(&key, "old", Replaces::Latest);

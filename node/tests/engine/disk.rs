@@ -36,7 +36,7 @@ pub(crate) struct Disk {
     pub(crate) damaged: bool,
     pub(crate) refilling: bool,
     pub(crate) refuses: Option<StoreRefusal>,
-    /// Refuses what it is to merge, and mints all the same.
+    /// Refuses merges, but still mints new versions.
     pub(crate) refuses_merges: Option<StoreRefusal>,
     pub(crate) refuses_scans: bool,
     /// Records that cannot be read for now.
@@ -230,7 +230,7 @@ impl Disk {
         self.synced.clear();
     }
 
-    /// Flips a bit of a record where it lies on the disk. A checkpoint must have covered it.
+    /// Flips a bit of a record on disk. A checkpoint must have covered the record.
     pub(crate) fn rot(&mut self, key: &RecordKey) {
         let place = self.index.flushed(&key.to_index_bytes()).expect("a checkpoint covers it");
         let name = format!("{}.main", place.segment);

@@ -238,7 +238,7 @@ fn a_strict_get_repairs_before_it_answers() {
     cluster.settle();
     assert_eq!(values(&get_done(cluster.reply(request).unwrap().clone())), ["v"]);
 
-    // Whoever reads next, without the coordinator, and after everybody forgot what was not durable, sees it.
+    // The next read finds it, even without the coordinator and after all nodes have lost their unsynced data.
     cluster.kill(owners[0]);
     cluster.nodes[owners[2]].disk.crash();
     cluster.nodes[owners[1]].holds_syncs = false;

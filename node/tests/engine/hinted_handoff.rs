@@ -20,7 +20,7 @@ fn kill(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.kill(*node));
 }
 
-/// The nodes come back; what has to rest before it goes on is given the time.
+/// Brings the nodes back, and advances time past any backoff.
 fn restart(cluster: &mut Cluster, nodes: &[usize]) {
     for node in nodes {
         cluster.restart(*node);

@@ -410,7 +410,7 @@ fn a_right_stamp_stays_right_when_the_clock_is_set_wrong_before_the_answers_come
     cluster.settle();
     put_done(cluster.reply(request).unwrap().clone());
     cluster.nodes[owners[0]].ahead_ms = 0;
-    // So that whoever writes next wins, by a right clock.
+    // So the next write with a correct clock wins.
     cluster.pass_ms(1);
     let put = cluster.put_request(&key("k"), "next", Replaces::Nothing);
     put_done(cluster.call(owners[1], Request::Put(put)));
@@ -467,7 +467,7 @@ fn a_retry_does_not_wait_for_an_owner_that_went_down_while_clocks_were_compared(
     assert_eq!((done.acked_owners, done.retry_checked), (2, false));
 }
 
-/// Asks a node of a cluster of so many to put, and says what it is answered; the node may be missing owners.
+/// Sends a put to one node of a cluster, and returns the response. The node may be cut off from some owners.
 fn stamped_by(cluster: &mut Cluster, node: usize) -> Response {
     let put = cluster.put_request(&key("k"), "v", Replaces::Latest);
     cluster.call(node, Request::Put(put))

@@ -66,7 +66,7 @@ impl Fault {
     }
 }
 
-/// Goes on from a course in other ways.
+/// Explores other continuations of a run.
 type Branch<'a> = &'a mut dyn FnMut(&Course) -> Result<(), String>;
 
 /// One course of events.
@@ -82,7 +82,7 @@ struct Course {
     reads: Vec<u64>,
     /// What a strict read has to show.
     acknowledged: &'static str,
-    /// The node that began the write by the founders' layout, although it had been told of the switch before it was wiped.
+    /// The node that started the write under the initial layout, although it knew of the switch before it was wiped.
     forgetful: Option<usize>,
     /// The nodes that have known of the switch.
     switched: BTreeSet<usize>,
@@ -235,7 +235,7 @@ impl Course {
         (0..NODES).map(state).collect()
     }
 
-    /// Goes on to the end. At each moment on the way `branch` is given a copy.
+    /// Runs to the end, and passes a copy to `branch` at each moment.
     fn finish(mut self, mut branch: Option<Branch<'_>>) -> Result<(), String> {
         let (mut last, until_ns) = (Vec::new(), self.cluster.now.after_ms(60_000));
         while !self.is_over() {

@@ -175,7 +175,7 @@ impl Orders {
         self.sets[self.moments[world.nodes[node]].durable].set()
     }
 
-    /// What all nodes hold, for who remembers how that was judged.
+    /// The records of all nodes, as a key for caching the result of a check.
     pub(crate) fn all_held<N>(&self, world: &World<N>) -> Vec<(usize, usize)> {
         let held = |moment: &usize| {
             let Moment { held, durable, .. } = &self.moments[*moment];
@@ -294,7 +294,7 @@ impl Orders {
         number
     }
 
-    /// Has the engine and the store of a node do what an act wants of them.
+    /// Executes an action on a node's engine and store.
     fn carry_out(&mut self, node: usize, (from, act): (usize, Act)) -> Turn {
         let Moment { node: before, now, past, names, .. } = &self.moments[from];
         let (mut past, mut names) = (past.clone(), names.clone());

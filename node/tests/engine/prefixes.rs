@@ -81,7 +81,7 @@ fn write(cluster: &mut Cluster, name: &str, value: Option<&str>, deaf: Option<us
     cluster.cuts.clear();
 }
 
-/// Writes and deletes keys that begin alike in many ways, and returns the live ones. Node 0 may miss the last word on each.
+/// Writes and deletes keys with many shared prefixes, and returns the live ones. Node 0 may miss the last write of each.
 fn history(cluster: &mut Cluster, seed: u8, misses: bool) -> BTreeSet<String> {
     let (mut seen, mut live) = (BTreeSet::new(), BTreeSet::new());
     for number in 0..60 {

@@ -63,7 +63,7 @@ fn refills(cluster: &Cluster) -> Vec<TaskFigures> {
     tasks.filter(|task| task.kind == TaskKind::Refills).collect()
 }
 
-/// What is found out about an upload that nobody has heard of, while node 0 is being refilled and afterwards.
+/// The verdicts on an unknown upload, during and after the rebuild of node 0.
 pub(crate) fn unknown_upload(planted: Option<Planted>) -> [Verdict; 2] {
     let mut settings = slow();
     settings.engine.planted = planted;
@@ -190,7 +190,7 @@ fn where_partitions_are_shared_out_otherwise_it_begins_again() {
     let mut view = view_of(3, 8);
     view.context_keys = ContextKeys { current: [8; 32], previous: Some([7; 32]) };
     let view = Arc::new(view);
-    // The others hear of it later: whoever sees it otherwise gives nothing.
+    // The others get the new layout later. Until then they send no records.
     cluster.tell(0, Input::View(Arc::clone(&view)));
     pass(&mut cluster, 10_000);
     assert!(is_refilling(&cluster));

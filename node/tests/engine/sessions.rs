@@ -199,7 +199,7 @@ fn what_nobody_has_although_all_answered_was_forgotten_and_is_asked_for_no_more(
     assert_eq!(client.token, SessionToken::default());
 }
 
-/// A session that deleted a key while an owner was away, and the owners, which have reclaimed the tombstone since.
+/// A session that deleted a key while an owner was down, and the cluster after it has removed the tombstone.
 fn reclaimed() -> (Cluster, Vec<usize>, Client) {
     let engine = EngineOptions {
         reclaim_every_ms: 1_000,
