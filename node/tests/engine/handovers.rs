@@ -2,7 +2,7 @@
 
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::PeerMessage;
-use kvorum_protocol::message::{Put, PutDone, Request, TaskKind};
+use kvorum_protocol::message::{Get, Put, PutDone, Request, Response, TaskKind};
 use kvorum_protocol::{Key, Replaces};
 
 use crate::cluster::{Cluster, Flight, get_done, key, put_done, values};
@@ -71,6 +71,24 @@ fn a_get_finds_what_is_handed_over_between_its_questions() {
     let done = get_done(held.cluster.reply(request).expect("answered").clone());
     assert_eq!(values(&done), ["v"], "complete: {}", done.complete);
     assert_eq!((done.owners, done.needed), (3, 2));
+}
+
+#[test]
+fn a_get_across_a_handover_returns_the_form_that_was_requested() {
+    let metadata = |get| Request::Get(Get { about_only: true, ..get });
+    for form in [Request::GetStored, metadata] {
+        let mut held = held();
+        let get = form(held.cluster.get_request(&held.key));
+        let request = held.ask_across_a_handover(get.clone());
+        let across = held.cluster.reply(request).expect("answered").clone();
+        match (across, held.cluster.call(held.owners[0], get)) {
+            (Response::Stored(across), Response::Stored(later))
+            | (Response::Get(across), Response::Get(later)) => {
+                assert_eq!((across.values.len(), across.values), (1, later.values));
+            }
+            responses => panic!("{responses:?}"),
+        }
+    }
 }
 
 #[test]

@@ -72,6 +72,12 @@ pub(crate) enum ReadMode {
     Stored,
 }
 
+impl ReadMode {
+    fn response(self, done: GetDone) -> Response {
+        if self == ReadMode::Stored { Response::Stored(done) } else { Response::Get(done) }
+    }
+}
+
 /// A validated read request.
 #[derive(Clone, Debug)]
 pub(crate) struct Read {
@@ -467,8 +473,12 @@ impl Get {
                 ..RequestOptions::new(OperationId(turn.token.0.into()))
             };
             let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
-            let (request, deadline_ns) = (Request::Get(get), self.deadline_ns);
-            turn.begin(SubRequest { index: 0, request, deadline_ns });
+            let request = match self.read.look {
+                ReadMode::Shown => Request::Get(get),
+                ReadMode::About => Request::Get(GetRequest { about_only: true, ..get }),
+                ReadMode::Stored => Request::GetStored(get),
+            };
+            turn.begin(SubRequest { index: 0, request, deadline_ns: self.deadline_ns });
         }
         self.phase == Phase::Rereading
     }
@@ -483,10 +493,10 @@ impl Get {
         let fallbacks = small(self.at_fallbacks());
         let needed = small(self.owners.needed());
         let (is_found, owners, response) = match response {
-            Response::Get(done) => {
+            Response::Get(done) | Response::Stored(done) => {
                 let (is_found, owners) = (done.is_found(), done.owners);
                 let done = GetDone { owners: heard, fallbacks, needed, ..done };
-                (is_found, owners, Response::Get(done))
+                (is_found, owners, self.read.look.response(done))
             }
             Response::Merged(done) => {
                 let (is_found, owners) = (done.value.is_some(), done.owners);
@@ -650,8 +660,7 @@ impl Get {
                 if look == ReadMode::About {
                     values.iter_mut().for_each(GetValue::leave_out);
                 }
-                let done = GetDone { values, context, complete, owners, fallbacks, needed };
-                if look == ReadMode::Stored { Response::Stored(done) } else { Response::Get(done) }
+                look.response(GetDone { values, context, complete, owners, fallbacks, needed })
             }
             Shown::Merged(value) => {
                 let written_ms = merged.and_then(|set| set.written_ms());
