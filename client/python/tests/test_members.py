@@ -104,6 +104,8 @@ def test_an_owner_that_is_lost_for_good_is_passed_over() -> None:
     topology = Topology(messages.TopologyDone("test", left[0], nodes, name, layout, 1), [BUCKET])
     request = messages.Get("default", bytes.fromhex(known["key_hex"]), messages.Options(bytes(16)))
     assert topology.order(request, None, 0) == left
+    update = messages.Update("default", request.key, messages.Increment(1), request.options)
+    assert [topology.order(update, None, spread) for spread in range(2)] == [left, left]
 
 
 def test_a_removed_node_that_returns_does_not_make_the_client_forget_the_members() -> None:

@@ -18,7 +18,8 @@ _FORMAT = 1
 
 
 _FOR_A_KEY = (
-    messages.Put, messages.Get, messages.Delete, messages.BeginUpload, messages.GetUploadedParts, messages.FinishUpload,
+    messages.Put, messages.Get, messages.Delete, messages.Update,
+    messages.BeginUpload, messages.GetUploadedParts, messages.FinishUpload,
 )  # fmt: skip
 """The requests that are routed by key."""
 
