@@ -1,4 +1,4 @@
-# Prometheus alerting rules for a Kvorum cluster. ../monitoring.md says how to load them.
+# Prometheus alerting rules for a Kvorum cluster. ../operate/monitoring.md says how to load them.
 groups:
   - name: kvorum
     rules:
@@ -8,14 +8,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: "With three copies the cluster serves on. Start the node before another one fails."
+          description: "With three copies the cluster keeps serving. Start the node before another one fails."
 
       - alert: KvorumBelowQuorum
         expr: kvorum_partitions_below_quorum > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} reaches no quorum for {{ $value }} partitions"
+          summary: "{{ $labels.instance }} cannot reach a quorum for {{ $value }} partitions"
           description: "Reads and writes of their keys fail. kv status names the nodes that are missing."
 
       - alert: KvorumPeerUnreachable
@@ -23,8 +23,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not reach the node {{ $labels.peer }}"
-          description: "If that node is up, look at the network between the two."
+          summary: "{{ $labels.instance }} cannot reach the node {{ $labels.peer }}"
+          description: "If that node is up, check the network between the two."
 
       - alert: KvorumWritesUnavailable
         expr: sum without (operation) (rate(kvorum_requests_total{result=~"unavailable|unknown"}[5m])) > 0.1
@@ -39,8 +39,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} turns {{ $value | humanize }} requests a second away"
-          description: "Clients ask for more than the node can do. kv top shows where the time goes."
+          summary: "{{ $labels.instance }} rejects {{ $value | humanize }} requests a second"
+          description: "The load exceeds the node's capacity. kv top shows where the time goes."
 
       - alert: KvorumDiskFull
         expr: kvorum_store_refuses_writes == 1 or kvorum_store_index_full == 1
@@ -48,7 +48,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "the disk of {{ $labels.instance }} is full"
-          description: "The node refuses writes. Make room, or give it a larger disk."
+          description: "The node refuses writes. Free space, or give it a larger disk."
 
       - alert: KvorumDiskLow
         expr: kvorum_disk_free_bytes < kvorum_disk_size_bytes / 10 and kvorum_disk_free_bytes < 10 * 1024 ^ 3
@@ -79,15 +79,15 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has been refilled for an hour"
-          description: "It lost records. kv tasks says how far it is, and whom it waits for."
+          summary: "{{ $labels.instance }} is still being rebuilt after an hour"
+          description: "It lost records. kv tasks shows the progress and any node that blocks it."
 
       - alert: KvorumDamagedRecords
         expr: increase(kvorum_records_damaged_total[1h]) > 0 or increase(kvorum_scrub_findings_total[1h]) > 0 or increase(kvorum_fragments_damaged_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} found damaged data"
-          description: "The other owners give it back. If this goes on, the disk fails."
+          description: "It is repaired from the other replicas. If this continues, the disk is failing."
 
       - alert: KvorumLargeValuesAtRisk
         expr: kvorum_large_values_at_risk > 0
@@ -95,7 +95,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} counts {{ $value }} large values below full redundancy"
-          description: "Take no node away. kv status says what they wait for, and kv repair ls lists them."
+          description: "Do not take another node away. kv status says what they wait for, and kv repair ls lists them."
 
       - alert: KvorumLargeValuesLost
         expr: kvorum_large_values_lost > 0
@@ -108,15 +108,15 @@ groups:
         expr: kvorum_logs_set_aside > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} could not read its log and began empty"
-          description: "The old log lies beside the new one. Look at the disk, then move it away."
+          summary: "{{ $labels.instance }} could not read its log and started empty"
+          description: "The old log was renamed to log.set-aside-N-REASON. Check the disk, then remove the old log."
 
       - alert: KvorumHintsRefused
         expr: increase(kvorum_hints_refused_total[10m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has no room left for what it holds in the place of others"
-          description: "Writes fail for want of it. Bring the missing nodes back, or raise bearing_hints_mib."
+          summary: "{{ $labels.instance }} has no space left for hints"
+          description: "Writes that need a hint for their quorum fail. Bring the missing nodes back, or raise bearing_hints_mib."
 
       - alert: KvorumClockOff
         expr: abs(kvorum_clock_offset_seconds) > 0
@@ -124,7 +124,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
-          description: "Set it right, and keep it right with NTP."
+          description: "Fix the clock and enable NTP."
 
       - alert: KvorumCertificateExpires
         expr: (kvorum_certificate_expires_timestamp_seconds > 0) - time() < 14 * 86400
@@ -146,5 +146,5 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "one sync in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          summary: "the p99 of disk syncs is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           description: "Every write waits for a sync of its owners' disks."
