@@ -1,10 +1,10 @@
-//! The documents, followed literally: every shell block of README.md and docs/ runs as it is printed, and prints what it shows.
+//! Runs the shell blocks of README.md, CONTRIBUTING.md and docs/, and compares their output with what the pages show.
 //!
-//! The blocks of a page run in their order in one shell, in an empty home directory, with `kv` on the path. What needs another machine, root
-//! or much time has a stand-in in `documents/` (see `stage.sh`): the machines 10.0.0.1 to 10.0.0.6 are directories and loopback ports.
+//! A page's blocks run in order in one shell, in an empty home directory. `documents/stage.sh` replaces commands that need other machines,
+//! root or much time: the machines 10.0.0.1 to 10.0.0.6 become local directories and loopback ports.
 //!
-//! An `sh` block holds commands, each of which has to succeed. A `console` block has `$ ` in front of each command and shows what it prints,
-//! where a long hex number stands for any other.
+//! Every command of an `sh` block must succeed. In a `console` block, each command starts with `$ ` and is followed by its output, in which
+//! any long hex number matches any other.
 
 use std::fmt::Write;
 use std::fs;
@@ -17,17 +17,24 @@ use crate::kv;
 use crate::three_machines::free_bases;
 use crate::until::until;
 
-/// Pages that go on where the one before them ends, with the cluster that it made.
-const DEPLOYED: [&str; 5] = [
-    "docs/deploy.md",
-    "docs/certificates.md",
-    "docs/monitoring.md",
-    "docs/operate.md",
-    "docs/upgrade.md",
+/// Pages that need no cluster, or start their own.
+const STANDALONE: [&str; 3] = ["README.md", "CONTRIBUTING.md", "docs/quick-start.md"];
+
+/// Pages that run in this order, on the cluster that the first one deploys.
+const DEPLOYED: [&str; 6] = [
+    "docs/operate/deploy.md",
+    "docs/operate/tokens.md",
+    "docs/operate/certificates.md",
+    "docs/operate/monitoring.md",
+    "docs/operate/maintenance.md",
+    "docs/operate/upgrade.md",
 ];
 
-/// The same for the page that changes the members of that cluster.
-const CHANGED: [&str; 2] = ["docs/deploy.md", "docs/cluster.md"];
+/// The page that changes the members gets a deployment of its own.
+const CHANGED: [&str; 2] = ["docs/operate/deploy.md", "docs/operate/cluster.md"];
+
+/// Folders whose pages have a test of their own, so that they run in parallel. One more test takes all other pages.
+const FOLDERS: [&str; 3] = ["docs/use/", "docs/operate/", "docs/internals/"];
 
 /// The machines that `stage.sh` stands in for.
 const MACHINES: usize = 6;
@@ -37,41 +44,75 @@ fn root() -> PathBuf {
 }
 
 #[test]
-fn the_readme_can_be_followed_from_an_empty_home_directory() {
-    follow(&["README.md"], false);
-}
-
-#[test]
-fn the_pages_about_several_machines_can_be_followed_one_after_the_other() {
-    follow(&DEPLOYED, false);
-}
-
-#[test]
-fn a_deployed_cluster_can_be_changed_as_its_page_says() {
-    follow(&CHANGED, false);
-}
-
-#[test]
-fn every_other_page_can_be_followed_beside_a_cluster_of_kv_dev() {
-    let mut pages: Vec<String> = fs::read_dir(root().join("docs"))
-        .expect("readable")
-        .map(|entry| format!("docs/{}", entry.expect("an entry").file_name().display()))
-        .filter(|page| page.ends_with(".md"))
-        .filter(|page| !DEPLOYED.iter().chain(&CHANGED).any(|other| page == other))
-        .filter(|page| !blocks(page).is_empty())
-        .collect();
-    pages.sort();
-    assert!(pages.len() > 5, "{pages:?}");
-    for page in &pages {
-        follow(&[page], true);
+fn the_first_pages_work_in_an_empty_home_directory() {
+    for page in STANDALONE {
+        follow(&[page], "", &[]);
     }
+}
+
+#[test]
+fn a_cluster_can_be_deployed_and_operated_as_documented() {
+    follow(&DEPLOYED, "", &free_bases(99, MACHINES));
+}
+
+#[test]
+fn a_deployed_cluster_can_be_changed_as_documented() {
+    follow(&CHANGED, "", &free_bases(98, MACHINES));
+}
+
+#[test]
+fn the_pages_for_users_work_with_kv_dev() {
+    follow_with_kv_dev(|page| page.starts_with(FOLDERS[0]));
+}
+
+#[test]
+fn the_pages_for_operators_work_with_kv_dev() {
+    follow_with_kv_dev(|page| page.starts_with(FOLDERS[1]));
+}
+
+#[test]
+fn the_pages_about_internals_work_with_kv_dev() {
+    follow_with_kv_dev(|page| page.starts_with(FOLDERS[2]));
+}
+
+#[test]
+fn all_other_pages_work_with_kv_dev() {
+    follow_with_kv_dev(|page| !FOLDERS.iter().any(|folder| page.starts_with(folder)));
+}
+
+/// Runs each selected page against a fresh `kv dev` cluster, unless one of the lists above names it.
+fn follow_with_kv_dev(is_selected: impl Fn(&str) -> bool) {
+    let listed = [&STANDALONE[..], &DEPLOYED, &CHANGED].concat();
+    let mut pages = pages_under("docs");
+    pages.retain(|page| is_selected(page) && !listed.contains(&page.as_str()));
+    pages.retain(|page| !blocks(page).is_empty());
+    pages.sort();
+    assert!(!pages.is_empty(), "no selected page has a shell block");
+    for page in &pages {
+        follow(&[page], "kv dev --nodes 3", &[]);
+    }
+}
+
+/// The Markdown files in a folder and its subfolders, as paths from the repository's root.
+fn pages_under(folder: &str) -> Vec<String> {
+    let mut pages = Vec::new();
+    for entry in fs::read_dir(root().join(folder)).expect("readable") {
+        let entry = entry.expect("an entry");
+        let path = format!("{folder}/{}", entry.file_name().display());
+        if entry.path().is_dir() {
+            pages.extend(pages_under(&path));
+        } else if path.ends_with(".md") {
+            pages.push(path);
+        }
+    }
+    pages
 }
 
 /// One command, or the commands of one `sh` block.
 struct Block {
     place: String,
     script: String,
-    /// What a `console` block shows; its command may fail if it says so.
+    /// The expected output of a `console` command, whose exit code is not checked.
     shown: Option<String>,
 }
 
@@ -107,7 +148,7 @@ fn blocks(page: &str) -> Vec<Block> {
     found
 }
 
-/// Ends what the commands have left running.
+/// Stops the processes that the commands left running.
 struct Stage(PathBuf);
 
 impl Drop for Stage {
@@ -121,8 +162,8 @@ impl Drop for Stage {
     }
 }
 
-/// Runs the pages in one shell and compares what their commands print with what they show.
-fn follow(pages: &[&str], beside_a_cluster: bool) {
+/// Runs `setup` and then the pages in one shell, and checks their output. `ports` are the base ports of the machines that they use.
+fn follow(pages: &[&str], setup: &str, ports: &[u16]) {
     let place = directory();
     let stage = Stage(place.path().to_owned());
     let (home, printed) = (place.path().join("home"), place.path().join("printed"));
@@ -133,10 +174,8 @@ fn follow(pages: &[&str], beside_a_cluster: bool) {
         symlink(root().join(part), checkout.join(part)).expect("linked");
     }
     let blocks: Vec<Block> = pages.iter().flat_map(|page| blocks(page)).collect();
-    let mut script = "set -eo pipefail\n. \"$STAND_INS/stage.sh\"\n".to_owned();
-    if beside_a_cluster {
-        script += "kv dev --nodes 3\n";
-    }
+    assert!(!blocks.is_empty(), "{pages:?} have no shell block");
+    let mut script = format!("set -eo pipefail\n. \"$STAND_INS/stage.sh\"\n{setup}\n");
     for (number, Block { place, script: commands, shown }) in blocks.iter().enumerate() {
         write!(script, "echo '== {place}' >&2\n{{\n{commands}}}").expect("a string");
         script += &match shown {
@@ -144,8 +183,7 @@ fn follow(pages: &[&str], beside_a_cluster: bool) {
             None => " >&2\n".to_owned(),
         };
     }
-    let seed = if pages == CHANGED { 98 } else { 99 };
-    let ports: Vec<String> = free_bases(seed, MACHINES).iter().map(u16::to_string).collect();
+    let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
     let mut shell = Command::new("bash");
     shell.args(["-c", &script]).current_dir(&checkout);
     shell.env_clear().env("HOME", &home).env("PATH", std::env::var_os("PATH").expect("a path"));
@@ -164,7 +202,7 @@ fn follow(pages: &[&str], beside_a_cluster: bool) {
     drop(stage);
 }
 
-/// `text` with `#` in place of each long hex number, and without the line ends at its end.
+/// `text` with `#` in place of each long hex number, and without trailing whitespace.
 fn unnumbered(text: &str) -> String {
     let digit = |letter: char| letter.is_ascii_hexdigit();
     let parts = text.trim_end().split_inclusive(|letter| !digit(letter));

@@ -1,9 +1,10 @@
-//! The rules about documents: short at the front door, and true where a machine can tell. `tests/processes/documents.rs` runs their commands.
+//! Rules for documents: length, links, source paths and exit codes. `tests/processes/documents.rs` runs their commands.
 
 use std::path::Path;
 
-/// README.md is one and a half screens, the architecture one sitting.
-const LONGEST: [(&str, usize); 2] = [("README.md", 80), ("docs/architecture.md", 200)];
+/// Word limits for the pages that a newcomer reads from start to end.
+const MOST_WORDS: [(&str, usize); 2] =
+    [("README.md", 600), ("docs/internals/architecture.md", 2_400)];
 
 /// What a newcomer types first.
 const FIRST_COMMANDS: [&str; 2] = ["cargo run --release -- demo", "cargo test --workspace"];
@@ -11,9 +12,9 @@ const FIRST_COMMANDS: [&str; 2] = ["cargo run --release -- demo", "cargo test --
 /// Breaches in the document at `path` below `root`.
 pub(crate) fn breaches(path: &str, text: &str, root: &Path) -> Vec<String> {
     let mut found = Vec::new();
-    let lines = text.lines().count();
-    if LONGEST.iter().any(|(document, most)| path == *document && lines > *most) {
-        found.push(format!("{path} has {lines} lines"));
+    let words = text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
+    if MOST_WORDS.iter().any(|(document, most)| path == *document && words > *most) {
+        found.push(format!("{path} is too long: {words} words"));
     }
     let folder = root.join(path).parent().expect("a file's folder").to_owned();
     let prose = prose(text);
@@ -27,9 +28,9 @@ pub(crate) fn breaches(path: &str, text: &str, root: &Path) -> Vec<String> {
             found.push(format!("{path}: the link {link} leads nowhere"));
         }
     }
-    for name in prose.split('`').skip(1).step_by(2).filter(|name| is_path(name)) {
-        if path == "docs/architecture.md" && !root.join(name).exists() {
-            found.push(format!("{path} names `{name}`, which is not there"));
+    for name in prose.split('`').skip(1).step_by(2).filter(|name| is_source_path(name, root)) {
+        if !root.join(name).exists() && !folder.join(name).exists() {
+            found.push(format!("{path} names `{name}`, which does not exist"));
         }
     }
     found
@@ -40,7 +41,7 @@ fn prose(text: &str) -> String {
     text.split("\n```").step_by(2).collect()
 }
 
-/// Is there a heading for which a link says `#name`?
+/// Whether a heading has the anchor `#name`.
 fn has_heading(text: &str, name: &str) -> bool {
     let plain = |heading: &str| -> String {
         let kept =
@@ -50,9 +51,14 @@ fn has_heading(text: &str, name: &str) -> bool {
     text.lines().any(|line| line.starts_with('#') && plain(line.trim_start_matches('#')) == name)
 }
 
-fn is_path(name: &str) -> bool {
+/// Whether `name` is a Rust file or starts with a folder of the repository. Keys such as `cart/17` and a node's files are neither.
+fn is_source_path(name: &str, root: &Path) -> bool {
     let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte));
-    plain && name.contains('/') && !name.starts_with(['/', '-'])
+    let Some((first, _)) = name.split_once('/') else { return false };
+    // `target` and `cluster` appear in a checkout when the README is followed.
+    let is_ours =
+        !["", ".", "..", "target", "cluster"].contains(&first) && root.join(first).is_dir();
+    plain && (is_ours || name.ends_with(".rs"))
 }
 
 /// Breaches in the first commands of README.md.
@@ -63,7 +69,7 @@ pub(crate) fn readme_breaches(text: &str) -> Option<String> {
     (first != FIRST_COMMANDS).then(|| format!("README.md: the first two commands are {first:?}"))
 }
 
-/// Breaches between the table of exit codes in a document and the enum in `cli/src/exit_code.rs` that gives them.
+/// Differences between a document's table of exit codes and the source of the `ExitCode` enum.
 pub(crate) fn exit_code_breaches(document: &str, enumeration: &str) -> Option<String> {
     let given =
         enumeration.lines().filter_map(|line| line.trim().strip_suffix(',')?.rsplit_once(" = "));
@@ -76,7 +82,7 @@ pub(crate) fn exit_code_breaches(document: &str, enumeration: &str) -> Option<St
     given.sort_unstable();
     told.sort_unstable();
     (given != told || given.is_empty())
-        .then(|| format!("the documents tell of the exit codes {told:?}, `kv` gives {given:?}"))
+        .then(|| format!("the documents list the exit codes {told:?}, but `kv` has {given:?}"))
 }
 
 #[cfg(test)]
@@ -85,13 +91,16 @@ mod tests {
     use crate::source;
 
     #[test]
-    fn what_is_too_long_or_leads_nowhere_is_found() {
+    fn long_pages_broken_links_and_missing_source_files_are_found() {
         let found = |path, text: &str| breaches(path, text, &source::root()).len();
-        assert_eq!(found("docs/architecture.md", "See `cli/Cargo.toml`.\n```\n`a/b`\n```\n"), 0);
-        assert_eq!(found("docs/architecture.md", "See `cli/src/nothing.rs`.\n"), 1);
+        assert_eq!(found("docs/a.md", "See `cli/Cargo.toml`.\n```\n`a/b`\n```\n"), 0);
+        assert_eq!(found("docs/a.md", "See `cli/src/nothing.rs`.\n"), 1);
         assert_eq!(found("docs/a.md", "# Two words\n[b](../README.md#install)\n"), 0);
         assert_eq!(found("docs/a.md", "[a](nothing.md), [b](../README.md#nothing)\n"), 2);
-        assert_eq!(found("README.md", &"line\n".repeat(81)), 1);
+        assert_eq!(found("docs/a.md", "`cli/nothing`, `nothing/put.rs`, `cart/17`, `/metrics`"), 2);
+        assert_eq!(found("cli/a.md", "`src/main.rs`"), 0);
+        assert_eq!(found("README.md", &"| word\n".repeat(600)), 0);
+        assert_eq!(found("README.md", &"word ".repeat(601)), 1);
     }
 
     #[test]
@@ -103,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_code_that_no_document_tells_is_found() {
+    fn an_undocumented_exit_code_is_found() {
         let document =
             "| code | meaning |\n|---|---|\n| 0 | done |\n| 10, 11 | status |\n\n| 12 | other |\n";
         let codes = "    Success = 0,\n    Degraded = 10,\n    BelowQuorum = 11,\n";

@@ -1,9 +1,9 @@
-# Stand-ins for what the documents need and a test does not have: other machines, root, much time. Read by bash before a page's commands.
-# KV is the binary, STAGE a directory of the test, PORTS the first ports of the machines 10.0.0.1 to 10.0.0.6.
+# Stubs for what the documents need and a test lacks: other machines, root and much time. Sourced before a page's commands.
+# KV is the binary, STAGE is the test's directory, and PORTS are the base ports of the machines 10.0.0.1 to 10.0.0.6.
 
 read -r -a ports <<<"$PORTS"
 
-# `kv`, with the addresses of this machine. What runs until Ctrl-C runs in the background, as in a terminal of its own.
+# Runs `kv` with local addresses. Commands that run until Ctrl-C go to the background, as if in another terminal.
 kv() {
   local word i words=()
   for word in "$@"; do
@@ -18,14 +18,14 @@ kv() {
   fi
   case "$1 $2" in
     "dev "*) dev "${words[@]:1}" ;;
-    # A repair of a node goes through all of its partitions.
+    # Few partitions keep `kv repair node` fast.
     "cluster init") "$KV" "${words[@]}" --partitions 64 ;;
     # On a busy machine an owner may be late.
     "status "* | "repair "*) patiently "$KV" "${words[@]}" ;;
-    # Or a node that was just started.
+    # A node that has just started may be late too.
     "cluster status") "$KV" "${words[@]}" ;;
     "cluster "* | "cert revoke") "$KV" "${words[@]}" --timeout 30s ;;
-    # News of a bucket or a token, and the third copy of a key that is listed or explained next, may be on their way.
+    # Wait for gossip about a bucket or token, and for the third replica of a key that is listed or explained next.
     "bucket create") "$KV" "${words[@]}" && all_know_bucket "$3" ;;
     "put k" | "auth revoke") patiently "$KV" "${words[@]}" ;;
     "put cart/"*) "$KV" "${words[@]}" && patiently owners_agree "$2" ;;
@@ -33,7 +33,7 @@ kv() {
     "sim consistency") "$KV" "${words[@]}" --reads 100 ;;
     "sim replay") "$KV" sim replay "$STAND_INS/../../../$3"/found-twi*.json ;;
     "sim swarm") "$KV" "${words[@]}" --seeds 3 ;;
-    # Other tests run these, for less time. Without a place for temporary files they end when their arguments have been read.
+    # Other tests run shorter versions of these. Without a temporary directory they stop after parsing their arguments.
     "bench "* | "chaos run") (TMPDIR=/nonexistent/directory "$KV" "${words[@]}" 2>&1 || true) | grep 'cannot create' ;;
     *) "$KV" "${words[@]}" ;;
   esac
@@ -48,7 +48,7 @@ patiently() {
   done
 }
 
-# `kv ring where` goes by what its endpoint knows.
+# `kv ring where` uses only its endpoint's view of the buckets.
 all_know_bucket() {
   local endpoint all=${KVORUM_ENDPOINTS:-$(grep -o '[0-9a-f]\{32\}@[0-9.:]*' ~/.config/kvorum/config.toml)}
   for endpoint in ${all//,/ }; do
@@ -56,7 +56,7 @@ all_know_bucket() {
   done
 }
 
-# On a value, on siblings, or that the default bucket has no such key.
+# Succeeds if the owners agree on a value, on siblings, or that the default bucket has no such key.
 owners_agree() {
   local code=0
   "$KV" key why "$1" >/dev/null 2>&1 || code=$?
@@ -87,20 +87,26 @@ dev() {
   sed 's/.*"endpoints":\[\([^]]*\)\].*/\1/; s/"//g' "$STAGE/out" >"$STAGE/endpoints"
 }
 
-# The first command builds `kv`. Other tests run the demo.
+# `kv` is already built, and other tests run the demo.
 cargo() {
   case "$*" in
     "run --release -- demo" | "test --workspace" | "install --path cli --locked") ;;
+    "test -p kvorum-cli --test tidy") ;;
     "run --release --features planted -- sim swarm --seconds 60 --planted "*) ;;
     *) echo "cargo $*: unknown" >&2 && return 1 ;;
   esac
 }
+# The CI scripts would run this test again, so only check that they exist and know the step.
+ci=$STAND_INS/../../../.ci
+.ci/quick() { [ $# = 0 ] && [ -x "$ci/quick" ]; }
+.ci/run() { [ $# -le 1 ] && [ -x "$ci/run" ] && grep -qw "${1:-test}" "$ci/run"; }
+
 mkdir -p target/release
 printf '#!/usr/bin/env bash\n. "$STAND_INS/stage.sh"\nkv "$@"\n' >"$STAGE/kv"
 chmod +x "$STAGE/kv"
 ln -sf "$STAGE/kv" target/release/kv
 
-# A machine is a directory, and its root too: `root@10.0.0.1:/var` is `$STAGE/10.0.0.1/var`.
+# A machine's file system is a directory: `root@10.0.0.1:/var` is `$STAGE/10.0.0.1/var`.
 scp() {
   local word words=()
   for word in "$@"; do
