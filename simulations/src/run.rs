@@ -141,7 +141,7 @@ pub fn planted_bugs() -> Vec<&'static str> {
     use kvorum_node::engine::planted::Planted;
     use kvorum_store::Planted::{DigestStale, EmptyIndexTrusted, TreeHidesLoss};
     let in_engine = Planted::ALL.map(|planted| planted.name());
-    // `TreeHidesLoss` needs a disk that loses only its log, which `store/tests/planted.rs` has and no plan does. The other two
+    // `TreeHidesLoss` needs a disk that loses only its log, which `store/tests/store/planted.rs` has and no plan does. The other two
     // are found there, too: a plan has too few keys for the index to be asked much.
     let is_found = |planted: &kvorum_store::Planted| {
         !matches!(planted, TreeHidesLoss | DigestStale | EmptyIndexTrusted)

@@ -1,7 +1,7 @@
 //! The admin port: metrics and health checks over HTTP.
 //!
-//! `/metrics` serves all metrics (`node/METRICS.md`), `/healthz` shows that the driver responds, and `/readyz` whether clients should be
-//! sent here (`docs/status.md`). On loopback it is plain HTTP, because it exposes nothing else. On other addresses it requires mutual TLS.
+//! `/metrics` serves all metrics (`docs/reference/metrics.md`), `/healthz` shows that the driver responds, and `/readyz` whether clients should be
+//! sent here (`docs/operate/status.md`). On loopback it is plain HTTP, because it exposes nothing else. On other addresses it requires mutual TLS.
 //!
 //! The port serves a few connections at a time, each with one request and a deadline, so it cannot starve clients. Unauthenticated
 //! connections count as pending [`Handshakes`], and do not block authenticated ones.

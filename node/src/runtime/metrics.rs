@@ -2,7 +2,7 @@
 //!
 //! Counters and gauges live in the engine, the store and the connections, and here for events that only the runtime sees. They are
 //! collected on request and rendered in Prometheus' text format. Scrapers read them at the admin port, and `kv` through a diagnosis.
-//! `node/METRICS.md` documents every family, which a test enforces.
+//! `docs/reference/metrics.md` documents every family, which a test enforces.
 //!
 //! **Invariant:** counting takes no lock and reads no clock on the request path. The store's threads use atomics.
 

@@ -1,6 +1,6 @@
 //! Renders all metrics of a node.
 //!
-//! The order matches `node/METRICS.md`: process, certificates, requests, engine, store, hints, background work, disk, peers, circuit
+//! The order matches `docs/reference/metrics.md`: process, certificates, requests, engine, store, hints, background work, disk, peers, circuit
 //! breakers, clocks.
 
 use kvorum_store::ShardStats;
@@ -417,7 +417,7 @@ mod tests {
         let snapshot = Snapshot::sample();
         let text = expose(&snapshot);
         // Only the first table lists metric families.
-        let page = include_str!("../../../METRICS.md");
+        let page = include_str!("../../../../docs/reference/metrics.md");
         let rows = page.split("\n## ").next().unwrap_or_default().lines();
         let explained: BTreeSet<&str> =
             rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
