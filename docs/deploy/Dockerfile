@@ -5,6 +5,8 @@ FROM rust:1-slim-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends make && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+# For `kv version`: --build-arg KVORUM_COMMIT=$(git rev-parse --short=12 HEAD)
+ARG KVORUM_COMMIT
 RUN cargo build --release --locked -p kvorum-cli --bin kv
 
 FROM debian:bookworm-slim
