@@ -1,29 +1,25 @@
 //! `kv`: node, client and simulator in one binary.
 //!
-//! Each verb has one file in `verb`, from its arguments to its output. Everything that they share lies beside it.
+//! [`command`] parses the command line and runs a command from [`keys`], [`admin`], [`inspect`] or [`lab`]. These build on [`connect`],
+//! [`state`] and [`terminal`].
 #![allow(clippy::disallowed_methods)] // The edge of the system: it reads clocks, the environment and the network.
 
-mod answer;
-mod args;
-mod bench;
-mod change;
-mod chaos;
-mod cluster;
-mod encoding;
-mod exit_code;
-mod failure;
-mod files;
-mod local;
-mod metrics;
-mod output;
-mod page;
-mod transfer;
-mod verb;
+mod admin;
+mod command;
+mod connect;
+#[cfg(test)]
+mod fuzzed;
+mod inspect;
+mod keys;
+mod lab;
+mod state;
+mod terminal;
+mod version;
 
 use tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
-    verb::main().into()
+    command::main().into()
 }
 
 /// A node keeps its newest records, of some hundred bytes each, in one large table, and many are allocated on one thread and freed on

@@ -1,6 +1,6 @@
 //! The relay of `kv chaos`, which these tests put between their nodes, too.
 
-#[path = "../../cli/src/chaos/relay.rs"]
+#[path = "../../cli/src/lab/chaos/relay.rs"]
 mod product;
 
 use std::net::SocketAddr;

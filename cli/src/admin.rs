@@ -1,0 +1,10 @@
+//! Commands that set up and change a cluster: its nodes, members, buckets, certificates and access tokens.
+
+pub(crate) mod auth;
+pub(crate) mod bucket;
+pub(crate) mod cert;
+pub(crate) mod create;
+pub(crate) mod init;
+pub(crate) mod invite;
+pub(crate) mod node;
+pub(crate) mod rebalance;

@@ -1,0 +1,396 @@
+//! `kv bucket create|set|show|ls`: the buckets and their settings.
+
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use kvorum_client::{Client, ErrorKind, OperationError, Topology};
+use kvorum_protocol::message::{Bucket, BucketSettings};
+use kvorum_protocol::{BucketName, MergeRule, RequestError, limits};
+use serde_json::{Value, json};
+
+use crate::connect::{connect, explain};
+use crate::terminal::args::{self, ConnectionArguments};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Align, Output, Table, units};
+
+/// The verbs of `kv bucket`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum BucketVerb {
+    /// Create a bucket
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create {
+        #[command(flatten)]
+        settings: SettingsArguments,
+        /// What becomes of writes that did not see each other; fixed from then on
+        #[arg(long, default_value = "siblings", value_name = "RULE", value_parser = rule_parser())]
+        rule: MergeRule,
+        /// How many nodes keep each key, from 1 to 5; fixed from then on
+        #[arg(short, long, default_value_t = 3, value_name = "COUNT", value_parser = n_parser())]
+        n: u8,
+    },
+    /// Change a bucket's settings
+    #[command(after_help = SET_EXAMPLES)]
+    Set {
+        #[command(flatten)]
+        settings: SettingsArguments,
+        /// Taken only to say that it cannot be changed
+        #[arg(short, long, hide = true)]
+        n: Option<u8>,
+    },
+    /// Show a bucket's settings
+    #[command(after_help = SHOW_EXAMPLES)]
+    Show {
+        /// The bucket
+        name: BucketName,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// List the buckets
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
+    Ls {
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+}
+
+const CREATE_EXAMPLES: &str = "\
+Examples:
+  kv bucket create shop
+  kv bucket create audit -w 3
+  kv bucket create ledger --n 5               five copies of each key: two machines may fail
+  kv bucket create sessions --ttl 12h         kv put --ttl says otherwise for one value
+  kv bucket create visits --rule counter      kv counter add, instead of kv put
+  kv bucket create seen --rule lossy-lww      of concurrent writes one is kept, by the nodes' clocks
+";
+
+const SET_EXAMPLES: &str = "\
+Examples:
+  kv bucket set shop -r 1 -w 2
+  kv bucket set shop -w 3
+  kv bucket set sessions --ttl never          what was written before expires when it was to
+";
+
+const SHOW_EXAMPLES: &str = "\
+Examples:
+  kv bucket show shop
+  kv bucket show default --json
+";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  kv bucket ls
+  kv bucket ls --json
+";
+
+/// The rules by their names.
+fn rule_parser() -> impl TypedValueParser<Value = MergeRule> {
+    PossibleValuesParser::new(MergeRule::ALL.map(MergeRule::name)).map(|name| {
+        let named = |rule: &MergeRule| rule.name() == name;
+        MergeRule::ALL.into_iter().find(named).expect("one of the possible values")
+    })
+}
+
+fn n_parser() -> impl TypedValueParser<Value = u8> {
+    clap::value_parser!(u8).range(1..=i64::from(limits::COPIES))
+}
+
+/// Arguments of `kv bucket create` and `kv bucket set`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SettingsArguments {
+    /// The bucket
+    pub(crate) name: BucketName,
+    /// How many nodes must answer a read when it does not say
+    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=7))]
+    pub(crate) r: Option<u8>,
+    /// How many nodes must hold a write durably when it does not say
+    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=7))]
+    pub(crate) w: Option<u8>,
+    /// After how long values read as deleted when their put does not say: 12h, 30d; or never
+    #[arg(long, value_name = "DURATION", value_parser = args::ttl)]
+    pub(crate) ttl: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+/// Runs one of the bucket verbs.
+pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
+    match verb {
+        BucketVerb::Create { settings, rule, n } => create(&settings, rule, n, output).await,
+        BucketVerb::Set { settings, n: None } => set(&settings, output).await,
+        BucketVerb::Set { n: Some(_), .. } => Err(Failure::usage(
+            "n is fixed when a bucket is made",
+        )
+        .advise(
+            "Make another bucket with kv bucket create NAME --n COUNT, and write the keys there.",
+        )),
+        BucketVerb::Show { name, connection } => {
+            let client = connect(&connection, output).await?;
+            let shown = client.show_bucket(name.clone()).await;
+            let shown =
+                shown.map_err(|error| failed(&client, &format!("show bucket {name}"), &error))?;
+            one(&client, &shown.buckets, output)
+        }
+        BucketVerb::Ls { connection } => {
+            let client = connect(&connection, output).await?;
+            let list = client.list_buckets().await;
+            let list = list.map_err(|error| failed(&client, "list the buckets", &error))?;
+            all(&client.topology(), &list.buckets, output)
+        }
+    }
+}
+
+async fn create(
+    options: &SettingsArguments,
+    rule: MergeRule,
+    n: u8,
+    output: Output,
+) -> Outcome<ExitCode> {
+    check_ttl(rule, options)?;
+    check_quorums(n, options)?;
+    let settings = BucketSettings { rule, ..BucketSettings::default() }.with_n(n);
+    let settings =
+        changed(settings.map_err(|invalid| Failure::usage(invalid.to_string()))?, options);
+    let client = connect(&options.connection, output).await?;
+    let made = client.create_bucket(options.name.clone(), settings).await;
+    let made = made.map_err(|error| {
+        let failure = failed(&client, &format!("create bucket {}", options.name), &error);
+        match &error.kind {
+            ErrorKind::Answered {
+                error: RequestError::ChangeRefused { .. } | RequestError::OldNode { .. },
+                ..
+            } => failure.advise(format!(
+                "The first bucket with --n {n} changes the layout. kv cluster status tells what stands in the way."
+            )),
+            _ => failure,
+        }
+    })?;
+    for remark in
+        made.buckets.iter().flat_map(|made| remarks(&made.settings, members(&client.topology())))
+    {
+        output.remark(&remark);
+    }
+    one(&client, &made.buckets, output)
+}
+
+async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
+    if options.r.is_none() && options.w.is_none() && options.ttl.is_none() {
+        return Err(Failure::usage("nothing to change: give -r, -w or --ttl"));
+    }
+    let client = connect(&options.connection, output).await?;
+    let doing = format!("change bucket {}", options.name);
+    let shown = client.show_bucket(options.name.clone()).await;
+    let shown = shown.map_err(|error| failed(&client, &doing, &error))?;
+    let Some(known) = shown.buckets.first() else {
+        return Err(Failure::new(
+            ExitCode::NotFound,
+            format!("there is no bucket {}", options.name),
+        ));
+    };
+    check_ttl(known.settings.rule, options)?;
+    known.settings.n().map_or(Ok(()), |n| check_quorums(n, options))?;
+    let settings = changed(known.settings.clone(), options);
+    if settings == known.settings && !output.is_json() {
+        output.remark(&format!("kv: nothing to change: {} has these settings", options.name));
+    }
+    let changed = client.set_bucket(options.name.clone(), settings).await;
+    let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
+    one(&client, &changed.buckets, output)
+}
+
+/// Refuses a time to live for counters, sets, registers and maps: every operation would keep the value alive.
+fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
+    match rule.is_mergeable() && options.ttl.is_some() {
+        true => Err(Failure::usage(format!("values of a {} do not expire", rule.name()))),
+        false => Ok(()),
+    }
+}
+
+/// Refuses to wait for more nodes than keep a key.
+fn check_quorums(n: u8, options: &SettingsArguments) -> Outcome<()> {
+    for (name, quorum) in [('r', options.r), ('w', options.w)] {
+        if let Some(quorum) = quorum.filter(|quorum| *quorum > n) {
+            let message = format!("-{name} {quorum} is more than the bucket's n: give 1 to {n}");
+            return Err(Failure::usage(message));
+        }
+    }
+    Ok(())
+}
+
+/// What may surprise about a new bucket with another n than the usual one, in a cluster in which so many members hold data.
+fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
+    let Some(n) = settings.n().filter(|_| settings.n() != BucketSettings::default().n()) else {
+        return Vec::new();
+    };
+    let mut remarks = Vec::new();
+    if n == 1 {
+        remarks.push("one copy: a key is lost with its node's disk, and cannot be read while that node is down".to_owned());
+    }
+    if n > members {
+        let nodes = units::plural(members.into(), "node");
+        remarks.push(format!(
+            "the cluster has {nodes}: each keeps a copy, and there will be {n} when it has grown"
+        ));
+    }
+    remarks
+}
+
+/// A warning for each quorum of a bucket that so many members cannot meet.
+fn unmet_quorums(Bucket { name, settings }: &Bucket, members: u8) -> Vec<String> {
+    let nodes = units::plural(members.into(), "node");
+    let warning = |(requests, option, quorum): (&str, char, Option<u8>)| {
+        let quorum = quorum.filter(|quorum| *quorum > members)?;
+        Some(format!(
+            "warning: all {requests} of bucket {name} fail: they need {quorum} nodes, and the cluster has {nodes}. \
+             Add nodes, or run: kv bucket set {name} -{option} {members}"
+        ))
+    };
+    [("reads", 'r', settings.r), ("writes", 'w', settings.w)]
+        .into_iter()
+        .filter_map(warning)
+        .collect()
+}
+
+fn warn(topology: &Topology, buckets: &[Bucket], output: Output) {
+    for warning in buckets.iter().flat_map(|bucket| unmet_quorums(bucket, members(topology))) {
+        output.remark(&warning);
+    }
+}
+
+fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
+    explain::operation(doing, error, &client.topology())
+}
+
+/// The settings, changed by the options.
+fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings {
+    let ttl_ms = match options.ttl {
+        None => known.ttl_ms,
+        Some(ttl) => Some(ttl.as_millis() as u64).filter(|ttl_ms| *ttl_ms > 0),
+    };
+    BucketSettings { r: options.r.or(known.r), w: options.w.or(known.w), ttl_ms, ..known }
+}
+
+fn one(client: &Client, buckets: &[Bucket], output: Output) -> Outcome<ExitCode> {
+    if output.is_json() {
+        let Some(bucket) = buckets.first() else {
+            return Err(Failure::unavailable("an empty answer"));
+        };
+        warn(&client.topology(), buckets, output);
+        output.json(&bucket_json(bucket, &client.topology()))?;
+        return Ok(ExitCode::Success);
+    }
+    all(&client.topology(), buckets, output)
+}
+
+fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitCode> {
+    warn(topology, buckets, output);
+    if output.is_json() {
+        let list: Vec<Value> = buckets.iter().map(|bucket| bucket_json(bucket, topology)).collect();
+        output.json(&json!({ "buckets": list }))?;
+        return Ok(ExitCode::Success);
+    }
+    let mut table = Table::new(&[
+        ("bucket", Align::Left),
+        ("rule", Align::Left),
+        ("n", Align::Right),
+        ("r", Align::Right),
+        ("w", Align::Right),
+        ("ttl", Align::Right),
+    ]);
+    let style = output.style();
+    for bucket in buckets {
+        let n = bucket.settings.n();
+        let quorum = |set: Option<u8>| match (set, owners(bucket, topology)) {
+            (Some(number), _) => number.to_string(),
+            (None, Some(owners)) => style.dim(&(owners / 2 + 1).to_string()),
+            (None, None) => style.dim("majority"),
+        };
+        table.row(vec![
+            style.name(bucket.name.as_str()),
+            bucket.settings.rule.name().to_owned(),
+            n.map_or_else(|| "?".to_owned(), |n| n.to_string()),
+            quorum(bucket.settings.r),
+            quorum(bucket.settings.w),
+            bucket.settings.ttl_ms.map_or_else(|| style.dim("-"), ttl),
+        ]);
+    }
+    output.table(&table)?;
+    Ok(ExitCode::Success)
+}
+
+/// A time to live in its largest unit.
+fn ttl(ttl_ms: u64) -> String {
+    let whole = args::TIME_UNITS.into_iter().find(|(ms, _)| ttl_ms.is_multiple_of(*ms));
+    whole.map_or_else(String::new, |(ms, unit)| format!("{}{unit}", ttl_ms / ms))
+}
+
+/// How many members hold data, as far as a bucket can make use of them.
+fn members(topology: &Topology) -> u8 {
+    u8::try_from(topology.layout.members().len()).unwrap_or(u8::MAX)
+}
+
+/// How many nodes keep each key now: fewer than n in a cluster as small as that.
+fn owners(bucket: &Bucket, topology: &Topology) -> Option<u8> {
+    Some(bucket.settings.n()?.min(members(topology)))
+}
+
+fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
+    let settings = &bucket.settings;
+    json!({
+        "name": bucket.name.as_str(), "rule": settings.rule.name(), "class": settings.class.0,
+        "n": settings.n(), "owners": owners(bucket, topology), "r": settings.r, "w": settings.w,
+        "ttl_ms": settings.ttl_ms,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use kvorum_protocol::message::BucketSettings;
+
+    use super::{BucketVerb, changed, check_quorums, remarks, ttl};
+    use crate::command::{Arguments, Verb};
+
+    #[test]
+    fn what_is_not_named_stays_as_it_is() {
+        let arguments =
+            Arguments::try_parse_from(["kv", "bucket", "set", "shop", "-w", "3"]).expect("parses");
+        let Verb::Bucket(BucketVerb::Set { settings: options, .. }) = arguments.verb else {
+            panic!("another verb")
+        };
+        let known =
+            BucketSettings { r: Some(1), w: Some(2), ttl_ms: Some(5), ..BucketSettings::default() };
+        let expected = BucketSettings { w: Some(3), ..known.clone() };
+        assert_eq!(changed(known, &options), expected);
+        assert_eq!(["30d", "90m", "1500ms"], [2_592_000_000, 5_400_000, 1_500].map(ttl));
+    }
+
+    #[test]
+    fn n_is_one_to_five_and_no_quorum_is_larger() {
+        let is_taken = |options: &str| {
+            let words = "kv bucket create shop".split(' ').chain(options.split(' '));
+            match Arguments::try_parse_from(words).map(|arguments| arguments.verb) {
+                Ok(Verb::Bucket(BucketVerb::Create { settings, n, .. })) => {
+                    check_quorums(n, &settings).is_ok()
+                }
+                _ => false,
+            }
+        };
+        assert_eq!(["--n 1", "-n 5 -w 5 -r 4", "-w 3"].map(is_taken), [true; 3]);
+        assert_eq!(
+            ["--n 0", "--n 6", "--n 2 -w 3", "--n 1 -r 2", "-w 4"].map(is_taken),
+            [false; 5]
+        );
+    }
+
+    #[test]
+    fn more_copies_than_nodes_are_remarked_on() {
+        let five = BucketSettings::default().with_n(5).expect("in range");
+        assert_eq!(remarks(&five, 5), [""; 0]);
+        assert_eq!(
+            remarks(&five, 3),
+            ["the cluster has 3 nodes: each keeps a copy, and there will be 5 when it has grown"]
+        );
+    }
+}

@@ -1,0 +1,167 @@
+//! `kv cluster invite NAME`: certifies a new node, and writes what its machine needs for `kv node join`.
+//!
+//! The cluster is asked for its members under a certificate that is made for the moment. So an authority that is not this cluster's
+//! shows here, and not on the new machine.
+
+use std::fs::{File, Permissions};
+use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use clap::Args;
+use kvorum_client::Topology;
+use kvorum_gossip::facts::NodeAddresses;
+use kvorum_node::config::{ClusterConfig, MemberConfig};
+use kvorum_node::identity::{PublicKey, REVOKED_FILE, write_private};
+use kvorum_node::invitation::{Guest, Invitation};
+use kvorum_protocol::message::TopologyNode;
+use kvorum_ring::{NodeId, Weight, Zone};
+use serde_json::json;
+
+use crate::admin::cert;
+use crate::admin::init::node_name;
+use crate::connect::connect_with;
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{is_standard, read_text};
+use crate::terminal::output::Output;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kv cluster invite n4 --zone rack2 --ca cluster/authority --out n4.join
+  kv cluster invite n5 --weight 200 --ca cluster/authority --request n5.request --out n5.join
+
+The invitation holds the node's private key, unless that was requested. Bring it to the new machine, and run there:
+  kv node join n4.join --at 10.0.0.4:7400 /var/lib/kvorum
+";
+
+/// Arguments of `kv cluster invite`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct InviteArguments {
+    /// What people will call the node
+    #[arg(value_name = "NAME", value_parser = node_name)]
+    name: String,
+    /// The directory with the authority and its key
+    #[arg(long, value_name = "DIR")]
+    ca: PathBuf,
+    /// Its failure zone: a rack, a room
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<Zone>,
+    /// How much it is to carry, relative to the others: 1 to 1000 [default: 100]
+    #[arg(long, value_name = "WEIGHT", value_parser = weight)]
+    weight: Option<Weight>,
+    /// What kv node request has printed: certify that key and make none
+    #[arg(long, value_name = "FILE")]
+    request: Option<PathBuf>,
+    /// Write the invitation to this new file [default: standard output]
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+fn weight(text: &str) -> Result<Weight, String> {
+    let number = text.parse().map_err(|_| "a weight is a number from 1 to 1000".to_owned())?;
+    Weight::new(number).map_err(|error| error.to_string())
+}
+
+/// Writes the invitation. The cluster is not changed.
+pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<ExitCode> {
+    let now = SystemTime::now();
+    let authority = cert::authority(&options.ca, now)?;
+    let key = options.request.as_deref().map(requested_key).transpose()?;
+    let revoked = Some(options.ca.join(REVOKED_FILE)).filter(|list| list.exists());
+    let revoked = revoked.as_deref().map(read_text).transpose()?;
+    let identity = cert::identity(&authority, now)?;
+    let client =
+        connect_with(&options.connection, output, |config| config.identity(identity.clone())).await;
+    let client = client.map_err(|failure| match failure.code() {
+        ExitCode::Refused => failure.advise(format!(
+            "The certificates came from {}: is that the authority of this cluster?",
+            options.ca.display()
+        )),
+        _ => failure,
+    })?;
+    let guest = Guest {
+        id: NodeId(rand::random()),
+        name: options.name.clone(),
+        zone: options.zone.clone().unwrap_or_default(),
+        weight: options.weight.unwrap_or_default(),
+    };
+    let cluster = cluster(&client.topology(), &guest.name)?;
+    let invitation = Invitation::new(cluster, (guest, key), (&authority, revoked), now);
+    let out = options.out.as_deref().filter(|path| !is_standard(path));
+    hand_out(&invitation.map_err(|error| cert::refused(&error))?, out, output)?;
+    Ok(ExitCode::Success)
+}
+
+fn requested_key(path: &Path) -> Outcome<PublicKey> {
+    PublicKey::from_pem(&read_text(path)?).ok_or_else(|| {
+        Failure::usage(format!("{}: no public key of kv node request", path.display()))
+    })
+}
+
+/// The cluster as it is now, if a node of this name fits in.
+fn cluster(topology: &Topology, name: &str) -> Outcome<ClusterConfig> {
+    if topology.nodes.iter().any(|node| node.name == name) {
+        let message = format!("the cluster has a node called {name}");
+        return Err(Failure::new(ExitCode::Refused, message)
+            .advise("Choose another name, also for a machine that is to replace that one."));
+    }
+    let member = |node: &TopologyNode| MemberConfig {
+        id: node.id,
+        name: node.name.clone(),
+        addresses: NodeAddresses {
+            peers: node.peer_address.clone(),
+            clients: node.client_address.clone(),
+            admin: node.admin_address.clone(),
+        },
+        zone: node.zone.parse().unwrap_or_default(),
+        weight: Weight::new(node.weight).unwrap_or_default(),
+    };
+    Ok(ClusterConfig {
+        name: topology.cluster.clone(),
+        partitions: topology.layout.partitions(),
+        joined: true,
+        members: topology.nodes.iter().map(member).collect(),
+    })
+}
+
+fn hand_out(invitation: &Invitation, out: Option<&Path>, output: Output) -> Outcome<()> {
+    let (text, Guest { id, name, .. }) = (invitation.render(), invitation.guest());
+    let mut document = json!({ "name": name, "id": id.to_string() });
+    match out {
+        Some(path) => {
+            write_private(path, text.as_bytes())
+                .map_err(|error| Failure::file("write", path, &error))?;
+            document["file"] = path.display().to_string().into();
+        }
+        None => {
+            keep_output_private();
+            document["invitation"] = text.as_str().into();
+        }
+    }
+    if output.is_json() {
+        return output.json(&document);
+    }
+    if out.is_none() {
+        output.raw(text.as_bytes())?;
+    }
+    output.remark(&format!(
+        "{name} is invited as {id}. Bring the invitation to its machine, and run there:\n  \
+         kv node join {name}.join --at HOST:PORT /var/lib/kvorum"
+    ));
+    Ok(())
+}
+
+/// A file that a shell has made for standard output is readable by everybody, as a rule.
+fn keep_output_private() {
+    if let Ok(file) = std::io::stdout().as_fd().try_clone_to_owned().map(File::from)
+        && file.metadata().is_ok_and(|metadata| metadata.is_file())
+    {
+        // Somebody else's file is that one's business.
+        let _ = file.set_permissions(Permissions::from_mode(0o600));
+    }
+}

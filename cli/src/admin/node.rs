@@ -1,0 +1,405 @@
+//! `kv node start DIR`: runs the node of a directory.
+
+mod join;
+pub(crate) mod temporary;
+
+use std::fmt::Write;
+use std::future::Future;
+use std::io::{self, BufRead, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use clap::{Args, Subcommand, ValueEnum};
+use kvorum_node::config::{self, Config, LogConfig};
+use kvorum_node::engine::planted::Planted;
+use kvorum_node::runtime::handicap::{Handicap, plant};
+use kvorum_node::runtime::{JoinError, RunError, recent, run, run_until, told_to_stop};
+use tokio::sync::oneshot;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, fmt, registry};
+
+use crate::admin::node::join::{JoinArguments, RequestArguments};
+use crate::admin::node::temporary::Occupant;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome, without_context_keys};
+use crate::terminal::output::Output;
+
+/// The verbs of `kv node`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum NodeVerb {
+    /// Run the node of a directory until SIGTERM or Ctrl-C
+    #[command(after_help = START_EXAMPLES)]
+    Start(StartArguments),
+    /// Make the directory of an invited node, and run it as a new member of its cluster
+    #[command(after_help = join::JOIN_EXAMPLES)]
+    Join(JoinArguments),
+    /// Make the key of a node that is yet to be invited, and print its public half
+    #[command(after_help = join::REQUEST_EXAMPLES)]
+    Request(RequestArguments),
+}
+
+/// Runs one of the verbs.
+pub(crate) fn run_verb(verb: &NodeVerb, output: Output) -> Outcome<ExitCode> {
+    match verb {
+        NodeVerb::Start(options) => run_node(options, output),
+        NodeVerb::Join(options) => join::join(options, output),
+        NodeVerb::Request(options) => join::request(options, output),
+    }
+}
+
+const START_EXAMPLES: &str = "\
+Examples:
+  kv node start /var/lib/kvorum
+  kv node start ./n1 --log-level kvorum_node=debug --log-format json
+";
+
+/// Arguments of `kv node start`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct StartArguments {
+    /// The node's directory, as kv cluster init or kv node join made it
+    pub(crate) dir: PathBuf,
+    /// Listen at this port and the two after it, instead of where kvorum.toml says
+    ///
+    /// Other nodes and clients still dial what the list of members says: for a machine behind forwarded ports.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65533))]
+    pub(crate) port_base: Option<u16>,
+    /// What to log: error, warn, info, debug, trace, or a filter [default: from kvorum.toml]
+    #[arg(long, value_name = "LEVEL", value_parser = LogConfig::parse_level)]
+    pub(crate) log_level: Option<String>,
+    /// How to log [default: from kvorum.toml]
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) log_format: Option<LogFormat>,
+    /// Stop when standard input ends; how a child of kv dev notices that its parent has died
+    #[arg(long, hide = true)]
+    pub(crate) until_stdin_closes: bool,
+    /// A temporary directory that the last process which uses it removes; only for children of kv dev and kv demo
+    #[arg(long, value_name = "DIR", hide = true, requires = "until_stdin_closes")]
+    pub(crate) occupies: Option<PathBuf>,
+    /// Accept unauthenticated plaintext from clients on 127.0.0.1; only for children of kv dev and kv demo
+    #[arg(long, hide = true, requires = "until_stdin_closes")]
+    pub(crate) plaintext_loopback: bool,
+    #[command(flatten)]
+    pub(crate) bug: BugArguments,
+}
+
+/// Which planted bug to switch on. Only a build with the feature `planted` has any.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct BugArguments {
+    /// Switch on a planted bug, by its name
+    #[cfg(feature = "planted")]
+    #[arg(long, value_name = "NAME")]
+    planted: Option<String>,
+}
+
+impl BugArguments {
+    /// The bug's name.
+    pub(crate) fn name(&self) -> Option<String> {
+        #[cfg(feature = "planted")]
+        return self.planted.clone();
+        #[cfg(not(feature = "planted"))]
+        None
+    }
+
+    /// The bug, for a real node.
+    pub(crate) fn in_engine(&self) -> Outcome<Option<Planted>> {
+        let named = |name: String| {
+            Planted::named(&name).ok_or_else(|| {
+                let known = Planted::ALL.map(Planted::name).join(", ");
+                Failure::usage(format!(
+                    "real nodes have no planted bug {name:?}; they have: {known}"
+                ))
+            })
+        };
+        self.name().map(named).transpose()
+    }
+}
+
+/// How a node writes its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LogFormat {
+    /// Lines for people.
+    Text,
+    /// One JSON object on each line.
+    Json,
+}
+
+/// How long a node may take to stop after its parent has ended. All acknowledged writes are on disk already.
+const STOP_PATIENCE: Duration = Duration::from_secs(8);
+
+/// Runs the node until it is told to stop.
+pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<ExitCode> {
+    let config = settings(options, output)?;
+    begin(&config.log)?;
+    options.bug.in_engine()?.into_iter().for_each(plant);
+    let ended = if options.until_stdin_closes {
+        let home = Home::of(options.occupies.as_deref());
+        let parent = parent_gone(home.clone())?;
+        let ended = run_until(&options.dir, config, async move {
+            tokio::select! {
+                () = parent => {}
+                () = told_to_stop() => {}
+            }
+        });
+        home.leave_if_orphaned();
+        ended
+    } else {
+        run(&options.dir, config)
+    };
+    match ended {
+        Ok(()) => {}
+        Err(left @ RunError::Left { .. }) => output.remark(&left.to_string()),
+        Err(error) => return Err(explain(&error)),
+    }
+    Ok(ExitCode::Success)
+}
+
+/// The settings of the directory, with what the options say about them.
+fn settings(options: &StartArguments, output: Output) -> Outcome<Config> {
+    let config = Config::load(&options.dir);
+    let mut config = config.map_err(|error| {
+        Failure::usage(without_context_keys(&error.to_string()))
+            .advise("kv cluster init makes the directories of a cluster.")
+    })?;
+    if let Some(level) = &options.log_level {
+        config.log.level.clone_from(level);
+    }
+    if let Some(base) = options.port_base {
+        config.listen.peers.set_port(base);
+        config.listen.clients.set_port(base + 1);
+        config.listen.admin.set_port(base + 2);
+    }
+    match options.log_format {
+        None => {}
+        Some(LogFormat::Text) => config.log.format = config::LogFormat::Text,
+        Some(LogFormat::Json) => config.log.format = config::LogFormat::Json,
+    }
+    if config.listen.dev_plaintext && !options.plaintext_loopback {
+        config.listen.dev_plaintext = false;
+        output.remark("kv: plaintext is only for children of kv dev and kv demo; clients need their certificate here");
+    }
+    Ok(config)
+}
+
+/// The temporary directory that a child of `kv dev` lives in, if it does.
+#[derive(Clone)]
+struct Home(Arc<Mutex<Lodging>>);
+
+struct Lodging {
+    occupant: Option<Occupant>,
+    is_orphaned: bool,
+}
+
+impl Home {
+    fn of(directory: Option<&Path>) -> Home {
+        let occupant = directory.and_then(Occupant::enter);
+        Home(Arc::new(Mutex::new(Lodging { occupant, is_orphaned: false })))
+    }
+
+    /// The parent has ended, which would have removed the directory.
+    fn orphan(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_orphaned = true;
+    }
+
+    fn leave_if_orphaned(&self) {
+        let mut lodging = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if lodging.is_orphaned
+            && let Some(occupant) = lodging.occupant.take()
+        {
+            occupant.leave();
+        }
+    }
+}
+
+/// Completes when standard input ends. A thread reads it, because that blocks. The thread also kills a node that does not stop in time.
+///
+/// Until then `kv chaos` may send handicaps there, one on each line.
+fn parent_gone(home: Home) -> Outcome<impl Future<Output = ()>> {
+    let (gone, wait) = oneshot::channel::<()>();
+    let watch = move || {
+        let lines = io::stdin().lock().split(b'\n').map_while(Result::ok);
+        lines.filter_map(|line| serde_json::from_slice(&line).ok()).for_each(Handicap::impose);
+        home.orphan();
+        // The node may have ended already.
+        let _ = gone.send(());
+        thread::sleep(STOP_PATIENCE);
+        home.leave_if_orphaned();
+        std::process::exit(i32::from(ExitCode::Unavailable.number()));
+    };
+    let started = thread::Builder::new().name("parent".to_owned()).spawn(watch);
+    started
+        .map_err(|error| Failure::unavailable(format!("cannot watch standard input: {error}")))?;
+    Ok(async {
+        // Without the thread the parent cannot be watched, so the node stops, too.
+        let _ = wait.await;
+    })
+}
+
+/// Why a node did not start or had to stop.
+fn explain(error: &RunError) -> Failure {
+    let code = match error {
+        RunError::Config(_)
+        | RunError::Credentials(_)
+        | RunError::Tls(_)
+        | RunError::Certificate(_) => ExitCode::Usage,
+        RunError::OtherNode { .. } | RunError::ContextKeys { .. } | RunError::Layout(_) => {
+            ExitCode::Usage
+        }
+        RunError::Locked { .. } | RunError::DuplicateNode(_) => ExitCode::Refused,
+        RunError::OtherOwner { .. } | RunError::Gone { .. } => ExitCode::Refused,
+        RunError::Join(JoinError::NameTaken { .. } | JoinError::OldMember { .. }) => {
+            ExitCode::Refused
+        }
+        RunError::OtherFounders => ExitCode::Usage,
+        RunError::Poisoned(_) | RunError::TooManySetAside { .. } => ExitCode::Damaged,
+        _ => ExitCode::Unavailable,
+    };
+    let failure = Failure::new(code, without_context_keys(&error.to_string()));
+    match error {
+        RunError::PortTaken { address, .. } => failure.detail("port", address.port()),
+        RunError::DuplicateNode(_) => {
+            failure.advise("A copy of a node's directory must never run: make a new node instead.")
+        }
+        RunError::Gone { .. } => failure.advise(
+            "Its data is out of date and is served no more. To use this machine again, empty the directory and invite a new node: kv cluster invite.",
+        ),
+        _ => failure,
+    }
+}
+
+/// Begins to log. Once in a process.
+///
+/// # Errors
+/// Usage when the level is neither a level nor a filter.
+pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
+    let filter = filter(&config.level)?;
+    // Lines that cannot be written are lost. A report of that on standard error would panic.
+    let lines = fmt::layer().with_writer(io::stderr).log_internal_errors(false);
+    let lines = match config.format {
+        config::LogFormat::Json => lines.json().flatten_event(true).boxed(),
+        config::LogFormat::Text => lines.with_ansi(has_colour()).boxed(),
+    };
+    // Warnings are kept for `kv diag` even if the level excludes them from the log.
+    let begun = registry()
+        .with(lines.with_filter(filter))
+        .with(RemembersTrouble.with_filter(LevelFilter::WARN))
+        .try_init();
+    begun.map_err(|error| Failure::usage(format!("cannot begin to log: {error}")))
+}
+
+/// Remembers warnings and errors for `kv diag`.
+struct RemembersTrouble;
+
+impl<S: Subscriber> Layer<S> for RemembersTrouble {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let level = *event.metadata().level();
+        let since_1970 =
+            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let mut line =
+            Line(format!("{} {level} {}:", since_1970.as_secs(), event.metadata().target()));
+        event.record(&mut line);
+        recent::note(&line.0);
+    }
+}
+
+/// An event as one line: the message, then its fields.
+struct Line(String);
+
+impl Visit for Line {
+    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
+        // Writing to memory does not fail.
+        let _ = match field.name() {
+            "message" => write!(self.0, " {value:?}"),
+            name => write!(self.0, " {name}={value:?}"),
+        };
+    }
+}
+
+/// Errors of all modules are logged, whichever modules the filter names, unless it sets a level for all: the last one counts.
+fn filter(level: &str) -> Outcome<EnvFilter> {
+    EnvFilter::try_new(format!("error,{level}")).map_err(|error| {
+        Failure::usage(format!("log level {level:?} is neither a level nor a filter: {error}"))
+    })
+}
+
+fn has_colour() -> bool {
+    let forbidden = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    io::stderr().is_terminal() && !forbidden
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use kvorum_node::config::{self, StoreConfig};
+    use kvorum_node::runtime::{Listener, RunError};
+
+    use super::{LogFormat, StartArguments, explain, filter, settings};
+    use crate::admin::create::{Creation, create};
+    use crate::terminal::exit_code::ExitCode;
+    use crate::terminal::output::{ColorChoice, Format, Output};
+
+    fn options(dir: PathBuf) -> StartArguments {
+        let (log_level, log_format) = (Some("debug".to_owned()), Some(LogFormat::Json));
+        StartArguments {
+            dir,
+            port_base: Some(9_400),
+            log_level,
+            log_format,
+            until_stdin_closes: false,
+            occupies: None,
+            plaintext_loopback: false,
+            bug: Default::default(),
+        }
+    }
+
+    #[test]
+    fn plaintext_is_only_for_children_and_options_win_over_the_file() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let nodes = vec!["n1=127.0.0.1:7400".parse().expect("a node")];
+        let creation = Creation {
+            name: "dev".to_owned(),
+            partitions: 16,
+            nodes,
+            is_local: true,
+            store: StoreConfig::default(),
+        };
+        create(&creation, directory.path()).expect("made");
+        let output = Output::new(Format::Text, ColorChoice::Never, false);
+        let mut options = options(directory.path().join("n1"));
+        let alone = settings(&options, output).expect("loads");
+        assert_eq!((alone.listen.dev_plaintext, alone.log.level.as_str()), (false, "debug"));
+        assert_eq!(alone.log.format, config::LogFormat::Json);
+        assert_eq!((alone.listen.peers.port(), alone.listen.admin.port()), (9_400, 9_402));
+        options.plaintext_loopback = true;
+        assert!(settings(&options, output).expect("loads").listen.dev_plaintext);
+    }
+
+    #[test]
+    fn a_taken_port_is_named() {
+        let address = "127.0.0.1:7401".parse().expect("an address");
+        let failure = explain(&RunError::PortTaken { listener: Listener::ClientsTcp, address });
+        assert_eq!(failure.code(), ExitCode::Unavailable);
+        assert!(failure.message().contains("7401"), "{failure}");
+    }
+
+    #[test]
+    fn a_level_and_a_filter_are_taken_and_nonsense_is_not() {
+        for level in ["info", "off", "warn,kvorum_node=debug"] {
+            assert!(filter(level).is_ok(), "{level}");
+        }
+        assert!(filter("kvorum_node=loud").is_err());
+    }
+
+    #[test]
+    fn errors_are_told_whatever_a_filter_names_and_only_off_is_silence() {
+        let told = |level| filter(level).expect("a filter").to_string();
+        assert!(told("qiunn=off").split(',').any(|part| part == "error"));
+        assert_eq!([told("info"), told("off")], ["info", "off"]);
+    }
+}

@@ -1,0 +1,157 @@
+//! `kv node join` and `kv node request`: the directory of a node that comes to a cluster which runs already.
+//!
+//! Both only write files. It is the first start that asks a member to be let in, so a service can do that as well as a terminal.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use kvorum_gossip::facts::NodeAddresses;
+use kvorum_node::config::{Config, ListenConfig, LogConfig};
+use kvorum_node::invitation::Invitation;
+use kvorum_node::provision::{self, ProvisionError};
+use serde_json::json;
+
+use crate::admin::init::NodeSpec;
+use crate::admin::node::{LogFormat, StartArguments, run_node};
+use crate::terminal::encoding::quoted;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::read_text;
+use crate::terminal::output::Output;
+
+pub(crate) const JOIN_EXAMPLES: &str = "\
+Examples:
+  kv node join n4.join --at 10.0.0.4:7400 /var/lib/kvorum
+  kv node join n4.join --at db4:7400 /var/lib/kvorum --no-start
+
+The node serves clients at once, and holds no data yet. Later:
+  kv cluster join n4                  gives it its share of the data
+  kv node start /var/lib/kvorum       starts it again
+";
+
+pub(crate) const REQUEST_EXAMPLES: &str = "\
+Examples:
+  kv node request /var/lib/kvorum
+
+With what it prints the node is invited, and no private key is ever copied:
+  kv cluster invite n4 --ca cluster/authority --request n4.request --out n4.join
+";
+
+/// Arguments of `kv node join`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct JoinArguments {
+    /// The file of kv cluster invite; - for standard input
+    #[arg(value_name = "INVITATION")]
+    invitation: PathBuf,
+    /// The node's directory; it is made if it is not there
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Where the others reach this machine; PORT is the peers' UDP port, the next two are taken too
+    #[arg(long, value_name = "HOST:PORT", value_parser = place)]
+    at: NodeSpec,
+    /// Only make the directory: the node joins at its first kv node start
+    #[arg(long)]
+    no_start: bool,
+    /// What to log: error, warn, info, debug, trace, or a filter [default: info]
+    #[arg(long, value_name = "LEVEL", value_parser = LogConfig::parse_level, conflicts_with = "no_start")]
+    log_level: Option<String>,
+    /// How to log [default: text]
+    #[arg(long, value_name = "FORMAT", conflicts_with = "no_start")]
+    log_format: Option<LogFormat>,
+}
+
+/// Arguments of `kv node request`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RequestArguments {
+    /// The directory that the node will have
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+}
+
+fn place(text: &str) -> Result<NodeSpec, String> {
+    if text.contains(',') {
+        return Err("write HOST:PORT; zone and weight are options of kv cluster invite".to_owned());
+    }
+    let spec: NodeSpec = format!("node={text}").parse()?;
+    match spec.host.parse::<IpAddr>() {
+        Ok(address) if address.is_unspecified() => {
+            Err("this is what the others dial: an address or a name of this machine".to_owned())
+        }
+        _ => Ok(spec),
+    }
+}
+
+/// Makes the directory, and runs its node.
+pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode> {
+    let invitation = read(&options.invitation)?;
+    let config = settings(&invitation, &options.at)?;
+    provision::write_invited(&options.dir, &invitation, &config).map_err(not_written)?;
+    if !options.no_start {
+        let start = StartArguments {
+            dir: options.dir.clone(),
+            port_base: None,
+            log_level: options.log_level.clone(),
+            log_format: options.log_format,
+            until_stdin_closes: false,
+            occupies: None,
+            plaintext_loopback: false,
+            bug: Default::default(),
+        };
+        return run_node(&start, output);
+    }
+    let (name, id) = (&config.node.name, config.node.id.to_string());
+    if output.is_json() {
+        let directory = options.dir.display().to_string();
+        output.json(&json!({ "name": name, "id": id, "directory": directory }))?;
+    } else {
+        let directory = quoted(options.dir.as_os_str().as_encoded_bytes());
+        output.line(&format!("{name} joins at its first start: kv node start {directory}"))?;
+    }
+    Ok(ExitCode::Success)
+}
+
+/// Makes the key, unless it is there, and prints its public half.
+pub(crate) fn request(options: &RequestArguments, output: Output) -> Outcome<ExitCode> {
+    let public = provision::request(&options.dir).map_err(not_written)?;
+    match output.is_json() {
+        true => output.json(&json!({ "request": public }))?,
+        false => output.raw(public.as_bytes())?,
+    }
+    Ok(ExitCode::Success)
+}
+
+fn read(path: &Path) -> Outcome<Invitation> {
+    let text = read_text(path)?;
+    Invitation::parse(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+}
+
+fn settings(invitation: &Invitation, at: &NodeSpec) -> Outcome<Config> {
+    let address = |offset| format!("{}:{}", at.bracketed_host(), at.port_base + offset);
+    let addresses = NodeAddresses { peers: address(0), clients: address(1), admin: address(2) };
+    // Nodes connect from the address on which they listen, so it has to be of every family that any of them uses.
+    let is_ipv4 = |address: &str| address.parse::<SocketAddrV4>().is_ok();
+    let interface = match is_ipv4(&addresses.peers) && invitation.peer_addresses().all(is_ipv4) {
+        true => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        false => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+    };
+    let [peers, clients, admin] =
+        [0, 1, 2].map(|offset| SocketAddr::new(interface, at.port_base + offset));
+    let listen = ListenConfig { peers, clients, admin, dev_plaintext: false };
+    invitation.settings(addresses, listen).map_err(|error| Failure::usage(error.to_string()))
+}
+
+fn not_written(error: ProvisionError) -> Failure {
+    match &error {
+        ProvisionError::Write { path, error } => Failure::file("write", path, error),
+        ProvisionError::InUse(_) => Failure::new(ExitCode::Refused, error.to_string()).advise(
+            "Nothing is overwritten: a new node needs an empty directory. kv node start runs one that is there.",
+        ),
+        ProvisionError::Moved(_) => Failure::new(ExitCode::Refused, error.to_string())
+            .advise("To move it, change its addresses in kvorum.toml and run kv node start."),
+        ProvisionError::OtherKey(_) => Failure::usage(error.to_string()).advise(
+            "An invitation that was made with --request belongs in the directory of that kv node request, and no other one does.",
+        ),
+        ProvisionError::Issue(_) | ProvisionError::NoList(_) => Failure::usage(error.to_string()),
+    }
+}

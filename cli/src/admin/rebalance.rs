@@ -1,0 +1,464 @@
+//! The verbs of `kv cluster` that change its members: their arguments, and what they share. The work is done in the files below.
+
+use std::io::{self, BufRead, IsTerminal, Write};
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use kvorum_client::{Client, ErrorKind, OperationError};
+use kvorum_protocol::message::{ChangeRefusal, ChangeStep, RequestError};
+use kvorum_ring::{Weight, Zone};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::admin::rebalance::plan::Wishes;
+use crate::connect::{connect, explain};
+use crate::state::refusal::Refusal;
+use crate::state::survey::Survey;
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, units};
+
+mod cancel;
+mod commit;
+mod loss;
+mod lost;
+mod plan;
+pub(crate) mod status;
+
+/// The pause between two looks at a cluster that is waited for.
+const LOOK_EVERY: Duration = Duration::from_millis(300);
+
+/// After so many times `--timeout` a refusal stands, however new it is.
+const TIMEOUTS_IN_ALL: u32 = 12;
+
+/// The verbs. All need the operator's certificate, or a cluster of `kv dev`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum ChangeVerb {
+    /// Show the members, how far a change is, and whom it waits for
+    #[command(after_help = STATUS_EXAMPLES)]
+    Status {
+        /// Return when nothing is left to move and nobody to leave
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// Give partitions to new nodes, which run already
+    #[command(visible_alias = "add", after_help = JOIN_EXAMPLES)]
+    Join {
+        /// Their names or ids
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<String>,
+        #[command(flatten)]
+        place: PlaceArguments,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Move all data off nodes, and remove them
+    #[command(visible_alias = "remove", aliases = ["rm", "decommission"], after_help = LEAVE_EXAMPLES)]
+    Leave {
+        /// Their names or ids
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<String>,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Have a new node take the place of an old one, dead or alive
+    #[command(after_help = REPLACE_EXAMPLES)]
+    Replace {
+        /// The node that goes
+        old: String,
+        /// The node that gets its partitions, and its zone and weight unless others were named
+        new: String,
+        /// The old node is gone for good: do not wait for it
+        #[arg(long)]
+        lost: bool,
+        #[command(flatten)]
+        place: PlaceArguments,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Change a node's share of the partitions
+    #[command(after_help = WEIGHT_EXAMPLES)]
+    Weight {
+        /// Its name or id
+        node: String,
+        /// From 1 to 1,000; the usual one is 100
+        #[arg(value_parser = weight)]
+        weight: Weight,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Change a node's zone
+    #[command(after_help = ZONE_EXAMPLES)]
+    Zone {
+        /// Its name or id
+        node: String,
+        /// The rack or room whose fate it shares
+        zone: Zone,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Show what several changes at once would cost, and change nothing
+    #[command(after_help = PLAN_EXAMPLES)]
+    Plan {
+        #[command(flatten)]
+        wishes: WishArguments,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// Make several changes at once
+    #[command(after_help = COMMIT_EXAMPLES)]
+    Commit {
+        #[command(flatten)]
+        wishes: WishArguments,
+        /// Commit without asking if the plan has this id, and refuse if it is another by now
+        #[arg(long, value_name = "ID", value_parser = plan_id)]
+        plan: Option<String>,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Take back a change that is still copying
+    #[command(after_help = CANCEL_EXAMPLES)]
+    Cancel {
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+    /// Give up nodes that are gone for good, so that nothing waits for them
+    #[command(after_help = LOST_EXAMPLES)]
+    Lost {
+        /// Their names or ids
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<String>,
+        /// Half of the nodes or more are lost: those who are left go on without a majority
+        #[arg(long)]
+        anew: bool,
+        #[command(flatten)]
+        consent: ConsentArguments,
+    },
+}
+
+const STATUS_EXAMPLES: &str = "\
+Examples:
+  kv cluster status
+  kv cluster status --wait           until the change is over; says which machines may be switched off
+";
+
+const JOIN_EXAMPLES: &str = "\
+Examples:
+  kv cluster join n4                 prints the plan, and asks
+  kv cluster join n4 n5 --zone rack2 --yes --wait
+
+A node has to be invited and running first: docs/cluster.md.
+";
+
+const LEAVE_EXAMPLES: &str = "\
+Examples:
+  kv cluster leave n1 --wait         afterwards its machine may be switched off
+";
+
+const REPLACE_EXAMPLES: &str = "\
+Examples:
+  kv cluster replace n2 n4 --wait
+  kv cluster replace n2 n4 --lost    n2 is dead
+";
+
+const WEIGHT_EXAMPLES: &str = "\
+Examples:
+  kv cluster weight n1 200           twice the usual share
+";
+
+const ZONE_EXAMPLES: &str = "\
+Examples:
+  kv cluster zone n1 rack3
+";
+
+const PLAN_EXAMPLES: &str = "\
+Examples:
+  kv cluster plan --join n4 --join n5 --leave n1
+  kv cluster plan --replace n2=n6 --weight n3=200 --zone n3=rack1 --json
+";
+
+const COMMIT_EXAMPLES: &str = "\
+Examples:
+  kv cluster commit --join n4 --join n5 --leave n1
+  kv cluster commit --join n4 --join n5 --leave n1 --plan 9c1e44b0 --wait
+";
+
+const CANCEL_EXAMPLES: &str = "\
+Examples:
+  kv cluster cancel --wait
+";
+
+const LOST_EXAMPLES: &str = "\
+Examples:
+  kv cluster lost n2                 says what may be missing, and asks
+  kv cluster lost n2 n3 --anew       two of three
+
+A lost node is refused for ever. Its partitions lack a copy until it is replaced, or leaves.
+";
+
+/// Where new nodes stand, and how much they carry.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PlaceArguments {
+    /// The zone of the new node [default: that of its invitation]
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<Zone>,
+    /// Its weight, from 1 to 1,000 [default: that of its invitation]
+    #[arg(long, value_name = "WEIGHT", value_parser = weight)]
+    weight: Option<Weight>,
+}
+
+impl PlaceArguments {
+    fn of(&self, nodes: &[String]) -> Wishes {
+        let zones = nodes.iter().filter_map(|node| Some((node.clone(), self.zone.clone()?)));
+        let weights = nodes.iter().filter_map(|node| Some((node.clone(), self.weight?)));
+        Wishes { zones: zones.collect(), weights: weights.collect(), ..Wishes::default() }
+    }
+}
+
+/// Several changes. Each option may be given several times.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Changes")]
+pub(crate) struct WishArguments {
+    /// Give partitions to a new node
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    join: Vec<String>,
+    /// Move all data off a node, and remove it
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    leave: Vec<String>,
+    /// Have a new node take the place of an old one
+    #[arg(long, value_name = "OLD=NEW", value_parser = pair::<String>)]
+    replace: Vec<(String, String)>,
+    /// Change a node's share
+    #[arg(long, value_name = "NODE=WEIGHT", value_parser = weighted)]
+    weight: Vec<(String, Weight)>,
+    /// Change a node's zone
+    #[arg(long, value_name = "NODE=ZONE", value_parser = pair::<Zone>)]
+    zone: Vec<(String, Zone)>,
+}
+
+impl From<WishArguments> for Wishes {
+    fn from(WishArguments { join, leave, replace, weight, zone }: WishArguments) -> Wishes {
+        Wishes { join, leave, replace, weights: weight, zones: zone }
+    }
+}
+
+/// Options of every verb that changes something.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ConsentArguments {
+    /// Do not ask. Without it and without a terminal nothing is changed
+    #[arg(long, short, help_heading = "Committing")]
+    yes: bool,
+    /// Return when the change is over, as kv cluster status --wait does
+    #[arg(long, help_heading = "Committing")]
+    wait: bool,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+fn weight(text: &str) -> Result<Weight, String> {
+    let number = text.parse().map_err(|_| "a weight is a number from 1 to 1000".to_owned())?;
+    Weight::new(number).map_err(|error| error.to_string())
+}
+
+fn pair<T: FromStr<Err: ToString>>(text: &str) -> Result<(String, T), String> {
+    let parts = text.split_once('=').filter(|(node, value)| !node.is_empty() && !value.is_empty());
+    let (node, value) = parts.ok_or("write a node's name, then =, then the value")?;
+    Ok((node.to_owned(), value.parse().map_err(|error: T::Err| error.to_string())?))
+}
+
+fn weighted(text: &str) -> Result<(String, Weight), String> {
+    let (node, number) = pair::<String>(text)?;
+    Ok((node, weight(&number)?))
+}
+
+fn plan_id(text: &str) -> Result<String, &'static str> {
+    match text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => Ok(text.to_ascii_lowercase()),
+        false => Err("a plan's id is 8 hex digits, as kv cluster plan prints it"),
+    }
+}
+
+/// Runs a verb.
+pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
+    let none = Wishes::default;
+    let (mut lost, mut plan) = (Vec::new(), None);
+    let (wishes, consent) = match verb {
+        ChangeVerb::Status { wait, connection } => {
+            return status::run(wait, &connection, output).await;
+        }
+        ChangeVerb::Plan { wishes, connection } => {
+            let consent = ConsentArguments { yes: false, wait: false, connection };
+            return commit::show(&Operator::new(consent, output).await?, &wishes.into()).await;
+        }
+        ChangeVerb::Cancel { consent } => {
+            return cancel::run(&Operator::new(consent, output).await?).await;
+        }
+        ChangeVerb::Lost { nodes, anew, consent } => {
+            return lost::run(&Operator::new(consent, output).await?, &nodes, anew).await;
+        }
+        ChangeVerb::Join { nodes, place, consent } => {
+            (Wishes { join: nodes.clone(), ..place.of(&nodes) }, consent)
+        }
+        ChangeVerb::Leave { nodes, consent } => (Wishes { leave: nodes, ..none() }, consent),
+        ChangeVerb::Replace { old, new, lost: is_lost, place, consent } => {
+            lost.extend(is_lost.then(|| old.clone()));
+            (Wishes { replace: vec![(old, new.clone())], ..place.of(&[new]) }, consent)
+        }
+        ChangeVerb::Weight { node, weight, consent } => {
+            (Wishes { weights: vec![(node, weight)], ..none() }, consent)
+        }
+        ChangeVerb::Zone { node, zone, consent } => {
+            (Wishes { zones: vec![(node, zone)], ..none() }, consent)
+        }
+        ChangeVerb::Commit { wishes, plan: id, consent } => {
+            plan = id;
+            (wishes.into(), consent)
+        }
+    };
+    commit::run(&Operator::new(consent, output).await?, &wishes, &lost, plan.as_deref()).await
+}
+
+/// Whether a refusal may come from a node that has not heard yet what the surveyed one has: that a node has come, or died.
+fn lags(error: &OperationError) -> bool {
+    let ErrorKind::Answered { error: RequestError::ChangeRefused { reason }, .. } = &error.kind
+    else {
+        return false;
+    };
+    matches!(
+        reason,
+        ChangeRefusal::NoMember { .. }
+            | ChangeRefusal::Running { .. }
+            | ChangeRefusal::NoMajority { .. }
+    )
+}
+
+/// Whoever runs a verb: the connection, the terminal, and what was agreed to beforehand.
+struct Operator {
+    client: Client,
+    consent: ConsentArguments,
+    output: Output,
+}
+
+impl Operator {
+    async fn new(consent: ConsentArguments, output: Output) -> Outcome<Operator> {
+        Ok(Operator { client: connect(&consent.connection, output).await?, consent, output })
+    }
+
+    /// Surveys the cluster and judges it. Commands are pasted faster than news of a node that has started or died spreads, so a refusal
+    /// that may pass stands only when it has lasted.
+    async fn judge<T>(
+        &self,
+        judge: impl Fn(&Survey) -> Result<T, Refusal>,
+    ) -> Outcome<(Survey, T)> {
+        let (begun, mut last) = (Instant::now(), None);
+        let timeout = self.consent.connection.timeout;
+        loop {
+            let survey = Survey::ask(&self.client).await?;
+            let refusal = match judge(&survey) {
+                Ok(judged) => return Ok((survey, judged)),
+                Err(refusal) => refusal,
+            };
+            let patience = timeout * refusal.timeouts_to_pass();
+            let since = match &last {
+                Some((former, since)) if *former == refusal => *since,
+                _ => Instant::now(),
+            };
+            if since.elapsed() >= patience || begun.elapsed() >= timeout * TIMEOUTS_IN_ALL {
+                return Err(refusal.into());
+            }
+            if self.output.is_watched()
+                && last.as_ref().is_none_or(|(former, _)| *former != refusal)
+            {
+                let remark =
+                    format!("{refusal}; looking again for {}", units::rough_duration(patience));
+                self.output.remark(&self.output.remark_style().dim(&remark));
+            }
+            last = Some((refusal, since));
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Prints lines for people.
+    fn say(&self, lines: impl IntoIterator<Item = String>) -> Outcome<()> {
+        let lines = lines.into_iter().filter(|_| !self.output.is_json());
+        lines.into_iter().try_for_each(|line| self.output.line(&line))
+    }
+
+    /// Asks on a terminal, unless `--yes` was given.
+    ///
+    /// # Errors
+    /// The answer is no, or nobody can be asked. With `--json` the `document` is printed then.
+    fn confirm(&self, question: &str, document: &Value) -> Outcome<()> {
+        if self.consent.yes {
+            return Ok(());
+        }
+        if !(io::stdin().is_terminal() && self.output.is_watched()) {
+            if self.output.is_json() {
+                self.output.json(document)?;
+            }
+            return Err(Failure::usage(
+                "nothing was changed: there is no terminal to confirm on. Add --yes",
+            ));
+        }
+        let mut stderr = io::stderr().lock();
+        write!(stderr, "{question} [y/N] ")?;
+        stderr.flush()?;
+        let mut answer = String::new();
+        io::stdin().lock().read_line(&mut answer)?;
+        match answer.trim().to_ascii_lowercase().as_str() {
+            "y" | "yes" => Ok(()),
+            _ => Err(Failure::new(ExitCode::Refused, "nothing was changed")),
+        }
+    }
+
+    /// Has the cluster agree on a step. `doing` completes "cannot ..".
+    async fn take(&self, doing: &str, step: ChangeStep) -> Outcome<()> {
+        let end = Instant::now() + self.consent.connection.timeout;
+        let error = loop {
+            match self.client.change(step.clone()).await {
+                Ok(_) => return Ok(()),
+                Err(error) if lags(&error) && Instant::now() < end => sleep(LOOK_EVERY).await,
+                Err(error) => break error,
+            }
+        };
+        let failure = explain::operation(doing, &error, &self.client.topology());
+        let look = "kv cluster status shows the members, and what is under way.";
+        Err(match failure.code() {
+            // The same exit code, whether the survey or a node finds that another operator was quicker.
+            ExitCode::Conflict => Failure::new(ExitCode::Refused, failure.message()).advise(look),
+            ExitCode::Unknown => failure.advise(
+                "kv cluster status tells what came of it. The same command may be run again.",
+            ),
+            _ => failure.advise(look),
+        })
+    }
+
+    /// Ends a verb: waits if that was asked for, and prints the document.
+    async fn end(&self, mut document: Value, is_committed: bool) -> Outcome<ExitCode> {
+        document["committed"] = is_committed.into();
+        if self.consent.wait {
+            let progress = status::wait(&self.client, self.output).await?;
+            self.say(status::lines(
+                &self.client,
+                &progress,
+                &self.consent.connection,
+                self.output.style(),
+            ))?;
+            document["status"] = status::document(&self.client, &progress);
+        }
+        if self.output.is_json() {
+            self.output.json(&document)?;
+        }
+        Ok(ExitCode::Success)
+    }
+
+    /// Says that something is under way now, and how to watch it.
+    fn say_begun(&self, what: &str) -> Outcome<()> {
+        let watch = if self.consent.wait { "" } else { "; kv cluster status --wait follows it" };
+        self.say([format!("{}{watch}", self.output.style().good(what))])
+    }
+}

@@ -1,0 +1,46 @@
+//! `kv cluster cancel`: goes back to the layout in force, while the next one is still being copied.
+
+use kvorum_protocol::message::{ChangePhase, ChangeStep};
+use serde_json::json;
+
+use super::Operator;
+use crate::state::survey::members;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+pub(super) async fn run(operator: &Operator) -> Outcome<ExitCode> {
+    let cluster = members(&operator.client).await?;
+    let (from, to) = cluster.course();
+    let (from, to) = (from.name(), to.name());
+    let mut document = json!({ "layout": cluster.layout.name().to_string(), "cancelled": null, "committed": false });
+    match cluster.phase {
+        ChangePhase::Copying => {}
+        ChangePhase::HandingOver if to.version < from.version => {
+            operator.say(["nothing to change: the change was cancelled before".to_owned()])?;
+            return operator.end(document, false).await;
+        }
+        ChangePhase::Resting => {
+            return Err(Failure::new(
+                ExitCode::Refused,
+                "no change is under way: nothing to cancel",
+            ));
+        }
+        _ => {
+            let message = format!(
+                "all is copied, and layout {} is in force: it is too late to cancel",
+                to.version
+            );
+            let advice = "kv cluster status --wait waits for the end. Then plan the way back.";
+            return Err(Failure::new(ExitCode::Refused, message).advise(advice));
+        }
+    }
+    document["cancelled"] = to.to_string().into();
+    operator.say([format!(
+        "cancelling would give up layout {} -> {}: nodes hand back what they have copied",
+        from.version, to.version
+    )])?;
+    operator.confirm("Cancel the change?", &document)?;
+    operator.take("cancel the change", ChangeStep::Cancel).await?;
+    operator.say_begun("cancelled")?;
+    operator.end(document, true).await
+}

@@ -1,0 +1,228 @@
+//! `kv cluster plan`, and the verbs that commit one: prints a plan, asks, and has the cluster move to exactly that layout.
+
+use std::collections::BTreeSet;
+
+use kvorum_client::admin::move_to;
+use kvorum_protocol::message::ChangeStep;
+use kvorum_ring::{Layout, NodeId};
+use serde_json::{Value, json};
+
+use super::{Operator, lost};
+use crate::admin::rebalance::loss::Loss;
+use crate::admin::rebalance::plan::{Plan, Wishes, doors_that_leave, id_of, plan};
+use crate::state::cost::{BYTES_PER_S, Both, Copies, Cost, NodeCost, RECORDS_PER_S};
+use crate::state::large_values::Survival;
+use crate::state::refusal::Refusal;
+use crate::state::survey::Survey;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Align, Style, Table, units};
+
+/// Prints a plan.
+pub(super) async fn show(operator: &Operator, wishes: &Wishes) -> Outcome<ExitCode> {
+    let (survey, planned) = operator.judge(|survey| plan(survey, wishes, &BTreeSet::new())).await?;
+    let Some(planned) = planned else { return nothing_to_change(operator, &survey).await };
+    operator.say(lines(&survey, &planned, operator.output.style()))?;
+    let command = format!("kv cluster commit{} --plan {}", options(wishes), id_of(&planned.target));
+    operator.say([format!("To commit it: {command}")])?;
+    operator.end(document(&survey, &planned), false).await
+}
+
+/// What a command comes to.
+enum Judged {
+    Doors(BTreeSet<NodeId>),
+    Change(Option<Loss>, Option<Box<Plan>>),
+}
+
+fn judge(survey: &Survey, wishes: &Wishes, lost: &[String]) -> Result<Judged, Refusal> {
+    if let Some(doors) = doors_that_leave(survey, wishes) {
+        return Ok(Judged::Doors(doors));
+    }
+    let loss = Some(Loss::of(survey, lost, false)?).filter(|loss| !loss.nodes.is_empty());
+    let nodes = loss.as_ref().map(|loss| loss.nodes.clone()).unwrap_or_default();
+    Ok(Judged::Change(loss, plan(survey, wishes, &nodes)?.map(Box::new)))
+}
+
+/// Plans, asks and commits. `lost` are named lost first. `id` is that of the plan which the operator has seen and agreed to.
+pub(super) async fn run(
+    operator: &Operator,
+    wishes: &Wishes,
+    lost: &[String],
+    id: Option<&str>,
+) -> Outcome<ExitCode> {
+    let (survey, loss, planned) = match operator.judge(|survey| judge(survey, wishes, lost)).await?
+    {
+        (survey, Judged::Doors(doors)) => return remove_doors(operator, &survey, doors).await,
+        (survey, Judged::Change(loss, planned)) => (survey, loss, planned),
+    };
+    let cluster = &survey.cluster;
+    let target = planned.as_ref().map_or(cluster.course().1, |planned| &planned.target);
+    if let Some(id) = id.filter(|id| *id != id_of(target)) {
+        let message =
+            format!("the plan is {} by now, not {id}; nothing was changed", id_of(target));
+        let advice = format!("kv cluster plan{} shows it.", options(wishes));
+        return Err(Failure::new(ExitCode::Refused, message).advise(advice));
+    }
+    let Some(planned) = planned else {
+        return match loss {
+            // The replacement is under way, and the old node has died meanwhile.
+            Some(_) => lost::run(operator, lost, false).await,
+            None => nothing_to_change(operator, &survey).await,
+        };
+    };
+    let style = operator.output.style();
+    let mut document = document(&survey, &planned);
+    operator.say(lines(&survey, &planned, style))?;
+    if let Some(loss) = &loss {
+        operator.say(lost::lines(&survey, loss, style))?;
+        document["loss"] = lost::document(&survey, loss);
+    }
+    if id.is_none() {
+        operator.confirm("Commit?", &document)?;
+    }
+    let mut named = None;
+    if let Some(Loss { nodes, .. }) = loss {
+        let names = survey.names(nodes.iter().copied()).join(", ");
+        let step = ChangeStep::Lose { nodes: nodes.into_iter().collect(), anew: false };
+        operator.take(&format!("name {names} lost"), step).await?;
+        named = Some(format!("{names} is named lost by now. Run the same command again."));
+    }
+    let moved = operator.take("commit the plan", move_to(&planned.target)).await;
+    moved.map_err(|failure| named.into_iter().fold(failure, Failure::advise))?;
+    operator.say_begun("committed")?;
+    operator.end(document, true).await
+}
+
+async fn nothing_to_change(operator: &Operator, survey: &Survey) -> Outcome<ExitCode> {
+    let target = survey.cluster.course().1;
+    operator.say([format!("nothing to change: layout {} is so already", target.name().version)])?;
+    operator.end(json!({ "plan": id_of(target), "changes": false }), false).await
+}
+
+/// Doors hold nothing, so they go without a new layout.
+async fn remove_doors(
+    operator: &Operator,
+    survey: &Survey,
+    doors: BTreeSet<NodeId>,
+) -> Outcome<ExitCode> {
+    let names = survey.names(doors.iter().copied());
+    let document = json!({ "changes": true, "removed": names, "committed": false });
+    let names = names.join(", ");
+    operator.say([format!(
+        "{names}: no partitions, so nothing moves. A node that is removed never returns."
+    )])?;
+    operator.confirm("Remove?", &document)?;
+    let step = ChangeStep::Lose { nodes: doors.into_iter().collect(), anew: false };
+    operator.take(&format!("remove {names}"), step).await?;
+    operator.say([operator.output.style().good("removed")])?;
+    operator.end(document, true).await
+}
+
+/// The wishes as options of `kv cluster plan` and `commit`. Names of nodes need no quotes.
+fn options(wishes: &Wishes) -> String {
+    let mut text = String::new();
+    text.extend(wishes.join.iter().map(|node| format!(" --join {node}")));
+    text.extend(wishes.leave.iter().map(|node| format!(" --leave {node}")));
+    text.extend(wishes.replace.iter().map(|(old, new)| format!(" --replace {old}={new}")));
+    text.extend(wishes.weights.iter().map(|(node, weight)| format!(" --weight {node}={weight}")));
+    text.extend(wishes.zones.iter().map(|(node, zone)| format!(" --zone {node}={zone}")));
+    text
+}
+
+fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
+    let (layout, Plan { target, cost, warnings }) = (&survey.cluster.layout, plan);
+    let (from, to) = (layout.name().version, target.name().version);
+    let mut lines = vec![format!("plan {}: layout {from} -> {to}", style.bold(&id_of(target)))];
+    lines.extend(table(layout, plan, style).lines(style));
+    lines.push(
+        format!(
+            "{} move, with {}: about {}",
+            units::bytes(cost.moved_bytes),
+            units::plural(cost.moved_records, "record"),
+            units::rough_duration(cost.time),
+        ) + &style.dim(&format!(
+            ", if a node takes {} records or {} a second",
+            units::count(RECORDS_PER_S),
+            units::bytes(BYTES_PER_S),
+        )),
+    );
+    lines.extend(cost.copies.iter().map(|copies| redundancy(copies, cost.copies.len() > 1)));
+    if survey.has_large_values() {
+        lines.extend(
+            Survival::lines(&Survival::of(target, |_| false))
+                .iter()
+                .map(|it| format!("afterwards {it}")),
+        );
+    }
+    lines.extend(warnings.iter().map(|warning| format!("{} {warning}", style.warn("warning:"))));
+    lines
+}
+
+fn redundancy(Copies { n, lowest, after }: &Copies, is_one_of_several: bool) -> String {
+    let copies = |count: usize| format!("{count} {}", if count == 1 { "copy" } else { "copies" });
+    let whose = if is_one_of_several { format!("buckets with n = {n}: ") } else { String::new() };
+    match (lowest == after, *after < usize::from(*n)) {
+        (true, false) => format!("{whose}{} throughout", copies(*after)),
+        (true, true) => format!("{whose}only {} of {n}, for want of nodes", copies(*after)),
+        (false, _) => {
+            format!("{whose}as few as {} until it is copied, then {after}", copies(*lowest))
+        }
+    }
+}
+
+/// `a -> b`, or `a` where they are the same.
+pub(super) fn arrow(before: String, after: String) -> String {
+    if before == after { before } else { format!("{before} -> {after}") }
+}
+
+fn table(layout: &Layout, Plan { target, cost, .. }: &Plan, style: Style) -> Table {
+    let has_large = cost.nodes.iter().any(|node| node.fragment_bytes.before > 0);
+    let mut columns = vec![("node", Align::Left), ("zone", Align::Left), ("weight", Align::Right)];
+    columns.extend([("partitions", Align::Right), ("records", Align::Right)]);
+    columns.extend(has_large.then_some(("large values", Align::Right)));
+    columns.extend([("gets", Align::Right), ("free", Align::Right)]);
+    let mut table = Table::new(&columns);
+    for node in &cost.nodes {
+        let (old, new) = (layout.member(node.id), target.member(node.id));
+        let (Some(old), Some(new)) = (old.or(new), new.or(old)) else { continue };
+        let bytes = |both: Both| match node.is_lost {
+            true => style.bad("lost"),
+            false => arrow(units::bytes(both.before), units::bytes(both.after)),
+        };
+        let mut row = vec![
+            style.name(&node.name),
+            arrow(old.zone.to_string(), new.zone.to_string()),
+            arrow(old.weight.to_string(), new.weight.to_string()),
+            arrow(units::count(node.partitions.before), units::count(node.partitions.after)),
+            bytes(node.record_bytes),
+        ];
+        row.extend(has_large.then(|| bytes(node.fragment_bytes)));
+        let or_none = |bytes: Option<u64>| bytes.map_or_else(|| style.dim("-"), units::bytes);
+        row.extend([
+            or_none(Some(node.incoming_bytes).filter(|bytes| *bytes > 0)),
+            or_none(node.free_bytes),
+        ]);
+        table.row(row);
+    }
+    table
+}
+
+fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
+    let node = |node: &NodeCost| {
+        let member = target.member(node.id).or(survey.cluster.layout.member(node.id));
+        json!({
+            "name": node.name, "id": node.id.to_string(), "lost": node.is_lost,
+            "zone": member.map(|member| member.zone.as_str()), "weight": member.map(|member| member.weight.get()),
+            "partitions": node.partitions, "record_bytes": node.record_bytes, "fragment_bytes": node.fragment_bytes,
+            "incoming_bytes": node.incoming_bytes, "disk_free_bytes": node.free_bytes,
+        })
+    };
+    let Cost { nodes, moved_records, moved_bytes, time, copies } = cost;
+    json!({
+        "plan": id_of(target), "changes": true, "committed": false,
+        "layout": survey.cluster.layout.name().to_string(), "target": target.name().to_string(),
+        "nodes": nodes.iter().map(node).collect::<Vec<_>>(), "moved_records": moved_records, "moved_bytes": moved_bytes,
+        "seconds": time.as_secs(), "assumes": { "records_per_s": RECORDS_PER_S, "bytes_per_s": BYTES_PER_S },
+        "copies": copies, "large_value_tolerance": Survival::of(target, |_| false), "warnings": warnings,
+    })
+}

@@ -1,0 +1,212 @@
+//! What it means to give nodes up for lost: whether the others can agree on it, and which data may be gone with them.
+//!
+//! A write is acknowledged by w owners, so it can be gone where w owners or more are lost. In practice the other owners have it within
+//! milliseconds, unless they were down. A large value may be gone when more is lost than it tolerates.
+
+use std::collections::BTreeSet;
+
+use kvorum_node::bulk::Policy;
+use kvorum_protocol::BucketName;
+use kvorum_protocol::message::BucketSettings;
+use kvorum_ring::limits::DEFAULT_REPLICAS;
+use kvorum_ring::{ClassId, Layout, Member, NodeId, Preference};
+
+use crate::state::refusal::Refusal;
+use crate::state::survey::Survey;
+
+/// The loss of some nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Loss {
+    /// Those that were not named lost before.
+    pub(crate) nodes: BTreeSet<NodeId>,
+    /// The buckets of which something may be gone.
+    pub(crate) buckets: Vec<Missing>,
+    /// Partitions whose parts of large values may be unreadable; 0 when no large value is known.
+    pub(crate) large_value_partitions: usize,
+}
+
+/// What may be gone of one bucket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Missing {
+    pub(crate) bucket: BucketName,
+    pub(crate) w: usize,
+    /// Partitions of which w owners or more are lost, and not all.
+    pub(crate) in_doubt: usize,
+    /// Partitions of which all owners are lost.
+    pub(crate) gone: usize,
+}
+
+impl Loss {
+    /// Judges the loss of the nodes with these names. `anew`: the others shall go on without a majority.
+    ///
+    /// # Errors
+    /// One of them is not lost, or the others cannot agree.
+    pub(crate) fn of(survey: &Survey, names: &[String], anew: bool) -> Result<Loss, Refusal> {
+        let mut nodes = BTreeSet::new();
+        for name in names {
+            let member = survey.named(name, |node| survey.is_placed(node))?;
+            let name = member.name.clone();
+            match member {
+                _ if survey.is_gone(member.id) => continue,
+                _ if survey.loads.contains_key(&member.id) => {
+                    return Err(Refusal::Answers { name });
+                }
+                _ if member.up => return Err(Refusal::Reached { name }),
+                _ => nodes.insert(member.id),
+            };
+        }
+        if !nodes.is_empty() {
+            check_voters(survey, &nodes, anew)?;
+        }
+        // A node that is being refilled may have forgotten what it had acknowledged.
+        let is_refilling = |node| survey.loads.get(&node).is_some_and(|load| load.is_refilling);
+        let is_gone = |node: NodeId| nodes.contains(&node) || survey.is_gone(node);
+        let is_lost = |node: NodeId| is_gone(node) || (is_refilling(node) && !nodes.is_empty());
+        let layout = &survey.cluster.layout;
+        let buckets = survey.buckets.iter();
+        let buckets = buckets
+            .filter_map(|(name, settings)| missing(layout, name, settings, is_gone, is_lost))
+            .collect();
+        let is_starting =
+            |node| survey.loads.get(&node).and_then(|it| it.large).is_some_and(|it| it.is_starting);
+        let is_empty = |node| is_lost(node) || is_starting(node) && !nodes.is_empty();
+        let tolerance = Policy::new(layout, |_| false, DEFAULT_REPLICAS).full;
+        let unreadable = rows(layout, ClassId(0)).filter(|row| {
+            let lost: Vec<&Member> =
+                row.nodes().filter(|it| is_empty(*it)).filter_map(|it| layout.member(it)).collect();
+            lost.len() > tolerance.nodes
+                && !(tolerance.zone && lost.iter().all(|it| it.zone == lost[0].zone))
+        });
+        let large_value_partitions = if survey.has_large_values() { unreadable.count() } else { 0 };
+        Ok(Loss { nodes, buckets, large_value_partitions })
+    }
+}
+
+/// A majority of the layout's members agrees on a loss. A new lineage needs all who are left.
+fn check_voters(survey: &Survey, lost: &BTreeSet<NodeId>, anew: bool) -> Result<(), Refusal> {
+    let members = survey.cluster.layout.members().iter().map(|member| member.id);
+    let voters: Vec<NodeId> = members.filter(|node| !survey.is_gone(*node)).collect();
+    let left: Vec<NodeId> = voters.iter().copied().filter(|node| !lost.contains(node)).collect();
+    let is_up = |node: &NodeId| survey.cluster.member(*node).is_some_and(|member| member.up);
+    let down = survey.names(left.iter().copied().filter(|node| !is_up(node)));
+    let needed = if anew { left.len() } else { voters.len() / 2 + 1 };
+    if left.is_empty() {
+        Err(Refusal::NobodyLeft)
+    } else if left.len() < needed {
+        let lost = survey.names(lost.iter().copied());
+        Err(Refusal::NoMajority { left: left.len(), voters: voters.len(), lost })
+    } else if left.len() - down.len() < needed {
+        Err(Refusal::Down { names: down })
+    } else {
+        Ok(())
+    }
+}
+
+fn rows(layout: &Layout, class: ClassId) -> impl Iterator<Item = Preference<'_>> {
+    layout
+        .partitions()
+        .partitions()
+        .filter_map(move |partition| layout.preference(class, partition))
+}
+
+fn missing(
+    layout: &Layout,
+    bucket: &BucketName,
+    settings: &BucketSettings,
+    is_gone: impl Fn(NodeId) -> bool,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> Option<Missing> {
+    let owners = rows(layout, settings.class).next()?.owners().len();
+    let w = settings.w.map_or(owners / 2 + 1, usize::from);
+    let mut missing = Missing { bucket: bucket.clone(), w, in_doubt: 0, gone: 0 };
+    for row in rows(layout, settings.class) {
+        match row.owners().filter(|owner| is_lost(*owner)).count() {
+            _ if row.owners().all(&is_gone) => missing.gone += 1,
+            lost if lost >= w => missing.in_doubt += 1,
+            _ => {}
+        }
+    }
+    (missing.in_doubt + missing.gone > 0).then_some(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::{BucketSettings, MemberState};
+    use kvorum_ring::NodeId;
+
+    use super::Loss;
+    use crate::state::refusal::Refusal;
+    use crate::state::sample::{member, names, survey};
+    use crate::state::survey::Survey;
+
+    fn without(nodes: u128, dead: &[u128]) -> Survey {
+        let mut survey = survey(nodes, 0);
+        survey.loads.values_mut().for_each(|load| load.fragments = 1);
+        for node in dead {
+            survey.loads.remove(&NodeId(*node));
+            member(&mut survey, *node).up = false;
+        }
+        survey
+    }
+
+    fn loss(survey: &Survey, nodes: &[&str], anew: bool) -> Result<Loss, Refusal> {
+        Loss::of(survey, &names(nodes), anew)
+    }
+
+    #[test]
+    fn one_node_takes_nothing_with_it_unless_it_alone_acknowledged() {
+        let mut survey = without(3, &[2]);
+        let found = loss(&survey, &["n2"], false).expect("a majority");
+        assert_eq!((found.buckets.len(), found.large_value_partitions), (0, 0));
+        let quick = BucketSettings { w: Some(1), ..BucketSettings::default() };
+        survey.buckets.insert("quick".parse().expect("a name"), quick);
+        let found = loss(&survey, &["n2"], false).expect("a majority");
+        assert_eq!((found.buckets.len(), found.buckets[0].in_doubt), (1, 64));
+    }
+
+    #[test]
+    fn a_node_that_is_being_refilled_does_not_count_as_one_that_is_left() {
+        let mut survey = without(3, &[2]);
+        survey.loads.get_mut(&NodeId(3)).expect("a load").is_refilling = true;
+        let found = loss(&survey, &["n2"], false).expect("a majority");
+        assert_eq!((found.buckets[0].in_doubt, found.buckets[0].gone), (64, 0));
+    }
+
+    #[test]
+    fn a_node_that_somebody_reaches_is_not_lost() {
+        let mut survey = survey(3, 0);
+        assert!(matches!(loss(&survey, &["n2"], false), Err(Refusal::Answers { .. })));
+        survey.loads.remove(&NodeId(2));
+        assert!(matches!(loss(&survey, &["n2"], true), Err(Refusal::Reached { .. })));
+    }
+
+    #[test]
+    fn without_a_majority_all_who_are_left_begin_anew_and_hear_what_may_be_gone() {
+        let survey = without(5, &[1, 2, 3]);
+        let all = ["n1", "n2", "n3"];
+        assert!(matches!(
+            loss(&survey, &all, false),
+            Err(Refusal::NoMajority { left: 2, voters: 5, .. })
+        ));
+        for anew in [false, true] {
+            assert_eq!(
+                loss(&survey, &all[..2], anew),
+                Err(Refusal::Down { names: names(&["n3"]) })
+            );
+        }
+        let found = loss(&survey, &all, true).expect("all who are left");
+        assert!(
+            found.buckets[0].in_doubt > 0
+                && found.buckets[0].in_doubt + found.buckets[0].gone <= 64
+        );
+        assert_eq!(found.large_value_partitions, 64);
+    }
+
+    #[test]
+    fn nodes_that_were_lost_earlier_count_for_what_is_missing_and_not_for_the_majority() {
+        let mut survey = without(4, &[1, 2]);
+        member(&mut survey, 1).state = MemberState::Gone;
+        let found = loss(&survey, &["n1", "n2"], false).expect("two of three");
+        assert_eq!((found.nodes, found.buckets[0].in_doubt), ([NodeId(2)].into(), 32));
+    }
+}

@@ -1,0 +1,87 @@
+//! `kv cluster lost`: says what may be gone with some nodes, asks, and has the others give them up.
+
+use kvorum_protocol::message::ChangeStep;
+use serde_json::{Value, json};
+
+use super::Operator;
+use crate::admin::rebalance::loss::{Loss, Missing};
+use crate::state::refusal::ANEW;
+use crate::state::survey::Survey;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Style, units};
+
+pub(super) async fn run(operator: &Operator, names: &[String], anew: bool) -> Outcome<ExitCode> {
+    let (survey, loss) = operator.judge(|survey| Loss::of(survey, names, anew)).await?;
+    let mut document = document(&survey, &loss);
+    (document["anew"], document["committed"]) = (anew.into(), false.into());
+    if loss.nodes.is_empty() {
+        operator
+            .say([format!("nothing to change: {} left or was lost before", names.join(", "))])?;
+        return operator.end(document, false).await;
+    }
+    let style = operator.output.style();
+    operator.say(lines(&survey, &loss, style))?;
+    operator.say(anew.then(|| format!("{} {ANEW}", style.warn("--anew:"))))?;
+    let names = survey.names(loss.nodes.iter().copied());
+    operator.confirm(&format!("Give up {} for good?", names.join(", ")), &document)?;
+    let step = ChangeStep::Lose { nodes: loss.nodes.iter().copied().collect(), anew };
+    operator.take(&format!("name {} lost", names.join(", ")), step).await?;
+    let next = survey.cluster.course().1;
+    let owners =
+        survey.names(loss.nodes.iter().copied().filter(|node| next.member(*node).is_some()));
+    operator.say([style.good("named lost")])?;
+    operator.say(owners.first().map(|first| {
+        format!(
+            "Copies are lacking until: kv cluster replace {first} NEW, or kv cluster leave {}",
+            owners.join(" ")
+        )
+    }))?;
+    operator.end(document, true).await
+}
+
+/// What may be gone.
+pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
+    let names = survey.names(loss.nodes.iter().copied()).join(", ");
+    let all = units::plural(survey.cluster.layout.partitions().get().into(), "partition");
+    let of_all = |count: usize| format!("{} of {all}", units::count(count as u64));
+    let mut lines = vec![format!("{names} will be refused for ever, also with the same disk")];
+    for Missing { bucket, w, in_doubt, gone } in &loss.buckets {
+        lines.extend((*gone > 0).then(|| {
+            format!(
+                "{} bucket {bucket}: all keys of {}, of which no owner is left",
+                style.bad("gone:"),
+                of_all(*gone)
+            )
+        }));
+        lines.extend((*in_doubt > 0).then(|| {
+            format!(
+                "{} bucket {bucket}, in {}: writes and deletes that only lost nodes had acknowledged (w = {w})",
+                style.warn("may be gone:"),
+                of_all(*in_doubt)
+            )
+        }));
+    }
+    if loss.large_value_partitions > 0 {
+        lines.push(format!(
+            "{} large values with a part in {}; kv repair ls lists those that are",
+            style.warn("may be gone:"),
+            of_all(loss.large_value_partitions)
+        ));
+    }
+    if lines.len() == 1 {
+        lines.push(
+            "nothing is gone: every write with its bucket's w is on a node that is left".to_owned(),
+        );
+    }
+    lines
+}
+
+pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
+    let bucket = |Missing { bucket, w, in_doubt, gone }: &Missing| json!({ "bucket": bucket.as_str(), "w": w, "partitions_in_doubt": in_doubt, "partitions_gone": gone });
+    json!({
+        "lost": survey.names(loss.nodes.iter().copied()), "partitions": survey.cluster.layout.partitions().get(),
+        "buckets": loss.buckets.iter().map(bucket).collect::<Vec<_>>(),
+        "large_value_partitions_in_doubt": loss.large_value_partitions,
+    })
+}

@@ -1,0 +1,520 @@
+//! From what the operator wishes to the next layout, or to the reason why the change could not end.
+//!
+//! The same wishes give the same layout until the cluster agrees on another one, so the layout's hash serves as the plan's id. Lost members
+//! are in no plan. A wish that is met already changes nothing, so a command can be repeated when its outcome is unknown.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_protocol::message::{ChangePhase, ClusterMember, MemberState};
+use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, Weight, Zone};
+
+use crate::state::cost::Cost;
+use crate::state::progress::Role;
+use crate::state::refusal::Refusal;
+use crate::state::survey::Survey;
+use crate::terminal::output::units;
+
+/// What shall change. Nodes are given by name or id.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Wishes {
+    pub(crate) join: Vec<String>,
+    pub(crate) leave: Vec<String>,
+    /// The old node and the new one.
+    pub(crate) replace: Vec<(String, String)>,
+    pub(crate) weights: Vec<(String, Weight)>,
+    pub(crate) zones: Vec<(String, Zone)>,
+}
+
+/// A change that can end.
+#[derive(Debug, Clone)]
+pub(crate) struct Plan {
+    pub(crate) target: Layout,
+    pub(crate) cost: Cost,
+    /// What the operator should know before it is committed.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The id of the plan that leads to a layout.
+pub(crate) fn id_of(target: &Layout) -> String {
+    target.name().hash[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Plans a change; `None` when the layout, or the one that is being moved to, meets the wishes. `lost` are named lost before it begins.
+///
+/// # Errors
+/// The wishes make no sense, or the change could not end.
+pub(crate) fn plan(
+    survey: &Survey,
+    wishes: &Wishes,
+    lost: &BTreeSet<NodeId>,
+) -> Result<Option<Plan>, Refusal> {
+    let cluster = &survey.cluster;
+    let mut draft = Draft::of(survey, cluster.course().1, lost);
+    draft.grant(wishes)?;
+    let members: Vec<Member> = draft.members.into_values().collect();
+    if members == cluster.course().1.members() {
+        return Ok(None);
+    }
+    if cluster.phase != ChangePhase::Resting {
+        return Err(Refusal::Busy);
+    }
+    if members.is_empty() {
+        return Err(Refusal::NobodyLeft);
+    }
+    let input = LayoutInput {
+        lineage: cluster.lineage,
+        version: cluster.next_version,
+        partitions: cluster.layout.partitions(),
+        classes: cluster.layout.classes().collect(),
+        members,
+    };
+    let target = Layout::plan(input, Some(&draft.previous))?;
+    let is_lost = |node: NodeId| lost.contains(&node) || survey.is_gone(node);
+    check_nodes(survey, &target, is_lost)?;
+    check_buckets(survey, &target, is_lost)?;
+    let cost = Cost::of(survey, &target, is_lost);
+    check_room(&cost)?;
+    Ok(Some(Plan { warnings: warnings(survey, &target, &cost), target, cost }))
+}
+
+/// The nodes that shall leave, if all of them are doors and nothing else is wished.
+pub(crate) fn doors_that_leave(survey: &Survey, wishes: &Wishes) -> Option<BTreeSet<NodeId>> {
+    let Wishes { join, leave, replace, weights, zones } = wishes;
+    let others = join.len() + replace.len() + weights.len() + zones.len();
+    let door = |name: &String| {
+        let member = survey.named(name, |node| survey.is_placed(node)).ok()?;
+        let is_door = Role::of(&survey.cluster, member) == Role::Door;
+        (is_door && !survey.cluster.places(member.id)).then_some(member.id)
+    };
+    leave.iter().map(door).collect::<Option<_>>().filter(|_| others == 0 && !leave.is_empty())
+}
+
+/// The members of the next layout, while the wishes are gone through.
+struct Draft<'a> {
+    survey: &'a Survey,
+    members: BTreeMap<NodeId, Member>,
+    /// The layout that the next one stays close to: heirs stand in the places of those whom they replace.
+    previous: Layout,
+    /// Nodes that come or go.
+    named: BTreeSet<NodeId>,
+}
+
+impl<'a> Draft<'a> {
+    fn of(survey: &'a Survey, layout: &Layout, lost: &BTreeSet<NodeId>) -> Draft<'a> {
+        let stays = |member: &&Member| !lost.contains(&member.id) && !survey.is_gone(member.id);
+        let members = layout.members().iter().filter(stays);
+        let members = members.map(|member| (member.id, member.clone())).collect();
+        Draft { survey, members, previous: layout.clone(), named: BTreeSet::new() }
+    }
+
+    fn grant(&mut self, wishes: &Wishes) -> Result<(), Refusal> {
+        for (old, new) in &wishes.replace {
+            self.replace(old, new)?;
+        }
+        for name in &wishes.leave {
+            let leaver = self.goes(name)?;
+            self.members.remove(&leaver.id);
+        }
+        for name in &wishes.join {
+            let joiner = self.comes(name)?;
+            self.members.entry(joiner.id).or_insert_with(|| invited(joiner));
+        }
+        let (mut weights, mut zones) = (BTreeMap::new(), BTreeMap::new());
+        for (name, weight) in &wishes.weights {
+            let member = self.stays(name)?;
+            member.weight = *weight;
+            if weights.insert(member.id, weight).is_some_and(|earlier| earlier != weight) {
+                return Err(Refusal::Twice { name: name.clone() });
+            }
+        }
+        for (name, zone) in &wishes.zones {
+            let member = self.stays(name)?;
+            member.zone = zone.clone();
+            if zones.insert(member.id, zone).is_some_and(|earlier| earlier != zone) {
+                return Err(Refusal::Twice { name: name.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// The heir has the zone and the weight of the old node, unless its invitation named others.
+    fn replace(&mut self, old: &str, new: &str) -> Result<(), Refusal> {
+        let (old, new) = (self.goes(old)?, self.comes(new)?);
+        let former = match (self.previous.member(old.id), self.members.contains_key(&new.id)) {
+            (Some(former), false) => former.clone(),
+            (None, true) => return Ok(()),
+            (Some(_), true) => return Err(Refusal::Placed { name: new.name.clone() }),
+            (None, false) => {
+                return Err(Refusal::NothingToInherit {
+                    old: old.name.clone(),
+                    new: new.name.clone(),
+                });
+            }
+        };
+        let mut heir = invited(new);
+        if heir.zone == Zone::default() {
+            heir.zone = former.zone;
+        }
+        if heir.weight == Weight::default() {
+            heir.weight = former.weight;
+        }
+        self.members.remove(&old.id);
+        self.members.insert(new.id, heir);
+        if let Some(previous) = self.previous.with_heir(old.id, new.id) {
+            self.previous = previous;
+        }
+        Ok(())
+    }
+
+    fn goes(&mut self, name: &str) -> Result<&'a ClusterMember, Refusal> {
+        let survey = self.survey;
+        let member = survey.named(name, |node| survey.is_placed(node))?;
+        match Role::of(&survey.cluster, member) {
+            Role::Door if survey.cluster.places(member.id) => Err(Refusal::Busy),
+            Role::Door => Err(Refusal::Door { name: member.name.clone() }),
+            _ => self.once(member),
+        }
+    }
+
+    fn comes(&mut self, name: &str) -> Result<&'a ClusterMember, Refusal> {
+        let survey = self.survey;
+        let member = survey.named(name, |node| !survey.is_placed(node) && !survey.is_gone(node))?;
+        match member.state {
+            MemberState::Member => self.once(member),
+            _ => Err(Refusal::Gone { name: member.name.clone() }),
+        }
+    }
+
+    fn once(&mut self, member: &'a ClusterMember) -> Result<&'a ClusterMember, Refusal> {
+        match self.named.insert(member.id) {
+            true => Ok(member),
+            false => Err(Refusal::Twice { name: member.name.clone() }),
+        }
+    }
+
+    fn stays(&mut self, name: &str) -> Result<&mut Member, Refusal> {
+        let member = self.survey.named(name, |node| self.members.contains_key(&node))?;
+        let name = member.name.clone();
+        self.members.get_mut(&member.id).ok_or(match member.state {
+            _ if self.named.contains(&member.id) => Refusal::Twice { name },
+            MemberState::Member => Refusal::NotPlaced { name },
+            _ => Refusal::Gone { name },
+        })
+    }
+}
+
+/// A node with the zone and the weight of its invitation.
+fn invited(member: &ClusterMember) -> Member {
+    let zone = member.zone.parse().unwrap_or_default();
+    Member { id: member.id, zone, weight: Weight::new(member.weight).unwrap_or_default() }
+}
+
+/// Everybody whom the change would wait for is there, and nobody leaves while large values may be below full redundancy.
+fn check_nodes(
+    survey: &Survey,
+    target: &Layout,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> Result<(), Refusal> {
+    let those = |is_one: &dyn Fn(&ClusterMember) -> bool, refusal: fn(Vec<String>) -> Refusal| {
+        let members = survey.cluster.members.iter().filter(|member| !is_lost(member.id));
+        let names = survey.names(members.filter(|member| is_one(member)).map(|member| member.id));
+        if names.is_empty() { Ok(()) } else { Err(refusal(names)) }
+    };
+    let is_leaving = |member: &ClusterMember| member.state == MemberState::Leaving;
+    let is_needed = |member: &ClusterMember| {
+        survey.is_placed(member.id) || target.member(member.id).is_some() || is_leaving(member)
+    };
+    let answers = |member: &ClusterMember| member.up && survey.loads.contains_key(&member.id);
+    those(&|member| is_needed(member) && !answers(member), |names| Refusal::Down { names })?;
+    those(&|member| !member.can_change, |names| Refusal::OldRelease { names })?;
+    let mut placed = survey.cluster.layout.members().iter();
+    if !placed.any(|member| !is_lost(member.id) && target.member(member.id).is_none()) {
+        return Ok(());
+    }
+    those(&is_leaving, |names| Refusal::StillLeaving { names })?;
+    let has_work = |member: &ClusterMember| {
+        let load = survey.loads.get(&member.id).copied().unwrap_or_default();
+        match (load.large, member.duty.as_ref().and_then(|duty| duty.fragments)) {
+            (Some(large), _) => !large.is_safe() && survey.has_large_values(),
+            // An older release counts fragments that are merely out of place, too.
+            (None, Some(fragments)) => fragments.to_move > 0,
+            (None, None) => load.fragments > 0,
+        }
+    };
+    those(&has_work, |names| Refusal::FragmentsLack { names })
+}
+
+/// No bucket is left with fewer nodes than it asks for.
+///
+/// Three copies are the default and no wish, and clusters of one and two nodes live with fewer. Where the nodes are lost already, a
+/// refusal would bring no copy back.
+fn check_buckets(
+    survey: &Survey,
+    target: &Layout,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> Result<(), Refusal> {
+    let (before, nodes) = (survey.cluster.layout.members(), target.members().len());
+    let alive = before.iter().filter(|member| !is_lost(member.id)).count();
+    for (bucket, settings) in survey.buckets.iter().filter(|_| nodes < before.len()) {
+        let class = target.classes().find(|class| class.id() == settings.class);
+        let n =
+            class.filter(|class| class.id() != ClassId(0) && nodes < alive).map(|class| class.n());
+        for (setting, needed) in [("n", n), ("r", settings.r), ("w", settings.w)] {
+            if let Some(needed) = needed.filter(|needed| usize::from(*needed) > nodes) {
+                return Err(Refusal::TooFew { bucket: bucket.clone(), setting, needed, nodes });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A node gets all that is new to it before it drops anything. A tenth more is for its index and for what is written meanwhile.
+fn check_room(cost: &Cost) -> Result<(), Refusal> {
+    for node in &cost.nodes {
+        let needed_bytes = node.incoming_bytes + node.incoming_bytes / 10;
+        let is_given = needed_bytes > 0 || node.partitions.after > node.partitions.before;
+        if let Some(free_bytes) = node.free_bytes.filter(|free| is_given && *free <= needed_bytes) {
+            return Err(Refusal::NoRoom { name: node.name.clone(), needed_bytes, free_bytes });
+        }
+    }
+    Ok(())
+}
+
+fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
+    let (before, nodes) = (&survey.cluster.layout, target.members().len());
+    let mut warnings = Vec::new();
+    if nodes < before.members().len() {
+        warnings.extend(match nodes {
+            1 => Some("one node holds the only copy of everything".to_owned()),
+            2 => Some(
+                "of two nodes each is needed for a quorum, and if one is lost the other goes on only by kv cluster lost --anew"
+                    .to_owned(),
+            ),
+            _ => None,
+        });
+    }
+    warnings.extend(zone_warnings(survey, target));
+    for node in &cost.nodes {
+        if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
+            warnings.push(format!("{} gets more than half of what is free on its disk", node.name));
+        }
+    }
+    warnings
+}
+
+/// Nothing for a cluster that has never named a zone.
+fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
+    let zones = |layout: &Layout| -> BTreeSet<Zone> {
+        layout.members().iter().map(|member| member.zone.clone()).collect()
+    };
+    let (before, after) = (zones(&survey.cluster.layout), zones(target));
+    let most = target.classes().map(|class| usize::from(class.n())).max().unwrap_or(0);
+    let copies = most.min(target.members().len());
+    let mut warnings = Vec::new();
+    if before.len().max(after.len()) > 1 && after.len() < copies {
+        warnings.push(format!(
+            "{copies} copies cannot be kept apart in {}: the loss of one zone takes several",
+            units::plural(after.len() as u64, "zone")
+        ));
+    }
+    if after.contains(&Zone::default()) && !before.contains(&Zone::default()) {
+        let unzoned = target.members().iter().filter(|member| member.zone == Zone::default());
+        let names = survey.names(unzoned.map(|member| member.id)).join(", ");
+        warnings.push(format!(
+            "no zone was named for {names}, so it counts as one of its own: give --zone"
+        ));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use kvorum_protocol::message::{
+        BucketSettings, ChangePhase, FragmentsLeft, LargeValueStatus, MemberState,
+    };
+    use kvorum_ring::{ClassId, Layout, NodeId};
+
+    use super::{Plan, Wishes, id_of, plan};
+    use crate::state::refusal::Refusal;
+    use crate::state::sample::{GIB, member, names, survey, with_zones};
+    use crate::state::survey::Survey;
+
+    fn join(nodes: &[&str]) -> Wishes {
+        Wishes { join: names(nodes), ..Wishes::default() }
+    }
+
+    fn leave(nodes: &[&str]) -> Wishes {
+        Wishes { leave: names(nodes), ..Wishes::default() }
+    }
+
+    fn replace(old: &str, new: &str) -> Wishes {
+        Wishes { replace: vec![(old.to_owned(), new.to_owned())], ..Wishes::default() }
+    }
+
+    fn planned(survey: &Survey, wishes: &Wishes) -> Plan {
+        plan(survey, wishes, &BTreeSet::new()).expect("it can end").expect("a change")
+    }
+
+    fn refused(survey: &Survey, wishes: &Wishes) -> Refusal {
+        plan(survey, wishes, &BTreeSet::new()).expect_err("it cannot end")
+    }
+
+    fn owned(layout: &Layout, node: u128) -> Vec<u32> {
+        layout.owned_by(NodeId(node), ClassId(0)).map(|partition| partition.0).collect()
+    }
+
+    #[test]
+    fn a_replacement_moves_the_partitions_of_the_old_node_and_no_others() {
+        for nodes in 3..=12 {
+            for zones in [&["default"][..], &["a", "b"], &["a", "b", "c"], &["a", "b", "c", "d"]] {
+                let survey = with_zones(nodes, 1, zones);
+                let (before, heir) = (&survey.cluster.layout, nodes + 1);
+                for old in 1..=nodes {
+                    let target =
+                        planned(&survey, &replace(&format!("n{old}"), &format!("n{heir}"))).target;
+                    for node in 1..=nodes {
+                        let now = if node == old { heir } else { node };
+                        assert_eq!(
+                            owned(&target, now),
+                            owned(before, node),
+                            "n{old} of {nodes}, {zones:?}"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_heir_has_the_zone_of_the_old_node_unless_another_was_named() {
+        let mut survey = with_zones(3, 1, &["a", "b", "c"]);
+        let zone = |survey: &Survey, wishes: &Wishes| {
+            planned(survey, wishes).target.member(NodeId(4)).expect("a member").zone.to_string()
+        };
+        assert_eq!(zone(&survey, &replace("n2", "n4")), "b");
+        member(&mut survey, 4).zone = "d".to_owned();
+        assert_eq!(zone(&survey, &replace("n2", "n4")), "d");
+        let zones = vec![("n4".to_owned(), "e".parse().expect("a zone"))];
+        assert_eq!(zone(&survey, &Wishes { zones, ..replace("n2", "n4") }), "e");
+    }
+
+    #[test]
+    fn a_plan_keeps_its_id_until_the_cluster_agrees_on_another_layout() {
+        let mut survey = survey(3, 2);
+        let id = |survey: &Survey, nodes| id_of(&planned(survey, &join(nodes)).target);
+        let first = id(&survey, &["n4", "n5"]);
+        survey.loads.values_mut().for_each(|load| load.record_bytes += 1);
+        assert_eq!(id(&survey, &["n5", "n4"]), first);
+        assert_ne!(id(&survey, &["n4"]), first);
+        survey.cluster.next_version += 1;
+        assert_ne!(id(&survey, &["n4", "n5"]), first);
+    }
+
+    #[test]
+    fn what_is_committed_can_be_wished_again_and_anything_else_has_to_wait() {
+        let mut survey = survey(3, 2);
+        let is_met =
+            |survey: &Survey, wishes| matches!(plan(survey, &wishes, &BTreeSet::new()), Ok(None));
+        assert!(is_met(&survey, join(&["n1"])) && is_met(&survey, Wishes::default()));
+        survey.cluster.other = Some(planned(&survey, &replace("n1", "n4")).target);
+        survey.cluster.phase = ChangePhase::Copying;
+        assert!(is_met(&survey, replace("n1", "n4")) && is_met(&survey, leave(&["n1"])));
+        assert_eq!(refused(&survey, &join(&["n5"])), Refusal::Busy);
+    }
+
+    #[test]
+    fn wishes_that_make_no_sense_are_refused() {
+        let mut survey = survey(3, 2);
+        let name = |name: &str| name.to_owned();
+        assert_eq!(refused(&survey, &join(&["n9"])), Refusal::Unknown { name: name("n9") });
+        assert_eq!(refused(&survey, &leave(&["n4"])), Refusal::Door { name: name("n4") });
+        assert_eq!(refused(&survey, &replace("n1", "n2")), Refusal::Placed { name: name("n2") });
+        assert_eq!(refused(&survey, &replace("n1", "n1")), Refusal::Twice { name: name("n1") });
+        let weights =
+            [1, 2].map(|it| (name("n1"), kvorum_ring::Weight::new(it).expect("a weight")));
+        let zones = ["a", "b"].map(|it| (name("n1"), it.parse().expect("a zone")));
+        for twice in [
+            Wishes { weights: weights.into(), ..Wishes::default() },
+            Wishes { zones: zones.into(), ..Wishes::default() },
+        ] {
+            assert_eq!(refused(&survey, &twice), Refusal::Twice { name: name("n1") });
+        }
+        assert_eq!(refused(&survey, &leave(&["n1", "n2", "n3"])), Refusal::NobodyLeft);
+        member(&mut survey, 5).name = name("n4");
+        assert!(matches!(refused(&survey, &join(&["n4"])), Refusal::Ambiguous { .. }));
+        member(&mut survey, 4).state = MemberState::Gone;
+        assert!(planned(&survey, &join(&["n4"])).target.member(NodeId(5)).is_some());
+        let by_id = join(&[&NodeId(4).to_string()]);
+        assert_eq!(refused(&survey, &by_id), Refusal::Gone { name: name("n4") });
+    }
+
+    #[test]
+    fn a_member_that_is_down_holds_up_every_change_until_it_is_named_lost() {
+        let mut survey = survey(3, 2);
+        survey.loads.remove(&NodeId(5));
+        planned(&survey, &join(&["n4"]));
+        survey.loads.remove(&NodeId(2));
+        assert_eq!(refused(&survey, &replace("n2", "n4")), Refusal::Down { names: names(&["n2"]) });
+        let before = plan(&survey, &replace("n2", "n4"), &[NodeId(2)].into()).expect("a plan");
+        member(&mut survey, 2).state = MemberState::Gone;
+        assert_eq!(before.expect("a change").target, planned(&survey, &replace("n2", "n4")).target);
+        assert_eq!(planned(&survey, &Wishes::default()).target.members().len(), 2);
+    }
+
+    #[test]
+    fn an_old_release_and_a_small_disk_are_named() {
+        let mut survey = survey(3, 1);
+        let mut free = |bytes| {
+            survey.loads.get_mut(&NodeId(4)).expect("a load").free_bytes = Some(bytes);
+            plan(&survey, &join(&["n4"]), &BTreeSet::new())
+        };
+        assert!(matches!(free(31 * GIB), Err(Refusal::NoRoom { name, .. }) if name == "n4"));
+        assert_eq!(free(40 * GIB).expect("room").expect("a change").warnings.len(), 1);
+        member(&mut survey, 3).can_change = false;
+        assert_eq!(refused(&survey, &join(&["n4"])), Refusal::OldRelease { names: names(&["n3"]) });
+    }
+
+    #[test]
+    fn a_bucket_keeps_the_nodes_that_it_asks_for() {
+        let mut survey = survey(3, 0);
+        assert!(planned(&survey, &leave(&["n1"])).warnings[0].contains("two nodes"));
+        let strict = BucketSettings { w: Some(3), ..BucketSettings::default() };
+        survey.buckets.insert("orders".parse().expect("a name"), strict);
+        let refusal = refused(&survey, &leave(&["n1"]));
+        assert!(matches!(refusal, Refusal::TooFew { setting: "w", needed: 3, nodes: 2, .. }));
+    }
+
+    #[test]
+    fn nobody_leaves_while_large_values_lack_fragments_but_others_may_join() {
+        let mut survey = survey(4, 2);
+        let duty = member(&mut survey, 2).duty.as_mut().expect("a duty");
+        duty.fragments = Some(FragmentsLeft { held: 9, to_move: 1 });
+        assert_eq!(
+            refused(&survey, &leave(&["n1"])),
+            Refusal::FragmentsLack { names: names(&["n2"]) }
+        );
+        let load = survey.loads.get_mut(&NodeId(2)).expect("a load");
+        (load.fragments, load.large) = (9, Some(LargeValueStatus::default()));
+        planned(&survey, &leave(&["n1"]));
+        let load = survey.loads.get_mut(&NodeId(2)).expect("a load");
+        load.large = Some(LargeValueStatus { unchecked: 1, ..LargeValueStatus::default() });
+        assert!(matches!(refused(&survey, &leave(&["n1"])), Refusal::FragmentsLack { .. }));
+        member(&mut survey, 6).state = MemberState::Leaving;
+        assert_eq!(
+            refused(&survey, &leave(&["n1"])),
+            Refusal::StillLeaving { names: names(&["n6"]) }
+        );
+        planned(&survey, &join(&["n5"]));
+    }
+
+    #[test]
+    fn zones_that_cannot_be_kept_apart_are_said() {
+        assert!(planned(&survey(4, 0), &leave(&["n3"])).warnings.is_empty());
+        let survey = with_zones(4, 1, &["a", "b", "c"]);
+        assert!(planned(&survey, &leave(&["n1"])).warnings.is_empty());
+        assert!(planned(&survey, &leave(&["n3"])).warnings[0].contains("apart in 2 zones"));
+        assert!(planned(&survey, &join(&["n5"])).warnings[0].contains("no zone was named for n5"));
+    }
+}

@@ -1,0 +1,278 @@
+//! `kv cluster status [--wait]`: the members, how far a change is, whom it waits for, and where clients find the cluster.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kvorum_client::Client;
+use kvorum_client::admin::Cluster;
+use kvorum_protocol::message::{ChangePhase, TaskKind, TaskState, TasksAsk};
+use kvorum_ring::NodeId;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::LOOK_EVERY;
+use super::commit::arrow;
+use crate::connect::{Environment, Origin, connect, find, together};
+use crate::state::progress::{Moves, NodeProgress, Progress, Role, Wait};
+use crate::state::survey::{is_gone, members};
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Align, Output, Step, Style, Table, units};
+
+/// How long a node may take to tell its time left, which can be done without.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// How often progress is printed where there is no terminal.
+const SAID_EVERY: Duration = Duration::from_secs(30);
+
+/// Looks become rarer up to this pause, because each has every node asked.
+const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(2);
+
+/// The steps of the bar.
+const PARTS: u64 = 1_000;
+
+pub(super) async fn run(
+    waits: bool,
+    connection: &ConnectionArguments,
+    output: Output,
+) -> Outcome<ExitCode> {
+    let client = connect(connection, output).await?;
+    let progress = if waits { wait(&client, output).await? } else { look(&client).await? };
+    match output.is_json() {
+        true => output.json(&document(&client, &progress))?,
+        false => output.line(&lines(&client, &progress, connection, output.style()).join("\n"))?,
+    }
+    Ok(ExitCode::Success)
+}
+
+async fn look(client: &Client) -> Outcome<Progress> {
+    let cluster = members(client).await?;
+    let moves = moves(client, &cluster).await;
+    Ok(Progress::of(cluster, &moves))
+}
+
+/// What the nodes that have work say of it.
+async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
+    let working = cluster.members.iter().filter(|member| {
+        let has_fragments = |left: kvorum_protocol::message::FragmentsLeft| left.to_move > 0;
+        member
+            .duty
+            .as_ref()
+            .is_some_and(|duty| !duty.done || duty.fragments.is_some_and(has_fragments))
+    });
+    let is_resting = cluster.phase == ChangePhase::Resting;
+    let asking = working.map(|member| {
+        let (client, node) = (client.clone(), member.id);
+        async move {
+            let ask = TasksAsk { kinds: Vec::new(), paused: None };
+            let tasks = timeout(PATIENCE, client.tasks_of(node, ask)).await.ok()?.ok()?.tasks;
+            let counts =
+                |kind| kind == TaskKind::Moves || (is_resting && kind == TaskKind::Mendings);
+            let tasks = || tasks.iter().filter(|task| counts(task.kind));
+            let left = tasks().filter_map(|task| task.left_ms).max().map(Duration::from_millis);
+            Some((
+                node,
+                Moves { is_paused: tasks().any(|task| task.state == TaskState::Paused), left },
+            ))
+        }
+    });
+    together(asking).await.into_iter().flatten().collect()
+}
+
+/// Follows a change to its end, through whichever node answers.
+///
+/// # Errors
+/// The first look fails, or a later one is refused. An outage is waited out.
+pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
+    let mut progress = look(client).await?;
+    let mut watch = Watch {
+        output,
+        step: None,
+        headline: String::new(),
+        advice: Vec::new(),
+        said: Instant::now(),
+    };
+    let begun = Instant::now();
+    while !progress.is_settled() {
+        watch.show(&progress);
+        progress = loop {
+            sleep((begun.elapsed() / 20).clamp(LOOK_EVERY, LOOK_AT_LEAST_EVERY)).await;
+            match look(client).await {
+                Ok(later) if later.cluster.epoch >= progress.cluster.epoch => break later,
+                // That node lags behind.
+                Ok(_) => {}
+                Err(failure) if failure.code() == ExitCode::Refused => return Err(failure),
+                Err(_) => watch.advise(vec!["no node tells how far it is; asking on".to_owned()]),
+            }
+        };
+    }
+    Ok(progress)
+}
+
+/// What is shown while waiting: a live line on a terminal, else a line now and then. Nothing with `--json`.
+struct Watch {
+    output: Output,
+    step: Option<Step>,
+    headline: String,
+    advice: Vec<String>,
+    said: Instant,
+}
+
+impl Watch {
+    fn show(&mut self, progress: &Progress) {
+        self.advise(progress.advice());
+        let headline = progress.headline();
+        let working =
+            progress.nodes.iter().filter(|node| node.wait.is_some() && !node.work().is_empty());
+        let slowest = working.max_by_key(|node| (node.wait != Some(Wait::Silent), node.left));
+        let work = slowest
+            .map(|node| format!("{}: {}", node.member.name, node.work()))
+            .unwrap_or_default();
+        let is_new = headline != self.headline;
+        if self.output.is_watched() {
+            if is_new {
+                self.step = None;
+            }
+            let step =
+                self.step.get_or_insert_with(|| Step::measured(self.output, &headline, PARTS));
+            step.reach_saying((progress.part_done() * PARTS as f64) as u64, work);
+        } else if !self.output.is_json() && (is_new || self.said.elapsed() >= SAID_EVERY) {
+            self.output.remark(format!("{headline}  {work}").trim_end());
+            self.said = Instant::now();
+        }
+        self.headline = headline;
+    }
+
+    /// Says what was not said the last time.
+    fn advise(&mut self, advice: Vec<String>) {
+        for line in
+            advice.iter().filter(|line| !self.advice.contains(line) && !self.output.is_json())
+        {
+            self.step = None;
+            self.output.remark(&self.output.remark_style().warn(line));
+        }
+        self.advice = advice;
+    }
+}
+
+/// The nodes that stay, as `--endpoint` and the config file take them.
+fn endpoints(progress: &Progress) -> Vec<String> {
+    let stays =
+        |node: &&NodeProgress| matches!(node.role, Role::Owner | Role::Joining | Role::Door);
+    let members = progress.nodes.iter().filter(stays).map(|node| &node.member);
+    members.map(|member| format!("{}@{}", member.id, member.client_address)).collect()
+}
+
+pub(super) fn lines(
+    client: &Client,
+    progress: &Progress,
+    connection: &ConnectionArguments,
+    style: Style,
+) -> Vec<String> {
+    let mut lines = vec![format!(
+        "cluster {}  {}",
+        style.name(&client.topology().cluster),
+        progress.headline()
+    )];
+    lines.extend(table(progress, style).lines(style));
+    lines.extend(progress.advice().iter().map(|advice| style.warn(advice)));
+    let removed = progress.removed();
+    if !removed.is_empty() {
+        lines.push(format!("removed, and may be switched off: {}", removed.join(", ")));
+    }
+    lines.extend(stale_endpoints(progress, connection).map(|remark| style.warn(&remark)));
+    lines.push(format!("endpoints = {:?}", endpoints(progress)));
+    lines
+}
+
+/// A remark if the configured endpoints name nodes that go or have gone.
+fn stale_endpoints(progress: &Progress, connection: &ConnectionArguments) -> Option<String> {
+    let found = find(connection, &Environment::read())
+        .ok()
+        .filter(|found| found.origin != Origin::Options)?;
+    let goes = |node: &NodeId| {
+        matches!(progress.role(*node), Some(Role::Leaving | Role::Lost | Role::Removed))
+    };
+    let stale = found.named.iter().filter_map(|endpoint| endpoint.node).filter(goes);
+    let name = |node: NodeId| {
+        let name = progress.cluster.name_of(node);
+        let is_reused = progress.role(node) == Some(Role::Removed) && progress.is_in_use(&name);
+        if is_reused { format!("the former {name}") } else { name }
+    };
+    let mut names: Vec<String> = stale.map(name).collect();
+    names.sort();
+    let advice = match found.origin {
+        Origin::ConfigFile(_) if found.members.as_ref().is_some_and(|file| file.is_saved()) => {
+            "kv remembers the other members. Give new clients these:"
+        }
+        _ => "give it, and other clients, these:",
+    };
+    (!names.is_empty())
+        .then(|| format!("{} still names {}; {advice}", found.origin, names.join(", ")))
+}
+
+fn table(progress: &Progress, style: Style) -> Table {
+    let mut table = Table::new(&[
+        ("node", Align::Left),
+        ("role", Align::Left),
+        ("state", Align::Left),
+        ("zone", Align::Left),
+        ("weight", Align::Right),
+        ("partitions", Align::Right),
+        ("to do", Align::Left),
+    ]);
+    for node in progress.nodes.iter().filter(|node| node.role != Role::Removed) {
+        let (zone, weight) = place(progress, node);
+        table.row(vec![
+            style.name(&node.member.name),
+            node.role.name().to_owned(),
+            match node.member.up {
+                _ if is_gone(&node.member) => style.dim("-"),
+                true => style.good("up"),
+                false => style.bad("down"),
+            },
+            zone,
+            weight.to_string(),
+            arrow(units::count(node.partitions.before), units::count(node.partitions.after)),
+            node.work(),
+        ]);
+    }
+    table
+}
+
+/// The zone and the weight that a node has at the end of the change.
+fn place(progress: &Progress, NodeProgress { member, .. }: &NodeProgress) -> (String, u16) {
+    let (before, after) = progress.cluster.course();
+    match after.member(member.id).or(before.member(member.id)) {
+        Some(placed) => (placed.zone.to_string(), placed.weight.get()),
+        None => (member.zone.clone(), member.weight),
+    }
+}
+
+pub(crate) fn document(client: &Client, progress: &Progress) -> Value {
+    let node = |node: &NodeProgress| {
+        let ((zone, weight), member) = (place(progress, node), &node.member);
+        let duty = member.duty.as_ref().map(|duty| {
+            json!({
+                "done": duty.done, "partitions_done": duty.partitions_done, "partitions": duty.partitions,
+                "records": duty.records, "bytes": duty.bytes, "left_ms": node.left.map(|left| left.as_millis() as u64),
+                "fragments_held": duty.fragments.map(|left| left.held),
+                "fragments_to_move": duty.fragments.map(|left| left.to_move),
+            })
+        });
+        json!({
+            "name": member.name, "id": member.id.to_string(), "role": node.role.name(), "up": member.up,
+            "zone": zone, "weight": weight, "clients": member.client_address, "can_change": member.can_change,
+            "partitions": node.partitions, "waited_for": node.wait.map(Wait::name), "duty": duty,
+        })
+    };
+    let cluster = &progress.cluster;
+    json!({
+        "cluster": client.topology().cluster, "epoch": cluster.epoch, "lineage": cluster.lineage,
+        "phase": progress.phase(), "settled": progress.is_settled(), "layout": cluster.layout.name().to_string(),
+        "target": cluster.target().map(|target| target.name().to_string()),
+        "nodes": progress.nodes.iter().map(node).collect::<Vec<_>>(), "advice": progress.advice(),
+        "removed": progress.removed(), "endpoints": endpoints(progress),
+    })
+}

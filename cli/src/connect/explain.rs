@@ -1,0 +1,393 @@
+//! Turns errors of the client library into failures: an exit code, a sentence and advice. Advice is often a command, quoted for a shell.
+//!
+//! Also asks several nodes at once, and says which did not answer.
+
+use std::ffi::OsString;
+use std::future::Future;
+use std::os::unix::ffi::OsStringExt;
+
+use kvorum_client::large::explain_read;
+use kvorum_client::{Client, ErrorKind, OperationError, Topology};
+use kvorum_protocol::OperationId;
+use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerFailure, RequestError};
+use kvorum_ring::NodeId;
+
+use crate::connect::together;
+use crate::state::health;
+use crate::terminal::encoding::quoted;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome, without_secrets};
+use crate::terminal::output::units;
+
+/// The advice when a node rejects the client's credentials.
+pub(crate) const CREDENTIALS_ADVICE: &str = "Show a valid access token (--token-file, KVORUM_TOKEN) or the operator's certificate (--config).";
+
+/// The exit code of a class of errors.
+pub(crate) fn code_of(class: ErrorClass) -> ExitCode {
+    match class {
+        ErrorClass::NotFound => ExitCode::NotFound,
+        ErrorClass::Usage => ExitCode::Usage,
+        ErrorClass::Unavailable => ExitCode::Unavailable,
+        ErrorClass::Conflict => ExitCode::Conflict,
+        ErrorClass::Refused => ExitCode::Refused,
+        ErrorClass::Unknown => ExitCode::Unknown,
+        ErrorClass::Damaged => ExitCode::Damaged,
+    }
+}
+
+/// The failure of an operation that may change something. `doing` completes "cannot ..".
+pub(crate) fn operation(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
+    failure(doing, "; nothing was applied", error, topology)
+}
+
+/// The failure of a read. `doing` completes "cannot ..".
+pub(crate) fn read(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
+    failure(doing, "", error, topology)
+}
+
+/// The failure to read the bytes of a large value.
+pub(crate) fn large_read(error: &OperationError, topology: &Topology) -> Failure {
+    let failure = Failure::new(code_of(error.class()), explain_read(error, topology));
+    let failure = match failure.code() {
+        ExitCode::Damaged => failure.advise("Put the value again, or delete the key."),
+        _ => failure,
+    };
+    with_details(failure, error)
+}
+
+/// `unchanged` ends the message when the cluster was unavailable.
+fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topology) -> Failure {
+    let code = match &error.kind {
+        ErrorKind::Answered { error: RequestError::SessionUnmet { .. }, .. } => {
+            ExitCode::SessionUnmet
+        }
+        _ => code_of(error.class()),
+    };
+    let message = match code {
+        ExitCode::Unknown if error.retried => {
+            format!("{doing}: {error}; what an earlier attempt did is not known")
+        }
+        ExitCode::Unknown => format!("{doing}: {error}"),
+        ExitCode::Unavailable => format!("cannot {doing}: {error}{unchanged}"),
+        // The client library's own words are for programs.
+        _ if is_large(error) => format!("cannot {doing}: it holds a value above 1 MiB"),
+        _ => format!("cannot {doing}: {error}"),
+    };
+    let mut causes: Vec<String> = owner_failures(error)
+        .iter()
+        .map(|cause| format!("{}: {}", topology.name_of(cause.node), cause.cause))
+        .collect();
+    // A holder of several fragments fails once for each.
+    causes.sort();
+    causes.dedup();
+    causes.extend(too_few_members(error, topology));
+    with_details(causes.into_iter().fold(Failure::new(code, message), Failure::advise), error)
+}
+
+/// The advice when a quorum is larger than the cluster. No node is at fault then, and waiting does not help.
+fn too_few_members(error: &OperationError, topology: &Topology) -> Option<String> {
+    let ErrorKind::Answered { error: RequestError::Unavailable { needed, causes, .. }, .. } =
+        &error.kind
+    else {
+        return None;
+    };
+    let members = topology.layout.members().len();
+    (causes.is_empty() && usize::from(*needed) > members).then(|| {
+        let nodes = units::plural(members as u64, "node");
+        format!("The quorum is {needed}, but the cluster has {nodes}. Add nodes, or lower -r or -w, here or with kv bucket set.")
+    })
+}
+
+/// Adds the fields of `--json`, the endpoints that could not be reached, and advice.
+fn with_details(failure: Failure, error: &OperationError) -> Failure {
+    let mut failure =
+        failure.detail("operation", error.operation.to_string()).detail("attempts", error.attempts);
+    if let ErrorKind::NoNode(causes) = &error.kind {
+        for (endpoint, cause) in causes.iter().take(5) {
+            failure = failure.advise(format!("{endpoint}: {cause}"));
+        }
+    }
+    match advice(error) {
+        Some(advice) => failure.advise(advice),
+        None => failure,
+    }
+}
+
+/// The failure of a write, with the command that repeats it under the same operation id when its outcome is in doubt.
+pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
+    let failure = operation(doing, error, topology);
+    if failure.code() != ExitCode::Unknown {
+        return failure;
+    }
+    let command = retry_command(std::env::args_os().skip(1), error.operation);
+    let operation = error.operation;
+    let failure = failure
+        .advise(format!("operation {operation}: repeated under this id, it takes effect once:"));
+    // Without its secrets the command would write something else.
+    match without_secrets(command.clone()) == command {
+        true => failure.detail("retry", command.as_str()).advise(format!("  {command}")),
+        false => failure.advise(format!("  the same command with --operation {operation} --retry")),
+    }
+}
+
+/// Whether a key could not be read because it holds a large value, which the command has no use for.
+fn is_large(error: &OperationError) -> bool {
+    matches!(&error.kind, ErrorKind::Answered { error: RequestError::LargeValue, .. })
+}
+
+fn owner_failures(error: &OperationError) -> &[OwnerFailure] {
+    match &error.kind {
+        ErrorKind::Answered {
+            error:
+                RequestError::Unavailable { causes, .. }
+                | RequestError::AppliedBelowW { causes, .. }
+                | RequestError::SessionUnmet { causes, .. },
+            ..
+        } => causes,
+        _ => &[],
+    }
+}
+
+fn advice(error: &OperationError) -> Option<&'static str> {
+    let error = match &error.kind {
+        ErrorKind::Answered { error, .. } => error,
+        ErrorKind::UnexpectedAnswer { .. } => {
+            return Some(
+                "Is this a bucket of another merge rule? kv bucket show BUCKET tells its rule.",
+            );
+        }
+        _ => return None,
+    };
+    match error.of_attempt() {
+        RequestError::InvalidArgument { argument: ArgumentKind::Rule } => Some(
+            "kv bucket show BUCKET tells its rule: kv put is for siblings, and up to 1 MiB for lossy-lww; and there is kv counter, set, register, map.",
+        ),
+        RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest } => {
+            Some("That node is of an older version, which cannot do this yet: update all nodes.")
+        }
+        RequestError::InvalidArgument { argument: ArgumentKind::Copies } => {
+            Some("kv bucket ls tells n, which cannot be changed: put it into another bucket.")
+        }
+        RequestError::ClockSkew { .. } => {
+            Some("Set that node's clock right, or ask another owner.")
+        }
+        RequestError::SessionUnmet { .. } => Some(
+            "Try again when they are back, or begin a new session: --session with another file.",
+        ),
+        RequestError::BadContext { .. } | RequestError::TooManySiblings => {
+            Some("Read the key again (kv get KEY --all --json) and put with that context.")
+        }
+        RequestError::NoSuchBucket => {
+            Some("kv bucket ls shows the buckets; kv bucket create NAME makes one.")
+        }
+        RequestError::BucketExists => Some("kv bucket set changes its settings."),
+        RequestError::Uncovered { .. } => {
+            Some("kv status shows what is up. kv ls --partial lists what can be reached.")
+        }
+        RequestError::Unavailable { .. } => Some("kv status shows what is up."),
+        RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
+        RequestError::Forbidden { .. } => Some(
+            "kv auth ls shows the operator what each token may do; rights are fixed when it is made.",
+        ),
+        RequestError::NoSuchToken => Some("kv auth ls shows the tokens."),
+        RequestError::LargeValue => Some("kv get KEY --file FILE reads it."),
+        RequestError::Replaced => Some("What came before is not all of it. Read it again."),
+        RequestError::NoSuchUpload => Some("kv uploads ls shows those that are open."),
+        RequestError::PartsMissing { .. } => {
+            Some("Nodes have lost them meanwhile. Put the value again.")
+        }
+        RequestError::DiskFull => Some(
+            "kv status names the nodes that lack space or inodes. Delete something, or give them more room.",
+        ),
+        RequestError::MemoryFull => Some(
+            "Keys that exist can still be written. Raise store.index_mib, add nodes, or delete keys; kv status shows the memory.",
+        ),
+        _ => None,
+    }
+}
+
+/// The command line of this process with the operation's id, quoted for a shell.
+fn retry_command(arguments: impl Iterator<Item = OsString>, operation: OperationId) -> String {
+    let (mut words, mut behind) = (vec!["kv".to_owned()], Vec::new());
+    let mut skip = false;
+    for argument in arguments.map(OsString::into_vec) {
+        let is_id = argument == b"--operation";
+        let is_ours = is_id || argument == b"--retry" || argument.starts_with(b"--operation=");
+        if !behind.is_empty() || argument == b"--" && !skip {
+            // After -- there are no options.
+            behind.push(quoted(&argument));
+        } else if !skip && !is_ours {
+            words.push(quoted(&argument));
+        }
+        skip = is_id && !skip;
+    }
+    words.extend(["--operation".to_owned(), operation.to_string(), "--retry".to_owned()]);
+    words.extend(behind);
+    words.join(" ")
+}
+
+/// A node and its answer.
+pub(crate) struct Told<T> {
+    /// Its name.
+    pub(crate) name: String,
+    /// Its id.
+    pub(crate) id: NodeId,
+    /// The answer, or why there is none.
+    pub(crate) answer: Result<T, OperationError>,
+}
+
+/// The nodes to ask, in the order of their names: all that are not lost, or the one with this name or id.
+///
+/// # Errors
+/// No node has this name or id.
+pub(crate) async fn wanted(client: &Client, node: Option<&str>) -> Outcome<Vec<(NodeId, String)>> {
+    let topology = client.topology();
+    let lost = health::lost(client, &topology).await;
+    let is_meant = |name: &str, id: NodeId| match node {
+        Some(wanted) => wanted == name || wanted == id.to_string(),
+        None => !lost.contains(&id),
+    };
+    let known = topology.nodes.iter().filter(|known| is_meant(&known.name, known.id));
+    let mut nodes: Vec<(NodeId, String)> =
+        known.map(|known| (known.id, known.name.clone())).collect();
+    nodes.sort_by(|one, other| one.1.cmp(&other.1));
+    match node {
+        Some(wanted) if nodes.is_empty() => {
+            Err(Failure::usage(format!("no node of this cluster is called {wanted}")))
+        }
+        _ => Ok(nodes),
+    }
+}
+
+/// Asks all nodes at once. The answers are in their order.
+pub(crate) async fn ask_each<T, F>(
+    nodes: &[(NodeId, String)],
+    ask: impl Fn(NodeId) -> F,
+) -> Vec<Told<T>>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, OperationError>> + Send + 'static,
+{
+    let asking = nodes.iter().cloned().map(|(id, name)| {
+        let answer = ask(id);
+        async move { Told { name, id, answer: answer.await } }
+    });
+    together(asking).await
+}
+
+/// The exit code by whether all nodes answered. `doing` completes "cannot ..".
+///
+/// # Errors
+/// No node answered: the failure of the first one.
+pub(crate) fn heard<T>(told: &[Told<T>], doing: &str, topology: &Topology) -> Outcome<ExitCode> {
+    let silent = || told.iter().filter_map(|told| told.answer.as_ref().err());
+    match silent().next() {
+        None => Ok(ExitCode::Success),
+        Some(error) if silent().count() == told.len() => Err(read(doing, error, topology)),
+        Some(_) => Ok(ExitCode::SomeSilent),
+    }
+}
+
+/// Why a node did not answer, in a few words.
+pub(crate) fn why_silent(error: &OperationError) -> String {
+    match &error.kind {
+        ErrorKind::NoNode(causes) => match causes.first() {
+            Some((_, cause)) => format!("cannot be reached: {cause}"),
+            None => "cannot be reached".to_owned(),
+        },
+        _ => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+    use std::process::Command;
+
+    use kvorum_protocol::message::ErrorClass;
+    use kvorum_protocol::{Key, OperationId};
+
+    use super::{code_of, retry_command};
+    use crate::terminal::encoding::{key_argument, key_arguments, key_text, quoted};
+
+    #[test]
+    fn every_class_of_errors_has_its_exit_code() {
+        let classes = [
+            ErrorClass::NotFound,
+            ErrorClass::Usage,
+            ErrorClass::Unavailable,
+            ErrorClass::Conflict,
+            ErrorClass::Refused,
+            ErrorClass::Unknown,
+            ErrorClass::Damaged,
+        ];
+        assert_eq!(classes.map(|class| code_of(class).number()), [1, 2, 3, 4, 5, 6, 7]);
+    }
+
+    #[test]
+    fn the_retry_is_the_same_command_with_the_same_operation() {
+        let id = OperationId(0xab);
+        let line = |words: &[&str]| retry_command(words.iter().map(OsString::from), id);
+        let ending = "--operation 000000000000000000000000000000ab --retry";
+        assert_eq!(line(&["put", "a key", "it's"]), format!(r"kv put 'a key' 'it'\''s' {ending}"));
+        assert_eq!(
+            line(&["put", "k", "v", "--retry", "--operation", "cd"]),
+            format!("kv put k v {ending}")
+        );
+        assert_eq!(line(&["put", "k", "--operation=cd", "v"]), format!("kv put k v {ending}"));
+    }
+
+    #[test]
+    fn an_option_of_a_retry_stands_where_options_are_read() {
+        let words = ["put", "--", "-key", "--retry"].iter().map(OsString::from);
+        let ending = "--operation 000000000000000000000000000000ab --retry -- -key --retry";
+        assert_eq!(retry_command(words, OperationId(0xab)), format!("kv put {ending}"));
+    }
+
+    #[test]
+    fn words_are_quoted_only_where_a_shell_needs_it() {
+        assert_eq!(
+            [quoted("a/b.c"), quoted(""), quoted("a b"), quoted("$x")],
+            ["a/b.c", "''", "'a b'", "'$x'"]
+        );
+        assert_eq!([quoted("=ls"), quoted("a=b")], ["'=ls'", "a=b"], "zsh");
+    }
+
+    #[test]
+    fn printable_keys_are_shown_as_they_are_and_others_as_a_shell_reads_them() {
+        let text = |bytes: &'static [u8]| key_text(&Key::new(bytes).expect("a key"));
+        for same in ["käse", "a b", "it's", r"a\nb", "!x"] {
+            assert_eq!(text(same.as_bytes()), same);
+        }
+        assert_eq!(text("👩\u{200d}💻".as_bytes()), "👩\u{200d}💻");
+        assert_eq!(text(b"a\nb"), r"$'a\nb'");
+        assert_eq!(text("\u{feff}a\u{202e}".as_bytes()), r"$'\xef\xbb\xbfa\xe2\x80\xae'");
+        assert_eq!(text(b"\xff1'\\!\x1b\xc2\x85"), r"$'\xff1\'\\\x21\x1b\xc2\x85'");
+    }
+
+    /// Every byte but zero, alone and before digits that could be taken for a part of its escape.
+    #[test]
+    fn a_shell_reads_back_every_key_that_an_argument_can_hold() {
+        let bytes = (1..=255).flat_map(|byte| [byte, b'1', b'a', b' ']);
+        let keys: Vec<Key> =
+            bytes.clone().map(|byte| Key::new(vec![byte]).expect("a key")).collect();
+        let whole = Key::new(bytes.collect::<Vec<u8>>()).expect("a key");
+        let printed: Vec<String> = keys.iter().chain([&whole]).map(key_argument).collect();
+        let shell = Command::new("bash")
+            .args(["-c", &format!("printf '%s\\0' {}", printed.join(" "))])
+            .output()
+            .expect("bash runs");
+        let expected = keys.iter().chain([&whole]).flat_map(|key| [key.as_bytes(), &[0]].concat());
+        assert!(shell.stdout == expected.collect::<Vec<u8>>(), "{printed:?}");
+    }
+
+    #[test]
+    fn what_no_argument_can_hold_is_told_in_base64() {
+        let key = |bytes: &'static [u8]| Key::new(bytes).expect("a key");
+        let (default, shop) = ("default".parse().expect("a name"), "shop".parse().expect("a name"));
+        assert_eq!(key_argument(&key(b"a\0b")), "YQBi --base64-key");
+        assert_eq!(key_argument(&key(b"-x")), "-x", "behind --after");
+        assert_eq!(key_arguments(&key(b"-x"), &default), "LXg= --base64-key");
+        assert_eq!(key_arguments(&key(b"a b"), &shop), "'a b' --bucket shop");
+    }
+}

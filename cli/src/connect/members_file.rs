@@ -1,0 +1,142 @@
+//! The members that `kv` has seen, saved beside the config file, so that the file outlives the nodes that it lists.
+//!
+//! They are only places to try: each must show a certificate of the config's authority for its id. They count while the config lists the same
+//! endpoints as when they were saved, so a config that is pointed at another cluster starts afresh. A file that cannot be read or written is
+//! ignored.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use kvorum_client::{Endpoint, Transport};
+use kvorum_ring::limits::MAX_MEMBERS;
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+
+use crate::connect::config_file::ClientConfig;
+use crate::terminal::files::read_text;
+
+const HEADER: &str =
+    "# The members that kv has seen. It rewrites this file, which may be deleted.\n";
+
+/// The file's content. The Python client reads it, too.
+#[derive(Debug, Serialize, Deserialize)]
+struct MembersText {
+    /// The endpoints of the config file, without their schemes.
+    configured: Vec<String>,
+    /// `ID@HOST:PORT` of each member.
+    members: Vec<String>,
+}
+
+/// The file `CONFIG.members`.
+#[derive(Debug, Clone)]
+pub(crate) struct MembersFile {
+    path: PathBuf,
+    configured: Vec<Endpoint>,
+    members: Vec<Endpoint>,
+}
+
+impl MembersFile {
+    /// Reads the file of a config; `None` if the config has no authority that could verify members.
+    pub(crate) fn of(config: &ClientConfig) -> Option<MembersFile> {
+        config.identity.as_ref()?;
+        let path = fs::canonicalize(&config.path).ok().filter(|path| path.is_file())?;
+        let mut path = path.into_os_string();
+        path.push(".members");
+        Some(MembersFile::read(path.into(), config.endpoints.clone()))
+    }
+
+    fn read(path: PathBuf, configured: Vec<Endpoint>) -> MembersFile {
+        let saved =
+            read_text(&path).ok().and_then(|text| toml::from_str::<MembersText>(&text).ok());
+        let saved = saved.filter(|saved| saved.configured == texts(&configured));
+        let members = saved.iter().flat_map(|saved| &saved.members);
+        let members = members.filter_map(|text| text.parse::<Endpoint>().ok());
+        let members = members.filter(|member| member.node.is_some() && member.transport.is_none());
+        MembersFile { members: members.collect(), path, configured }
+    }
+
+    /// Whether it holds any members.
+    pub(crate) fn is_saved(&self) -> bool {
+        !self.members.is_empty()
+    }
+
+    /// The configured and the saved endpoints in the order to try them. Nodes that were no members at the last look come last.
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        let is_member = |endpoint: &Endpoint| {
+            endpoint.node.is_none()
+                || self.members.iter().any(|member| member.node == endpoint.node)
+        };
+        let (mut endpoints, former): (Vec<_>, Vec<_>) =
+            self.configured.iter().cloned().partition(is_member);
+        let transport = self.configured.first().and_then(|first| first.transport);
+        let transport = transport.filter(|transport| *transport != Transport::Plain);
+        let members = self.members.iter().map(|member| Endpoint { transport, ..member.clone() });
+        endpoints.extend(members.filter(|member| !self.configured.contains(member)));
+        endpoints.extend(former);
+        endpoints
+    }
+
+    /// Saves the members that a node has named. Unless it was found by the config file, it may be of another cluster: then the saved members
+    /// stay, and come first.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(crate) fn save(&self, seen: &[Endpoint], is_by_config: bool) -> io::Result<()> {
+        if seen.iter().any(|member| member.transport == Some(Transport::Plain)) {
+            return Ok(());
+        }
+        let saved = texts(&self.members);
+        let mut members = if is_by_config { Vec::new() } else { saved.clone() };
+        let new: Vec<String> = texts(seen).into_iter().filter(|it| !members.contains(it)).collect();
+        members.extend(new);
+        members.drain(..members.len().saturating_sub(2 * MAX_MEMBERS));
+        if members == saved {
+            return Ok(());
+        }
+        let text = toml::to_string(&MembersText { configured: texts(&self.configured), members });
+        let mut file = NamedTempFile::new_in(self.path.parent().unwrap_or(Path::new(".")))?;
+        write!(file, "{HEADER}{}", text.map_err(io::Error::other)?)?;
+        file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        file.as_file().sync_all()?;
+        file.persist(&self.path)?;
+        Ok(())
+    }
+}
+
+fn texts(endpoints: &[Endpoint]) -> Vec<String> {
+    let text = |endpoint: &Endpoint| Endpoint { transport: None, ..endpoint.clone() }.to_string();
+    endpoints.iter().map(text).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_client::{Endpoint, Transport};
+    use kvorum_ring::NodeId;
+
+    use super::MembersFile;
+
+    fn nodes(ids: &[u16]) -> Vec<Endpoint> {
+        let node =
+            |id: &u16| Endpoint { node: Some(NodeId((*id).into())), ..Endpoint::loopback(*id) };
+        ids.iter().map(node).collect()
+    }
+
+    #[test]
+    fn members_are_tried_before_former_ones_and_only_for_the_config_that_led_to_them() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let file =
+            |configured| MembersFile::read(directory.path().join("members"), nodes(configured));
+        assert_eq!(file(&[1, 2]).endpoints(), nodes(&[1, 2]));
+        file(&[1, 2]).save(&nodes(&[2, 3]), true).expect("saved");
+        assert_eq!(file(&[1, 2]).endpoints(), nodes(&[2, 3, 1]));
+        assert_eq!(file(&[9]).endpoints(), nodes(&[9]), "another cluster");
+        file(&[1, 2]).save(&nodes(&[4]), false).expect("saved");
+        assert_eq!(file(&[1, 2]).endpoints(), nodes(&[2, 3, 4, 1]));
+        file(&[1, 2]).save(&nodes(&[4]), true).expect("saved");
+        let plain = Endpoint { transport: Some(Transport::Plain), ..nodes(&[5]).remove(0) };
+        file(&[1, 2]).save(&[plain], true).expect("ignored");
+        assert_eq!(file(&[1, 2]).endpoints(), nodes(&[4, 1, 2]));
+    }
+}

@@ -1,0 +1,215 @@
+//! `kv hints ls|drain|pause|resume`: the hints that nodes hold for owners that were down.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use kvorum_client::Client;
+use kvorum_protocol::message::HintsDone;
+use kvorum_ring::NodeId;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::connect::explain::{ask_each, heard, wanted};
+use crate::connect::{connect, explain};
+use crate::terminal::args::{NodeArguments, duration};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Align, Output, Step, Table, units};
+
+/// The verbs of `kv hints`. They need the operator's certificate, or a cluster of `kv dev`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum HintsVerb {
+    /// Show what each node holds for owners that were away
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
+    Ls(NodeArguments),
+    /// Have everything handed over now, and wait until it is
+    #[command(after_help = DRAIN_EXAMPLES)]
+    Drain {
+        /// How long to wait
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
+        wait: Duration,
+        #[command(flatten)]
+        options: NodeArguments,
+    },
+    /// Keep everything back, until resumed or until the node starts again
+    #[command(after_help = PAUSE_EXAMPLES)]
+    Pause(NodeArguments),
+    /// Hand over again, at once
+    #[command(after_help = RESUME_EXAMPLES)]
+    Resume(NodeArguments),
+}
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  kv hints ls                      a row for each node and each owner that it holds something for
+  kv hints ls --node n3 --json
+
+Bearing hints count as copies, because too few owners have their write; they are never dropped. Exit 0: every node
+answered, 12: some did not.
+";
+
+const DRAIN_EXAMPLES: &str = "\
+Examples:
+  kv hints drain                   also ends a pause
+  kv hints drain --wait 10m --node n3
+
+Exit 0: nothing is held any more, 3: something is, because its owner is down or does not take it in time.
+";
+
+const PAUSE_EXAMPLES: &str = "\
+Examples:
+  kv hints pause                   on every node
+  kv hints pause --node n3
+";
+
+const RESUME_EXAMPLES: &str = "\
+Examples:
+  kv hints resume
+  kv hints resume --node n3
+";
+
+/// The pause between two questions about what is left.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+type Told = explain::Told<HintsDone>;
+
+/// Runs one of the verbs.
+pub(crate) async fn run(verb: HintsVerb, output: Output) -> Outcome<ExitCode> {
+    match verb {
+        HintsVerb::Ls(options) => tell(&options, None, output).await,
+        HintsVerb::Pause(options) => tell(&options, Some(true), output).await,
+        HintsVerb::Resume(options) => tell(&options, Some(false), output).await,
+        HintsVerb::Drain { wait, options } => drain(&options, wait, output).await,
+    }
+}
+
+async fn ask(client: &Client, nodes: &[(NodeId, String)], paused: Option<bool>) -> Vec<Told> {
+    ask_each(nodes, |node| {
+        let client = client.clone();
+        async move { client.hints_of(node, paused).await }
+    })
+    .await
+}
+
+async fn tell(options: &NodeArguments, paused: Option<bool>, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let nodes = wanted(&client, options.node.as_deref()).await?;
+    let told = ask(&client, &nodes, paused).await;
+    let code = heard(&told, "ask for hints", &client.topology())?;
+    print(&told, output)?;
+    Ok(code)
+}
+
+/// Delivers all hints, and waits until none is left or the time is over.
+async fn drain(options: &NodeArguments, wait: Duration, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let nodes = wanted(&client, options.node.as_deref()).await?;
+    let end = Instant::now() + wait;
+    let mut told = ask(&client, &nodes, Some(false)).await;
+    let first = keys(&told);
+    let step = Step::begin(output, "hand over", first);
+    let mut done = 0;
+    while !is_drained(&told) && Instant::now() < end {
+        sleep(INTERVAL).await;
+        told = ask(&client, &nodes, Some(false)).await;
+        let now_done = first.saturating_sub(keys(&told));
+        step.advance(now_done.saturating_sub(done));
+        done = done.max(now_done);
+    }
+    step.end(&format!("{} left", units::plural(keys(&told), "key")));
+    if output.is_json() {
+        print(&told, output)?;
+    }
+    if is_drained(&told) {
+        return Ok(ExitCode::Success);
+    }
+    if !output.is_json() {
+        print(&told, output)?;
+    }
+    Ok(ExitCode::Unavailable)
+}
+
+fn keys(told: &[Told]) -> u64 {
+    told.iter().filter_map(|told| told.answer.as_ref().ok()).map(|hints| hints.keys).sum()
+}
+
+fn is_drained(told: &[Told]) -> bool {
+    told.iter().all(|told| told.answer.as_ref().is_ok_and(|hints| hints.keys == 0))
+}
+
+fn print(told: &[Told], output: Output) -> Outcome<()> {
+    if output.is_json() {
+        let nodes: Vec<Value> = told.iter().map(told_json).collect();
+        return output.json(&json!({ "keys": keys(told), "nodes": nodes }));
+    }
+    let style = output.style();
+    let mut table = Table::new(&[
+        ("node", Align::Left),
+        ("for", Align::Left),
+        ("keys", Align::Right),
+        ("bearing", Align::Right),
+        ("oldest", Align::Right),
+        ("remarks", Align::Left),
+    ]);
+    for Told { name, answer: hints, .. } in told {
+        let mut row = |target: &str, cells: [String; 3], remarks: String| {
+            let [keys, bearing, oldest] = cells;
+            table.row(vec![style.name(name), target.to_owned(), keys, bearing, oldest, remarks]);
+        };
+        let none = || ["-".to_owned(), "-".to_owned(), "-".to_owned()];
+        match hints {
+            Err(_) => row("-", none(), style.bad("does not answer us")),
+            Ok(hints) => {
+                let paused = if hints.paused { "paused" } else { "" };
+                if hints.unreadable > 0 {
+                    let remark = style.bad("cannot be read now, kept");
+                    row(
+                        "-",
+                        [units::count(hints.unreadable), "-".to_owned(), "-".to_owned()],
+                        remark,
+                    );
+                }
+                for target in &hints.targets {
+                    let state = if target.up { "" } else { "owner is down" };
+                    let remarks: Vec<&str> =
+                        [paused, state].into_iter().filter(|one| !one.is_empty()).collect();
+                    let oldest = units::duration(Duration::from_millis(target.oldest_ms));
+                    let cells = [units::count(target.keys), units::count(target.bearing), oldest];
+                    row(&target.name, cells, remarks.join(", "));
+                }
+                if hints.targets.is_empty() && hints.unreadable == 0 {
+                    let left = if hints.unread > 0 { "looking what it holds" } else { "nothing" };
+                    row(
+                        "-",
+                        none(),
+                        if hints.paused { "paused".to_owned() } else { left.to_owned() },
+                    );
+                }
+            }
+        }
+    }
+    output.table(&table)
+}
+
+fn told_json(told: &Told) -> Value {
+    let hints = told.answer.as_ref().ok().map(|hints| {
+        let targets: Vec<Value> = hints
+            .targets
+            .iter()
+            .map(|target| {
+                json!({
+                    "name": target.name, "id": target.node.to_string(), "up": target.up, "keys": target.keys,
+                    "bytes": target.bytes, "bearing": target.bearing, "oldest_ms": target.oldest_ms,
+                })
+            })
+            .collect();
+        json!({
+            "paused": hints.paused, "keys": hints.keys, "unread": hints.unread, "bearing": hints.bearing,
+            "bearing_bytes": hints.bearing_bytes, "spare_bytes": hints.spare_bytes, "delivered": hints.delivered,
+            "dropped": hints.dropped, "refused": hints.refused, "damaged": hints.damaged, "for": targets,
+            "unreadable": hints.unreadable, "unread_bytes": hints.unread_bytes, "spare_refused": hints.spare_refused,
+        })
+    });
+    let error = told.answer.as_ref().err().map(ToString::to_string);
+    json!({ "name": told.name, "id": told.id.to_string(), "error": error, "hints": hints })
+}

@@ -1,0 +1,726 @@
+//! `kv repair key|partition|node|ls`: repairs differences between the owners, and reports which owners are left out.
+//!
+//! A partition is repaired in steps, each coordinated by one of its owners: see [`Walk`]. [`Sums`] adds up the results.
+
+mod large;
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand};
+use kvorum_client::{Client, OperationError, Topology};
+use kvorum_protocol::message::{
+    OwnerCause, RepairDone, RepairHolding, RepairedOwner, RepairedValue,
+};
+use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
+use serde_json::{Value, json};
+
+use crate::connect::{connect, explain};
+use crate::terminal::args::{ConnectionArguments, KeyArguments};
+use crate::terminal::encoding::{key_text, quoted};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Align, Output, Step, Style, Table, units};
+use crate::terminal::signals::Signals;
+
+/// The verbs of `kv repair`. A key needs the right to write, the others the operator's certificate or a cluster of `kv dev`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum RepairVerb {
+    /// Have all owners of a key hold the same, and show who held what
+    #[command(after_help = KEY_EXAMPLES)]
+    Key {
+        #[command(flatten)]
+        key: KeyArguments,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// Compare all keys of a partition at all of its owners, and repair what differs
+    #[command(after_help = PARTITION_EXAMPLES)]
+    Partition(PartitionArguments),
+    /// Do that with every partition that a node owns, then check and repair all large values
+    #[command(after_help = NODE_EXAMPLES)]
+    Node(NodeArguments),
+    /// List the large values that are below full redundancy or lost
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
+    Ls {
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+}
+
+/// Arguments of `kv repair partition`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PartitionArguments {
+    /// The partition's number (kv ring where KEY tells it)
+    #[arg(value_name = "PARTITION", value_parser = partition)]
+    pub(crate) partition: PartitionId,
+    /// The replication class: 0 for buckets with 3 copies, else their number of copies
+    #[arg(long, value_name = "CLASS", default_value = "0", value_parser = class)]
+    pub(crate) class: ClassId,
+    /// Go on from here: the hash that a repair named when it was broken off
+    #[arg(long, value_name = "HASH", value_parser = hash)]
+    pub(crate) from: Option<KeyHash>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+/// Arguments of `kv repair node`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NodeArguments {
+    /// The node, by its name or id
+    #[arg(value_name = "NODE")]
+    pub(crate) node: String,
+    /// Go on from here: the partition that a repair named when it was broken off
+    #[arg(long, value_name = "PARTITION", value_parser = partition)]
+    pub(crate) from: Option<PartitionId>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+fn partition(text: &str) -> Result<PartitionId, String> {
+    text.parse().map(PartitionId).map_err(|_| "not a partition's number".to_owned())
+}
+
+fn class(text: &str) -> Result<ClassId, String> {
+    text.parse().map(ClassId).map_err(|_| "not the number of a replication class".to_owned())
+}
+
+fn hash(text: &str) -> Result<KeyHash, String> {
+    let is_hash = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let number = u128::from_str_radix(text, 16).ok().filter(|_| is_hash);
+    number.map(KeyHash).ok_or_else(|| "a hash is 32 hex digits".to_owned())
+}
+
+const KEY_EXAMPLES: &str = "\
+Examples:
+  kv repair key cart/17                each owner: what it held, and whether it agrees now
+  kv repair key cart/17 --bucket shop --json
+
+All nodes look at once after what they hold of a large value, and compute anew what is missing.
+
+Exit 0: all owners hold the same, durably. Exit 14: some owner is not known to, and its row says why; or a large value cannot be
+read before other nodes are back. Exit 7: a part of a large value is lost.
+";
+
+const PARTITION_EXAMPLES: &str = "\
+Examples:
+  kv repair partition 17
+  kv repair partition 17 --timeout 30s     how long one step may take, of some 2,000 keys
+
+Ctrl-C breaks it off, leaves nothing half done, and says how to go on. Exit 0: all owners hold the same, durably. Exit 14: some
+owner is not known to.
+";
+
+const NODE_EXAMPLES: &str = "\
+Examples:
+  kv repair node n2                    after n2 lost its disk: all that it owns, partition by partition
+  kv repair node n2 --from 512         go on with partition 512
+
+Ctrl-C breaks it off, leaves nothing half done, and says how to go on. Exit 0: all owners of these partitions hold the same,
+durably, and all large values are whole. Exit 14: that is not known. Exit 7: a large value is lost.
+";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  kv repair ls                         what the nodes have found in their background checks
+  kv repair ls --json
+
+Exit 0: no large value is at risk or lost. Exit 14: some are below full redundancy. Exit 7: some are lost. Exit 12: none is
+known to be, but a node has not answered or is still checking.
+";
+
+/// Parts of a partition's progress bar.
+const PARTS: u64 = 1_000;
+
+/// Runs one of the verbs.
+pub(crate) async fn run(verb: RepairVerb, output: Output) -> Outcome<ExitCode> {
+    match verb {
+        RepairVerb::Key { key, connection } => repair_key(&key, &connection, output).await,
+        RepairVerb::Partition(options) => repair_partition(&options, output).await,
+        RepairVerb::Node(options) => repair_node(&options, output).await,
+        RepairVerb::Ls { connection } => large::list(&connection, output).await,
+    }
+}
+
+fn code(all_agree: bool) -> ExitCode {
+    if all_agree { ExitCode::Success } else { ExitCode::NotRepaired }
+}
+
+async fn repair_key(
+    key: &KeyArguments,
+    connection: &ConnectionArguments,
+    output: Output,
+) -> Outcome<ExitCode> {
+    let client = connect(connection, output).await?;
+    let reply = client.repair_key(key.bucket.clone(), key.key.clone()).await;
+    let topology = client.topology();
+    let doing = format!("repair {}", key_text(&key.key));
+    let reply = reply.map_err(|error| explain::operation(&doing, &error, &topology))?;
+    let agree = reply.all_agree();
+    let values = reply.large.as_deref();
+    let code = code_of_key(agree, values.unwrap_or_default());
+    if output.is_json() {
+        let owner = |owner: &RepairedOwner| {
+            json!({
+                "name": topology.name_of(owner.node), "id": owner.node.to_string(),
+                "before": owner.before.map(holding_json), "given": owner.given > 0, "bytes": owner.bytes,
+                "agrees": owner.cause.is_none(), "cause": owner.cause.map(|cause| cause.to_string()),
+            })
+        };
+        let owners: Vec<Value> = reply.owners.iter().map(owner).collect();
+        output.json(&json!({
+            "key": key_text(&key.key), "bucket": key.bucket.to_string(), "led_by": topology.name_of(reply.node),
+            "agreed": agree, "after": reply.after.map(holding_json), "owners": owners,
+            "large": values.map(|values| values_json(values, &topology)),
+        }))?;
+        return Ok(code);
+    }
+    let style = output.style();
+    let mut table =
+        Table::new(&[("owner", Align::Left), ("held", Align::Left), ("now", Align::Left)]);
+    for owner in &reply.owners {
+        let held = owner.before.map_or_else(|| "-".to_owned(), holding_text);
+        let now = match (owner.cause, owner.given) {
+            (Some(cause), _) => style.bad(&not_repaired(cause)),
+            (None, 0) => style.good("agreed already"),
+            (None, _) => style.good(&format!("agrees: was given {}", units::bytes(owner.bytes))),
+        };
+        table.row(vec![style.name(&topology.name_of(owner.node)), held, now]);
+    }
+    output.table(&table)?;
+    if let Some(after) = reply.after.filter(|_| agree) {
+        output.line(&format!("all owners hold {}, durably", holding_text(after)))?;
+    }
+    match values {
+        None => output.remark("kv: whether it has large values that lack something is not known"),
+        Some(values) => {
+            for value in values {
+                output.line(&value_text(value, &topology, style))?;
+            }
+        }
+    }
+    Ok(code)
+}
+
+/// The same where the key has large values. What cannot be read is lost only if every node has looked for it.
+fn code_of_key(all_agree: bool, values: &[RepairedValue]) -> ExitCode {
+    let unreadable = || values.iter().filter(|value| value.unreadable > 0);
+    match unreadable().any(|value| value.silent.is_empty()) {
+        true => ExitCode::Damaged,
+        false => code(all_agree && unreadable().next().is_none()),
+    }
+}
+
+/// What a large value lacked, and what becomes of it.
+fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> String {
+    let RepairedValue { parts, lacking, unreadable, silent, .. } = value;
+    let of_parts = |some: u32| format!("{some} of {}", units::plural((*parts).into(), "part"));
+    let silent: Vec<String> = silent.iter().map(|node| topology.name_of(*node)).collect();
+    let silent = silent.join(", ");
+    match (lacking, unreadable, silent.is_empty()) {
+        (0, ..) => style.good("the large value is whole"),
+        (_, 0, true) => format!(
+            "the large value can be read; {} lacked fragments, which are computed anew now",
+            of_parts(*lacking)
+        ),
+        (_, 0, false) => format!(
+            "the large value can be read; {} lacks fragments while {silent} cannot be asked",
+            of_parts(*lacking)
+        ),
+        (.., true) => style.bad(&format!(
+            "the large value is damaged: too little is left of {}. Put it again",
+            of_parts(*unreadable)
+        )),
+        (.., false) => style.bad(&format!(
+            "the large value cannot be read before {silent} can be asked: too little was found of {}",
+            of_parts(*unreadable)
+        )),
+    }
+}
+
+fn values_json(values: &[RepairedValue], topology: &Topology) -> Vec<Value> {
+    let value = |value: &RepairedValue| {
+        let silent: Vec<String> = value.silent.iter().map(|node| topology.name_of(*node)).collect();
+        json!({
+            "dot": value.dot.to_string(), "parts": value.parts, "lacking": value.lacking,
+            "unreadable": value.unreadable, "silent": silent,
+        })
+    };
+    values.iter().map(value).collect()
+}
+
+/// Why an owner was left out, for people.
+fn not_repaired(cause: OwnerCause) -> String {
+    match cause {
+        OwnerCause::Unreachable => "is down: not repaired there".to_owned(),
+        cause => format!("{cause}: not repaired there"),
+    }
+}
+
+fn holding_text(holding: RepairHolding) -> String {
+    match holding {
+        RepairHolding::Nothing => "nothing".to_owned(),
+        RepairHolding::Damaged => "a damaged record".to_owned(),
+        RepairHolding::Record { values: 0, .. } => "a delete".to_owned(),
+        RepairHolding::Record { values, bytes, digest } => {
+            let [first, second, third, fourth, ..] = digest.0;
+            let digest = u32::from_be_bytes([first, second, third, fourth]);
+            let values = units::plural(values.into(), "value");
+            format!("{values}, {} ({digest:08x})", units::bytes(bytes))
+        }
+    }
+}
+
+fn holding_json(holding: RepairHolding) -> Value {
+    match holding {
+        RepairHolding::Nothing => json!({ "kind": "nothing" }),
+        RepairHolding::Damaged => json!({ "kind": "damaged" }),
+        RepairHolding::Record { values, bytes, digest } => json!({
+            "kind": "record", "values": values, "bytes": bytes, "digest": format!("{:032x}", u128::from_be_bytes(digest.0)),
+        }),
+    }
+}
+
+async fn repair_partition(options: &PartitionArguments, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let topology = client.topology();
+    let PartitionArguments { class, partition, .. } = *options;
+    let Some(preference) = topology.layout.preference(class, partition) else {
+        let count = topology.layout.partitions().get();
+        let message =
+            format!("class {} has no partition {}: there are {count}", class.0, partition.0);
+        return Err(Failure::usage(message));
+    };
+    let owners: Vec<NodeId> = preference.owners().collect();
+    let place = Place { class, partition };
+    let mut signals = Signals::watch()?;
+    let step = Step::measured(output, &format!("repair partition {}", partition.0), PARTS);
+    let mut walk = Walk::new(&client, place, &owners, None, options.from.unwrap_or(KeyHash(0)));
+    let mut sums = Sums::default();
+    while let Some(from) = walk.next() {
+        let said = format!("{} compared", units::plural(sums.compared, "key"));
+        step.reach_saying(parts_done(&topology, partition, from), said);
+        let ended = tokio::select! {
+            biased;
+            () = signals.first() => None,
+            ended = walk.step() => Some(ended),
+        };
+        match ended {
+            None => break,
+            Some(Ok(done)) => sums.add(&done),
+            Some(Err(error)) => {
+                return Err(explain::operation("repair the partition", &error, &topology));
+            }
+        }
+    }
+    if walk.next() != walk.rest() {
+        sums.give_up(place);
+    }
+    sums.end_partition();
+    step.end(&sums.told());
+    let of_class = if class.0 == 0 { String::new() } else { format!(" --class {}", class.0) };
+    let command = |hash: KeyHash| {
+        format!("kv repair partition {}{of_class} --from {:032x}", partition.0, hash.0)
+    };
+    report((&sums, None), &topology, walk.rest().map(command), output)
+}
+
+/// How far a partition is that is repaired from this hash on: its hashes are those that begin with its number.
+fn parts_done(topology: &Topology, partition: PartitionId, from: KeyHash) -> u64 {
+    let width = u128::MAX / u128::from(topology.layout.partitions().get());
+    let into = from.0.saturating_sub(u128::from(partition.0) * width);
+    u64::try_from(into / (width / u128::from(PARTS)).max(1)).unwrap_or(PARTS).min(PARTS)
+}
+
+async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let topology = client.topology();
+    let node = named(&topology, &options.node)?;
+    if topology.layout.member(node).is_none() {
+        let failure = Failure::usage(format!("{} owns no partitions", topology.name_of(node)));
+        return Err(failure.advise("kv cluster status says what it is to the cluster."));
+    }
+    let places = places_of(&topology, node, options.from);
+    let mut signals = Signals::watch()?;
+    let step =
+        Step::begin(output, &format!("repair {}", topology.name_of(node)), places.len() as u64);
+    let mut sums = Sums::default();
+    let mut go_on = None;
+    'places: for place in places {
+        let preference = topology.layout.preference(place.class, place.partition);
+        let owners: Vec<NodeId> =
+            preference.into_iter().flat_map(|owners| owners.owners()).collect();
+        // This node may lack much, so the other owners coordinate first.
+        let mut walk = Walk::new(&client, place, &owners, Some(node), KeyHash(0));
+        while walk.next().is_some() {
+            let ended = tokio::select! {
+                biased;
+                () = signals.first() => None,
+                ended = walk.step() => Some(ended),
+            };
+            match ended {
+                None => {
+                    let name = quoted(&options.node);
+                    go_on = Some(format!("kv repair node {name} --from {}", place.partition.0));
+                    break 'places;
+                }
+                Some(Ok(done)) => sums.add(&done),
+                Some(Err(error)) => {
+                    sums.fail(place, &error);
+                    break;
+                }
+            }
+        }
+        if walk.next() != walk.rest() {
+            sums.give_up(place);
+        }
+        sums.end_partition();
+        step.advance(1);
+    }
+    step.end(&sums.told());
+    let mut check = go_on.is_none().then(large::Check::default);
+    if let Some(check) = &mut check {
+        tokio::select! {
+            () = signals.first() => {}
+            () = check.run(&client, output) => {}
+        }
+    }
+    report((&sums, check), &topology, go_on, output)
+}
+
+/// The node of this name or id.
+fn named(topology: &Topology, name: &str) -> Outcome<NodeId> {
+    let is_meant = |node: &&kvorum_protocol::message::TopologyNode| {
+        node.name == name || node.id.to_string() == name
+    };
+    let found = topology.nodes.iter().find(is_meant).map(|node| node.id);
+    found.ok_or_else(|| Failure::usage(format!("no node of this cluster is called {name}")))
+}
+
+/// The partitions that a node owns, ascending by number, from one of them on.
+fn places_of(topology: &Topology, node: NodeId, from: Option<PartitionId>) -> Vec<Place> {
+    let layout = &topology.layout;
+    let of_class = |class: kvorum_ring::ReplicationClass| {
+        let class = class.id();
+        layout.owned_by(node, class).map(move |partition| Place { class, partition })
+    };
+    let mut places: Vec<Place> = layout.classes().flat_map(of_class).collect();
+    places.retain(|place| from.is_none_or(|from| place.partition >= from));
+    places.sort_by_key(|place| (place.partition, place.class));
+    places
+}
+
+/// Prints the result, and how to continue if it was interrupted.
+fn report(
+    (sums, check): (&Sums, Option<large::Check>),
+    topology: &Topology,
+    go_on: Option<String>,
+    output: Output,
+) -> Outcome<ExitCode> {
+    let agree = sums.all_agree() && go_on.is_none();
+    let code = check.as_ref().and_then(large::Check::code).unwrap_or(code(agree));
+    if output.is_json() {
+        let mut document = sums.json(topology, agree, go_on.as_deref());
+        document["large_values"] = check.as_ref().map(large::Check::json).into();
+        output.json(&document)?;
+        return Ok(code);
+    }
+    output.table(&sums.table(topology, output.style()))?;
+    for failure in sums.failures() {
+        output.remark(&output.remark_style().bad(failure));
+    }
+    if let Some(command) = go_on {
+        output.remark(&format!("broken off; go on with: {command}"));
+    }
+    output.line(&verdict(sums, agree, output.style()))?;
+    check
+        .iter()
+        .flat_map(|check| check.lines(output.style()))
+        .try_for_each(|it| output.line(&it))?;
+    Ok(code)
+}
+
+fn verdict(sums: &Sums, agree: bool, style: Style) -> String {
+    match agree {
+        true => style.good("all owners agree, durably"),
+        false => style.bad(&format!("not all owners are known to agree: {}", sums.why())),
+    }
+}
+
+/// After so many steps in a row without progress a partition is given up: its owners are overloaded.
+const STEPS_IN_VAIN: u32 = 5;
+
+/// Which partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Place {
+    pub(super) class: ClassId,
+    pub(super) partition: PartitionId,
+}
+
+/// The repair of one partition, step by step.
+struct Walk<'a> {
+    client: &'a Client,
+    place: Place,
+    /// Owners in the order in which they are asked to lead.
+    leaders: Vec<NodeId>,
+    rest: Option<KeyHash>,
+    in_vain: u32,
+}
+
+impl<'a> Walk<'a> {
+    /// Begins at a hash. Owners that are up coordinate first, `last` after all others that are up.
+    pub(super) fn new(
+        client: &'a Client,
+        place: Place,
+        owners: &[NodeId],
+        last: Option<NodeId>,
+        from: KeyHash,
+    ) -> Walk<'a> {
+        let topology = client.topology();
+        let is_up = |node: &NodeId| topology.node(*node).is_some_and(|known| known.up);
+        let mut leaders = owners.to_vec();
+        leaders.sort_by_key(|node| (!is_up(node), Some(*node) == last));
+        Walk { client, place, leaders, rest: Some(from), in_vain: 0 }
+    }
+
+    /// The hash at which the next step begins; `None` when there is none, or when it would fail.
+    pub(super) fn next(&self) -> Option<KeyHash> {
+        self.rest.filter(|_| self.in_vain < STEPS_IN_VAIN)
+    }
+
+    /// Where the part begins that has not been looked at.
+    pub(super) fn rest(&self) -> Option<KeyHash> {
+        self.rest
+    }
+
+    /// Has one step coordinated by the first owner that can.
+    ///
+    /// # Errors
+    /// Why the last owner could not.
+    pub(super) async fn step(&mut self) -> Result<RepairDone, OperationError> {
+        let from = self.rest.unwrap_or(KeyHash(0));
+        let mut leaders = self.leaders.clone().into_iter();
+        loop {
+            let leader = leaders.next().expect("a partition has owners");
+            let Place { class, partition } = self.place;
+            match self.client.repair_step(leader, class, partition, from).await {
+                Ok(done) => {
+                    self.in_vain = if done.next == Some(from) { self.in_vain + 1 } else { 0 };
+                    self.rest = done.next;
+                    return Ok(done);
+                }
+                Err(error) if leaders.len() == 0 => return Err(error),
+                Err(_) => {
+                    // It is tried last in later steps.
+                    self.leaders.retain(|node| *node != leader);
+                    self.leaders.push(leader);
+                }
+            }
+        }
+    }
+}
+
+/// What was done at one owner.
+#[derive(Clone, Copy, Default, Debug)]
+struct Owner {
+    given: u64,
+    bytes: u64,
+    /// Why it was left out somewhere, first.
+    cause: Option<OwnerCause>,
+    /// Partitions in which it was.
+    left_out: u64,
+    /// It was in the partition at hand.
+    is_left_out: bool,
+}
+
+/// The results of all steps, by owner.
+#[derive(Clone, Default, Debug)]
+struct Sums {
+    owners: BTreeMap<NodeId, Owner>,
+    partitions: u64,
+    pub(super) compared: u64,
+    differing: u64,
+    left: u64,
+    failures: Vec<String>,
+}
+
+impl Sums {
+    /// Adds a step.
+    pub(super) fn add(&mut self, done: &RepairDone) {
+        self.compared += done.compared;
+        self.differing += done.differing;
+        self.left += done.left;
+        for told in &done.owners {
+            let owner = self.owners.entry(told.node).or_default();
+            owner.given += told.given;
+            owner.bytes += told.bytes;
+            owner.cause = owner.cause.or(told.cause);
+            owner.is_left_out |= told.cause.is_some();
+        }
+    }
+
+    /// A partition could not be repaired, or not to its end.
+    pub(super) fn fail(&mut self, place: Place, error: &OperationError) {
+        self.failures.push(format!("partition {}: {error}", place.partition.0));
+    }
+
+    /// The owners of a partition are overloaded.
+    pub(super) fn give_up(&mut self, place: Place) {
+        self.failures
+            .push(format!("partition {}: its owners have too much to do", place.partition.0));
+    }
+
+    /// The steps of one partition have ended.
+    pub(super) fn end_partition(&mut self) {
+        self.partitions += 1;
+        for owner in self.owners.values_mut() {
+            owner.left_out += u64::from(std::mem::take(&mut owner.is_left_out));
+        }
+    }
+
+    /// Whether everything that was looked at is the same at all of its owners.
+    pub(super) fn all_agree(&self) -> bool {
+        self.left == 0
+            && self.failures.is_empty()
+            && self.owners.values().all(|owner| owner.cause.is_none())
+    }
+
+    /// Partitions that were not repaired, with the reasons.
+    pub(super) fn failures(&self) -> &[String] {
+        &self.failures
+    }
+
+    /// A line for the end of the step.
+    pub(super) fn told(&self) -> String {
+        format!(
+            "{} compared, {} differed",
+            units::plural(self.compared, "key"),
+            units::count(self.differing)
+        )
+    }
+
+    /// Why they do not.
+    pub(super) fn why(&self) -> String {
+        let left_out = self.owners.values().filter(|owner| owner.cause.is_some()).count() as u64;
+        match (left_out, self.left, self.failures.len()) {
+            (0, 0, 0) => "it was not done to the end".to_owned(),
+            (0, 0, failures) => format!("{} left", units::plural(failures as u64, "partition")),
+            (0, left, _) => format!("{} left", units::plural(left, "key")),
+            (owners, ..) => format!("{} left out", units::plural(owners, "owner")),
+        }
+    }
+
+    /// A row for each owner.
+    pub(super) fn table(&self, topology: &Topology, style: Style) -> Table {
+        let mut table = Table::new(&[
+            ("owner", Align::Left),
+            ("given", Align::Right),
+            ("bytes", Align::Right),
+            ("state", Align::Left),
+        ]);
+        for (node, owner) in &self.owners {
+            let state = match owner.cause {
+                None => style.good("agrees"),
+                Some(cause) if self.partitions <= 1 => style.bad(&not_repaired(cause)),
+                Some(cause) => {
+                    let partitions = units::plural(owner.left_out, "partition");
+                    style.bad(&format!("{} in {partitions}", not_repaired(cause)))
+                }
+            };
+            let (given, bytes) = (units::count(owner.given), units::bytes(owner.bytes));
+            table.row(vec![style.name(&topology.name_of(*node)), given, bytes, state]);
+        }
+        table
+    }
+
+    /// The same for programs.
+    pub(super) fn json(&self, topology: &Topology, agree: bool, go_on: Option<&str>) -> Value {
+        let owner = |(node, owner): (&NodeId, &Owner)| {
+            json!({
+                "name": topology.name_of(*node), "id": node.to_string(), "given": owner.given,
+                "bytes": owner.bytes, "agrees": owner.cause.is_none(),
+                "cause": owner.cause.map(|cause| cause.to_string()), "partitions_left_out": owner.left_out,
+            })
+        };
+        let owners: Vec<Value> = self.owners.iter().map(owner).collect();
+        json!({
+            "agreed": agree, "partitions": self.partitions, "compared": self.compared,
+            "differing": self.differing, "left": self.left, "owners": owners,
+            "failures": self.failures, "go_on": go_on,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::{OwnerCause, RepairDone, RepairedOwner, RepairedValue};
+    use kvorum_protocol::{Actor, Dot};
+    use kvorum_ring::{KeyHash, NodeId};
+
+    use super::{Sums, code_of_key, hash};
+    use crate::terminal::exit_code::ExitCode;
+
+    #[test]
+    fn a_hash_is_what_a_broken_off_repair_prints() {
+        assert_eq!(hash(&format!("{:032x}", 0xabc)), Ok(KeyHash(0xabc)));
+        for wrong in ["", "abc", "+0000000000000000000000000000abc", &"0".repeat(33)] {
+            assert!(hash(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    fn step(left: u64, causes: [Option<OwnerCause>; 2]) -> RepairDone {
+        let owner = |(node, cause): (usize, Option<OwnerCause>)| RepairedOwner {
+            node: NodeId(node as u128),
+            before: None,
+            given: 2,
+            bytes: 20,
+            cause,
+        };
+        let owners = causes.into_iter().enumerate().map(owner).collect();
+        RepairDone {
+            owners,
+            after: None,
+            compared: 10,
+            differing: 4,
+            left,
+            next: None,
+            large: None,
+        }
+    }
+
+    #[test]
+    fn a_large_value_is_lost_only_if_every_node_was_asked() {
+        let value = |unreadable, silent: &[u128]| RepairedValue {
+            dot: Dot::new(Actor(7), 2),
+            parts: 3,
+            lacking: 2,
+            unreadable,
+            silent: silent.iter().copied().map(NodeId).collect(),
+        };
+        assert_eq!(code_of_key(true, &[]), ExitCode::Success);
+        assert_eq!(code_of_key(true, &[value(0, &[5])]), ExitCode::Success);
+        assert_eq!(code_of_key(true, &[value(1, &[5])]), ExitCode::NotRepaired);
+        assert_eq!(code_of_key(false, &[value(1, &[5]), value(1, &[])]), ExitCode::Damaged);
+    }
+
+    #[test]
+    fn sums_agree_only_when_every_owner_and_every_key_does() {
+        let mut sums = Sums::default();
+        sums.add(&step(0, [None, None]));
+        sums.add(&step(0, [None, None]));
+        sums.end_partition();
+        assert!(sums.all_agree());
+        assert_eq!((sums.compared, sums.owners[&NodeId(1)].given), (20, 4));
+        let mut left = sums.clone();
+        left.add(&step(1, [None, None]));
+        assert!(!left.all_agree());
+        assert_eq!(left.why(), "1 key left");
+        for _ in 0..3 {
+            sums.add(&step(0, [None, Some(OwnerCause::Unreachable)]));
+            sums.add(&step(0, [None, Some(OwnerCause::Unreachable)]));
+            sums.end_partition();
+        }
+        assert!(!sums.all_agree());
+        assert_eq!(sums.owners[&NodeId(1)].left_out, 3, "partitions, not steps");
+        assert_eq!(sums.why(), "1 owner left out");
+    }
+}

@@ -1,0 +1,408 @@
+//! `kv status`: the nodes, whether every partition has its quorum, and what is wrong.
+
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::{ConnectError, ErrorKind, OperationError, Topology};
+use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
+use serde_json::{Value, json};
+
+use crate::connect::connect;
+use crate::state::health::{Health, NodeHealth, Trouble};
+use crate::state::large_values::{Survival, Totals};
+use crate::state::progress::{Progress, Role};
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Align, Output, Style, Table, units};
+
+pub(crate) const STATUS_EXAMPLES: &str = "\
+Examples:
+  kv status                                   exit 0: healthy, 10: degraded, 11: some partition below quorum
+  kv status --endpoint 127.0.0.1:7411 --json
+";
+
+/// Arguments of `kv status`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct StatusArguments {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+/// Prints the state of the cluster, and returns it as the exit code.
+pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Outcome<ExitCode> {
+    let client = connect(connection, output).await?;
+    let health = Health::ask(&client).await;
+    let code = health.code();
+    let topology = client.topology();
+    if output.is_json() {
+        output.json(&document(&topology, &health))?;
+        return Ok(code);
+    }
+    let style = output.style();
+    output.line(&format!(
+        "cluster {}  layout {}",
+        style.name(&topology.cluster),
+        topology.layout.name()
+    ))?;
+    output.table(&table(&health, style, units::now_ms()))?;
+    if let Some(memory) = index_memory(&health) {
+        output.line(&memory)?;
+    }
+    let large = health.large_values();
+    if large != Totals::default() {
+        output.line(&large.line(health.nodes.iter().all(|node| node.status.is_ok())))?;
+        Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
+    }
+    if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
+        output.line(&notice)?;
+    }
+    output.line(&summary(&health, style))?;
+    if output.is_verbose() && health.partitions.below_quorum > 0 {
+        let named: Vec<String> =
+            health.partitions.first_below_quorum.iter().map(u32::to_string).collect();
+        output.line(&format!("below quorum: partitions {}", named.join(", ")))?;
+    }
+    Ok(code)
+}
+
+/// The document of `--json`.
+pub(super) fn document(topology: &Topology, health: &Health) -> Value {
+    let nodes: Vec<Value> =
+        health.nodes.iter().map(|node| node_json(node, role(health, node))).collect();
+    json!({
+        "cluster": topology.cluster, "layout": topology.layout.name().to_string(),
+        "state": state(health.code()), "partitions": health.partitions, "nodes": nodes,
+        "change": health.progress.as_ref().map(Progress::phase),
+        "large_values": health.large_values(), "large_value_tolerance": survival(topology, health),
+    })
+}
+
+/// What large values survive. Nothing is said while a node runs a release that places them by other rules.
+fn survival(topology: &Topology, health: &Health) -> Vec<Survival> {
+    let mut answers = health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let is_lost =
+        |id| health.nodes.iter().any(|it| it.id == id && it.troubles.contains(&Trouble::Lost));
+    match answers.all(|status| status.large.is_some()) {
+        true => Survival::of(&topology.layout, is_lost),
+        false => Vec::new(),
+    }
+}
+
+fn role(health: &Health, node: &NodeHealth) -> Option<Role> {
+    health.progress.as_ref()?.role(node.id)
+}
+
+/// The cluster's state as a stable name.
+fn state(code: ExitCode) -> &'static str {
+    match code {
+        ExitCode::Success => "healthy",
+        other => other.name(),
+    }
+}
+
+fn summary(health: &Health, style: Style) -> String {
+    let partitions = &health.partitions;
+    let word = match health.code() {
+        ExitCode::Success => style.good("healthy"),
+        ExitCode::BelowQuorum => style.bad("below quorum"),
+        _ => style.warn("degraded"),
+    };
+    let up = health.nodes.iter().filter(|node| node.status.is_ok()).count();
+    format!(
+        "{word}: {up} of {} nodes up; partitions: {} healthy, {} degraded, {} below quorum{}",
+        health.nodes.iter().filter(|node| !node.troubles.contains(&Trouble::Lost)).count(),
+        units::count(partitions.healthy.into()),
+        units::count(partitions.degraded.into()),
+        units::count(partitions.below_quorum.into()),
+        troubles(health),
+    )
+}
+
+/// `; catching up: n3; disk full: n1, n2`: each trouble once, with the nodes that have it.
+fn troubles(health: &Health) -> String {
+    let mut having: Vec<(&str, Vec<&str>)> = Vec::new();
+    for node in &health.nodes {
+        for title in node.troubles.iter().map(Trouble::title) {
+            match having.iter_mut().find(|(other, _)| *other == title) {
+                Some((_, names)) => names.push(&node.name),
+                None => having.push((title, vec![&node.name])),
+            }
+        }
+    }
+    having.iter().map(|(title, names)| format!("; {title}: {}", names.join(", "))).collect()
+}
+
+/// The number of keys as a text. `indexed` are in the index. Of the `backlog`, which the index has not taken in, some are new keys and some are
+/// new versions, which only the index can tell apart.
+fn table(health: &Health, style: Style, now_ms: u64) -> Table {
+    let mut table = Table::new(&[
+        ("node", Align::Left),
+        ("state", Align::Left),
+        ("indexed", Align::Right),
+        ("log", Align::Right),
+        ("live", Align::Right),
+        ("backlog", Align::Right),
+        ("requests", Align::Right),
+        ("up for", Align::Right),
+        ("remarks", Align::Left),
+    ]);
+    for node in &health.nodes {
+        let mut row = vec![style.name(&node.name)];
+        match &node.status {
+            Ok(status) => {
+                let figures = &status.node;
+                row.push(style.good("up"));
+                row.push(units::count(figures.keys));
+                row.push(units::bytes(figures.log_bytes));
+                row.push(units::bytes(figures.live_bytes));
+                row.push(units::count(figures.index_backlog));
+                row.push(units::count(figures.requests));
+                row.push(units::duration(Duration::from_millis(figures.uptime_ms)));
+            }
+            Err(_) => {
+                let is_reached =
+                    node.troubles.iter().any(|one| matches!(one, Trouble::NoAnswer { .. }));
+                let word = if node.troubles.contains(&Trouble::Lost) { "lost" } else { "down" };
+                row.push(if is_reached { style.warn("silent") } else { style.bad(word) });
+                row.resize(8, style.dim("-"));
+            }
+        }
+        let role = role(health, node)
+            .filter(|role| matches!(role, Role::Joining | Role::Leaving | Role::Door));
+        let mut remarks = remarks(node, now_ms);
+        remarks.extend(role.map(|role| role.name().to_owned()));
+        row.push(remarks.join(", "));
+        table.row(row);
+    }
+    table
+}
+
+/// `index memory: n1 61 MiB of 1.8 GiB, n2 60 MiB (no limit)`, of the nodes that tell it.
+fn index_memory(health: &Health) -> Option<String> {
+    let told = health.nodes.iter().filter_map(|node| {
+        let figures = &node.status.as_ref().ok()?.node;
+        let (name, used) = (&node.name, units::bytes(figures.index_bytes));
+        match (figures.index_bytes, figures.index_limit_bytes) {
+            (0, 0) => None,
+            (_, 0) => Some(format!("{name} {used} (no limit)")),
+            (_, limit) => Some(format!("{name} {used} of {}", units::bytes(limit))),
+        }
+    });
+    let told: Vec<String> = told.collect();
+    (!told.is_empty()).then(|| format!("index memory: {}", told.join(", ")))
+}
+
+/// Before a certificate expires there are this many days of warning.
+const WARNED_DAYS: u64 = 30;
+
+/// That a node's certificate expires soon, or has expired; 0 stands for a date that is not known.
+fn certificate_remark(expires_at_ms: u64, now_ms: u64) -> Option<String> {
+    const DAY_MS: u64 = 24 * 3_600 * 1_000;
+    let left_ms = expires_at_ms.saturating_sub(now_ms);
+    match expires_at_ms {
+        0 => None,
+        _ if left_ms == 0 => Some("certificate EXPIRED: kv cert renew".to_owned()),
+        _ if left_ms < WARNED_DAYS * DAY_MS => {
+            let days = units::plural(left_ms / DAY_MS, "day");
+            Some(format!("certificate expires in {days}: kv cert renew"))
+        }
+        _ => None,
+    }
+}
+
+/// What is unusual about a node: its troubles first.
+fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
+    let mut remarks: Vec<String> = node.troubles.iter().map(Trouble::remark).collect();
+    if let Ok(status) = &node.status {
+        if status.node.hinted_keys > 0 {
+            let keys = units::plural(status.node.hinted_keys, "key");
+            remarks.push(format!("holds {keys} for others"));
+        }
+        // A node that copies has a task for each node that it copies from.
+        let is_move = |task: &&TaskStatus| task.name == TaskKind::Moves.name();
+        let moves = status.tasks.iter().filter(is_move).cloned().reduce(|all, one| TaskStatus {
+            done: all.done + one.done,
+            total: all.total + one.total,
+            ..all
+        });
+        remarks.extend(
+            status.tasks.iter().filter(|task| !is_move(task)).chain(&moves).map(task_remark),
+        );
+        remarks.extend(certificate_remark(status.node.certificate_expires_at_ms, now_ms));
+    }
+    if let Err(OperationError { kind: ErrorKind::NoNode(causes), .. }) = &node.status {
+        remarks.extend(causes.iter().find_map(|(_, cause)| certificate_fault(cause)));
+    }
+    remarks
+}
+
+fn task_remark(task: &TaskStatus) -> String {
+    let (name, done, total) = (&task.name, units::count(task.done), units::count(task.total));
+    match &task.waits_for {
+        _ if task.paused => format!("{name} paused"),
+        Some(node) if name == TaskKind::Collections.name() => {
+            format!("collection of {} waits for {node}", units::plural(task.total, "large value"))
+        }
+        _ => format!("{name}: {done} of {total}"),
+    }
+}
+
+/// That a node cannot be asked because it refuses our certificate.
+fn certificate_fault(cause: &ConnectError) -> Option<String> {
+    match cause {
+        ConnectError::OwnCertificate { fault } => {
+            Some(format!("does not accept our certificate: it {fault}: {}", fault.remedy()))
+        }
+        _ => None,
+    }
+}
+
+fn node_json(node: &NodeHealth, role: Option<Role>) -> Value {
+    let figures = node.status.as_ref().ok().map(|status| {
+        let figures = &status.node;
+        let tasks: Vec<Value> = status.tasks.iter().map(task_json).collect();
+        json!({
+            "version": figures.version, "run": figures.run, "uptime_ms": figures.uptime_ms, "keys": figures.keys,
+            "log_bytes": figures.log_bytes, "live_bytes": figures.live_bytes,
+            "index_backlog": figures.index_backlog, "refilling": figures.refilling, "requests": figures.requests,
+            "hinted_keys": figures.hinted_keys, "tasks": tasks,
+            "certificate_expires_at_ms": figures.certificate_expires_at_ms,
+            "disk": disk_name(figures.disk), "disk_free_bytes": figures.disk_free_bytes,
+            "index_bytes": figures.index_bytes, "index_limit_bytes": figures.index_limit_bytes,
+            "clock_ahead_ms": figures.clock_ahead_ms, "clock_behind_ms": figures.clock_behind_ms,
+            "fragments": status.large.map(|it| it.fragments), "fragment_bytes": status.large.map(|it| it.bytes),
+            "peers": status.peers.iter().map(peer_json).collect::<Vec<_>>(),
+        })
+    });
+    let error = node.status.as_ref().err().map(ToString::to_string);
+    json!({
+        "name": node.name, "id": node.id.to_string(), "up": node.status.is_ok(), "error": error,
+        "role": role.map(Role::name), "believed_down_by": node.doubted_by, "figures": figures,
+        "troubles": node.troubles.iter().map(trouble_json).collect::<Vec<_>>(),
+    })
+}
+
+fn task_json(task: &TaskStatus) -> Value {
+    json!({
+        "name": task.name, "done": task.done, "total": task.total, "paused": task.paused,
+        "waits_for": task.waits_for,
+    })
+}
+
+fn trouble_json(trouble: &Trouble) -> Value {
+    json!({ "kind": trouble.name(), "says": trouble.remark() })
+}
+
+/// A peer as the node sees it.
+fn peer_json(peer: &PeerStatus) -> Value {
+    json!({
+        "name": peer.name, "id": peer.node.to_string(), "up": peer.up, "p95_us": peer.p95_us,
+        "hinted_keys": peer.hinted_keys,
+    })
+}
+
+fn disk_name(room: DiskRoom) -> Option<&'static str> {
+    match room {
+        DiskRoom::Enough => Some("enough"),
+        DiskRoom::Low => Some("low"),
+        DiskRoom::Full => Some("full"),
+        DiskRoom::Unknown(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_client::{ConnectError, Endpoint, ErrorKind, OperationError};
+    use kvorum_protocol::message::{DiskRoom, NodeStatus, StatusDone};
+    use kvorum_protocol::{CertificateFault, OperationId};
+    use kvorum_ring::NodeId;
+
+    use super::{summary, table};
+    use crate::state::health::tests::node_status;
+    use crate::state::health::{Health, NodeHealth, Partitions, Trouble};
+    use crate::terminal::output::Style;
+
+    fn up(name: &str, id: u128) -> NodeHealth {
+        let node = NodeStatus {
+            keys: 1_234,
+            log_bytes: 5 << 20,
+            live_bytes: 1 << 20,
+            refilling: true,
+            requests: 7,
+            disk_free_bytes: 0,
+            disk: DiskRoom::Unknown(0),
+            ..node_status(id, name)
+        };
+        let status = StatusDone {
+            node,
+            peers: Vec::new(),
+            tasks: Vec::new(),
+            below_quorum: 0,
+            degraded: 0,
+            large: None,
+        };
+        NodeHealth {
+            id: NodeId(id),
+            name: name.to_owned(),
+            status: Ok(status),
+            doubted_by: Vec::new(),
+            troubles: vec![Trouble::Refilling],
+        }
+    }
+
+    fn down(name: &str, id: u128) -> NodeHealth {
+        let error = OperationError {
+            operation: OperationId(1),
+            attempts: 0,
+            retried: false,
+            kind: ErrorKind::NoAnswer,
+        };
+        let doubted_by = vec!["n1".to_owned()];
+        let troubles = vec![Trouble::Down { seen_by: doubted_by.clone() }];
+        let name = name.to_owned();
+        NodeHealth { id: NodeId(id), name, status: Err(error), doubted_by, troubles }
+    }
+
+    #[test]
+    fn a_certificate_that_expires_within_a_month_is_remarked() {
+        const DAY_MS: u64 = 86_400_000;
+        let remark = |days: u64| {
+            crate::inspect::status::certificate_remark(100 * DAY_MS, (100 - days) * DAY_MS)
+        };
+        assert_eq!((remark(30), crate::inspect::status::certificate_remark(0, 1)), (None, None));
+        assert!(remark(29).is_some_and(|text| text.contains("29 days")));
+        assert!(remark(0).is_some_and(|text| text.contains("EXPIRED")));
+    }
+
+    #[test]
+    fn a_node_that_cannot_be_asked_because_of_its_certificate_is_marked() {
+        let mut node = down("n2", 2);
+        let detail = "not after yesterday".into();
+        let cause = ConnectError::NodeCertificate { fault: CertificateFault::Expired, detail };
+        let kind = ErrorKind::NoNode(vec![(Endpoint::loopback(1), cause)]);
+        node.status = node.status.map_err(|error| OperationError { kind, ..error });
+        node.troubles = Trouble::of(&node.status, (&[], &[]), (&[], 0));
+        let remarks = crate::inspect::status::remarks(&node, 0).join(", ");
+        assert!(remarks.contains("its certificate has expired: kv cert renew"), "{remarks}");
+    }
+
+    #[test]
+    fn every_node_has_a_line_and_the_last_line_counts_the_partitions() {
+        let partitions = Partitions { healthy: 200, degraded: 56, ..Partitions::default() };
+        let health = Health { nodes: vec![up("n1", 1), down("n2", 2)], partitions, progress: None };
+        let lines = table(&health, Style::plain(), 0).lines(Style::plain());
+        assert_eq!(lines.len(), 3);
+        assert!(lines[1].contains("1,234") && lines[1].ends_with("refilling"), "{}", lines[1]);
+        assert!(
+            lines[2].contains("down") && lines[2].ends_with("seen down by us, n1"),
+            "{}",
+            lines[2]
+        );
+        let summary = summary(&health, Style::plain());
+        assert_eq!(
+            summary,
+            "degraded: 1 of 2 nodes up; partitions: 200 healthy, 56 degraded, 0 below quorum; refilling: n1; down: n2"
+        );
+    }
+}

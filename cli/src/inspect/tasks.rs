@@ -1,0 +1,252 @@
+//! `kv tasks [pause|resume]`: shows, pauses and resumes the background work of nodes.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use kvorum_protocol::message::{Task, TaskKind, TaskState, TasksAsk, TasksDone};
+use serde_json::{Value, json};
+
+use crate::connect::connect;
+use crate::connect::explain::{Told, ask_each, heard, wanted, why_silent};
+use crate::terminal::args::NodeArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Align, Output, Style, Table, units};
+
+/// `kv tasks` alone lists. All of it needs the operator's certificate, or a cluster of `kv dev`.
+#[derive(Debug, Clone, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct TasksArguments {
+    #[command(subcommand)]
+    verb: Option<TasksVerb>,
+    #[command(flatten)]
+    pub(crate) which: NodeArguments,
+}
+
+/// What else `kv tasks` does.
+#[derive(Debug, Clone, Subcommand)]
+enum TasksVerb {
+    /// Show what each node does in the background, as kv tasks alone does
+    #[command(alias = "list", after_help = LIST_EXAMPLES)]
+    Ls(NodeArguments),
+    /// Have background work wait, until resumed or until the node starts again
+    #[command(after_help = PAUSE_EXAMPLES)]
+    Pause(KindArguments),
+    /// Let it go on
+    #[command(after_help = RESUME_EXAMPLES)]
+    Resume(KindArguments),
+}
+
+/// Which kinds of work, and at which nodes.
+#[derive(Debug, Clone, Args)]
+struct KindArguments {
+    /// Only these kinds: hints, exchanges, repairs, reclaims, refills, scrubs, compactions, healings, collections, mendings,
+    /// moves [default: all]
+    #[arg(value_name = "KIND", value_parser = kind)]
+    pub(crate) kinds: Vec<TaskKind>,
+    #[command(flatten)]
+    pub(crate) which: NodeArguments,
+}
+
+fn kind(name: &str) -> Result<TaskKind, String> {
+    let kinds = || TaskKind::ALL.into_iter().filter(|kind| kind.can_wait());
+    let known = || kinds().map(TaskKind::name).collect::<Vec<_>>().join(", ");
+    match TaskKind::named(name) {
+        Some(kind) if kind.can_wait() => Ok(kind),
+        Some(_) => Err(format!(
+            "they cannot wait: a node takes no requests while they go on; these can: {}",
+            known()
+        )),
+        None => Err(format!("no such kind of background work; there are {}", known())),
+    }
+}
+
+pub(crate) const LIST_EXAMPLES: &str = "\
+Examples:
+  kv tasks                         a row for each node and each thing that it does in the background
+  kv tasks ls --node n3 --json
+  kv tasks pause exchanges         on every node; kv tasks resume
+
+All background work of a node keeps to one pace, which falls when clients' requests take longer than usual (yielding) and
+never to nothing. Exit 0: every node answered, 12: some did not.
+";
+
+const PAUSE_EXAMPLES: &str = "\
+Examples:
+  kv tasks pause                   all of it, on every node
+  kv tasks pause exchanges repairs --node n3
+
+What is held for owners that were away, and what owners lack, stays so while this is paused. The log grows while compactions
+are, until the disk is full. A start ends the pause.
+";
+
+const RESUME_EXAMPLES: &str = "\
+Examples:
+  kv tasks resume
+  kv tasks resume hints --node n3
+";
+
+/// Shows, stops or resumes.
+pub(crate) async fn run(arguments: TasksArguments, output: Output) -> Outcome<ExitCode> {
+    let of =
+        |KindArguments { kinds, which }, paused| (which, TasksAsk { kinds, paused: Some(paused) });
+    let all = || TasksAsk { kinds: Vec::new(), paused: None };
+    let (which, ask) = match arguments.verb {
+        None => (arguments.which, all()),
+        Some(TasksVerb::Ls(which)) => (which, all()),
+        Some(TasksVerb::Pause(kinds)) => of(kinds, true),
+        Some(TasksVerb::Resume(kinds)) => of(kinds, false),
+    };
+    tell(&which, &ask, output).await
+}
+
+async fn tell(which: &NodeArguments, ask: &TasksAsk, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&which.connection, output).await?;
+    let nodes = wanted(&client, which.node.as_deref()).await?;
+    let told = ask_each(&nodes, |node| {
+        let (client, ask) = (client.clone(), ask.clone());
+        async move { client.tasks_of(node, ask).await }
+    })
+    .await;
+    let code = heard(&told, "ask for background work", &client.topology())?;
+    if output.is_json() {
+        let nodes: Vec<Value> = told.iter().map(told_json).collect();
+        output.json(&json!({ "nodes": nodes }))?;
+    } else {
+        output.table(&table(&told, output.style()))?;
+    }
+    Ok(code)
+}
+
+fn table(told: &[Told<TasksDone>], style: Style) -> Table {
+    let mut table = Table::new(&[
+        ("node", Align::Left),
+        ("task", Align::Left),
+        ("with", Align::Left),
+        ("state", Align::Left),
+        ("done", Align::Right),
+        ("rate", Align::Right),
+        ("left", Align::Right),
+    ]);
+    for Told { name, answer, .. } in told {
+        let mut row = |cells: [String; 6]| {
+            table.row([style.name(name)].into_iter().chain(cells).collect());
+        };
+        let none = || "-".to_owned();
+        match answer {
+            Err(error) => {
+                row([none(), none(), style.bad(&why_silent(error)), none(), none(), none()]);
+            }
+            Ok(done) => done.tasks.iter().for_each(|task| row(cells(task))),
+        }
+    }
+    table
+}
+
+/// The cells of a task's row after the node's name.
+fn cells(task: &Task) -> [String; 6] {
+    let none = || "-".to_owned();
+    let with = if task.peer_name.is_empty() { none() } else { task.peer_name.clone() };
+    let is_at_work = matches!(task.state, TaskState::Running | TaskState::Yielding);
+    let done = match (task.total, task.kind) {
+        (0, _) if task.steps == 0 => none(),
+        (0, _) => units::plural(task.steps, "step"),
+        (total, TaskKind::Exchanges | TaskKind::Refills | TaskKind::Moves) => {
+            format!("{} of {} partitions", units::count(task.done), units::count(total))
+        }
+        (total, kind) if kind.is_upkeep() => {
+            format!("{} of {}", units::bytes(task.done), units::bytes(total))
+        }
+        (total, _) => format!("{} of {}", units::count(task.done), units::count(total)),
+    };
+    let per_s =
+        if task.kind.is_upkeep() { units::bytes(task.per_s) } else { units::count(task.per_s) };
+    let rate = if is_at_work { format!("{per_s}/s") } else { none() };
+    let left = task.left_ms.filter(|_| is_at_work).map(Duration::from_millis);
+    let left = left.map_or_else(none, units::duration);
+    [task.kind.name().to_owned(), with, state(task.state).to_owned(), done, rate, left]
+}
+
+fn state(state: TaskState) -> &'static str {
+    match state {
+        TaskState::Idle => "idle",
+        TaskState::Running => "running",
+        TaskState::Yielding => "yielding",
+        TaskState::Paused => "paused",
+        TaskState::Waiting => "waiting",
+        TaskState::Other(_) => "other",
+    }
+}
+
+fn told_json(told: &Told<TasksDone>) -> Value {
+    let task = |task: &Task| {
+        json!({
+            "task": task.kind.name(), "with": task.peer.map(|peer| peer.to_string()), "with_name": task.peer_name,
+            "state": state(task.state), "done": task.done, "total": task.total, "steps": task.steps,
+            "per_s": task.per_s, "left_ms": task.left_ms,
+        })
+    };
+    let done = told.answer.as_ref().ok();
+    let tasks = done.map(|done| done.tasks.iter().map(task).collect::<Vec<Value>>());
+    let error = told.answer.as_ref().err().map(ToString::to_string);
+    json!({
+        "name": told.name, "id": told.id.to_string(), "error": error, "tasks": tasks,
+        "pace_per_s": done.map(|done| done.pace_per_s), "yields": done.map(|done| done.yields),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_client::{ErrorKind, OperationError};
+    use kvorum_protocol::OperationId;
+    use kvorum_protocol::message::{Task, TaskKind, TaskState, TasksDone};
+    use kvorum_ring::NodeId;
+
+    use super::table;
+    use crate::connect::explain::Told;
+    use crate::terminal::output::Style;
+
+    #[test]
+    fn each_task_says_how_far_it_is_and_a_silent_node_says_why() {
+        let task = |kind, state, total, peer_name: &str| Task {
+            kind,
+            peer: None,
+            peer_name: peer_name.to_owned(),
+            state,
+            done: total / 4,
+            total,
+            steps: total,
+            per_s: 1_500,
+            left_ms: Some(90_000),
+        };
+        let tasks = vec![
+            task(TaskKind::Hints, TaskState::Running, 4_000, "n3"),
+            task(TaskKind::Exchanges, TaskState::Yielding, 400, "n2"),
+            task(TaskKind::Repairs, TaskState::Paused, 0, ""),
+            task(TaskKind::Refills, TaskState::Waiting, 4_096, "n3"),
+            task(TaskKind::Scrubs, TaskState::Running, 4 << 20, ""),
+        ];
+        let done = TasksDone { tasks, pace_per_s: 2_000, yields: 1 };
+        let error = OperationError {
+            operation: OperationId(1),
+            attempts: 0,
+            retried: false,
+            kind: ErrorKind::NoNode(Vec::new()),
+        };
+        let told = [
+            Told { name: "n1".to_owned(), id: NodeId(1), answer: Ok(done) },
+            Told { name: "n2".to_owned(), id: NodeId(2), answer: Err(error) },
+        ];
+        let lines = table(&told, Style::plain()).lines(Style::plain());
+        let says = |line: usize, text: &str| {
+            let words: Vec<&str> = lines[line].split_whitespace().collect();
+            assert!(words.join(" ").contains(text), "{text}: {lines:?}");
+        };
+        says(1, "n1 hints n3 running 1,000 of 4,000 1,500/s 90.0 s");
+        says(2, "n1 exchanges n2 yielding 100 of 400 partitions 1,500/s");
+        says(3, "n1 repairs - paused - - -");
+        says(4, "n1 refills n3 waiting 1,024 of 4,096 partitions - -");
+        says(5, "n1 scrubs - running 1.0 MiB of 4.0 MiB 1.5 KiB/s");
+        says(6, "cannot be reached");
+    }
+}

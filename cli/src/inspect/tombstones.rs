@@ -1,0 +1,192 @@
+//! `kv tombstones`: the tombstones that wait for reclaim, and why they wait. Each node is asked about its own.
+//!
+//! All owners of a partition hold its tombstones, and one of them leads the reclaim. The others only name the leader, so the row of a partition is
+//! the answer of the leader, or the most detailed one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::{OperationError, Topology};
+use kvorum_protocol::message::{ChangePhase, ReclaimState, TombstonesDone, WaitingTombstones};
+use kvorum_ring::{ClassId, NodeId, PartitionId};
+use serde_json::{Value, json};
+
+use crate::connect::{connect, explain};
+use crate::state::survey::members_if_told;
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Align, Output, Table, units};
+
+/// Which nodes, and how to reach them. It needs the operator's certificate, or a cluster of `kv dev`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TombstonesArguments {
+    /// Only what this node holds, by its name or id
+    #[arg(long, value_name = "NODE")]
+    pub(crate) node: Option<String>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+pub(crate) const TOMBSTONES_EXAMPLES: &str = "\
+Examples:
+  kv tombstones                    a row for each partition with deletes that have left a trace, and what holds it up
+  kv tombstones --node n3 --json
+
+A delete leaves a tombstone on every owner until nobody can bring back what it deleted: all owners and fallbacks have to
+answer for that, so one that is away holds its partitions up. In a healthy cluster it takes some three minutes.
+Exit 0: every node answered, 12: some did not.
+";
+
+/// A node and what it said.
+struct Told {
+    name: String,
+    id: NodeId,
+    tombstones: Result<TombstonesDone, OperationError>,
+}
+
+/// Runs the verb.
+pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let topology = client.topology();
+    let mut told = Vec::new();
+    for (id, name) in explain::wanted(&client, options.node.as_deref()).await? {
+        told.push(Told { name, id, tombstones: client.tombstones_of(id).await });
+    }
+    if let Some(Told { tombstones: Err(error), .. }) = told.first()
+        && told.iter().all(|told| told.tombstones.is_err())
+    {
+        return Err(explain::read("ask for tombstones", error, &topology));
+    }
+    print(&told, &topology, output)?;
+    if !output.is_json()
+        && members_if_told(&client)
+            .await
+            .is_some_and(|cluster| cluster.phase != ChangePhase::Resting)
+    {
+        output.line("none is reclaimed before the change of members is over: kv cluster status")?;
+    }
+    let all = told.iter().all(|told| told.tombstones.is_ok());
+    Ok(if all { ExitCode::Success } else { ExitCode::SomeSilent })
+}
+
+/// The most detailed answer for each partition.
+fn by_partition(told: &[Told]) -> BTreeMap<(ClassId, PartitionId), &WaitingTombstones> {
+    let mut rows: BTreeMap<(ClassId, PartitionId), &WaitingTombstones> = BTreeMap::new();
+    let waiting = told.iter().filter_map(|told| told.tombstones.as_ref().ok());
+    for row in waiting.flat_map(|done| &done.partitions) {
+        let known = rows.entry((row.class, row.partition)).or_insert(row);
+        let leads = |row: &WaitingTombstones| !matches!(row.state, ReclaimState::LeftTo { .. });
+        if (leads(row), row.count) > (leads(known), known.count) {
+            *known = row;
+        }
+    }
+    rows
+}
+
+fn name_of(topology: &Topology, node: NodeId) -> String {
+    let known = topology.nodes.iter().find(|known| known.id == node);
+    known.map_or_else(|| node.to_string(), |known| known.name.clone())
+}
+
+/// The state of a partition's reclaim in words, and whether something blocks it.
+fn describe(state: &ReclaimState, name: impl Fn(NodeId) -> String) -> (String, bool) {
+    match state {
+        ReclaimState::Found => ("the next round takes them".to_owned(), false),
+        ReclaimState::LeftTo { node } => (format!("{} leads", name(*node)), false),
+        ReclaimState::Confirming => ("owners are made to agree".to_owned(), false),
+        ReclaimState::Resting { left_ms } => {
+            let left = units::duration(Duration::from_millis(*left_ms));
+            (format!("rest for {left}, in case a request is repeated"), false)
+        }
+        ReclaimState::Settling => ("nodes end what is under way".to_owned(), false),
+        ReclaimState::Dropping => ("are being removed".to_owned(), false),
+        ReclaimState::Away { node } => (format!("{} is away", name(*node)), true),
+        ReclaimState::Silent { node } => (format!("{} does not answer", name(*node)), true),
+        ReclaimState::Hinted { node, targets } => {
+            let targets: Vec<String> = targets.iter().map(|target| name(*target)).collect();
+            let whom = if targets.is_empty() { "owners".to_owned() } else { targets.join(", ") };
+            (format!("{} holds hints for {whom}", name(*node)), true)
+        }
+        ReclaimState::Disturbed { node } => {
+            (format!("{} was given hints, or is busy", name(*node)), true)
+        }
+        ReclaimState::Unconfirmed { node: Some(node) } => {
+            (format!("{} could not be made to agree", name(*node)), true)
+        }
+        ReclaimState::Unconfirmed { node: None } => ("owners do not agree".to_owned(), true),
+        ReclaimState::Other(_) => ("unknown to this version".to_owned(), false),
+    }
+}
+
+fn print(told: &[Told], topology: &Topology, output: Output) -> Outcome<()> {
+    let rows = by_partition(told);
+    let total: u64 = rows.values().map(|row| row.count).sum();
+    if output.is_json() {
+        let nodes: Vec<Value> = told.iter().map(|told| told_json(told, topology)).collect();
+        return output.json(&json!({ "tombstones": total, "nodes": nodes }));
+    }
+    let style = output.style();
+    for Told { name, .. } in told.iter().filter(|told| told.tombstones.is_err()) {
+        output.line(&format!("{}: {}", style.name(name), style.bad("does not answer us")))?;
+    }
+    if rows.is_empty() {
+        return output.line("no delete has left a trace");
+    }
+    let mut table = Table::new(&[
+        ("partition", Align::Right),
+        ("tombstones", Align::Right),
+        ("known for", Align::Right),
+        ("state", Align::Left),
+    ]);
+    for ((class, partition), row) in rows {
+        let (text, is_held_up) = describe(&row.state, |node| name_of(topology, node));
+        let more = if row.more { " or more" } else { "" };
+        table.row(vec![
+            match class.0 {
+                0 => partition.0.to_string(),
+                class => format!("{} of class {class}", partition.0),
+            },
+            format!("{}{more}", units::count(row.count)),
+            units::duration(Duration::from_millis(row.for_ms)),
+            if is_held_up { style.warn(&text) } else { text },
+        ]);
+    }
+    output.table(&table)
+}
+
+fn told_json(told: &Told, topology: &Topology) -> Value {
+    let error = told.tombstones.as_ref().err().map(ToString::to_string);
+    let name = |node: NodeId| name_of(topology, node);
+    let tombstones = told.tombstones.as_ref().ok().map(|done| {
+        let partitions: Vec<Value> = done
+            .partitions
+            .iter()
+            .map(|row| {
+                let (text, held_up) = describe(&row.state, name);
+                json!({
+                    "class": row.class.0, "partition": row.partition.0, "count": row.count, "more": row.more,
+                    "for_ms": row.for_ms, "state": text, "held_up": held_up, "held_up_by": held_up_by(&row.state).map(name),
+                })
+            })
+            .collect();
+        json!({
+            "paused": done.paused, "reclaimed": done.reclaimed, "rounds": done.rounds, "broken_off": done.broken_off,
+            "partitions": partitions,
+        })
+    });
+    json!({ "name": told.name, "id": told.id.to_string(), "error": error, "tombstones": tombstones })
+}
+
+/// The node that blocks a partition's reclaim.
+fn held_up_by(state: &ReclaimState) -> Option<NodeId> {
+    match state {
+        ReclaimState::Away { node }
+        | ReclaimState::Silent { node }
+        | ReclaimState::Hinted { node, .. }
+        | ReclaimState::Disturbed { node } => Some(*node),
+        ReclaimState::Unconfirmed { node } => *node,
+        _ => None,
+    }
+}

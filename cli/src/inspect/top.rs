@@ -1,0 +1,302 @@
+//! `kv top`: the cluster at a glance, redrawn in place.
+//!
+//! Samples of the nodes' figures go into a [`view`], which [`frame`] draws as lines; both are pure. This file has the rest: the terminal, a task
+//! that samples the figures, and the loop. Without a terminal one plain frame is printed.
+
+use std::io::{self, IsTerminal, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use kvorum_client::Client;
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
+};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::connect::connect;
+use crate::inspect::stats::{self, Stats, interval};
+use crate::inspect::top::frame::{Size, frame};
+use crate::inspect::top::view::{Key, View};
+use crate::state::metrics::Moment;
+use crate::state::survey::follow_members;
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::Output;
+use crate::terminal::signals::Signals;
+
+pub(crate) const TOP_EXAMPLES: &str = "\
+Examples:
+  kv top                               the cluster at a glance, redrawn every second
+  kv top --interval 5s --sort cpu
+  kv top --once                        one frame as plain text; also when standard output is no terminal
+
+Keys: q quits, p pauses, s sorts by the next column, r turns the order round.
+";
+
+/// Arguments of `kv top`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TopArguments {
+    /// How often to look, from 200ms on
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+    pub(crate) interval: Duration,
+    /// What the nodes are sorted by
+    #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
+    pub(crate) sort: Sort,
+    /// Print one frame and end
+    #[arg(long)]
+    pub(crate) once: bool,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+/// What `kv top` sorts nodes by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub(crate) enum Sort {
+    /// The name, from a to z.
+    #[default]
+    Name,
+    /// Requests a second, most first; so the others.
+    Rate,
+    /// The 99th percentile of requests.
+    Latency,
+    /// Processor time.
+    Cpu,
+    /// Memory.
+    Memory,
+    /// Records that the index has not taken in.
+    Backlog,
+}
+
+mod frame;
+mod view;
+
+/// The pause between the first two samples. It is short, because rates need both.
+const FIRST: Duration = Duration::from_millis(300);
+
+/// How long a node may take to answer. After that its row says so.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The size of a frame that no terminal limits.
+const PLAIN: Size = Size { columns: 160, rows: usize::MAX };
+
+/// Shows the cluster until the user ends it.
+pub(crate) async fn run(options: &TopArguments, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let patience = PATIENCE.min(options.connection.timeout);
+    if options.once || output.is_json() || !io::stdout().is_terminal() {
+        return once(&client, options, patience, output).await;
+    }
+    let mut view = View::new(&client.topology().cluster, options.interval, options.sort);
+    let mut signals = Signals::watch()?;
+    let (sender, mut moments) = mpsc::channel(1);
+    let mut looking = JoinSet::new();
+    looking.spawn(look(client, options.interval, patience, sender));
+    let mut screen = Screen::enter(output)?;
+    loop {
+        screen.draw(&frame(&view, screen.size(), true, output.style()))?;
+        tokio::select! {
+            () = signals.first() => return Ok(ExitCode::Success),
+            Some(moment) = moments.recv() => view.take(moment),
+            typed = screen.changed() => {
+                for key in Key::typed(&typed) {
+                    if key == Key::Quit {
+                        return Ok(ExitCode::Success);
+                    }
+                    view.press(key);
+                }
+            }
+        }
+    }
+}
+
+/// Samples the figures until the receiver is dropped.
+async fn look(
+    client: Client,
+    interval: Duration,
+    patience: Duration,
+    moments: mpsc::Sender<Moment>,
+) {
+    follow_members(&client);
+    let mut pause = interval.min(FIRST);
+    while moments.send(Moment::ask_present(&client, None, patience).await).await.is_ok() {
+        sleep(pause).await;
+        pause = interval;
+    }
+}
+
+/// One frame, or with `--json` the document of `kv stats`.
+async fn once(
+    client: &Client,
+    options: &TopArguments,
+    patience: Duration,
+    output: Output,
+) -> Outcome<ExitCode> {
+    let cluster = client.topology().cluster.clone();
+    let earlier = Moment::ask_present(client, None, patience).await;
+    sleep(options.interval).await;
+    let later = Moment::ask_present(client, None, patience).await;
+    let stats = Stats::between(&earlier, &later);
+    let code = stats.code();
+    if output.is_json() {
+        output.json(&stats::document(&cluster, &stats))?;
+        return Ok(code);
+    }
+    let mut view = View::new(&cluster, options.interval, options.sort);
+    view.take(earlier);
+    view.take(later);
+    output.line(&frame(&view, PLAIN, false, output.style()).join("\n"))?;
+    Ok(code)
+}
+
+/// Another screen, without a cursor.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l";
+/// The screen as it was, with its cursor.
+const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+
+/// Keys read at once: more than are typed between two frames.
+const TYPED_BYTES: usize = 64;
+
+/// Reads that wait to be handled. Further keys stay in the terminal.
+const WAITING_READS: usize = 4;
+
+/// Size of a terminal that does not tell it.
+const USUAL: Size = Size { columns: 80, rows: 24 };
+
+/// The terminal, until it is dropped.
+struct Screen {
+    output: Output,
+    keys: Option<mpsc::Receiver<Vec<u8>>>,
+    resizes: Signal,
+    restore: Arc<Restore>,
+}
+
+/// Whether the terminal has been restored.
+struct Restore {
+    modes: Option<Termios>,
+    done: AtomicBool,
+}
+
+impl Restore {
+    /// Ignores errors: the terminal may have been closed.
+    fn now(&self) {
+        if self.done.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let mut stdout = io::stdout().lock();
+        let _ = stdout.write_all(LEAVE.as_bytes());
+        let _ = stdout.flush();
+        if let Some(modes) = &self.modes {
+            let _ = tcsetattr(io::stdin(), OptionalActions::Flush, modes);
+        }
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        self.restore.now();
+    }
+}
+
+impl Screen {
+    /// Takes the terminal.
+    ///
+    /// # Errors
+    /// A failure when it cannot be written to or its resizing not be watched.
+    pub(super) fn enter(output: Output) -> Outcome<Screen> {
+        let resizes = signal(SignalKind::window_change()).map_err(|error| {
+            Failure::unavailable(format!("cannot watch the terminal's size: {error}"))
+        })?;
+        let modes = if io::stdin().is_terminal() { tcgetattr(io::stdin()).ok() } else { None };
+        let restore = Arc::new(Restore { modes, done: AtomicBool::new(false) });
+        let last = Arc::clone(&restore);
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            last.now();
+            usual(panic);
+        }));
+        let mut screen = Screen { output, keys: None, resizes, restore };
+        if let Some(modes) = &screen.restore.modes {
+            let mut own = modes.clone();
+            own.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
+            own.special_codes[SpecialCodeIndex::VMIN] = 1;
+            own.special_codes[SpecialCodeIndex::VTIME] = 0;
+            if tcsetattr(io::stdin(), OptionalActions::Now, &own).is_ok() {
+                screen.keys = Some(read_keys());
+            }
+        }
+        screen.output.raw(ENTER.as_bytes())?;
+        Ok(screen)
+    }
+
+    /// How much room there is now.
+    pub(super) fn size(&self) -> Size {
+        match tcgetwinsize(io::stdout()) {
+            Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
+                Size { columns: size.ws_col.into(), rows: size.ws_row.into() }
+            }
+            _ => USUAL,
+        }
+    }
+
+    /// Draws over what was there, in one write.
+    ///
+    /// # Errors
+    /// The terminal was closed.
+    pub(super) fn draw(&self, lines: &[String]) -> Outcome<()> {
+        let mut text = String::from("\x1b[?2026h\x1b[H");
+        for (position, line) in lines.iter().enumerate() {
+            // Cleared before it is written: after a full line the cursor stands on its last character.
+            text.push_str(if position == 0 { "\x1b[K" } else { "\r\n\x1b[K" });
+            text.push_str(line);
+        }
+        if lines.len() < self.size().rows {
+            text.push_str("\r\n\x1b[J");
+        }
+        text.push_str("\x1b[?2026l");
+        self.output.raw(text.as_bytes())
+    }
+
+    /// Waits until the screen has another size or keys were pressed; gives the bytes of these.
+    pub(super) async fn changed(&mut self) -> Vec<u8> {
+        tokio::select! {
+            _ = self.resizes.recv() => Vec::new(),
+            typed = typed(self.keys.as_mut()) => typed,
+        }
+    }
+}
+
+/// Reads keys in a thread of its own, because only a thread can wait for a terminal on every system. It ends with the process
+/// or the terminal.
+fn read_keys() -> mpsc::Receiver<Vec<u8>> {
+    let (sender, keys) = mpsc::channel(WAITING_READS);
+    let read = move || {
+        let mut bytes = [0; TYPED_BYTES];
+        while let Ok(count @ 1..) =
+            rustix::io::retry_on_intr(|| rustix::io::read(io::stdin(), &mut bytes))
+        {
+            if sender.blocking_send(bytes[..count].to_vec()).is_err() {
+                return;
+            }
+        }
+    };
+    // Without keys the view still runs, until a signal ends it.
+    let _ = thread::Builder::new().name("keys".to_owned()).spawn(read);
+    keys
+}
+
+/// Waits for keys; where there are none, for ever.
+async fn typed(keys: Option<&mut mpsc::Receiver<Vec<u8>>>) -> Vec<u8> {
+    if let Some(keys) = keys
+        && let Some(typed) = keys.recv().await
+    {
+        return typed;
+    }
+    std::future::pending().await
+}

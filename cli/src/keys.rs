@@ -1,0 +1,14 @@
+//! Commands that read and write keys.
+
+pub(crate) mod conflicts;
+pub(crate) mod crdt;
+pub(crate) mod delete;
+pub(crate) mod delete_prefix;
+pub(crate) mod dump;
+pub(crate) mod get;
+pub(crate) mod ls;
+mod partial;
+pub(crate) mod put;
+pub(crate) mod stat;
+mod transfer;
+pub(crate) mod uploads;

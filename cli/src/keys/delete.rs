@@ -1,0 +1,201 @@
+//! `kv delete`: deletes the values of keys.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+use bytes::Bytes;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use kvorum_client::bucket::DeleteRequest;
+use kvorum_client::{Client, OperationError};
+use kvorum_protocol::{BucketName, Context, Key, OperationId};
+use kvorum_ring::KeyHash;
+
+use crate::connect::{SessionFile, Write, connect, explain};
+use crate::keys::get::{each_key, failed, merge};
+use crate::keys::put;
+use crate::terminal::args::{KeysArguments, ReplacesArguments, WriteArguments};
+use crate::terminal::encoding::{key_json, key_text};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::Output;
+
+/// What `kv delete` is to delete.
+#[derive(Debug, Clone)]
+pub(crate) enum DeleteVerb {
+    /// The named keys.
+    Keys(DeleteArguments),
+    /// The keys with a prefix.
+    Prefix(PrefixArguments),
+}
+
+/// Arguments of `kv delete --prefix`.
+#[derive(Debug, Clone)]
+pub(crate) struct PrefixArguments {
+    pub(crate) bucket: BucketName,
+    pub(crate) prefix: Bytes,
+    /// Without a confirmation.
+    pub(crate) yes: bool,
+    pub(crate) write: WriteArguments,
+}
+
+/// The options that are only for `--prefix`.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Many keys")]
+struct PrefixOptions {
+    /// Delete all keys that begin with this: they are counted, and you are asked
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["context", "operation", "base64_key"])]
+    prefix: Option<OsString>,
+    /// Do not ask: needed where nobody sits at a terminal
+    #[arg(long, requires = "prefix")]
+    yes: bool,
+}
+
+impl FromArgMatches for DeleteVerb {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<DeleteVerb, clap::Error> {
+        let PrefixOptions { prefix, yes } = PrefixOptions::from_arg_matches(matches)?;
+        let Some(prefix) = prefix else {
+            return DeleteArguments::from_arg_matches(matches).map(DeleteVerb::Keys);
+        };
+        let bucket = matches.get_one::<BucketName>("bucket").expect("it has a default").clone();
+        let write = WriteArguments::from_arg_matches(matches)?;
+        let prefix = prefix.into_vec().into();
+        Ok(DeleteVerb::Prefix(PrefixArguments { bucket, prefix, yes, write }))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = DeleteVerb::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for DeleteVerb {
+    fn augment_args(command: Command) -> Command {
+        let command = DeleteArguments::augment_args(command).mut_args(|argument| {
+            match argument.is_positional() {
+                true => argument
+                    .required(false)
+                    .required_unless_present("prefix")
+                    .conflicts_with("prefix"),
+                false => argument,
+            }
+        });
+        PrefixOptions::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        DeleteVerb::augment_args(command)
+    }
+}
+
+pub(crate) const DELETE_EXAMPLES: &str = "\
+Examples:
+  kv delete greeting                                       exit 1 when there is nothing to delete
+  kv delete host port                                      likewise when one of them is not there; the other is deleted
+  kv delete --prefix cart/                                 counts the keys, and asks
+  kv delete cart --context \"$(kv get cart --json | jq -r .context)\"
+";
+
+/// Arguments of `kv delete`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DeleteArguments {
+    #[command(flatten)]
+    pub(crate) keys: KeysArguments,
+    #[command(flatten)]
+    replaces: ReplacesArguments,
+    #[command(flatten)]
+    pub(crate) write: WriteArguments,
+}
+
+impl DeleteArguments {
+    /// The context of what the delete replaces; without one, the latest.
+    ///
+    /// # Errors
+    /// One context for several keys.
+    pub(crate) fn context(&self) -> Outcome<Option<&Context>> {
+        match &self.replaces.context {
+            Some(_) if self.keys.keys.len() > 1 => {
+                Err(Failure::usage("--context is for one key: each has its own"))
+            }
+            context => Ok(context.as_ref()),
+        }
+    }
+}
+
+/// Deletes the keys. Each succeeds or fails by itself.
+pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> {
+    let context = options.context()?;
+    let mut session = SessionFile::open(&options.write.session)?;
+    let client = connect(&options.write.connection, output).await?;
+    let KeysArguments { keys, bucket: name } = &options.keys;
+    let bucket = client.bucket_named(name.clone());
+    // The whole command can be repeated under this id.
+    let command = options.write.operation.unwrap_or_else(Client::draw_operation);
+    let request = |key: &Key| {
+        let operation = if keys.len() == 1 { command } else { of_key(command, name, key) };
+        let request = bucket.delete(key.to_bytes()).with(&options.write).operation(operation);
+        context.into_iter().cloned().fold(request, DeleteRequest::context)
+    };
+    let failure = |key, error| {
+        let error = OperationError { operation: command, ..error };
+        explain::write(&format!("delete {}", key_text(key)), &error, &client.topology())
+    };
+    if let [key] = &keys[..] {
+        let reply = session.send(request(key)).await.map_err(|error| failure(key, error))?;
+        session.save()?;
+        return put::report(&client, &reply, "delete", output);
+    }
+    each_key(keys, session, output, request, |key, reply| {
+        Ok(match reply.map_err(|error| failure(key, error)) {
+            Ok(reply) => {
+                let mut document = key_json(key);
+                merge(&mut document, put::report_json(&client, &reply));
+                put::remark(&client, &reply, "delete", output);
+                (document, None)
+            }
+            Err(failure) => (failed(key, &failure), Some(failure)),
+        })
+    })
+    .await
+}
+
+/// The operation id of one of several deletes. It is the same when the command is repeated under its id.
+fn of_key(command: OperationId, bucket: &BucketName, key: &Key) -> OperationId {
+    OperationId(command.0 ^ KeyHash::of(bucket.as_bytes(), key.as_bytes()).0)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::DeleteVerb;
+    use crate::command::{Arguments, Verb};
+
+    fn parse(words: &[&str]) -> Result<DeleteVerb, clap::Error> {
+        let words = ["kv", "delete"].into_iter().chain(words.iter().copied());
+        Arguments::try_parse_from(words).map(|parsed| match parsed.verb {
+            Verb::Delete(verb) => verb,
+            other => panic!("{other:?}"),
+        })
+    }
+
+    #[test]
+    fn keys_are_named_or_begin_with_a_prefix_and_never_both() {
+        assert!(matches!(parse(&["k"]), Ok(DeleteVerb::Keys(_))));
+        match parse(&["--prefix", "-a/", "--bucket", "shop", "--yes"]) {
+            Ok(DeleteVerb::Prefix(options)) => {
+                assert_eq!((&options.prefix[..], options.yes), (&b"-a/"[..], true));
+                assert_eq!(options.bucket.as_str(), "shop");
+            }
+            other => panic!("{other:?}"),
+        }
+        for wrong in [
+            &[][..],
+            &["k", "--prefix", "a"],
+            &["--yes"],
+            &["--prefix", "a", "--context", "00"],
+            &["--prefix", "YQ==", "--base64-key"],
+        ] {
+            assert!(parse(wrong).is_err(), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! `kv delete --prefix`: deletes all keys with a prefix, after a confirmation.
+
+use std::io::{self, BufRead, IsTerminal, Write};
+
+use kvorum_client::{Client, ErrorKind, OperationError};
+use kvorum_protocol::message::ArgumentKind;
+use kvorum_protocol::{Key, RequestError};
+use serde_json::json;
+
+use crate::connect::{SessionFile, Write as _, connect};
+use crate::keys::delete::PrefixArguments;
+use crate::keys::transfer::{Course, Pages, UnderWay, deadline, failed};
+use crate::terminal::encoding::key_text;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, units};
+
+/// After so many failures the other keys are left.
+const FAULTS: usize = 10;
+
+/// Counts the keys, asks, and deletes those that were counted.
+pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<ExitCode> {
+    if options.prefix.is_empty() {
+        return Err(Failure::usage(
+            "an empty prefix would delete the whole bucket: nothing was deleted",
+        ));
+    }
+    let can_ask = io::stdin().is_terminal() && output.is_watched();
+    if !options.yes && !can_ask {
+        return Err(Failure::usage(
+            "nothing was deleted: there is no terminal to confirm on. Add --yes",
+        )
+        .advise("kv ls PREFIX shows the keys."));
+    }
+    let mut session = SessionFile::open(&options.write.session)?;
+    let client = connect(&options.write.connection, output).await?;
+    let keys = list(&client, options).await?;
+    let (bucket, found) = (&options.bucket, keys.len() as u64);
+    let what =
+        format!("{} of bucket {bucket} that begin with the prefix", units::plural(found, "key"));
+    if keys.is_empty() {
+        return Err(Failure::new(
+            ExitCode::NotFound,
+            format!("no key of bucket {bucket} begins with that"),
+        )
+        .detail("found", 0)
+        .detail("deleted", 0));
+    }
+    if !options.yes && !confirm(&what)? {
+        return Err(Failure::new(ExitCode::Refused, "nothing was deleted"));
+    }
+    let course = Course::begin(output, "Deleting", Some(found));
+    let deleted = delete(&client, options, keys, &mut session, course).await;
+    session.save()?;
+    let Deleted { deleted, gone, failures, course } = deleted;
+    let counts =
+        json!({ "bucket": bucket.as_str(), "found": found, "deleted": deleted, "gone": gone });
+    if let Some(first) = failures.first() {
+        let is_untouched =
+            deleted == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);
+        let code = if is_untouched { first.code() } else { ExitCode::Unknown };
+        let left = units::plural(found - deleted - gone, "key");
+        let failure = Failure::new(
+            code,
+            format!("{deleted} of {found} keys were deleted; {left} may be left"),
+        );
+        let failure = failure.detail("done", counts);
+        let failure = failures.iter().fold(failure, |failure, one| failure.advise(one.message()));
+        return Err(failure.advise("Run this again: it deletes what is left."));
+    }
+    course.end(&units::plural(deleted, "key"));
+    if output.is_json() {
+        output.json(&counts)?;
+    }
+    Ok(ExitCode::Success)
+}
+
+async fn list(client: &Client, options: &PrefixArguments) -> Outcome<Vec<Key>> {
+    let bucket = client.bucket_named(options.bucket.clone());
+    let mut pages = Pages::new(&bucket, &options.prefix, deadline(&options.write.connection));
+    let mut keys = Vec::new();
+    loop {
+        match pages.next().await {
+            Ok(Some(page)) => keys.extend(page.into_iter().map(|item| item.key)),
+            Ok(None) => return Ok(keys),
+            Err(error) => return Err(failed("list the keys", &error, client)),
+        }
+    }
+}
+
+/// Asks for a confirmation on the terminal.
+fn confirm(what: &str) -> Outcome<bool> {
+    let mut stderr = io::stderr().lock();
+    write!(stderr, "Delete {what}? [y/N] ")?;
+    stderr.flush()?;
+    let mut answer = String::new();
+    io::stdin().lock().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+/// What became of the keys.
+struct Deleted {
+    deleted: u64,
+    /// Deleted by somebody else since they were counted, or expired.
+    gone: u64,
+    failures: Vec<Failure>,
+    course: Course,
+}
+
+async fn delete(
+    client: &Client,
+    options: &PrefixArguments,
+    keys: Vec<Key>,
+    session: &mut SessionFile,
+    course: Course,
+) -> Deleted {
+    let mut done = Deleted { deleted: 0, gone: 0, failures: Vec::new(), course };
+    let mut deletes = UnderWay::new();
+    for key in keys {
+        let request = client.bucket_named(options.bucket.clone()).delete(key.to_bytes());
+        let request = request.with(&options.write).deadline(deadline(&options.write.connection));
+        let ended = match options.write.session.session {
+            // The requests of a session are sent one after the other.
+            Some(_) => vec![(key, session.send(request).await.map(drop))],
+            None => deletes.begin(0, async move { (key, request.send().await.map(drop)) }).await,
+        };
+        ended.into_iter().for_each(|ended| done.note(client, ended));
+        if done.failures.len() >= FAULTS {
+            break;
+        }
+    }
+    while let Some(ended) = deletes.next().await {
+        done.note(client, ended);
+    }
+    done
+}
+
+impl Deleted {
+    fn note(&mut self, client: &Client, (key, ended): (Key, Result<(), OperationError>)) {
+        self.course.advance();
+        let nothing = RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete };
+        match ended {
+            Ok(()) => self.deleted += 1,
+            Err(OperationError { kind: ErrorKind::Answered { error, .. }, .. })
+                if error == nothing =>
+            {
+                self.gone += 1;
+            }
+            Err(error) => {
+                let doing = format!("delete {}", key_text(&key));
+                self.failures.push(failed(&doing, &error, client));
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Makes a key hold exactly the values of an import: `--existing replace`.
+//!
+//! The key is read from a quorum and compared. Plain values are put with the context of that read, under random operation ids, so that the key
+//! cannot take them for retries of an earlier import. A CRDT state or a stamped value is joined if that yields it. Otherwise the key is deleted
+//! first, and is briefly absent. Another read confirms the result.
+
+use kvorum_client::{Bucket, OperationError, PutError};
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
+use kvorum_protocol::mergeable::State;
+use kvorum_protocol::message::GetDone;
+use kvorum_protocol::{Key, MergeRule};
+
+use crate::keys::dump::line::Held;
+use crate::keys::dump::missing::{self, Content, Done, Manner};
+use crate::keys::dump::pieces::Incoming;
+use crate::terminal::output::units;
+
+/// How often a key is written before the import gives up on it.
+const ATTEMPTS: usize = 3;
+
+/// The replacement of one key.
+pub(crate) struct Replacement<'a> {
+    pub(crate) bucket: &'a Bucket,
+    pub(crate) key: &'a Key,
+    pub(crate) manner: &'a Manner,
+    /// Whether the key has been changed, also if an error follows.
+    pub(crate) has_written: bool,
+}
+
+impl Replacement<'_> {
+    /// Replaces the key's values. `incoming` has the bytes of each large one at its place. Returns `None` if other writes keep interfering.
+    ///
+    /// # Errors
+    /// The key cannot be read or written.
+    pub(crate) async fn make_equal(
+        &mut self,
+        wanted: &[Held],
+        incoming: &mut [Option<Incoming>],
+    ) -> Result<Option<Done>, PutError> {
+        let merged = merged(self.manner.settings.rule, wanted);
+        let wanted = merged.as_ref().map_or(wanted, std::slice::from_ref);
+        // Pieces come only once.
+        let attempts = if incoming.iter().any(Option::is_some) { 1 } else { ATTEMPTS };
+        for attempt in 0..=attempts {
+            let found = self.manner.read(self.bucket, self.key).await?;
+            if self.is_equal(&found, wanted).await? {
+                return Ok(Some(if self.has_written { Done::Written } else { Done::Unchanged }));
+            }
+            match &merged {
+                _ if attempt == attempts => {}
+                Some(held) => self.restore(&found, held, attempt > 0).await?,
+                None => self.put(&found, wanted, incoming).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn is_equal(&self, found: &GetDone, wanted: &[Held]) -> Result<bool, OperationError> {
+        let Manner { settings, bucket_ttl, .. } = self.manner;
+        // A row of a table gets the bucket's full time to live, so it is written in any case.
+        let is_renewed = *bucket_ttl && settings.ttl_ms.is_some_and(|ttl_ms| ttl_ms > 0);
+        if is_renewed && !self.has_written {
+            return Ok(false);
+        }
+        let has_stamp_to_ignore = wanted[0].plain && settings.rule == MergeRule::LossyLww;
+        let mut there = Vec::new();
+        for value in &found.values {
+            let content = Content::read(self.bucket, self.key, value, has_stamp_to_ignore).await?;
+            let expires_at_ms = content.expires_at_ms.filter(|_| !is_renewed);
+            there.push(Content { expires_at_ms, ..content });
+        }
+        let mut wanted: Vec<Content> = wanted.iter().map(Content::of).collect();
+        let now_ms = units::now_ms();
+        for values in [&mut there, &mut wanted] {
+            values.retain(|value| value.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+            values.sort();
+        }
+        Ok(there == wanted || (is_renewed && there.is_empty()))
+    }
+
+    /// Puts all values. Each replaces what was read, and none replaces the others.
+    async fn put(
+        &mut self,
+        found: &GetDone,
+        wanted: &[Held],
+        incoming: &mut [Option<Incoming>],
+    ) -> Result<(), PutError> {
+        for (held, incoming) in wanted.iter().zip(incoming) {
+            let (pieces, context) = (incoming.take(), found.context.as_ref());
+            match self.manner.put(self.bucket, self.key, held, pieces, context, None).await {
+                Ok(_) => self.has_written = true,
+                Err(PutError::Operation(error)) if missing::has_expired(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a state or a stamped value. After a failed attempt it always deletes first: an expired value is not read, but its stamp still wins.
+    async fn restore(
+        &mut self,
+        found: &GetDone,
+        held: &Held,
+        has_failed: bool,
+    ) -> Result<(), OperationError> {
+        let rule = self.manner.settings.rule;
+        let is_in_the_way = found.values.iter().any(|there| match rule {
+            MergeRule::LossyLww => missing::has_seen(rule, &there.value, &held.stored),
+            _ => joined(&there.value, held).is_none_or(|joined| joined != held.stored),
+        });
+        // The cluster refuses a state beyond the limit, and the key must not be gone by then.
+        let fits = !rule.is_mergeable() || held.stored.len() <= INLINE_VALUE_BYTES;
+        let context = found.context.clone().filter(|context| !context.is_empty());
+        if let Some(context) = context.filter(|_| fits && (is_in_the_way || has_failed)) {
+            let delete = self.bucket.delete(self.key.to_bytes()).context(context);
+            delete.deadline(self.manner.deadline).send().await?;
+            self.has_written = true;
+        }
+        self.manner.join(self.bucket, self.key, held).await?;
+        self.has_written = true;
+        Ok(())
+    }
+}
+
+/// The one value that the lines of a key stand for, if they are states or have stamps.
+fn merged(rule: MergeRule, wanted: &[Held]) -> Option<Held> {
+    wanted.iter().filter(|held| !held.plain).cloned().reduce(|one, other| match rule {
+        MergeRule::LossyLww if missing::has_seen(rule, &one.stored, &other.stored) => one,
+        MergeRule::LossyLww => other,
+        _ => Held { stored: joined(&one.stored, &other).expect("checked when read"), ..other },
+    })
+}
+
+/// The state that joining `held` to a stored one yields.
+fn joined(there: &bytes::Bytes, held: &Held) -> Option<bytes::Bytes> {
+    let [there, other] = [there, &held.stored].map(|stored| State::decode(stored.clone()).ok());
+    Some(there?.taking_in(&other?).ok()?.encode())
+}

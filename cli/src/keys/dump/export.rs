@@ -1,0 +1,503 @@
+//! `kv export`: prints keys with all their siblings, as lines of JSON.
+//!
+//! A value that cannot be read is left out and named, and the export goes on. No line of it may stay in the output, or the import would
+//! fail. A file is truncated to where the key began. A stream cannot be, so there each large value is read once before it is written.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Seek, SeekFrom, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use kvorum_client::{Client, OperationError, Reader};
+use kvorum_protocol::message::{Bucket, GetValue};
+use kvorum_protocol::{BucketName, Key, MergeRule};
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+use tokio::sync::mpsc;
+
+use crate::connect::{connect, explain};
+use crate::keys::dump::fingerprint::Fingerprint;
+use crate::keys::dump::line::{self, Held};
+use crate::keys::transfer::{Course, Pages, UnderWay, deadline, read_quorum};
+use crate::keys::{crdt, get};
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::encoding::key_text;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{Target, inherit, is_forbidden, replace};
+use crate::terminal::output::{Output, units};
+
+pub(crate) const EXPORT_EXAMPLES: &str = "\
+Examples:
+  kv export all.jsonl                              every bucket, a line of JSON for each value
+  kv export --bucket shop --prefix cart/ | gzip > carts.gz
+  kv export --bucket visits | jq -r .shows.value   what the counters show
+";
+
+/// Arguments of `kv export`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ExportArguments {
+    /// The file to write; - or nothing is standard output
+    file: Option<PathBuf>,
+    /// Only this bucket; may be given several times
+    #[arg(long = "bucket", short, value_name = "BUCKET")]
+    pub(crate) buckets: Vec<BucketName>,
+    /// Only keys that begin with this
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    prefix: OsString,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+impl ExportArguments {
+    /// The file to write; none for standard output.
+    pub(crate) fn file(&self) -> Option<PathBuf> {
+        self.file.clone().filter(|path| path.as_os_str() != "-")
+    }
+
+    /// What the keys begin with.
+    pub(crate) fn prefix(&self) -> Bytes {
+        self.prefix.clone().into_vec().into()
+    }
+}
+
+/// Lines that wait for a slow reader.
+const LINES_WAITING: usize = 64;
+
+/// Writes the keys.
+pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
+    let client = connect(&options.connection, output).await?;
+    let buckets = chosen(&client, &options.buckets).await?;
+    let total = match output.is_watched() {
+        true => Some(count(&client, &buckets, options).await?),
+        false => None,
+    };
+    let file = options.file();
+    let sink = Sink::open(file.as_deref())?;
+    let mut export = Export {
+        client,
+        sink,
+        output,
+        keys: 0,
+        values: 0,
+        left_out: Vec::new(),
+        code: ExitCode::Success,
+        deadline: deadline(&options.connection),
+        course: Course::begin(output, "Exporting", total),
+    };
+    let written = export.write(&buckets, options).await;
+    let Export { sink, values, keys, course, left_out, code, .. } = export;
+    // The writer reports why it does not take lines any more.
+    let unwritable = |error: io::Error| match &file {
+        Some(path) => Failure::file("write", path, &error),
+        None => error.into(),
+    };
+    let bytes = sink.position.bytes;
+    let destination = sink.close().map_err(unwritable)?;
+    written?;
+    let older = destination.persist(!left_out.is_empty()).map_err(unwritable)?;
+    course.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
+    if let Some(path) = file.filter(|_| output.is_json()) {
+        let counts = json!({ "file": path.to_string_lossy(), "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
+        output.json(&counts)?;
+    }
+    if left_out.is_empty() {
+        return Ok(ExitCode::Success);
+    }
+    let count = units::plural(left_out.len() as u64, "value");
+    let what = format!("The export lacks {count} that could not be read. It has everything else.");
+    let failure = Failure::new(code, what).detail("left_out", left_out);
+    Err(match older.as_deref().map(Path::to_string_lossy) {
+        Some(older) => failure
+            .advise(format!(
+                "The older file may still have what is missing. It is kept as {older}."
+            ))
+            .detail("older_file", older),
+        None => failure,
+    })
+}
+
+/// Why something could not be read. `doing` completes "cannot ..".
+fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
+    explain::read(doing, error, &client.topology())
+}
+
+/// The buckets of these names, or all, ascending.
+async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
+    let list = client.list_buckets().await;
+    let mut buckets =
+        list.map_err(|error| failed("list the buckets", &error, client))?.answer.buckets;
+    if let Some(missing) =
+        names.iter().find(|name| !buckets.iter().any(|known| known.name == **name))
+    {
+        return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {missing}"))
+            .advise("kv bucket ls shows the buckets."));
+    }
+    buckets.retain(|bucket| names.is_empty() || names.contains(&bucket.name));
+    buckets.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
+    Ok(buckets)
+}
+
+/// The number of keys, for the progress bar.
+async fn count(client: &Client, buckets: &[Bucket], options: &ExportArguments) -> Outcome<u64> {
+    let mut keys = 0;
+    for bucket in buckets {
+        let bucket = client.bucket_named(bucket.name.clone());
+        let mut pages = Pages::new(&bucket, &options.prefix(), deadline(&options.connection));
+        while let Some(page) =
+            pages.next().await.map_err(|error| failed("list keys", &error, client))?
+        {
+            keys += page.len() as u64;
+        }
+    }
+    Ok(keys)
+}
+
+/// An export under way.
+struct Export {
+    client: Client,
+    sink: Sink,
+    output: Output,
+    keys: u64,
+    values: u64,
+    /// A JSON document for each value that could not be read.
+    left_out: Vec<Value>,
+    /// The worst exit code of these.
+    code: ExitCode,
+    deadline: Duration,
+    course: Course,
+}
+
+/// A key with what it holds.
+type Read = (Key, Outcome<Vec<GetValue>>);
+
+impl Export {
+    async fn write(&mut self, buckets: &[Bucket], options: &ExportArguments) -> Outcome<()> {
+        self.sink.line(line::head(buckets)).await?;
+        for bucket in buckets {
+            self.write_bucket(bucket, &options.prefix()).await?;
+        }
+        self.sink.line(line::end(self.sink.position.lines - 1)).await
+    }
+
+    async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
+        let bucket = self.client.bucket_named(described.name.clone());
+        let mut pages = Pages::new(&bucket, prefix, self.deadline);
+        let mut reads: UnderWay<Read> = UnderWay::new();
+        loop {
+            let page = pages.next().await;
+            let page = page.map_err(|error| failed("list keys", &error, &self.client))?;
+            let Some(page) = page else { break };
+            for item in page {
+                let read = self.read(described, item.key);
+                for read in reads.begin(item.value_bytes, read).await {
+                    self.write_key(described, read).await?;
+                }
+            }
+        }
+        while let Some(read) = reads.next().await {
+            self.write_key(described, read).await?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, described: &Bucket, key: Key) -> impl Future<Output = Read> + use<> {
+        let client = self.client.clone();
+        let request = client.bucket_named(described.name.clone()).get_stored(key.to_bytes());
+        let request = request.strict().r(read_quorum(&client, &described.settings));
+        let request = request.any_size().deadline(self.deadline);
+        async move {
+            let values = request.send().await.map(|read| read.answer.values);
+            let values = values.map_err(|error| unread(&key, &error, &client));
+            (key, values)
+        }
+    }
+
+    /// Writes the lines of a key. One that was deleted since it was listed, or has expired, has none.
+    async fn write_key(&mut self, described: &Bucket, (key, mut values): Read) -> Outcome<()> {
+        let bucket = self.client.bucket_named(described.name.clone());
+        // The keys before it may have taken long, and the bytes of a value do not outlast it.
+        if values.iter().flatten().any(|value| value.large.is_some()) {
+            values = self.read(described, key.clone()).await.1;
+        }
+        let values = match values {
+            Err(failure) if failure.code() == ExitCode::Damaged => {
+                self.leave_out(described, &key, &failure);
+                Vec::new()
+            }
+            values => values?,
+        };
+        let mut siblings = Vec::new();
+        for value in values {
+            match self.fingerprint(&bucket, &key, &value).await {
+                Ok(large) => {
+                    let (stored, about) = (value.value.clone(), value.about.clone());
+                    let plain = described.settings.rule == MergeRule::Siblings;
+                    let expires_at_ms = value.expires_at_ms;
+                    siblings.push((Held { stored, large, expires_at_ms, plain, about }, value));
+                }
+                Err(failure) => self.leave_out(described, &key, &failure),
+            }
+        }
+        // Their dots differ from cluster to cluster.
+        siblings.sort_by(|one, other| one.0.cmp(&other.0));
+        let start = self.sink.position;
+        while let Some((place, failure)) = self.write_siblings(described, &key, &siblings).await? {
+            if !self.sink.can_truncate {
+                let what = format!("The export broke off in {}. {failure}", key_text(&key));
+                return Err(Failure::new(failure.code(), what).advise("Run it again."));
+            }
+            self.sink.truncate(start).await?;
+            siblings.remove(place);
+            self.leave_out(described, &key, &failure);
+        }
+        self.keys += u64::from(!siblings.is_empty());
+        self.values += siblings.len() as u64;
+        self.course.advance();
+        Ok(())
+    }
+
+    /// The fingerprint of a value that is large. Before it goes to a stream, all of it is read.
+    async fn fingerprint(
+        &self,
+        bucket: &kvorum_client::Bucket,
+        key: &Key,
+        value: &GetValue,
+    ) -> Outcome<Option<Fingerprint>> {
+        if value.large.is_none() || value.size() == 0 {
+            return Ok(None);
+        }
+        if !self.sink.can_truncate {
+            let mut reader = self.open(bucket, key, value).await?;
+            while self.next(&mut reader).await?.is_some() {}
+        }
+        let fingerprint = Fingerprint::of_value(bucket, key, value).await;
+        fingerprint.map(Some).map_err(|error| self.unreadable(&error))
+    }
+
+    /// Writes the lines of all siblings, then their pieces. Stops at a value that cannot be read, and returns its place and the cause.
+    async fn write_siblings(
+        &mut self,
+        described: &Bucket,
+        key: &Key,
+        siblings: &[(Held, GetValue)],
+    ) -> Outcome<Option<(usize, Failure)>> {
+        let bucket = self.client.bucket_named(described.name.clone());
+        for (held, _) in siblings {
+            let line = line::holds(described, key, held, crdt::shown);
+            let line = line.map_err(|cause| {
+                Failure::new(ExitCode::Damaged, format!("{}: {cause}", key_text(key)))
+            })?;
+            self.sink.line(line).await?;
+        }
+        let large = siblings.iter().enumerate().filter(|(_, (held, _))| held.large.is_some());
+        for (place, (_, value)) in large {
+            let mut reader = match self.open(&bucket, key, value).await {
+                Ok(reader) => reader,
+                Err(failure) => return Ok(Some((place, failure))),
+            };
+            while let Some(read) = self.next(&mut reader).await.transpose() {
+                let Ok(bytes) = read else { return Ok(read.err().map(|failure| (place, failure))) };
+                for piece in bytes.chunks(line::PIECE_BYTES) {
+                    self.sink.line(line::piece(piece)).await?;
+                    self.course.carry(piece.len());
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Opens exactly this value, not one that has replaced it.
+    async fn open(
+        &self,
+        bucket: &kvorum_client::Bucket,
+        key: &Key,
+        value: &GetValue,
+    ) -> Outcome<Reader> {
+        let open = bucket.open(key.to_bytes(), value).deadline(self.deadline);
+        let reader = open.send().await.map_err(|error| self.unreadable(&error))?;
+        if reader.value().dot != value.dot {
+            let what = "Cannot read the value: it was replaced during the export.";
+            return Err(Failure::new(ExitCode::Conflict, what));
+        }
+        Ok(reader)
+    }
+
+    async fn next(&self, reader: &mut Reader) -> Outcome<Option<Bytes>> {
+        reader.next().await.map_err(|error| self.unreadable(&error))
+    }
+
+    fn unreadable(&self, error: &OperationError) -> Failure {
+        explain::large_read(error, &self.client.topology())
+    }
+
+    /// Records that a value of this key is not in the export.
+    fn leave_out(&mut self, described: &Bucket, key: &Key, failure: &Failure) {
+        let (bucket, mut document) = (described.name.as_str(), get::failed(key, failure));
+        if !self.output.is_json() {
+            self.output
+                .remark(&format!("kv: left out {} of bucket {bucket}. {failure}", key_text(key)));
+        }
+        document["bucket"] = bucket.into();
+        self.left_out.push(document);
+        self.code = get::worse(self.code, failure.code());
+    }
+}
+
+fn unread(key: &Key, error: &OperationError, client: &Client) -> Failure {
+    failed(&format!("read {}", key_text(key)), error, client)
+}
+
+/// Writes the lines, in a thread: requests must not wait for a slow reader.
+struct Sink {
+    edits: mpsc::Sender<Edit>,
+    writer: JoinHandle<io::Result<Destination>>,
+    can_truncate: bool,
+    position: Position,
+}
+
+/// How much has been written.
+#[derive(Clone, Copy, Default)]
+struct Position {
+    lines: u64,
+    bytes: u64,
+}
+
+/// A job for the writing thread.
+enum Edit {
+    Append(String),
+    /// Keep only so many bytes.
+    Truncate(u64),
+}
+
+enum Destination {
+    Stdout,
+    /// A device or pipe.
+    Stream(File),
+    /// A new file, which replaces the old one when the export ends.
+    File(NamedTempFile, PathBuf),
+}
+
+impl Sink {
+    fn open(path: Option<&Path>) -> Outcome<Sink> {
+        let destination = match path {
+            None => Destination::Stdout,
+            Some(path) => {
+                Destination::open(path).map_err(|error| Failure::file("write", path, &error))?
+            }
+        };
+        let can_truncate = matches!(destination, Destination::File(..));
+        let (edits, mut taken) = mpsc::channel(LINES_WAITING);
+        let writer = std::thread::spawn(move || {
+            let mut out = BufWriter::new(destination);
+            while let Some(edit) = taken.blocking_recv() {
+                match edit {
+                    Edit::Append(line) => out.write_all(line.as_bytes())?,
+                    Edit::Truncate(bytes) => {
+                        out.flush()?;
+                        out.get_mut().truncate(bytes)?;
+                    }
+                }
+            }
+            out.flush()?;
+            Ok(out.into_parts().0)
+        });
+        Ok(Sink { edits, writer, can_truncate, position: Position::default() })
+    }
+
+    async fn line(&mut self, mut line: String) -> Outcome<()> {
+        line.push('\n');
+        self.position.lines += 1;
+        self.position.bytes += line.len() as u64;
+        self.edit(Edit::Append(line)).await
+    }
+
+    /// Removes the lines written since an earlier position.
+    async fn truncate(&mut self, position: Position) -> Outcome<()> {
+        self.position = position;
+        self.edit(Edit::Truncate(position.bytes)).await
+    }
+
+    async fn edit(&self, edit: Edit) -> Outcome<()> {
+        let sent = self.edits.send(edit).await;
+        sent.map_err(|_| Failure::unavailable("the export cannot be written"))
+    }
+
+    /// Waits until all is written.
+    fn close(self) -> io::Result<Destination> {
+        drop(self.edits);
+        self.writer.join().expect("writing does not panic")
+    }
+}
+
+impl Destination {
+    fn open(path: &Path) -> io::Result<Destination> {
+        let path = match Target::of(path)? {
+            Target::Stream(file) => return Ok(Destination::Stream(file)),
+            Target::File(path) => path,
+        };
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+        let folder = folder.unwrap_or(Path::new("."));
+        // An error of the temporary file would name a path that the user has never seen.
+        fs::metadata(folder)?;
+        let file = match NamedTempFile::new_in(folder) {
+            // The file may be written, but not its directory.
+            Err(error) if is_forbidden(&error) && path.exists() => NamedTempFile::new()?,
+            file => file.map_err(|error| error.kind())?,
+        };
+        Ok(Destination::File(file, path))
+    }
+
+    fn truncate(&mut self, bytes: u64) -> io::Result<()> {
+        let Destination::File(file, _) = self else {
+            return Err(io::ErrorKind::NotSeekable.into());
+        };
+        file.as_file().set_len(bytes)?;
+        file.seek(SeekFrom::Start(bytes)).map(drop)
+    }
+
+    /// Gives a new file its name. If it `lacks_values`, an older file of that name may be their last copy: it is renamed, and its new name
+    /// is returned.
+    fn persist(self, lacks_values: bool) -> io::Result<Option<PathBuf>> {
+        let Destination::File(mut file, path) = self else { return Ok(None) };
+        let mut names = (1_u64..).map(|number| {
+            let mut name = path.clone().into_os_string();
+            name.push(format!(".older-{number}"));
+            PathBuf::from(name)
+        });
+        let older =
+            (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
+        if let Some(older) = &older {
+            // Only root may give a file away.
+            let _ = inherit(file.as_file(), &fs::metadata(&path)?);
+            file.as_file().sync_all()?;
+            fs::rename(&path, older)?;
+        }
+        let is_renamed = replace(file.as_file(), Some(file.path()), &path)?;
+        file.disable_cleanup(is_renamed);
+        Ok(older)
+    }
+}
+
+impl Write for Destination {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Destination::Stdout => io::stdout().write(bytes),
+            Destination::Stream(file) => file.write(bytes),
+            Destination::File(file, _) => file.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self {
+            Destination::Stdout => io::stdout().flush(),
+            Destination::Stream(file) => file.flush(),
+            Destination::File(file, _) => file.flush(),
+        }
+    }
+}

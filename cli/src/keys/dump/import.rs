@@ -1,0 +1,458 @@
+//! `kv import`: writes the keys of an export or a table to a cluster.
+//!
+//! A file is read twice, so that nothing is written when a line is wrong. Standard input can be read only once: the lines before a wrong one are then
+//! imported. An import can always be repeated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use clap::{Args, ValueEnum};
+use kvorum_client::{Client, PutError};
+use kvorum_protocol::limits::{INLINE_VALUE_BYTES, LARGE_VALUE_COPIES, PART_BYTES, PIECE_BYTES};
+use kvorum_protocol::message::Bucket;
+use kvorum_protocol::{BucketName, MergeRule};
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use crate::connect::connect;
+use crate::keys::crdt;
+use crate::keys::dump::equal::Replacement;
+use crate::keys::dump::input;
+use crate::keys::dump::keys::{Keys, Wanted};
+use crate::keys::dump::line::Held;
+use crate::keys::dump::lines::Wrong;
+use crate::keys::dump::missing::{Done, Existing, Manner, has_expired, make_hold};
+use crate::keys::dump::pieces::Feed;
+use crate::keys::dump::source::{Item, Source};
+use crate::keys::dump::table::{Blanks, TableOptions};
+use crate::keys::transfer::{Course, UnderWay, deadline, failed, read_quorum};
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::encoding::{bytes_text, key_text};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, units};
+
+pub(crate) const IMPORT_EXAMPLES: &str = "\
+Examples:
+  kv import all.jsonl                              may be repeated: what is there already stays as it is
+  kv import carts.gz                               gzip, zstd, xz and bzip2 are recognised
+  kv import prices.csv --bucket shop               a table with the columns key and value
+  kv import products.csv --bucket shop --key-column sku --value-column name --existing replace
+";
+
+/// Arguments of `kv import`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ImportArguments {
+    /// The file to read, an export or a table with a header; - or nothing is standard input
+    file: Option<PathBuf>,
+    /// Of an export, only this bucket; may be given several times. The bucket of a table [default: default]
+    #[arg(long = "bucket", short, value_name = "BUCKET")]
+    pub(crate) buckets: Vec<BucketName>,
+    /// Only keys that begin with this
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    prefix: OsString,
+    /// What to do with a key that holds something else
+    #[arg(long, value_enum, default_value_t = Existing::Beside, value_name = "WHAT")]
+    pub(crate) existing: Existing,
+    /// The column of the keys [default: key or id]
+    #[arg(long, value_name = "NAME", help_heading = "Tables")]
+    key_column: Option<String>,
+    /// The column of the values [default: value]
+    #[arg(long, value_name = "NAME", help_heading = "Tables")]
+    value_column: Option<String>,
+    /// What separates the columns [default: the one that yields the two columns]
+    #[arg(long, value_enum, value_name = "WHAT", help_heading = "Tables")]
+    separator: Option<Separator>,
+    /// What to do with blanks around unquoted cells [default: trim if the header has blanks after its separators]
+    #[arg(long, value_enum, value_name = "WHAT", help_heading = "Tables")]
+    blanks: Option<Blanks>,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Separator {
+    Comma,
+    Semicolon,
+    Tab,
+    Pipe,
+}
+
+impl ImportArguments {
+    /// The file to read; none for standard input.
+    pub(crate) fn file(&self) -> Option<PathBuf> {
+        self.file.clone().filter(|path| path.as_os_str() != "-")
+    }
+
+    /// What the keys begin with.
+    pub(crate) fn prefix(&self) -> Bytes {
+        self.prefix.clone().into_vec().into()
+    }
+
+    /// How a table would be read.
+    pub(crate) fn table(&self) -> TableOptions {
+        let separator = self.separator.map(|separator| match separator {
+            Separator::Comma => ',',
+            Separator::Semicolon => ';',
+            Separator::Tab => '\t',
+            Separator::Pipe => '|',
+        });
+        let default = || "default".parse().expect("a name");
+        let bucket = self.buckets.first().cloned().unwrap_or_else(default);
+        let (key, value) = (self.key_column.clone(), self.value_column.clone());
+        TableOptions { bucket, key, value, separator, blanks: self.blanks }
+    }
+
+    /// Checks that the options fit the kind of file.
+    ///
+    /// # Errors
+    /// Wrong usage.
+    pub(crate) fn check(&self, is_table: bool) -> Outcome<()> {
+        let is_about_tables = self.key_column.is_some()
+            || self.value_column.is_some()
+            || self.separator.is_some()
+            || self.blanks.is_some();
+        match is_table {
+            true if self.buckets.len() > 1 => {
+                Err(Failure::usage("a table belongs into one bucket: give --bucket once"))
+            }
+            false if is_about_tables => Err(Failure::usage(
+                "this is an export, not a table: it has no columns and no separator",
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Keys or pieces that wait to be written.
+const KEYS_WAITING: usize = 16;
+
+/// The most keys that may fail before the import ends.
+const FAULTS: usize = 10;
+
+/// Imports the file.
+pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<ExitCode> {
+    let path = options.file();
+    let name = path
+        .as_ref()
+        .map_or("standard input".to_owned(), |path| bytes_text(path.as_os_str().as_bytes()));
+    let unread = |error: io::Error| Failure::usage(format!("cannot read {name}: {error}"));
+    let mut file = match &path {
+        Some(path) => File::open(path),
+        None => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+    }
+    .map_err(unread)?;
+    let begins = match file.metadata().map_err(unread)?.is_file() {
+        true => Some(file.stream_position().map_err(unread)?),
+        false => None,
+    };
+    let open = |file: &File| {
+        let text = file.try_clone().and_then(input::text).map_err(unread)?;
+        let source = Source::open(text, &options.table(), crdt::shown);
+        let source = source.map_err(|wrong| Failure::usage(format!("{name}: {wrong}")))?;
+        options.check(source.is_table())?;
+        Outcome::Ok(Keys::new(source, options.buckets.clone(), options.prefix(), options.existing))
+    };
+    let (mut keys, mut checked) = (open(&file)?, None);
+    if let Some(begins) = begins {
+        checked = Some(keys.check(&name)?);
+        file.seek(SeekFrom::Start(begins)).map_err(unread)?;
+        keys = open(&file)?.checked();
+    }
+    let client = connect(&options.connection, output).await?;
+    let buckets = prepare(&client, &keys, options, output).await?;
+    if let Some(line) = checked.as_ref().and_then(|checked| checked.large)
+        && keys.source.is_table()
+    {
+        takes_large_values(&buckets[0], &name, line)?;
+    }
+    let manner = |bucket: &Bucket| Manner {
+        settings: bucket.settings.clone(),
+        read_quorum: read_quorum(&client, &bucket.settings),
+        existing: options.existing,
+        bucket_ttl: keys.source.is_table(),
+        deadline: deadline(&options.connection),
+    };
+    let buckets = buckets.iter().map(|bucket| (bucket.name.clone(), manner(bucket))).collect();
+    let course = Course::begin(output, "Importing", checked.map(|checked| checked.keys));
+    let mut import = Import { client, buckets, course, output, tally: Tally::default() };
+    let wrong = import.write(keys).await;
+    let Import { course, tally, .. } = import;
+    tally.told(wrong, &name, course, output)
+}
+
+/// Checks that a bucket can store the large value in this line of a table.
+fn takes_large_values(bucket: &Bucket, name: &str, line: u64) -> Outcome<()> {
+    let has_copies = bucket.settings.n().is_none_or(|n| n >= LARGE_VALUE_COPIES);
+    if bucket.settings.rule == MergeRule::Siblings && has_copies {
+        return Ok(());
+    }
+    let (limit, bucket) = (units::bytes(INLINE_VALUE_BYTES as u64), &bucket.name);
+    Err(Failure::usage(format!(
+        "{name}: line {line}: the value exceeds the limit of {limit} in bucket {bucket}; nothing was written"
+    ))
+    .advise(format!("Larger values need a siblings bucket with at least {LARGE_VALUE_COPIES} replicas.")))
+}
+
+/// The buckets of the import, with their settings in the cluster. Missing ones are created with the merge rule that the export names.
+async fn prepare(
+    client: &Client,
+    keys: &Keys,
+    options: &ImportArguments,
+    output: Output,
+) -> Outcome<Vec<Bucket>> {
+    let list = client.list_buckets().await;
+    let known = list.map_err(|error| failed("list the buckets", &error, client))?.answer.buckets;
+    let find = |name: &BucketName| known.iter().find(|bucket| bucket.name == *name);
+    if keys.source.is_table() {
+        return table_bucket(find, &options.table().bucket);
+    }
+    let told = keys.source.buckets();
+    if let Some(missing) =
+        options.buckets.iter().find(|name| !told.iter().any(|bucket| bucket.name == **name))
+    {
+        return Err(Failure::usage(format!("the export has no bucket {missing}")));
+    }
+    let is_chosen =
+        |bucket: &&Bucket| options.buckets.is_empty() || options.buckets.contains(&bucket.name);
+    let chosen: Vec<&Bucket> = told.iter().filter(is_chosen).collect();
+    for bucket in &chosen {
+        let (name, rule) = (&bucket.name, bucket.settings.rule);
+        if let Some(known) = find(name).filter(|known| known.settings.rule != rule) {
+            let theirs = known.settings.rule.name();
+            let message = format!(
+                "bucket {name} merges by the rule {theirs} here, and by {} in the export; nothing was written",
+                rule.name()
+            );
+            return Err(Failure::usage(message));
+        }
+    }
+    for bucket in &chosen {
+        if find(&bucket.name).is_none() {
+            let made = client.create_bucket(bucket.name.clone(), bucket.settings.clone()).await;
+            let doing = format!("create bucket {}", bucket.name);
+            made.map_err(|error| failed(&doing, &error, client))?;
+            output.detail(|| format!("bucket {} was made", bucket.name));
+        }
+    }
+    Ok(chosen.into_iter().map(|bucket| find(&bucket.name).unwrap_or(bucket).clone()).collect())
+}
+
+fn table_bucket<'a>(
+    find: impl Fn(&BucketName) -> Option<&'a Bucket>,
+    name: &BucketName,
+) -> Outcome<Vec<Bucket>> {
+    let Some(bucket) = find(name) else {
+        return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {name}"))
+            .advise(format!("kv bucket create {name} makes it.")));
+    };
+    match bucket.settings.rule.is_mergeable() {
+        true => Err(Failure::usage(format!(
+            "bucket {name} has the merge rule {}: a table holds plain values",
+            bucket.settings.rule.name()
+        ))),
+        false => Ok(vec![bucket.clone()]),
+    }
+}
+
+/// An import under way.
+struct Import {
+    client: Client,
+    buckets: BTreeMap<BucketName, Manner>,
+    course: Course,
+    output: Output,
+    tally: Tally,
+}
+
+/// What became of a key; `None` if its values have expired.
+type Ended = Result<Option<Done>, Failure>;
+
+impl Import {
+    /// Writes the keys. Ends at a wrong line, and returns it.
+    async fn write(&mut self, keys: Keys) -> Option<Wrong> {
+        let (read, mut wanted) = mpsc::channel(KEYS_WAITING);
+        // Reading may block, and requests must not wait for it.
+        std::thread::spawn(move || {
+            for key in keys {
+                let is_wrong = key.is_err();
+                if read.blocking_send(key).is_err() || is_wrong {
+                    break;
+                }
+            }
+        });
+        let mut writes: UnderWay<Ended> = UnderWay::new();
+        let (mut wrong, mut feed) = (None, Feed::default());
+        while let Some(next) = wanted.recv().await {
+            match next {
+                Err(line) => wrong = Some(line),
+                Ok(Item::Warning(warning)) => {
+                    if !self.output.is_json() {
+                        self.output.remark(&format!("kv: {warning}"));
+                    }
+                    self.tally.warnings.push(warning);
+                }
+                Ok(Item::Piece(piece)) => {
+                    self.course.carry(piece.len());
+                    feed.give(piece).await;
+                }
+                Ok(Item::Holds(wanted)) => {
+                    let bytes = wanted.held.iter().map(memory).sum();
+                    let write = self.key(wanted, &mut feed);
+                    writes.begin(bytes, write).await.into_iter().for_each(|ended| self.note(ended));
+                }
+            }
+            if self.tally.failures.len() >= FAULTS {
+                break;
+            }
+        }
+        drop(feed);
+        while let Some(ended) = writes.next().await {
+            self.note(ended);
+        }
+        wrong
+    }
+
+    fn key(&self, wanted: Wanted, feed: &mut Feed) -> impl Future<Output = Ended> + Send + use<> {
+        let client = self.client.clone();
+        let manner = self.buckets[&wanted.bucket].clone();
+        let Wanted { line, bucket, key, held } = wanted;
+        let now_ms = units::now_ms();
+        let (mut incoming, held): (Vec<_>, Vec<_>) = held
+            .into_iter()
+            .map(|held| (held.large.map(|large| feed.open(large.bytes)), held))
+            .filter(|(_, held)| held.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms))
+            .unzip();
+        async move {
+            if held.is_empty() {
+                return Ok(None);
+            }
+            let (bucket, key, manner) = (&client.bucket_named(bucket), &key, &manner);
+            let mut replacement = Replacement { bucket, key, manner, has_written: false };
+            let done = match manner.existing {
+                Existing::Replace => replacement.make_equal(&held, &mut incoming).await,
+                _ => make_hold(bucket, key, &held, &mut incoming, manner).await.map(Some),
+            };
+            let doing = || format!("import {} (line {line})", key_text(key));
+            let failure = match done {
+                Ok(Some(done)) => return Ok(Some(done)),
+                Ok(None) => Failure::new(
+                    ExitCode::Unknown,
+                    format!("cannot {}: another client is writing the key", doing()),
+                ),
+                Err(PutError::Operation(error)) if has_expired(&error) => return Ok(None),
+                Err(PutError::Operation(error)) => failed(&doing(), &error, &client),
+                Err(error) => {
+                    // Siblings of it may have been written.
+                    let code = if held.len() > 1 { ExitCode::Unknown } else { ExitCode::Usage };
+                    Failure::new(code, format!("cannot {}: {error}", doing()))
+                }
+            };
+            Err(match replacement.has_written {
+                true => Failure::new(ExitCode::Unknown, failure.message()).advise(
+                    "The key was changed, and may lack values until the import is repeated.",
+                ),
+                false => failure,
+            })
+        }
+    }
+
+    fn note(&mut self, ended: Ended) {
+        self.course.advance();
+        let tally = &mut self.tally;
+        match ended {
+            Ok(None) => tally.expired += 1,
+            Ok(Some(Done::Unchanged)) => tally.unchanged += 1,
+            Ok(Some(Done::Written)) => tally.written += 1,
+            Ok(Some(Done::Kept)) => tally.kept += 1,
+            Err(failure) => tally.failures.push(failure),
+        }
+    }
+}
+
+/// Bytes of memory that it takes to write a value, about.
+fn memory(held: &Held) -> u64 {
+    held.large.map_or(held.stored.len() as u64, |large| {
+        large.bytes.clamp(PIECE_BYTES.into(), PART_BYTES.into())
+    })
+}
+
+/// What became of the keys.
+#[derive(Debug, Default)]
+struct Tally {
+    written: u64,
+    unchanged: u64,
+    kept: u64,
+    expired: u64,
+    failures: Vec<Failure>,
+    warnings: Vec<String>,
+}
+
+impl Tally {
+    /// Prints what was imported, and why not all of it.
+    fn told(
+        self,
+        wrong: Option<Wrong>,
+        name: &str,
+        course: Course,
+        output: Output,
+    ) -> Outcome<ExitCode> {
+        let Tally { written, unchanged, kept, expired, failures, warnings } = self;
+        let counts = json!({ "written": written, "unchanged": unchanged, "kept": kept, "expired": expired, "warnings": warnings });
+        let mut words = vec![
+            format!("{} written", units::plural(written, "key")),
+            format!("{} held it already", units::count(unchanged)),
+        ];
+        if kept > 0 {
+            words.push(format!("{} hold something else and were kept", units::count(kept)));
+        }
+        if expired > 0 {
+            words.push(format!("{} had expired", units::count(expired)));
+        }
+        let done = words.join(", ");
+        let Some(first) = failures.first() else {
+            let Some(wrong) = wrong else {
+                course.end(&done);
+                if output.is_json() {
+                    output.json(&counts)?;
+                }
+                return Ok(ExitCode::Success);
+            };
+            let code = if written > 0 { ExitCode::Unknown } else { ExitCode::Usage };
+            return Err(Failure::new(code, format!("{name}: {wrong}"))
+                .detail("done", counts)
+                .advise(format!(
+                    "Before it: {done}. Fix it and run this again: what is there stays."
+                )));
+        };
+        let is_untouched =
+            written == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);
+        let code = if is_untouched { first.code() } else { ExitCode::Unknown };
+        let count = units::plural(failures.len() as u64, "key");
+        let failure = Failure::new(
+            code,
+            format!("{count} could not be imported, and the import ended there"),
+        );
+        let failure = failure.detail("done", counts);
+        let failure =
+            wrong.iter().fold(failure, |failure, wrong| failure.advise(format!("{name}: {wrong}")));
+        // Keys that fail for the same cause have the same text after their line number.
+        let mut causes = BTreeSet::new();
+        let distinct = failures.iter().filter(|one| {
+            causes.insert(one.message().split_once("): ").map_or(one.message(), |(_, cause)| cause))
+        });
+        let failure = distinct.fold(failure, |failure, one| {
+            one.advice().iter().fold(failure.advise(one.message()), |failure, advice| {
+                failure.advise(format!("  {advice}"))
+            })
+        });
+        let next =
+            if wrong.is_some() || code == ExitCode::Refused { "Fix it and run" } else { "Run" };
+        Err(failure.advise(format!("Done: {done}. {next} this again: what is there stays.")))
+    }
+}

@@ -1,0 +1,356 @@
+//! Adds the missing values of an import to a key, and removes none.
+//!
+//! The key is read first, and only missing values are written. States are joined, and in `lossy-lww` buckets the latest stamp wins; both are
+//! decided by the node, so concurrent writes are safe. In buckets with siblings a missing value becomes a sibling, under an operation id made from
+//! key and value. So two concurrent imports write it once, and a value that was replaced since an earlier import does not return: the key
+//! remembers the id. After a delete the values are written under other ids.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvorum_client::{Bucket, ErrorKind, OperationError, PutError, Source};
+use kvorum_protocol::codec::encode;
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
+use kvorum_protocol::mergeable::{Operation, Stamped, State};
+use kvorum_protocol::message::{ArgumentKind, GetDone, GetValue};
+use kvorum_protocol::{
+    About, BucketSettings, Context, Description, Dot, Key, MergeRule, OperationId, RequestError,
+};
+use kvorum_ring::KeyHash;
+
+use crate::keys::dump::fingerprint::Fingerprint;
+use crate::keys::dump::line::Held;
+use crate::keys::dump::pieces::Incoming;
+
+/// What to do with a key that has other values than the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Existing {
+    /// Keep both: as siblings, or merged by the bucket's rule
+    Beside,
+    /// Leave the key as it is; CRDTs and lossy-lww values of an export are still merged
+    Keep,
+    /// Make the key hold exactly what the file says
+    Replace,
+}
+
+/// The result for a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Done {
+    /// It had all values.
+    Unchanged,
+    /// Missing values were written.
+    Written,
+    /// It has other values, which were to stay.
+    Kept,
+}
+
+/// How keys are written.
+#[derive(Debug, Clone)]
+pub(crate) struct Manner {
+    /// Of the bucket in the cluster.
+    pub(crate) settings: BucketSettings,
+    /// The R of a read that meets every acknowledged write.
+    pub(crate) read_quorum: u8,
+    pub(crate) existing: Existing,
+    /// Values without an expiry get the bucket's default time to live, as those of any put. Otherwise they never expire.
+    pub(crate) bucket_ttl: bool,
+    pub(crate) deadline: Duration,
+}
+
+impl Manner {
+    /// Reads a key. A stale answer is harmless only if values are merely added. `keep` makes do with the bucket's R while owners are down.
+    pub(super) async fn read(&self, bucket: &Bucket, key: &Key) -> Result<GetDone, OperationError> {
+        let request = || bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
+        if self.existing != Existing::Beside {
+            match request().strict().r(self.read_quorum).send().await {
+                Err(_) if self.existing == Existing::Keep => {}
+                read => return Ok(read?.answer),
+            }
+        }
+        Ok(request().send().await?.answer)
+    }
+
+    /// Joins a state, or a value with a stamp.
+    pub(super) async fn join(
+        &self,
+        bucket: &Bucket,
+        key: &Key,
+        held: &Held,
+    ) -> Result<(), OperationError> {
+        let (stored, expires_at_ms) = (held.stored.clone(), held.expires_at_ms);
+        let change = match self.settings.rule {
+            MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
+            _ => Operation::Join { state: stored },
+        };
+        let update = bucket.update(key.to_bytes(), change).about(held.about.clone());
+        update.deadline(self.deadline).send().await.map(drop)
+    }
+
+    /// Puts a plain value. Without a context it replaces nothing, and without an operation id it gets a random one.
+    pub(super) async fn put(
+        &self,
+        bucket: &Bucket,
+        key: &Key,
+        held: &Held,
+        pieces: Option<Incoming>,
+        context: Option<&Context>,
+        operation: Option<OperationId>,
+    ) -> Result<Dot, PutError> {
+        let source = pieces.map_or_else(|| held.stored.clone().into(), Source::stream);
+        let request = bucket.put_from(key.to_bytes(), source).about(held.about.clone());
+        let request = match context {
+            Some(context) => request.context(context.clone()),
+            None => request.sibling(),
+        };
+        let request = match held.expires_at_ms {
+            Some(at_ms) => request.expires_at_ms(at_ms),
+            None if self.bucket_ttl => request,
+            None => request.ttl(Duration::ZERO),
+        };
+        // Nodes check only for a retry whether another upload has had the same id.
+        let is_upload = held.large.is_some() || held.stored.len() > INLINE_VALUE_BYTES;
+        let request = match operation {
+            Some(operation) if is_upload => request.operation(operation).retry(),
+            Some(operation) => request.operation(operation),
+            None => request,
+        };
+        Ok(request.deadline(self.deadline).send().await?.dot)
+    }
+}
+
+/// Whether a value expired on its way.
+pub(crate) fn has_expired(error: &OperationError) -> bool {
+    let expired = RequestError::InvalidArgument { argument: ArgumentKind::Expired };
+    matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
+}
+
+/// Adds these values to a key. `incoming` has the bytes of each large one at its place.
+///
+/// # Errors
+/// Some of them may be missing.
+pub(crate) async fn make_hold(
+    bucket: &Bucket,
+    key: &Key,
+    wanted: &[Held],
+    incoming: &mut [Option<Incoming>],
+    manner: &Manner,
+) -> Result<Done, PutError> {
+    let found = manner.read(bucket, key).await?;
+    if wanted.iter().any(|held| !held.plain) {
+        return Ok(join(bucket, key, &found, wanted, manner).await?);
+    }
+    let deleted =
+        found.context.as_ref().filter(|context| found.values.is_empty() && !context.is_empty());
+    let write = Write { bucket, key, manner, found: &found, salt: &[] };
+    let Some(context) = deleted else { return write.missing(wanted, incoming).await };
+    // Pieces come once, so there is no trying whether the key remembers the ids.
+    if incoming.iter().any(Option::is_some) {
+        return Write { salt: context, ..write }.missing(wanted, incoming).await;
+    }
+    let done = write.missing(wanted, incoming).await?;
+    // The key was deleted. If an earlier import had written it, the key remembers the ids, and took this write for a retry.
+    let again = manner.read(bucket, key).await?;
+    let manner = &Manner { existing: Existing::Beside, ..manner.clone() };
+    Write { bucket, key, manner, found: &again, salt: context }.missing(wanted, incoming).await?;
+    Ok(done)
+}
+
+/// Joins the states or stamped values that the key has not seen.
+async fn join(
+    bucket: &Bucket,
+    key: &Key,
+    found: &GetDone,
+    wanted: &[Held],
+    manner: &Manner,
+) -> Result<Done, OperationError> {
+    let mut done = Done::Unchanged;
+    for held in wanted {
+        let knows = |value: &GetValue| has_seen(manner.settings.rule, &value.value, &held.stored);
+        if found.values.iter().any(knows) {
+            continue;
+        }
+        manner.join(bucket, key, held).await?;
+        done = Done::Written;
+    }
+    Ok(done)
+}
+
+/// Whether the present state includes another one.
+pub(super) fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
+    if rule == MergeRule::LossyLww {
+        let at_ms = |stored: &Bytes| Stamped::decode(stored.clone()).map(|stamped| stamped.at_ms);
+        return matches!((at_ms(there), at_ms(other)), (Ok(there), Ok(other)) if there >= other);
+    }
+    let state = |stored: &Bytes| State::decode(stored.clone()).ok();
+    let joined = state(there).zip(state(other)).map(|(there, other)| there.taking_in(&other));
+    joined.and_then(Result::ok).is_some_and(|joined| joined.encode() == *there)
+}
+
+/// A write of clients' own values.
+struct Write<'a> {
+    bucket: &'a Bucket,
+    key: &'a Key,
+    manner: &'a Manner,
+    found: &'a GetDone,
+    /// Makes the operation ids differ from those of other writes of the same values.
+    salt: &'a [u8],
+}
+
+impl Write<'_> {
+    /// Writes what is missing.
+    async fn missing(
+        self,
+        wanted: &[Held],
+        incoming: &mut [Option<Incoming>],
+    ) -> Result<Done, PutError> {
+        let has_stamp = self.manner.settings.rule == MergeRule::LossyLww;
+        let mut there = Vec::new();
+        for value in &self.found.values {
+            there.push(Content::read(self.bucket, self.key, value, has_stamp).await?);
+        }
+        let Compared { missing, others } = compare(there, wanted, self.manner.bucket_ttl);
+        if !missing.is_empty() && others && self.manner.existing == Existing::Keep {
+            return Ok(Done::Kept);
+        }
+        let context = self.found.context.as_ref().filter(|_| self.found.values.is_empty());
+        let mut done = Done::Unchanged;
+        for place in missing {
+            // Pieces of the values before it have to be passed over.
+            incoming[..place].fill_with(|| None);
+            let (held, pieces) = (&wanted[place], incoming[place].take());
+            let content = |held: &Held| Held {
+                about: About { written_ms: None, ..held.about.clone() },
+                ..held.clone()
+            };
+            let twins = wanted[..place].iter().filter(|other| content(other) == content(held));
+            let id = Some(operation(self.bucket, self.key, held, twins.count(), self.salt));
+            let dot = self.manner.put(self.bucket, self.key, held, pieces, context, id).await?;
+            // A node that knows the id returns the earlier write, and makes no new one.
+            if !self.found.values.iter().any(|value| value.dot == dot) {
+                done = Done::Written;
+            }
+        }
+        Ok(done)
+    }
+}
+
+/// The operation id of an imported value: always the same for the same key and value.
+fn operation(bucket: &Bucket, key: &Key, held: &Held, twins: usize, salt: &[u8]) -> OperationId {
+    let numbers = [held.expires_at_ms.unwrap_or(0), twins as u64].map(u64::to_be_bytes).concat();
+    let mut text = Vec::new();
+    for part in [bucket.name().as_bytes(), key.as_bytes(), &held.stored, salt, &numbers] {
+        text.extend_from_slice(&(part.len() as u64).to_be_bytes());
+        text.extend_from_slice(part);
+    }
+    if held.large.is_some() || held.about.description.is_some() {
+        text.extend_from_slice(&held.large.map_or(0, |large| large.hash).to_be_bytes());
+        text.extend_from_slice(&encode(&held.about.description));
+    }
+    OperationId(KeyHash::of(b"import", &text).0)
+}
+
+/// What makes two values the same. When they were written does not.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Content {
+    pub(super) bytes: Fingerprint,
+    pub(super) expires_at_ms: Option<u64>,
+    pub(super) description: Option<Box<Description>>,
+}
+
+impl Content {
+    /// Of a value in the cluster, optionally without the stamp of a `lossy-lww` bucket.
+    pub(super) async fn read(
+        bucket: &Bucket,
+        key: &Key,
+        value: &GetValue,
+        without_stamp: bool,
+    ) -> Result<Content, OperationError> {
+        let bytes = match without_stamp.then(|| Stamped::decode(value.value.clone())) {
+            Some(Ok(stamped)) => Fingerprint::of(&stamped.value),
+            _ => Fingerprint::of_value(bucket, key, value).await?,
+        };
+        let description = value.about.description.clone();
+        Ok(Content { bytes, expires_at_ms: value.expires_at_ms, description })
+    }
+
+    /// Of a value in the file.
+    pub(super) fn of(held: &Held) -> Content {
+        let description = held.about.description.clone();
+        Content { bytes: held.fingerprint(), expires_at_ms: held.expires_at_ms, description }
+    }
+}
+
+/// The present values of a key, compared with those of the file.
+#[derive(Debug, PartialEq)]
+struct Compared {
+    /// The positions of missing values.
+    missing: Vec<usize>,
+    /// Whether there are other values.
+    others: bool,
+}
+
+/// Matches each value from the file with a present one that has the same bytes, lasts as long, and is described alike if the file describes it. With
+/// `any_expiry` one that the file gives no expiry may have any.
+fn compare(mut there: Vec<Content>, wanted: &[Held], any_expiry: bool) -> Compared {
+    let will_do = |there: &Content, wanted: &Content| {
+        let lasts = match (there.expires_at_ms, wanted.expires_at_ms) {
+            (None, _) => true,
+            (Some(there), Some(wanted)) => there >= wanted,
+            (Some(_), None) => any_expiry,
+        };
+        let is_described = wanted.description.is_none() || there.description == wanted.description;
+        there.bytes == wanted.bytes && lasts && is_described
+    };
+    let mut missing: Vec<(usize, Content)> = wanted.iter().map(Content::of).enumerate().collect();
+    // Equal ones first, or one that will do could be taken from its equal.
+    for exactly in [true, false] {
+        missing.retain(|(_, wanted)| {
+            let is_it = |there| if exactly { there == wanted } else { will_do(there, wanted) };
+            let found = there.iter().position(is_it);
+            found.map(|found| there.remove(found)).is_none()
+        });
+    }
+    Compared {
+        missing: missing.into_iter().map(|(place, _)| place).collect(),
+        others: !there.is_empty(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::About;
+
+    use super::{Compared, Content, compare};
+    use crate::keys::dump::line::Held;
+
+    #[test]
+    fn a_description_counts_where_the_file_has_one() {
+        let about = About::described(Some("text/plain".to_owned()), []);
+        let wanted = [Held::plain("a"), Held { about, ..Held::plain("a") }];
+        let missing = |there: &[usize], file| {
+            compare(there.iter().map(|at| Content::of(&wanted[*at])).collect(), file, false).missing
+        };
+        assert!(missing(&[1, 0], &wanted).is_empty() && missing(&[1], &wanted[..1]).is_empty());
+        assert_eq!(missing(&[0], &wanted[1..]), [0]);
+    }
+
+    #[test]
+    fn what_is_there_as_often_and_as_long_is_not_missing() {
+        let held =
+            |value: &'static str, expires_at_ms| Held { expires_at_ms, ..Held::plain(value) };
+        let there = |values: &[(&'static str, Option<u64>)]| {
+            values
+                .iter()
+                .map(|(value, expiry)| Content::of(&held(value, *expiry)))
+                .collect::<Vec<_>>()
+        };
+        let wanted = [held("a", None), held("a", None), held("b", Some(5))];
+        let all = there(&[("b", Some(5)), ("a", None), ("a", None)]);
+        assert_eq!(compare(all, &wanted, false), Compared { missing: vec![], others: false });
+        let some = there(&[("a", None), ("c", None), ("b", Some(4))]);
+        assert_eq!(compare(some, &wanted, false), Compared { missing: vec![1, 2], others: true });
+        let expiring = || there(&[("a", Some(5))]);
+        let missing = |any_expiry| compare(expiring(), &wanted[..1], any_expiry).missing;
+        assert_eq!((missing(false), missing(true)), (vec![0], vec![]));
+    }
+}

@@ -1,0 +1,364 @@
+//! `kv put`: stores a value of any size.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::bucket::Reply;
+use kvorum_client::large::{Progress, PutFromRequest};
+use kvorum_client::{Bucket, Client, Config, ErrorKind, OperationError, PutError};
+use kvorum_protocol::limits::PART_BYTES;
+use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone, RequestError};
+use kvorum_protocol::{About, Context, Key};
+use serde_json::{Value, json};
+
+use crate::connect::{Access, SessionFile, Write, check_rule, connect_with, explain};
+use crate::keys::transfer::Flow;
+use crate::terminal::args::{KeyArguments, ReplacesArguments, RouteArguments, WriteArguments, ttl};
+use crate::terminal::encoding::{key_text, quoted};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::is_standard;
+use crate::terminal::output::{Output, units};
+
+pub(crate) const PUT_EXAMPLES: &str = "\
+Examples:
+  kv put greeting hello                          replaces what is there
+  kv put film --file film.mkv                    of any size; when it is interrupted, the same command goes on
+  tar c . | kv put backup - --bucket big
+  kv put cart milk --context \"$(kv get cart --json | jq -r .context)\"
+                                                 replaces what was read; a value that comes meanwhile stays, as a sibling
+  kv put cart eggs --sibling                     adds a sibling and replaces nothing
+  kv put cart milk,eggs --resolve                reads the siblings and replaces exactly those
+  kv put greeting hello --operation 000102030405060708090a0b0c0d0e0f --retry
+  kv put code 4711 --ttl 10m                     reads as deleted after ten minutes
+  kv put photo --file cat.jpg --content-type image/jpeg --tag year=2024 --tag place=Lisbon
+  kv put greeting hello --session mine           kv get --session mine shows it, or what came after it
+";
+
+/// Arguments of `kv put`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PutArguments {
+    #[command(flatten)]
+    pub(crate) key: KeyArguments,
+    /// The value; - or nothing reads standard input
+    #[arg(allow_hyphen_values = true, conflicts_with = "file")]
+    value: Option<OsString>,
+    /// Read the value from a file; - is standard input
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    replaces: ReplacesArguments,
+    /// Replace nothing: the value becomes a sibling of what is there
+    #[arg(long, conflicts_with_all = ["context", "resolve"])]
+    sibling: bool,
+    /// Read the key first and replace exactly what that read saw, siblings and all
+    #[arg(long, conflicts_with = "context")]
+    resolve: bool,
+    /// After how long the value reads as deleted: 90s, 12h, 30d; or never [default: from the bucket]
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    about: AboutArguments,
+    #[command(flatten)]
+    route: RouteArguments,
+    #[command(flatten)]
+    write: WriteArguments,
+}
+
+/// What is said about the value.
+#[derive(Debug, Clone, Args)]
+struct AboutArguments {
+    /// What the value is, such as image/png: kv stat shows it
+    #[arg(long, value_name = "TYPE", help_heading = "About the value")]
+    content_type: Option<String>,
+    /// A tag of yours; may be given several times
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = tag, help_heading = "About the value")]
+    tags: Vec<(String, String)>,
+}
+
+fn tag(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+impl AboutArguments {
+    /// The same for the request.
+    ///
+    /// # Errors
+    /// No value can be described like that.
+    fn about(&self) -> Outcome<About> {
+        let AboutArguments { content_type, tags } = self.clone();
+        let mut names = BTreeSet::new();
+        if let Some((name, _)) = tags.iter().find(|(name, _)| !names.insert(name)) {
+            let failure = Failure::usage(format!("the tag {} is given twice", quoted(name)));
+            return Err(failure.advise("A tag has one value: join the values, or use two names."));
+        }
+        let about = About::described(content_type, tags);
+        match about.is_valid() {
+            true => Ok(about),
+            false => Err(Failure::usage(format!("no value takes {}", ArgumentKind::About))),
+        }
+    }
+}
+
+/// The source of a value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The command line.
+    Argument(OsString),
+    /// Standard input, to its end.
+    Stdin,
+    /// A file.
+    File(PathBuf),
+}
+
+/// What a put replaces.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Replacing {
+    /// What the coordinator holds.
+    Latest,
+    /// What was read together with this context.
+    Context(Context),
+    /// Nothing.
+    Nothing,
+    /// What a read just before the write returns.
+    WhatIsRead,
+}
+
+impl PutArguments {
+    /// Where the value comes from.
+    pub(crate) fn source(&self) -> Source {
+        match (&self.file, &self.value) {
+            (Some(file), _) => Source::of_file(file),
+            (None, Some(value)) if value != "-" => Source::Argument(value.clone()),
+            (None, _) => Source::Stdin,
+        }
+    }
+
+    /// What the value replaces. The parser accepts at most one of these options.
+    pub(crate) fn replacing(&self) -> Replacing {
+        match &self.replaces.context {
+            Some(context) => Replacing::Context(context.clone()),
+            None if self.sibling => Replacing::Nothing,
+            None if self.resolve => Replacing::WhatIsRead,
+            None => Replacing::Latest,
+        }
+    }
+}
+
+/// Stores the value.
+pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitCode> {
+    let about = options.about.about()?;
+    let source = options.source();
+    let content = source.open()?;
+    let mut session = SessionFile::open(&options.write.session)?;
+    let route = |config: Config| config.direct(!options.route.through_node);
+    let client = connect_with(&options.write.connection, output, route).await?;
+    let KeyArguments { key, bucket } = &options.key;
+    check_rule(&client, bucket, Access::Write, |rule| !rule.is_mergeable()).await?;
+    let bucket = client.bucket_named(bucket.clone());
+    let request = store(&bucket, key, content, source.bytes(), output).about(about);
+    let mut request = request.with(&options.write);
+    if let Some(ttl) = options.ttl {
+        request = request.ttl(ttl);
+    }
+    let request = match options.replacing() {
+        Replacing::Latest => request,
+        Replacing::Nothing => request.sibling(),
+        Replacing::Context(context) => request.context(context),
+        Replacing::WhatIsRead => {
+            let get =
+                bucket.get(key.to_bytes()).any_size().deadline(options.write.connection.timeout);
+            request.context(context_of(&client, key, session.send(get).await, output)?)
+        }
+    };
+    let reply = session.send(request).await;
+    let reply = reply.map_err(|error| {
+        failed(&format!("put {}", key_text(key)), &error, Some(&source), &client)
+    })?;
+    session.save()?;
+    report(&client, &reply, "put", output)
+}
+
+/// The context of all siblings that a read returned. A write with it replaces exactly those.
+fn context_of(
+    client: &Client,
+    key: &Key,
+    read: Result<Reply<GetDone>, OperationError>,
+    output: Output,
+) -> Outcome<Context> {
+    let read = read.map_err(|error| {
+        let doing = format!("read {} to resolve it", key_text(key));
+        explain::read(&doing, &error, &client.topology())
+    })?;
+    if !read.complete && read.values.is_empty() {
+        return Err(Failure::unavailable(
+            "the read before the write was not complete; nothing was applied",
+        ));
+    }
+    output.detail(|| format!("replaces {}", units::plural(read.values.len() as u64, "sibling")));
+    Ok(read.answer.context.unwrap_or(Context::EMPTY))
+}
+
+/// Prints that a write is durable, and what it replaced.
+pub(super) fn report(
+    client: &Client,
+    reply: &Reply<PutDone>,
+    verb: &str,
+    output: Output,
+) -> Outcome<ExitCode> {
+    remark(client, reply, verb, output);
+    if output.is_json() {
+        output.json(&report_json(client, reply))?;
+    }
+    Ok(ExitCode::Success)
+}
+
+pub(super) fn report_json(client: &Client, reply: &Reply<PutDone>) -> Value {
+    let replaced: Vec<String> = reply.replaced.iter().map(ToString::to_string).collect();
+    json!({
+        "operation": reply.operation.to_string(), "context": reply.context.as_ref().map(ToString::to_string),
+        "dot": reply.dot.to_string(), "replaced": replaced, "acknowledged": {
+            "owners": reply.acked_owners, "fallbacks": reply.acked_fallbacks, "needed": reply.needed,
+        },
+        "coordinator": client.topology().name_of(reply.node), "attempts": reply.attempts,
+        "retry_checked": reply.retry_checked,
+    })
+}
+
+/// Prints the remarks on a write to standard error.
+pub(super) fn remark(client: &Client, reply: &Reply<PutDone>, verb: &str, output: Output) {
+    if !reply.retry_checked {
+        output.remark("kv: it could not be checked whether this operation had been applied before");
+    }
+    if output.is_json() {
+        return;
+    }
+    output.detail(|| {
+        format!(
+            "{verb} durable on {} and {} ({} needed), coordinator {}, {}",
+            units::plural(u64::from(reply.acked_owners), "owner"),
+            units::plural(u64::from(reply.acked_fallbacks), "fallback"),
+            reply.needed,
+            client.topology().name_of(reply.node),
+            units::plural(u64::from(reply.attempts), "attempt"),
+        )
+    });
+    output.detail(|| {
+        format!(
+            "dot {}, replaced {}",
+            reply.dot,
+            units::plural(reply.replaced.len() as u64, "version")
+        )
+    });
+    output.detail(|| format!("operation {}", reply.operation));
+    if let Some(context) = &reply.context {
+        output.detail(|| format!("context {context}"));
+    }
+}
+
+impl Source {
+    /// What `--file` names.
+    pub(super) fn of_file(path: &Path) -> Source {
+        if is_standard(path) { Source::Stdin } else { Source::File(path.to_owned()) }
+    }
+
+    /// What the client library reads.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
+    pub(super) fn open(&self) -> Outcome<kvorum_client::Source> {
+        Ok(match self {
+            Source::Argument(bytes) => bytes.clone().into_vec().into(),
+            Source::Stdin => kvorum_client::Source::stream(tokio::io::stdin()),
+            Source::File(path) => {
+                File::open(path).map_err(|error| Failure::file("read", path, &error))?.into()
+            }
+        })
+    }
+
+    /// How many bytes there are, if that is known.
+    pub(super) fn bytes(&self) -> Option<u64> {
+        let Source::File(path) = self else { return None };
+        fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len())
+    }
+}
+
+/// A put of any size that goes on with an interrupted one, and shows how far it is. `bytes` is its length, if that is known.
+pub(super) fn store(
+    bucket: &Bucket,
+    key: &Key,
+    content: kvorum_client::Source,
+    bytes: Option<u64>,
+    output: Output,
+) -> PutFromRequest {
+    let mut flow = Flow::new(output, "Comparing", bytes);
+    bucket.put_from(key.to_bytes(), content).resume().watch(move |progress| match progress {
+        Progress::Compared { bytes } => flow.reach(bytes),
+        Progress::Resumed { parts } => {
+            flow = Flow::new(output, "Storing", bytes);
+            if !output.is_json() {
+                let of = bytes.unwrap_or(0).div_ceil(PART_BYTES.into());
+                output.remark(&format!("kv: going on: {parts} of {of} parts are there"));
+            }
+        }
+        Progress::Stored { bytes: stored } => {
+            if stored == 0 {
+                flow = Flow::new(output, "Storing", bytes);
+            }
+            flow.reach(stored);
+        }
+    })
+}
+
+/// Why a value could not be stored. `doing` completes "cannot ..". Without a `source` it was read from the cluster.
+pub(super) fn failed(
+    doing: &str,
+    error: &PutError,
+    source: Option<&Source>,
+    client: &Client,
+) -> Failure {
+    let error = match (error, source) {
+        (PutError::Operation(error), _) => error,
+        (PutError::Source(error), Some(Source::File(path))) => {
+            return Failure::file("read", path, error);
+        }
+        (PutError::Source(error), Some(_)) => {
+            return Failure::usage(format!("cannot read standard input: {error}"));
+        }
+        (PutError::Source(cause), None) => {
+            return match cause.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(read) => explain::large_read(read, &client.topology()),
+                None => {
+                    Failure::unavailable(format!("cannot {doing}: {error}; nothing was applied"))
+                }
+            };
+        }
+        (PutError::TooLarge, _) => return Failure::usage(format!("cannot {doing}: {error}")),
+    };
+    if let ErrorKind::Answered { error: RequestError::NoSuchUpload, .. } = error.kind
+        && error.is_not_applied()
+    {
+        let what = format!("cannot {doing}: its upload was aborted, so the key is unchanged");
+        return Failure::new(ExitCode::NotFound, what)
+            .detail("operation", error.operation.to_string())
+            .detail("attempts", error.attempts)
+            .advise("Put the value again.");
+    }
+    let failure = explain::write(doing, error, &client.topology());
+    let bytes = source.and_then(Source::bytes);
+    match (failure.code(), source) {
+        (ExitCode::Unknown, Some(Source::Stdin)) => {
+            failure.advise("Give it the same value on standard input.")
+        }
+        (ExitCode::Unavailable, _) if bytes.is_some_and(|bytes| bytes > PART_BYTES.into()) => {
+            failure.advise("The same command goes on with the parts that are stored.")
+        }
+        _ => failure,
+    }
+}

@@ -1,0 +1,255 @@
+//! Paging, pipelining and progress display for commands that transfer many keys or a large value.
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvorum_client::{Bucket, Client, OperationError};
+use kvorum_protocol::limits::DEADLINE_MAX_MS;
+use kvorum_protocol::message::{ListDone, ListItem};
+use kvorum_protocol::{BucketSettings, Key};
+use tokio::task::JoinHandle;
+
+use crate::connect::explain;
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::{Output, Step, units};
+
+/// The most keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
+const KEYS_UNDER_WAY: usize = 128;
+
+/// The most bytes of values in flight, unless one key has more.
+const BYTES_UNDER_WAY: u64 = 32 * 1024 * 1024;
+
+/// The deadline for one of many keys: several times that of a single one, because it waits for those before it.
+pub(crate) fn deadline(options: &ConnectionArguments) -> Duration {
+    (options.timeout * 6).min(Duration::from_millis(DEADLINE_MAX_MS.into()))
+}
+
+/// The R of a strict read that meets every write that W owners have acknowledged: N - W + 1, whatever the bucket's own R is.
+///
+/// It is at least a majority, because a strict read also needs N - R + 1 owners to hold its result.
+pub(crate) fn read_quorum(client: &Client, settings: &BucketSettings) -> u8 {
+    let members = u8::try_from(client.topology().layout.members().len()).unwrap_or(u8::MAX);
+    let n = settings.n().map_or(members, |n| n.min(members));
+    let majority = n / 2 + 1;
+    (n.saturating_sub(settings.w.unwrap_or(majority).max(1)) + 1).max(majority)
+}
+
+/// Why a key could not be read or written. `doing` completes "cannot ..".
+pub(crate) fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
+    explain::operation(doing, error, &client.topology())
+}
+
+/// Pages of a listing from a quorum. One owner alone may be behind, and its keys would pass for all.
+pub(crate) struct Pages {
+    bucket: Bucket,
+    prefix: Bytes,
+    deadline: Duration,
+    next: Option<JoinHandle<Result<ListDone, OperationError>>>,
+}
+
+impl Pages {
+    /// The keys that begin with `prefix`.
+    pub(crate) fn new(bucket: &Bucket, prefix: &Bytes, deadline: Duration) -> Pages {
+        let (bucket, prefix) = (bucket.clone(), prefix.clone());
+        let mut pages = Pages { bucket, prefix, deadline, next: None };
+        pages.ask(None);
+        pages
+    }
+
+    fn ask(&mut self, after: Option<Key>) {
+        let request = self.bucket.list(self.prefix.clone()).quorum().deadline(self.deadline);
+        let request = after.into_iter().fold(request, |request, after| request.after(after));
+        self.next = Some(tokio::spawn(async move { Ok(request.send().await?.answer) }));
+    }
+
+    /// The next page; `None` after the last one. A page may be empty.
+    ///
+    /// # Errors
+    /// Why the keys cannot be listed, all of them.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListItem>>, OperationError> {
+        let Some(asked) = self.next.take() else { return Ok(None) };
+        let page = asked.await.expect("a listing does not panic")?;
+        if let Some(after) = page.next {
+            self.ask(Some(after));
+        }
+        Ok(Some(page.items))
+    }
+}
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        if let Some(next) = &self.next {
+            next.abort();
+        }
+    }
+}
+
+/// Requests in flight, the oldest first.
+pub(crate) struct UnderWay<T> {
+    tasks: VecDeque<(u64, JoinHandle<T>)>,
+    bytes: u64,
+}
+
+impl<T: Send + 'static> UnderWay<T> {
+    /// Nothing yet.
+    pub(crate) fn new() -> UnderWay<T> {
+        UnderWay { tasks: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Begins a request of about this size. Returns the results of the oldest ones that had to end first.
+    pub(crate) async fn begin(
+        &mut self,
+        bytes: u64,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Vec<T> {
+        let mut ended = Vec::new();
+        while self.tasks.len() >= KEYS_UNDER_WAY || self.bytes + bytes > BYTES_UNDER_WAY {
+            match self.next().await {
+                Some(result) => ended.push(result),
+                None => break,
+            }
+        }
+        self.bytes += bytes;
+        self.tasks.push_back((bytes, tokio::spawn(work)));
+        ended
+    }
+
+    /// The result of the oldest one; `None` when none is in flight.
+    pub(crate) async fn next(&mut self) -> Option<T> {
+        let (bytes, task) = self.tasks.pop_front()?;
+        self.bytes -= bytes;
+        Some(task.await.expect("a request does not panic"))
+    }
+}
+
+/// Cancels all requests.
+impl<T> Drop for UnderWay<T> {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(|(_, task)| task.abort());
+    }
+}
+
+/// The progress of a verb over many keys.
+pub(crate) struct Course {
+    step: Step,
+    begun: Instant,
+    /// The number of keys, if it is known.
+    total: Option<u64>,
+    done: u64,
+    /// Bytes of large values so far.
+    carried: u64,
+}
+
+impl Course {
+    /// Begins with `total` keys.
+    pub(crate) fn begin(output: Output, title: &str, total: Option<u64>) -> Course {
+        let step = Step::measured(output, title, total.unwrap_or(0));
+        Course { step, begun: Instant::now(), total, done: 0, carried: 0 }
+    }
+
+    /// One more key is done.
+    pub(crate) fn advance(&mut self) {
+        self.done += 1;
+        // To compose the text for each key would take longer than the keys.
+        if self.done.is_multiple_of(64) {
+            let said = said(self.done, self.total, self.begun.elapsed());
+            self.step.reach_saying(self.done, said);
+        }
+    }
+
+    /// More bytes of a large value are done, whose key alone may take hours.
+    pub(crate) fn carry(&mut self, bytes: usize) {
+        self.carried += bytes as u64;
+        let bytes = bytes_said(self.carried, self.carried, None, self.begun.elapsed());
+        self.step.reach_saying(self.done, format!("{}, {bytes}", units::plural(self.done, "key")));
+    }
+
+    /// Ends it, and prints the result and the rate.
+    pub(crate) fn end(self, result: &str) {
+        let rate = rate(self.done, self.begun.elapsed());
+        self.step.end(&format!("{result}, {}/s", units::count(rate)));
+    }
+}
+
+/// The progress of one value's bytes: shown on a terminal, and gone at the end.
+pub(crate) struct Flow {
+    output: Output,
+    title: &'static str,
+    /// Bytes of the value, if that is known.
+    total: Option<u64>,
+    /// Since the first of them moved, and how many were there before.
+    begun: Option<(Step, Instant, u64)>,
+}
+
+impl Flow {
+    /// Nothing is shown before bytes move.
+    pub(crate) fn new(output: Output, title: &'static str, total: Option<u64>) -> Flow {
+        Flow { output, title, total, begun: None }
+    }
+
+    /// So many bytes are there in total.
+    pub(crate) fn reach(&mut self, bytes: u64) {
+        let (step, begun, before) = self.begun.get_or_insert_with(|| {
+            let step = Step::measured(self.output, self.title, self.total.unwrap_or(0));
+            (step, Instant::now(), bytes)
+        });
+        let moved = bytes.saturating_sub(*before);
+        step.reach_saying(bytes, bytes_said(bytes, moved, self.total, begun.elapsed()));
+    }
+}
+
+/// `moved` are the bytes that took this time.
+fn bytes_said(bytes: u64, moved: u64, total: Option<u64>, elapsed: Duration) -> String {
+    let (done, rate) = (units::bytes(bytes), units::bytes(rate(moved, elapsed)));
+    match total.filter(|total| *total >= bytes) {
+        Some(total) if moved > 0 => {
+            let left = elapsed.mul_f64((total - bytes) as f64 / moved as f64);
+            format!("{done} of {}, {rate}/s, {} left", units::bytes(total), units::duration(left))
+        }
+        Some(total) => format!("{done} of {}", units::bytes(total)),
+        None => format!("{done}, {rate}/s"),
+    }
+}
+
+fn rate(done: u64, elapsed: Duration) -> u64 {
+    (done as f64 / elapsed.as_secs_f64().max(0.001)) as u64
+}
+
+fn said(done: u64, total: Option<u64>, elapsed: Duration) -> String {
+    let rate = units::count(rate(done, elapsed));
+    match total.filter(|total| *total >= done) {
+        None => format!("{}, {rate}/s", units::plural(done, "key")),
+        Some(total) => {
+            let left = elapsed.mul_f64((total - done) as f64 / done.max(1) as f64);
+            let (done, total) = (units::count(done), units::plural(total, "key"));
+            format!("{done} of {total}, {rate}/s, {} left", units::duration(left))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{bytes_said, said};
+
+    #[test]
+    fn the_rate_of_bytes_leaves_out_what_was_there_before() {
+        let (mib, ten) = (1 << 20, Duration::from_secs(10));
+        let told = bytes_said(300 * mib, 100 * mib, Some(400 * mib), ten);
+        assert_eq!(told, "300.0 MiB of 400.0 MiB, 10.0 MiB/s, 10.0 s left");
+        assert_eq!(bytes_said(mib, 0, Some(2 * mib), ten), "1.0 MiB of 2.0 MiB");
+        assert_eq!(bytes_said(20 * mib, 20 * mib, None, ten), "20.0 MiB, 2.0 MiB/s");
+    }
+
+    #[test]
+    fn the_time_left_follows_from_the_rate() {
+        let ten = Duration::from_secs(10);
+        assert_eq!(said(1_000, Some(4_000), ten), "1,000 of 4,000 keys, 100/s, 30.0 s left");
+        assert_eq!(said(1_000, None, ten), "1,000 keys, 100/s");
+        assert_eq!(said(1_000, Some(500), ten), "1,000 keys, 100/s", "more came meanwhile");
+    }
+}

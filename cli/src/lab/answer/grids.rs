@@ -1,0 +1,200 @@
+//! Tables that stand alike in the terminal and on the page: of many seeds, of many scenarios, and of a simulation beside real processes.
+
+use kvorum_simulations::limits::{CLIENT_PATIENCE_US, LOOK_EVERY_US};
+use kvorum_simulations::scenario::Figures;
+use serde::Serialize;
+
+use super::{Answer, Variation, time};
+use crate::terminal::output::units::{count, plural};
+
+/// A simulation agrees with real processes when their times differ by this factor at most.
+pub(super) const FACTOR: u64 = 3;
+
+/// Shorter gaps count as this long: they are the machine's noise, and no client does anything about them.
+const LEAST_GAP_US: u64 = CLIENT_PATIENCE_US / 3;
+
+/// Shorter times until a cluster is complete count as this long: two looks.
+const LEAST_COMPLETE_US: u64 = 2 * LOOK_EVERY_US;
+
+/// Failing seeds that are named.
+const SEEDS_NAMED: usize = 10;
+
+/// A table with its title, and what stands below it.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct Grid {
+    pub(super) title: String,
+    pub(super) columns: Vec<&'static str>,
+    pub(super) rows: Vec<Vec<String>>,
+    /// Its cells are no numbers.
+    pub(super) is_of_words: bool,
+    pub(super) notes: Vec<String>,
+}
+
+/// One figure of a simulation and of real processes.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Agreement {
+    figure: &'static str,
+    simulated: Option<u64>,
+    real: Option<u64>,
+    /// The larger one by the smaller one; absent without both.
+    factor: Option<f64>,
+    agrees: bool,
+}
+
+/// A figure that tables show.
+struct Shown {
+    key: &'static str,
+    name: &'static str,
+    of: fn(&Figures) -> Option<u64>,
+    told: fn(u64) -> String,
+}
+
+const FAILED: Shown =
+    Shown { key: "failed", name: "failed", of: |it| Some(it.refused + it.unknown), told: count };
+const LATE: Shown = Shown { key: "late", name: "late", of: |it| Some(it.late), told: count };
+const STALE: Shown = Shown { key: "stale", name: "stale", of: |it| Some(it.stale), told: count };
+const LOST: Shown = Shown { key: "lost", name: "lost", of: |it| Some(it.lost), told: count };
+const GAP: Shown =
+    Shown { key: "gap_us", name: "gap in writes", of: |it| Some(it.gap_us), told: time };
+const COPIES: Shown =
+    Shown { key: "copies", name: "fewest copies", of: |it| Some(it.copies.into()), told: count };
+const COMPLETE: Shown = Shown {
+    key: "complete_us",
+    name: "until complete",
+    of: |it| it.complete_us,
+    told: |us| if us == 0 { "0 s".to_owned() } else { time(us) },
+};
+const ALL: [Shown; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
+
+/// Those that are compared, each with its least value and the factor within which it agrees.
+const COMPARED: [(Shown, u64, u64); 3] =
+    [(GAP, LEAST_GAP_US, FACTOR), (COMPLETE, LEAST_COMPLETE_US, FACTOR), (COPIES, 0, 1)];
+
+impl Shown {
+    fn cell(&self, figure: Option<u64>) -> String {
+        figure.map_or_else(|| "-".to_owned(), self.told)
+    }
+}
+
+pub(super) fn agreements(simulated: &Figures, real: &Figures) -> Vec<Agreement> {
+    let compare = |(shown, least, most): &(Shown, u64, u64)| {
+        let (simulated, real) = ((shown.of)(simulated), (shown.of)(real));
+        let both = simulated
+            .zip(real)
+            .map(|(one, other)| (one.max(other).max(*least), one.min(other).max(*least)));
+        let factor =
+            both.map(|(high, low)| if high == low { 1.0 } else { high as f64 / low as f64 });
+        let agrees = both.is_some_and(|(high, low)| high <= low * most);
+        Agreement {
+            figure: shown.key,
+            simulated,
+            real,
+            factor: factor.filter(|it| it.is_finite()),
+            agrees,
+        }
+    };
+    COMPARED.iter().map(compare).collect()
+}
+
+pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Grid {
+    let unjudged = [FAILED, LATE, STALE, LOST].map(|shown| {
+        let [simulated, real] = both.map(|figures| shown.cell((shown.of)(figures)));
+        vec![shown.name.to_owned(), simulated, real, String::new(), String::new()]
+    });
+    let row = |((shown, least, _), it): (&(Shown, u64, u64), &Agreement)| {
+        let mark = if it.simulated.min(it.real) < Some(*least) { "*" } else { "" };
+        let factor =
+            it.factor.map_or_else(|| "-".to_owned(), |factor| format!("{mark}{factor:.1}"));
+        let agrees = if it.agrees { "yes" } else { "NO" }.to_owned();
+        vec![shown.name.to_owned(), shown.cell(it.simulated), shown.cell(it.real), factor, agrees]
+    };
+    Grid {
+        title: "Beside the simulation".to_owned(),
+        columns: vec!["", "simulated", "real", "factor", "agrees"],
+        rows: COMPARED.iter().zip(agreements).map(row).chain(unjudged).collect(),
+        is_of_words: false,
+        notes: [what_agrees(), vec!["A factor with * is counted so.".to_owned()]].concat(),
+    }
+}
+
+fn what_agrees() -> Vec<String> {
+    vec![
+        format!(
+            "Copies agree when they are equal, and times within a factor of {FACTOR}: both have the same timeouts, but reconnections, exchanges and retries come at random moments, and a real machine has pauses of its own."
+        ),
+        format!(
+            "A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
+            time(LEAST_GAP_US),
+            time(LEAST_COMPLETE_US)
+        ),
+    ]
+}
+
+pub(super) fn spread(variations: &[Variation], worst: u64) -> Grid {
+    let row = |shown: &Shown| {
+        let figures = variations.iter().map(|it| ((shown.of)(&it.figures), it.seed));
+        let mut figures: Vec<(Option<u64>, u64)> = figures.collect();
+        figures.sort_by_key(|(figure, _)| figure.unwrap_or(u64::MAX));
+        if shown.key == COPIES.key {
+            figures.reverse();
+        }
+        let [best, middle, worst] = [0, figures.len() / 2, figures.len() - 1].map(|at| figures[at]);
+        let seed = if best.0 == worst.0 { "any".to_owned() } else { worst.1.to_string() };
+        vec![
+            shown.name.to_owned(),
+            shown.cell(best.0),
+            shown.cell(middle.0),
+            shown.cell(worst.0),
+            seed,
+        ]
+    };
+    let failing = |what: &str, is_one: fn(&&Variation) -> bool| {
+        let seeds: Vec<String> =
+            variations.iter().filter(is_one).map(|it| it.seed.to_string()).collect();
+        let more = if seeds.len() > SEEDS_NAMED { ", ..." } else { "" };
+        let named = seeds[..seeds.len().min(SEEDS_NAMED)].join(", ");
+        (!seeds.is_empty())
+            .then(|| format!("{} {what}: {named}{more}", plural(seeds.len() as u64, "seed")))
+    };
+    let notes = [
+        failing("violated a property", |it| it.violated.is_some()),
+        failing("did not come out as expected", |it| !it.unmet.is_empty()),
+    ];
+    Grid {
+        title: format!(
+            "All {}; all else is about the worst, seed {worst}",
+            plural(variations.len() as u64, "seed")
+        ),
+        columns: vec!["", "best", "median", "worst", "its seed"],
+        rows: ALL.iter().map(row).collect(),
+        is_of_words: false,
+        notes: notes.into_iter().flatten().collect(),
+    }
+}
+
+pub(super) fn overview(answers: &[Answer]) -> Grid {
+    let changes = answers.iter().all(|answer| answer.figures.changing_us.is_some());
+    let is_compared = answers.iter().any(|answer| !answer.simulated.is_empty());
+    let row = |answer: &Answer| {
+        let mut row = vec![answer.name.clone()];
+        row.extend(answer.figures.changing_us.filter(|_| changes).map(time));
+        row.extend(ALL.iter().map(|shown| {
+            let simulated = answer.simulated.iter().find(|it| it.figure == shown.key);
+            let simulated = simulated.map(|it| {
+                format!(" ({}{})", shown.cell(it.simulated), if it.agrees { "" } else { " !" })
+            });
+            shown.cell((shown.of)(&answer.figures)) + &simulated.unwrap_or_default()
+        }));
+        row.push(answer.verdict());
+        row
+    };
+    let columns = std::iter::once("").chain(changes.then_some("change"));
+    let key = "In parentheses: simulated. With ! it does not agree.".to_owned();
+    Grid {
+        title: "Overview".to_owned(),
+        columns: columns.chain(ALL.map(|shown| shown.name)).chain([""]).collect(),
+        rows: answers.iter().map(row).collect(),
+        is_of_words: false,
+        notes: if is_compared { [vec![key], what_agrees()].concat() } else { Vec::new() },
+    }
+}

@@ -1,0 +1,214 @@
+//! The cluster of a run: the one that was named, or one that is started for the run and stopped afterwards.
+
+use std::collections::BTreeMap;
+
+use kvorum_client::{Client, Config, Transport};
+
+use crate::connect::connect_with;
+use crate::lab::bench::command::{Carrier, ClusterArguments};
+use crate::lab::bench::plain_copy::PlainCopy;
+use crate::lab::local::process::{await_free, wait_until_ready};
+use crate::lab::local::{Access, LocalCluster, Plan, Sizing};
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::Output;
+use crate::terminal::signals::Signals;
+
+/// Where a run happens, as its arguments say.
+#[derive(Clone, Copy)]
+pub(crate) struct Place<'a> {
+    /// The cluster to start for it.
+    pub(crate) cluster: &'a ClusterArguments,
+    /// The cluster that is there.
+    pub(crate) connection: &'a ConnectionArguments,
+}
+
+/// A running cluster.
+pub(crate) struct Site<'a> {
+    /// The one that was started for the run; otherwise the one that was named.
+    own: Option<&'a LocalCluster>,
+    place: Place<'a>,
+    output: Output,
+}
+
+/// Runs `work` in a cluster. One that was started for it is stopped afterwards, even after an error.
+///
+/// # Errors
+/// The nodes do not start or stop, or `work` fails.
+pub(crate) async fn at_site<T>(
+    place: Place<'_>,
+    output: Output,
+    work: impl AsyncFnOnce(Site<'_>) -> Outcome<T>,
+) -> Outcome<T> {
+    let Some(nodes) = place.cluster.nodes else {
+        return work(Site { own: None, place, output }).await;
+    };
+    with_own(place, nodes, async |cluster| work(Site::of(cluster, place, output)).await).await
+}
+
+/// Starts a cluster of so many nodes, runs `work` in it, and stops it, even after an error.
+///
+/// # Errors
+/// The nodes do not start or stop, or `work` fails.
+pub(crate) async fn with_own<T>(
+    place: Place<'_>,
+    nodes: u16,
+    work: impl AsyncFnOnce(&mut LocalCluster) -> Outcome<T>,
+) -> Outcome<T> {
+    let mut signals = Signals::watch()?;
+    let mut cluster = LocalCluster::open(&plan(place, nodes))?;
+    let outcome = tokio::select! {
+        () = signals.first() => Err(Failure::unavailable("interrupted")),
+        outcome = async {
+            start(&mut cluster).await?;
+            work(&mut cluster).await
+        } => outcome,
+    };
+    let stopped = cluster.stop(signals.first()).await;
+    let outcome = outcome?;
+    stopped.map(|_| outcome)
+}
+
+/// The same with a cluster for each place, all alive at once. `work` has them in the order of `places`.
+///
+/// # Errors
+/// The nodes do not start or stop, or `work` fails.
+pub(crate) async fn with_several<T>(
+    places: &[Place<'_>],
+    nodes: u16,
+    work: impl AsyncFnOnce(&[LocalCluster]) -> Outcome<T>,
+) -> Outcome<T> {
+    let mut signals = Signals::watch()?;
+    let mut clusters = Vec::new();
+    let mut outcome = tokio::select! {
+        () = signals.first() => Err(Failure::unavailable("interrupted")),
+        outcome = async {
+            // Each runs before the next looks for free ports.
+            for (position, place) in places.iter().enumerate() {
+                clusters.push(LocalCluster::open(&plan(*place, nodes))?);
+                start(&mut clusters[position]).await?;
+            }
+            work(&clusters).await
+        } => outcome,
+    };
+    for cluster in clusters {
+        let stopped = cluster.stop(signals.first()).await;
+        outcome = outcome.and_then(|done| stopped.map(|_| done));
+    }
+    outcome
+}
+
+fn plan(place: Place<'_>, nodes: u16) -> Plan {
+    Plan {
+        nodes: Some(nodes),
+        directory: place.cluster.dir.clone(),
+        port_base: Some(place.cluster.port_base),
+        log_level: "warn".to_owned(),
+        access: match place.cluster.transport {
+            Carrier::Plain => Access::Plaintext,
+            Carrier::Quic | Carrier::Tls => Access::Certificates,
+        },
+        sizing: Sizing::own_machines(),
+    }
+}
+
+async fn start(cluster: &mut LocalCluster) -> Outcome<()> {
+    let nodes: Vec<usize> = (0..cluster.nodes().len()).collect();
+    await_free(cluster.nodes().iter()).await?;
+    for node in &nodes {
+        cluster.start(*node)?;
+    }
+    wait_until_ready(cluster, &nodes).await
+}
+
+impl<'a> Site<'a> {
+    /// A cluster that was started for the run.
+    pub(crate) fn of(cluster: &'a LocalCluster, place: Place<'a>, output: Output) -> Site<'a> {
+        Site { own: Some(cluster), place, output }
+    }
+
+    /// A client that begins with these nodes of the started cluster.
+    ///
+    /// # Errors
+    /// Unavailable when none of them answers.
+    pub(crate) async fn connect_to(&self, nodes: &[usize]) -> Outcome<Client> {
+        match self.own {
+            Some(cluster) => self.connect_to_own(cluster, nodes, &|config| config).await,
+            None => Err(Failure::usage("the nodes were not started for this run")),
+        }
+    }
+
+    /// The transport to the nodes, for reports.
+    pub(crate) fn transport(&self) -> &'static str {
+        match (self.own, self.place.cluster.transport) {
+            (None, _) => "as configured",
+            (Some(_), Carrier::Quic) => "QUIC with mutual TLS",
+            (Some(_), Carrier::Tls) => "TCP with mutual TLS",
+            (Some(_), Carrier::Plain) => "TCP without TLS",
+        }
+    }
+
+    /// The processes of the nodes that were started for the run, by name.
+    pub(crate) fn pids(&self) -> BTreeMap<String, u32> {
+        let Some(own) = self.own else { return BTreeMap::new() };
+        let nodes = own.nodes().iter().enumerate();
+        nodes.filter_map(|(position, node)| Some((node.name.clone(), own.pid(position)?))).collect()
+    }
+
+    /// A plain copy beside the nodes, on the same disk, if they were started for the run and have certificates.
+    ///
+    /// # Errors
+    /// Unavailable when it does not start.
+    pub(crate) async fn plain_copy(&self) -> Outcome<Option<PlainCopy>> {
+        let (Some(own), Some(transport)) = (self.own, self.secured_by()) else {
+            return Ok(None);
+        };
+        let node = &own.nodes()[0];
+        let id = node.id.parse().map_err(|_| Failure::usage("a node has no id"))?;
+        let certificates = own.directory().join(&node.name).join("certificates");
+        let files = own.directory().join("plain-copy");
+        PlainCopy::start(transport, id, &certificates, files).await.map(Some)
+    }
+
+    /// A client for each connection to a node, by the options and changed by `adjust`.
+    ///
+    /// # Errors
+    /// Unavailable when no node answers.
+    pub(crate) async fn connect(
+        &self,
+        connections: usize,
+        adjust: impl Fn(Config) -> Config,
+    ) -> Outcome<Vec<Client>> {
+        let mut clients = Vec::new();
+        for _ in 0..connections {
+            clients.push(match self.own {
+                Some(cluster) => {
+                    let all: Vec<usize> = (0..cluster.nodes().len()).collect();
+                    self.connect_to_own(cluster, &all, &adjust).await?
+                }
+                None => connect_with(self.place.connection, self.output, &adjust).await?,
+            });
+        }
+        Ok(clients)
+    }
+
+    /// The transport to nodes that were started for the run, if they have certificates.
+    fn secured_by(&self) -> Option<Transport> {
+        match self.place.cluster.transport {
+            Carrier::Quic => Some(Transport::Quic),
+            Carrier::Tls => Some(Transport::Tls),
+            Carrier::Plain => None,
+        }
+    }
+
+    async fn connect_to_own(
+        &self,
+        cluster: &LocalCluster,
+        nodes: &[usize],
+        adjust: &impl Fn(Config) -> Config,
+    ) -> Outcome<Client> {
+        let config = cluster.client_config(nodes, self.secured_by())?;
+        let config = adjust(config.deadline(self.place.connection.timeout));
+        Client::connect(config).await.map_err(|error| Failure::unavailable(error.to_string()))
+    }
+}

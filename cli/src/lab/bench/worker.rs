@@ -1,0 +1,658 @@
+//! The load: workers that wait for their turn, carry out an operation and record the result, and the pace that gives the turns.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvorum_client::bucket::{Bucket, GetRequest, PutRequest};
+use kvorum_client::{ErrorKind, OperationError};
+use kvorum_protocol::message::{ErrorClass, GetOutcome};
+use kvorum_protocol::{Context, Key, RequestError};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use serde::Serialize;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, sleep_until};
+
+use crate::lab::bench::command::KeyArguments;
+use crate::lab::bench::recorder::{Recorder, Second, histogram, ms};
+use crate::lab::bench::workload::{Distribution, Keys, Known, Mix, Operation, Workload};
+use crate::lab::bench::{Bench, kind, own_cpu};
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::Step;
+
+/// How often the progress bar moves.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time to start one worker on a busy machine.
+const WORKER: Duration = Duration::from_micros(20);
+
+/// The amount of load.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Load {
+    /// Operations a second of an open loop; `None`: a closed loop.
+    pub(crate) rate: Option<u64>,
+    /// The most operations in flight.
+    pub(crate) in_flight: u32,
+    /// The time within which an operation is good, from when it was due.
+    #[serde(skip)]
+    pub(crate) within: Duration,
+}
+
+impl Load {
+    /// How long before its begin an open loop is prepared. Otherwise the first operations would wait for the last worker.
+    pub(crate) fn lead(&self) -> Duration {
+        self.rate.map_or(Duration::ZERO, |_| WORKER * self.in_flight)
+    }
+
+    /// The moment at which it can begin.
+    pub(crate) fn earliest(&self) -> Instant {
+        Instant::now() + self.lead()
+    }
+}
+
+/// The results of a load.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Phase {
+    pub(crate) load: Load,
+    /// Whole seconds, in order.
+    pub(crate) seconds: Vec<Second>,
+    /// Failures by kind, also of what ended after the time.
+    pub(crate) failures: BTreeMap<String, u64>,
+    /// 99 % of the answers "overloaded" came within so many milliseconds.
+    pub(crate) refused_p99_ms: f64,
+    /// The longest time without a write that succeeded, in milliseconds.
+    pub(crate) write_gap_ms: f64,
+    /// The longest that each worker waited for an operation, in milliseconds, ascending.
+    #[serde(skip)]
+    pub(crate) waits_ms: Vec<f64>,
+    /// 99 % of the operations that succeeded took less, in milliseconds.
+    pub(crate) p99_ms: f64,
+    /// The longest of them.
+    pub(crate) max_ms: f64,
+    /// Operations that were due and never sent.
+    pub(crate) unbegun: u64,
+    /// Processors that the generator kept busy.
+    pub(crate) generator_cores: f64,
+}
+
+impl Phase {
+    /// Successes in time, a second.
+    pub(crate) fn good_per_second(&self) -> f64 {
+        self.per_second(Second::good)
+    }
+
+    /// Everything that failed.
+    pub(crate) fn failed(&self) -> u64 {
+        self.failures.values().sum()
+    }
+
+    /// Everything that was answered in the measured time.
+    pub(crate) fn operations(&self) -> u64 {
+        self.seconds.iter().map(|second| second.done + second.failed).sum()
+    }
+
+    /// How many workers waited longer than this for an operation.
+    pub(crate) fn waited_longer(&self, ms: f64) -> usize {
+        self.waits_ms.iter().filter(|wait_ms| **wait_ms > ms).count()
+    }
+
+    /// The mean over the seconds of any number.
+    pub(crate) fn per_second(&self, number: impl Fn(&Second) -> u64) -> f64 {
+        let sum: u64 = self.seconds.iter().map(number).sum();
+        sum as f64 / self.seconds.len().max(1) as f64
+    }
+
+    /// How many operations were due in the measured time; 0 for a closed loop, in which none is due.
+    pub(crate) fn offered(&self) -> u64 {
+        self.load.rate.unwrap_or(0) * self.seconds.len() as u64
+    }
+
+    /// The same, if anything succeeded.
+    pub(crate) fn with_successes(self, name: &str) -> Outcome<Phase> {
+        if self.seconds.iter().any(|second| second.done > 0) {
+            return Ok(self);
+        }
+        let kinds = self.failures.keys().cloned().collect::<Vec<_>>().join(", ");
+        Err(Failure::unavailable(format!("{name}: nothing succeeded ({kinds})")))
+    }
+}
+
+/// A running load.
+pub(crate) struct Running {
+    load: Load,
+    work: Arc<Work>,
+    workers: JoinSet<()>,
+    begun: Instant,
+    /// From here on it is measured.
+    from: Instant,
+    until: Instant,
+    cpu: f64,
+}
+
+impl Running {
+    /// Begins at a moment. The measured `time` follows after `warmup`.
+    pub(crate) fn begin(
+        bench: &Bench,
+        load: Load,
+        begun: Instant,
+        warmup: Duration,
+        time: Duration,
+    ) -> Running {
+        let from = begun + warmup;
+        let until = from + time;
+        let bound = Bound::Until(until);
+        let pace = match load.rate {
+            None => Pace::closed(begun, bound),
+            Some(rate) => Pace::open(begun, bound, rate, COARSE),
+        };
+        let workload = bench.options.workloads[0];
+        let recorder = Recorder::new(from, Some(until)).within(load.within);
+        let work = Arc::new(Work::new(bench, workload, pace, recorder));
+        let mut workers = JoinSet::new();
+        for worker in 0..load.in_flight {
+            let seed = bench.options.load.seed.wrapping_mul(1_000_003) + u64::from(worker);
+            workers.spawn(Arc::clone(&work).run(bench.bucket(worker as usize), seed));
+        }
+        Running { load, work, workers, begun, from, until, cpu: own_cpu() }
+    }
+
+    /// When its time is over.
+    pub(crate) fn until(&self) -> Instant {
+        self.until
+    }
+
+    /// Waits until its time is over but for `lead`.
+    pub(crate) async fn wait(&self, step: &Step, lead: Duration) {
+        let end = self.until - lead;
+        while end > Instant::now() + INTERVAL {
+            sleep(INTERVAL).await;
+            step.advance(1);
+        }
+        sleep_until(end.into()).await;
+    }
+
+    /// Ends the measured time now.
+    pub(crate) fn cut_short(&mut self) {
+        self.until = self.until.min(Instant::now());
+    }
+
+    /// Waits until its time is over, and then for the operations in flight, at most for their deadline.
+    pub(crate) async fn finish(mut self) -> Phase {
+        sleep_until(self.until.into()).await;
+        let unbegun = self.work.pace.stop();
+        let generator_cores = (own_cpu() - self.cpu) / (self.until - self.begun).as_secs_f64();
+        while self.workers.join_next().await.is_some() {}
+        let work = Arc::into_inner(self.work).expect("all workers have ended");
+        let mut waits_ms = work.waits.into_inner().unwrap_or_else(PoisonError::into_inner);
+        waits_ms.sort_by(f64::total_cmp);
+        let write_gap_ms = work.recorder.write_gap(self.until).as_secs_f64() * 1e3;
+        let (_, tallies, mut seconds) = work.recorder.finish();
+        seconds.resize((self.until - self.from).as_secs() as usize, Second::default());
+        let mut failures = BTreeMap::new();
+        let (mut refusals, mut latencies) = (histogram(), histogram());
+        for tally in tallies.values() {
+            for (kind, count) in &tally.failures {
+                *failures.entry(kind.clone()).or_insert(0) += count;
+            }
+            let same = "all histograms have the same bounds";
+            refusals.add(&tally.refusals).expect(same);
+            latencies.add(&tally.latencies).expect(same);
+        }
+        Phase {
+            load: self.load,
+            seconds,
+            failures,
+            refused_p99_ms: ms(refusals.value_at_quantile(0.99)),
+            write_gap_ms,
+            waits_ms,
+            p99_ms: ms(latencies.value_at_quantile(0.99)),
+            max_ms: ms(latencies.max()),
+            unbegun,
+            generator_cores,
+        }
+    }
+}
+
+/// The most keys of one scan, as in YCSB's workload E.
+const SCAN_KEYS: u32 = 100;
+
+/// How much longer than its deadline a write counts as in flight: the time to send and read it on overloaded machines.
+const ON_ITS_WAY: Duration = Duration::from_secs(1);
+
+/// The kind of failure when a read certainly does not find an acknowledged write.
+pub(crate) const KEY_MISSING: &str = "KeyMissing";
+
+/// The same when the read was not complete.
+pub(crate) const NOT_CERTAIN: &str = "NotCertain";
+
+/// What all workers of a workload share.
+pub(crate) struct Work {
+    mix: Mix,
+    pub(crate) distribution: Distribution,
+    keys: Arc<Keys>,
+    value: Bytes,
+    options: KeyArguments,
+    /// How many owners a key has.
+    owners: Option<u8>,
+    /// How long a key is not written after a write with unknown outcome.
+    rest: Duration,
+    pub(crate) pace: Pace,
+    pub(crate) recorder: Recorder,
+    /// Reads that were needed before a write, because the last reply of the key was not known.
+    pub(crate) read_again: AtomicU64,
+    /// Reads that found siblings.
+    pub(crate) siblings: AtomicU64,
+    /// The longest that each worker waited for an operation, in milliseconds.
+    pub(crate) waits: Mutex<Vec<f64>>,
+}
+
+/// The result of an operation.
+type Done = Result<(), Cow<'static, str>>;
+
+impl Work {
+    /// A workload on the keys of a run.
+    pub(crate) fn new(bench: &Bench, workload: Workload, pace: Pace, recorder: Recorder) -> Work {
+        Work {
+            mix: workload.mix(),
+            distribution: bench.options.keys.distribution.unwrap_or(workload.distribution()),
+            keys: Arc::clone(&bench.keys),
+            value: bench.value.clone(),
+            options: bench.options.keys.clone(),
+            owners: bench.owners(),
+            rest: bench.deadline + ON_ITS_WAY,
+            pace,
+            recorder,
+            read_again: AtomicU64::new(0),
+            siblings: AtomicU64::new(0),
+            waits: Mutex::default(),
+        }
+    }
+
+    /// Carries out operations until there are no more turns.
+    pub(crate) async fn run(self: Arc<Work>, bucket: Bucket, seed: u64) {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut longest = Duration::ZERO;
+        while let Some(due) = self.pace.next().await {
+            let operation = self.mix.draw(&mut random);
+            let begun = Instant::now();
+            let done = self.perform(operation, &bucket, &mut random).await;
+            let ended = Instant::now();
+            longest = longest.max(ended - begun);
+            self.recorder.record(operation, due, ended, done);
+        }
+        let mut waits = self.waits.lock().unwrap_or_else(PoisonError::into_inner);
+        waits.push(longest.as_secs_f64() * 1e3);
+    }
+
+    async fn perform(&self, operation: Operation, bucket: &Bucket, random: &mut SmallRng) -> Done {
+        match operation {
+            Operation::Read => self.read(bucket, random).await,
+            Operation::Update => self.update(bucket, random).await,
+            Operation::Insert => self.insert(bucket).await,
+            Operation::Scan => self.scan(bucket, random).await,
+            Operation::Modify => self.modify(bucket, random).await,
+        }
+    }
+
+    async fn read(&self, bucket: &Bucket, random: &mut SmallRng) -> Done {
+        let key = self.keys.draw(self.distribution, random);
+        let get = self.get_request(bucket, key);
+        self.get(get, key).await.map(drop).map_err(|error| error.kind)
+    }
+
+    /// Reads a key that must exist.
+    async fn get(&self, get: GetRequest, key: u64) -> Result<Known, NotRead> {
+        let found = get.send().await.map_err(|error| NotRead::of(&error))?;
+        match found.values.len() {
+            0 if self.keys.is_certain(key) => {
+                let kind = if found.complete { KEY_MISSING } else { NOT_CERTAIN };
+                return Err(NotRead { kind: kind.into(), too_few: false });
+            }
+            0 | 1 => {}
+            _ => {
+                self.siblings.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        Ok(Known::of(found.context.as_ref()))
+    }
+
+    fn get_request(&self, bucket: &Bucket, key: u64) -> GetRequest {
+        let get = bucket.get(self.keys.name(key));
+        let get = if self.options.strict { get.strict() } else { get };
+        self.options.r.into_iter().fold(get, GetRequest::r)
+    }
+
+    fn put_request(&self, bucket: &Bucket, key: u64) -> PutRequest {
+        put_request(bucket, self.keys.name(key), self.value.clone(), &self.options)
+    }
+
+    async fn update(&self, bucket: &Bucket, random: &mut SmallRng) -> Done {
+        match self.keys.take(self.distribution, random, Instant::now()) {
+            (key, Known::Context(context)) => self.replace(bucket, key, context).await,
+            (key, known) => {
+                self.read_again.fetch_add(1, Ordering::Relaxed);
+                self.read_and_replace(bucket, key, known).await
+            }
+        }
+    }
+
+    async fn modify(&self, bucket: &Bucket, random: &mut SmallRng) -> Done {
+        let (key, known) = self.keys.take(self.distribution, random, Instant::now());
+        self.read_and_replace(bucket, key, known).await
+    }
+
+    /// Reads a key that was taken, overwrites its value, and gives it back.
+    async fn read_and_replace(&self, bucket: &Bucket, key: u64, known: Known) -> Done {
+        let read = match known {
+            Known::Doubt => self.get_from_all(bucket, key).await,
+            _ => self.get(self.get_request(bucket, key), key).await,
+        };
+        let failure = match read {
+            Ok(Known::Context(context)) => return self.replace(bucket, key, context).await,
+            Ok(_) => "NoContext".into(),
+            Err(error) => error.kind,
+        };
+        self.keys.written(key, known);
+        Err(failure)
+    }
+
+    /// Reads a key whose owners may differ: from all of them, or from as many as usual when some cannot be reached.
+    async fn get_from_all(&self, bucket: &Bucket, key: u64) -> Result<Known, NotRead> {
+        let get = self.owners.into_iter().fold(self.get_request(bucket, key), GetRequest::r);
+        match self.get(get, key).await {
+            Err(NotRead { too_few: true, .. }) => {
+                self.get(self.get_request(bucket, key), key).await
+            }
+            read => read,
+        }
+    }
+
+    /// Overwrites a key that was taken, and gives it back.
+    async fn replace(&self, bucket: &Bucket, key: u64, context: Context) -> Done {
+        let put = self.put_request(bucket, key).context(context.clone());
+        let error = match put.send().await {
+            Ok(done) => {
+                self.keys.written(key, Known::of(done.context.as_ref()));
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        match error.class() {
+            ErrorClass::Unavailable => self.keys.written(key, Known::Context(context)),
+            _ if error.is_not_applied() => self.keys.written(key, Known::Nothing),
+            _ => self.keys.rest(key, Instant::now() + self.rest),
+        }
+        Err(kind(&error))
+    }
+
+    async fn insert(&self, bucket: &Bucket) -> Done {
+        let key = self.keys.insert();
+        let done = self.put_request(bucket, key).sibling().send().await;
+        self.keys.inserted(key, done.is_ok());
+        done.map(drop).map_err(|error| kind(&error))
+    }
+
+    /// Lists keys from a drawn one on and gets their values: a listing itself carries none.
+    async fn scan(&self, bucket: &Bucket, random: &mut SmallRng) -> Done {
+        let from = self.keys.name(self.keys.draw(self.distribution, random));
+        let count = random.random_range(1..=SCAN_KEYS);
+        let from = Key::new(from.into_bytes()).map_err(|_| "InvalidKey")?;
+        let page = bucket.list("bench/").after(from).limit(count).send().await;
+        let page = page.map_err(|error| kind(&error))?;
+        let names: Vec<Key> = page.items.iter().map(|item| item.key.clone()).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let values = bucket.get_batch(names).send().await.map_err(|error| kind(&error))?;
+        let failed = |outcome: &GetOutcome| matches!(outcome, GetOutcome::Failed { .. });
+        if values.outcomes.iter().any(failed) { Err("ScanIncomplete".into()) } else { Ok(()) }
+    }
+}
+
+/// Why a key could not be read.
+struct NotRead {
+    kind: Cow<'static, str>,
+    /// Fewer owners than asked for have answered.
+    too_few: bool,
+}
+
+impl NotRead {
+    fn of(error: &OperationError) -> NotRead {
+        let too_few = matches!(
+            error.kind,
+            ErrorKind::Answered { error: RequestError::Unavailable { .. }, .. }
+        );
+        NotRead { kind: kind(error), too_few }
+    }
+}
+
+/// A put of a key, by what the run's options say.
+pub(crate) fn put_request(
+    bucket: &Bucket,
+    key: String,
+    value: Bytes,
+    options: &KeyArguments,
+) -> PutRequest {
+    let put = bucket.put(key, value);
+    let put = if options.strict { put.strict() } else { put };
+    options.w.into_iter().fold(put, PutRequest::w)
+}
+
+/// The tick of an open loop when latencies are measured.
+pub(crate) const FINE: Duration = Duration::from_micros(100);
+
+/// The tick for very many operations. Each tick costs a wake-up, and operations of one tick share packets.
+const COARSE: Duration = Duration::from_millis(1);
+
+/// When to stop.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Bound {
+    /// At this moment.
+    Until(Instant),
+    /// After so many operations from this moment on.
+    Count { from: Instant, count: u64 },
+}
+
+/// Gives out turns to workers.
+#[derive(Debug)]
+pub(crate) struct Pace {
+    begin: Instant,
+    bound: Bound,
+    /// Operations begun that count towards the bound.
+    counted: AtomicU64,
+    open: Option<OpenLoop>,
+}
+
+#[derive(Debug)]
+struct OpenLoop {
+    rate: u64,
+    /// How many operations there are in all.
+    last: u64,
+    /// A permit for each operation that is due, and at the end one for each waiting worker.
+    due: Arc<Semaphore>,
+    begun: AtomicU64,
+    over: Arc<AtomicBool>,
+    clock: Option<JoinHandle<()>>,
+}
+
+impl Pace {
+    /// A closed loop.
+    pub(crate) fn closed(begin: Instant, bound: Bound) -> Pace {
+        Pace { begin, bound, counted: AtomicU64::new(0), open: None }
+    }
+
+    /// An open loop of `rate` operations a second, whose clock looks every `tick`.
+    pub(crate) fn open(begin: Instant, bound: Bound, rate: u64, tick: Duration) -> Pace {
+        let last = match bound {
+            Bound::Until(end) => before(end.saturating_duration_since(begin), rate),
+            Bound::Count { from, count } => {
+                before(from.saturating_duration_since(begin), rate) + count
+            }
+        };
+        let due = Arc::new(Semaphore::new(0));
+        let over = Arc::new(AtomicBool::new(false));
+        let clock = {
+            let (due, over) = (Arc::clone(&due), Arc::clone(&over));
+            thread::spawn(move || {
+                let now_due = || before(begin.elapsed(), rate).min(last);
+                run_clock(last, now_due, tick, &due, &over);
+            })
+        };
+        let begun = AtomicU64::new(0);
+        let open = OpenLoop { rate, last, due, begun, over, clock: Some(clock) };
+        Pace { begin, bound, counted: AtomicU64::new(0), open: Some(open) }
+    }
+
+    /// Waits for the next turn and says when its operation was due; `None` when there are no more.
+    pub(crate) async fn next(&self) -> Option<Instant> {
+        let due = match &self.open {
+            None => Instant::now(),
+            Some(open) => open.next(self.begin).await?,
+        };
+        match self.bound {
+            Bound::Until(end) => (due < end).then_some(due),
+            Bound::Count { from, count } => {
+                let counts = due >= from;
+                let fits = !counts || self.counted.fetch_add(1, Ordering::Relaxed) < count;
+                fits.then_some(due)
+            }
+        }
+    }
+
+    /// How many operations are to be begun; 0 when time is the bound.
+    pub(crate) fn count(&self) -> u64 {
+        match self.bound {
+            Bound::Until(_) => 0,
+            Bound::Count { count, .. } => count,
+        }
+    }
+
+    /// How many of them have been begun.
+    pub(crate) fn counted(&self) -> u64 {
+        self.counted.load(Ordering::Relaxed).min(self.count())
+    }
+
+    /// Ends the turns. Returns how many operations were due and never begun.
+    pub(crate) fn stop(&self) -> u64 {
+        let Some(open) = &self.open else { return 0 };
+        open.over.store(true, Ordering::Relaxed);
+        open.last.saturating_sub(open.begun.load(Ordering::Relaxed))
+    }
+}
+
+impl Drop for Pace {
+    fn drop(&mut self) {
+        self.stop();
+        if let Some(clock) = self.open.as_mut().and_then(|open| open.clock.take()) {
+            // The panic of the clock was printed.
+            let _ = clock.join();
+        }
+    }
+}
+
+impl OpenLoop {
+    async fn next(&self, begin: Instant) -> Option<Instant> {
+        self.due.acquire().await.ok()?.forget();
+        if self.over.load(Ordering::Relaxed) {
+            return None;
+        }
+        let number = self.begun.fetch_add(1, Ordering::Relaxed);
+        (number < self.last).then(|| begin + nth(number, self.rate))
+    }
+}
+
+/// When the operation of this number is due.
+fn nth(number: u64, rate: u64) -> Duration {
+    let ns = u128::from(number) * 1_000_000_000 / u128::from(rate);
+    Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
+}
+
+/// As many workers as could ever wait.
+const EVERYBODY: usize = 1 << 20;
+
+/// Adds a permit for each operation when it is due. At the end it adds permits for all waiting workers: to close the semaphore would take back turns
+/// that were given and not yet noticed.
+fn run_clock(
+    last: u64,
+    now_due: impl Fn() -> u64,
+    tick: Duration,
+    due: &Semaphore,
+    over: &AtomicBool,
+) {
+    let mut given = 0;
+    while given < last && !over.load(Ordering::Relaxed) {
+        let now = now_due();
+        if now > given {
+            due.add_permits((now - given) as usize);
+            given = now;
+        }
+        thread::sleep(tick);
+    }
+    due.add_permits(EVERYBODY);
+}
+
+/// How many operations are due within a time. The first one is due at its beginning.
+fn before(time: Duration, rate: u64) -> u64 {
+    let number = (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000);
+    u64::try_from(number).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::{Bound, COARSE, FINE, Pace, before, nth};
+
+    #[tokio::test]
+    async fn an_open_loop_gives_every_turn_and_says_when_it_was_due() {
+        let begin = Instant::now();
+        let bound = Bound::Until(begin + Duration::from_millis(50));
+        let pace = Pace::open(begin, bound, 10_000, FINE);
+        let mut dues = Vec::new();
+        while let Some(due) = pace.next().await {
+            dues.push(due - begin);
+        }
+        assert_eq!(dues.len(), 500);
+        assert_eq!((dues[0], dues[499]), (Duration::ZERO, Duration::from_micros(49_900)));
+    }
+
+    #[tokio::test]
+    async fn turns_that_nobody_took_are_counted() {
+        let begin = Instant::now() - Duration::from_secs(1);
+        let bound = Bound::Count { from: begin, count: 100 };
+        let pace = Pace::open(begin, bound, 1_000, COARSE);
+        assert!(pace.next().await.is_some());
+        assert_eq!(pace.stop(), 99);
+        assert!(pace.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_closed_loop_counts_from_the_end_of_the_warm_up() {
+        let begin = Instant::now();
+        let pace = Pace::closed(begin, Bound::Count { from: begin, count: 2 });
+        assert!(pace.next().await.is_some() && pace.next().await.is_some());
+        assert!(pace.next().await.is_none());
+        let later = begin + Duration::from_secs(3_600);
+        let pace = Pace::closed(begin, Bound::Count { from: later, count: 1 });
+        for _ in 0..10 {
+            assert!(pace.next().await.is_some(), "warm-up does not count");
+        }
+    }
+
+    #[test]
+    fn numbers_and_times_agree() {
+        for rate in [1, 3, 999, 1_000_000] {
+            for number in [0, 1, 7, 12_345] {
+                let at = nth(number, rate);
+                assert!(before(at, rate) <= number);
+                assert!(before(at + Duration::from_nanos(1), rate) > number);
+            }
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! The director: does to the nodes what a script says, when it says it.
+//!
+//! At each moment at which an incident begins or ends, processes are signalled or started. Links and handicaps are then set anew from all
+//! incidents that last, so that those which overlap need no thought.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::rc::Rc;
+use std::time::Duration;
+
+use kvorum_client::{Client, Config};
+use kvorum_node::runtime::handicap::Handicap;
+use kvorum_ring::NodeId;
+use kvorum_simulations::scenario::{Change, Deed, Incident};
+use kvorum_simulations::violation::{Property, Violation};
+use rustix::process::Signal;
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use super::relay::{Link, Relay};
+use super::site::Site;
+use super::{Scene, Setup, Standing, operator};
+use crate::lab::local::LocalCluster;
+use crate::lab::local::process::{Launch, how_it_ended, wait_until_ready};
+use crate::state::health::Health;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// How long a node may take to stop in good order: a little longer than its own limit.
+const STOP_PATIENCE: Duration = Duration::from_secs(12);
+
+/// See the page.
+pub(super) struct Director {
+    cluster: LocalCluster,
+    relay: Relay,
+    scene: Rc<Scene>,
+    /// How each node is started next.
+    launches: Vec<Launch>,
+    /// The last change that was asked for. The next one waits for it.
+    change: Option<JoinHandle<()>>,
+    /// The nodes whose disks are replaced next.
+    disks: VecDeque<usize>,
+    /// The disks for which the status was not healthy in time, each with the end of its incident.
+    pub(super) left_out: Vec<(u64, u16)>,
+}
+
+impl Director {
+    pub(super) fn new(Site { cluster, relay }: Site, scene: &Rc<Scene>, setup: &Setup) -> Director {
+        let options = setup.planted.map(|bug| vec!["--planted".to_owned(), bug.name().to_owned()]);
+        let launch = Launch { program: setup.from.clone(), options: options.unwrap_or_default() };
+        let launches = vec![launch; cluster.nodes().len()];
+        let (scene, (change, disks, left_out)) = (Rc::clone(scene), Default::default());
+        Director { cluster, relay, scene, launches, change, disks, left_out }
+    }
+
+    /// The ids of the nodes.
+    pub(super) fn ids(&self) -> Vec<NodeId> {
+        self.cluster.nodes().iter().filter_map(|node| node.id.parse().ok()).collect()
+    }
+
+    /// Starts the founders and then the doors, and says how clients reach them.
+    pub(super) async fn start(&mut self) -> Outcome<Config> {
+        let all: Vec<usize> = (0..self.launches.len()).collect();
+        let (founders, doors) = all.split_at(self.scene.scenario.founders());
+        for (nodes, ready) in [(founders, founders), (doors, &all)] {
+            nodes.iter().try_for_each(|node| self.cluster.launch(*node, &self.launches[*node]))?;
+            wait_until_ready(&mut self.cluster, ready).await?;
+        }
+        self.set_conditions(&[]).await;
+        Ok(self.cluster.client_config(&all, None)?.direct(false))
+    }
+
+    /// Gives the cluster back, to be stopped.
+    pub(super) fn dismiss(self) -> LocalCluster {
+        self.cluster
+    }
+
+    /// Plays the incidents, until the last one has ended or a property is violated.
+    pub(super) async fn direct(&mut self, client: &Client, incidents: &[Incident]) -> Outcome<()> {
+        let mut moments: Vec<u64> =
+            incidents.iter().flat_map(|it| [it.at_us, it.until_us]).collect();
+        moments.push(self.scene.scenario.time_us);
+        moments.sort_unstable();
+        moments.dedup();
+        let mut lasting: Vec<&Incident> = Vec::new();
+        for at_us in moments {
+            let due = self.scene.instant(at_us);
+            while !self.disks.is_empty() && Instant::now() < due && !self.scene.is_broken() {
+                self.replace_disk(client, due, &lasting).await?;
+            }
+            tokio::select! {
+                () = sleep_until(due) => {}
+                () = self.mind() => return Ok(()),
+            }
+            for incident in incidents.iter().filter(|it| it.until_us == at_us) {
+                self.end(incident).await?;
+            }
+            for incident in incidents.iter().filter(|it| it.at_us == at_us) {
+                self.begin(incident).await?;
+            }
+            lasting = incidents.iter().filter(|it| it.lasts_at(at_us)).collect();
+            self.set_conditions(&lasting).await;
+        }
+        Ok(())
+    }
+
+    /// Asks for the status as `kv status` does, and replaces the next disk if it is healthy.
+    async fn replace_disk(
+        &mut self,
+        client: &Client,
+        due: Instant,
+        lasting: &[&Incident],
+    ) -> Outcome<()> {
+        let health = timeout_at(due, Health::ask(client)).await;
+        if health.is_ok_and(|health| health.code() == ExitCode::Success)
+            && let Some(node) = self.disks.pop_front()
+            && self.standing(node) == Standing::Running
+        {
+            self.wipe(node);
+            self.start_again(node, &Deed::Wipe).await?;
+            self.set_conditions(lasting).await;
+        }
+        let _ = timeout_at(due.min(Instant::now() + super::watch::EVERY), self.mind()).await;
+        Ok(())
+    }
+
+    fn wipe(&mut self, node: usize) {
+        self.signal(node, Signal::KILL, Standing::Down);
+        self.scene.wipes.borrow_mut()[node] += 1;
+    }
+
+    /// Looks after processes that end, until a property is violated.
+    pub(super) async fn mind(&mut self) {
+        while !self.scene.is_broken() {
+            let Ok((node, status)) = timeout(super::watch::EVERY, self.cluster.next_death()).await
+            else {
+                continue;
+            };
+            if self.cluster.is_gone(node) {
+                self.stand(node, Standing::Gone);
+            } else if self.standing(node) != Standing::Down {
+                let how = status.map_or_else(|| "nobody knows how".to_owned(), how_it_ended);
+                let violation =
+                    Violation::new(Property::Crash, format!("its process has ended: {how}"));
+                self.scene.report(Violation { node: Some(node as u16), ..violation });
+            }
+        }
+    }
+
+    fn standing(&self, node: usize) -> Standing {
+        self.scene.standings.borrow()[node]
+    }
+
+    fn stand(&self, node: usize, standing: Standing) {
+        self.scene.standings.borrow_mut()[node] = standing;
+    }
+
+    fn signal(&mut self, node: usize, signal: Signal, standing: Standing) {
+        self.cluster.process(node).into_iter().for_each(|process| process.signal(signal));
+        self.stand(node, standing);
+    }
+
+    fn nodes_of(&self, incident: &Incident) -> Vec<usize> {
+        let nodes = incident.nodes.iter().map(|node| usize::from(*node));
+        nodes.filter(|node| self.standing(*node) != Standing::Gone).collect()
+    }
+
+    async fn begin(&mut self, incident: &Incident) -> Outcome<()> {
+        for node in self.nodes_of(incident) {
+            match incident.deed {
+                Deed::Kill => self.signal(node, Signal::KILL, Standing::Down),
+                Deed::Restart | Deed::Upgrade => self.signal(node, Signal::TERM, Standing::Down),
+                Deed::Pause => self.signal(node, Signal::STOP, Standing::Paused),
+                Deed::Wipe => self.wipe(node),
+                Deed::ReplaceDisks => self.disks.push_back(node),
+                _ => {}
+            }
+        }
+        if let Deed::Change(change) = &incident.deed {
+            self.order(change, &incident.words).await?;
+        }
+        Ok(())
+    }
+
+    async fn order(&mut self, change: &Change, words: &str) -> Outcome<()> {
+        for node in change.leave.iter().filter(|_| change.lost).map(|node| usize::from(*node)) {
+            self.stand(node, Standing::Gone);
+            self.cluster.kill(node).await?;
+        }
+        let command = operator::command(&self.cluster, words)?;
+        let (earlier, scene) = (self.change.take(), Rc::clone(&self.scene));
+        scene.changes.set(scene.changes.get() + 1);
+        self.change = Some(spawn_local(async move {
+            if let Some(earlier) = earlier {
+                // If it has panicked, that was printed.
+                let _ = earlier.await;
+            }
+            operator::insist(command, &scene).await;
+            scene.changes.set(scene.changes.get() - 1);
+        }));
+        Ok(())
+    }
+
+    async fn end(&mut self, incident: &Incident) -> Outcome<()> {
+        for node in self.nodes_of(incident) {
+            if incident.deed == Deed::Pause {
+                self.signal(node, Signal::CONT, Standing::Running);
+            } else if incident.deed == Deed::ReplaceDisks && self.disks.contains(&node) {
+                self.disks.retain(|other| *other != node);
+                self.left_out.push((incident.until_us, node as u16));
+            } else if incident.deed.ends_process() {
+                self.start_again(node, &incident.deed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn start_again(&mut self, node: usize, deed: &Deed) -> Outcome<()> {
+        if let Some(process) = self.cluster.process(node)
+            && timeout(STOP_PATIENCE, process.ended()).await.is_err()
+        {
+            let violation = Violation::new(Property::P19, "it does not stop".to_owned());
+            self.scene.report(Violation { node: Some(node as u16), ..violation });
+            return Ok(());
+        }
+        let is_new = *deed == Deed::Upgrade && self.launches[node].program.take().is_some();
+        let removed: &[&str] = match deed {
+            Deed::Wipe => &["log", "index"],
+            // Without a second release, what that would do to the index is done here.
+            Deed::Upgrade if !is_new => &["index"],
+            _ => &[],
+        };
+        for part in removed {
+            let path = self.cluster.directory().join(&self.cluster.nodes()[node].name).join(part);
+            let gone = if path.exists() { fs::remove_dir_all(&path) } else { Ok(()) };
+            gone.map_err(|error| Failure::file("remove", &path, &error))?;
+        }
+        self.stand(node, Standing::Running);
+        self.cluster.launch(node, &self.launches[node])
+    }
+
+    /// Sets all links and handicaps by the scenario's machines and these incidents.
+    async fn set_conditions(&mut self, lasting: &[&Incident]) {
+        let (machines, nodes) = (self.scene.scenario.machines, self.launches.len());
+        // The relay's timer counts milliseconds.
+        let usual_us = machines.network_us.filter(|us| *us >= 1_000).unwrap_or(0);
+        let mut links =
+            vec![vec![Link { loss: 0.0, delay: Duration::from_micros(usual_us) }; nodes]; nodes];
+        let sync_us = machines.disk_us.unwrap_or(0);
+        let mut handicaps = vec![Handicap { sync_us, ..Handicap::default() }; nodes];
+        for incident in lasting {
+            for (from, to) in incident.links(nodes as u16) {
+                let link = &mut links[usize::from(from)][usize::from(to)];
+                match incident.deed {
+                    Deed::Drop { ppm } => link.loss = link.loss.max(f64::from(ppm) / 1e6),
+                    Deed::Delay { us } => link.delay = Duration::from_micros(usual_us + us),
+                    _ => *link = Link::CUT,
+                }
+            }
+            for node in &incident.nodes {
+                let handicap = &mut handicaps[usize::from(*node)];
+                match incident.deed {
+                    Deed::SlowDisk { us } => handicap.sync_us = sync_us + us,
+                    Deed::FillDisk => handicap.is_full = true,
+                    Deed::Clock { ms } => handicap.clock_ms += ms,
+                    _ => {}
+                }
+            }
+        }
+        for (node, (links, handicap)) in links.into_iter().zip(handicaps).enumerate() {
+            links
+                .into_iter()
+                .enumerate()
+                .for_each(|(to, link)| self.relay.set(&[node], &[to], link));
+            if self.standing(node) == Standing::Running
+                && let Some(process) = self.cluster.process(node)
+            {
+                process.impose(handicap).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The operator of a scenario: types the step's words behind `kv cluster`, as a person would, until the change is over.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use kvorum_simulations::violation::{Property, Violation};
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::Scene;
+use super::watch::COMPLETE_WITHIN;
+use crate::admin::create::CLIENT_DIRECTORY;
+use crate::lab::local::LocalCluster;
+use crate::lab::local::process::own_binary;
+use crate::terminal::failure::Outcome;
+
+/// The pause after a refusal: a node that the change needs may be down, or not yet known to be.
+const AGAIN: Duration = Duration::from_millis(250);
+
+/// The command for a change of this cluster, whatever cluster the user's settings name.
+pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
+    let mut command = Command::new(own_binary()?);
+    command.arg("cluster").args(words.split(' ')).args(["--yes", "--wait", "--config"]);
+    command.arg(cluster.directory().join(CLIENT_DIRECTORY).join("config.toml"));
+    for endpoint in cluster.endpoints() {
+        command.args(["--endpoint", &endpoint.to_string()]);
+    }
+    command.env_remove("KVORUM_ENDPOINTS").env_remove("KVORUM_TOKEN");
+    command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
+    Ok(command)
+}
+
+/// Runs the command until it succeeds. One that is still refused long after the last fault violates P10, unless the script has destroyed disks.
+pub(super) async fn insist(mut command: Command, scene: &Scene) {
+    let end_us = scene.scenario.time_us + COMPLETE_WITHIN.as_micros() as u64 / 2;
+    loop {
+        let said = match command.output().await {
+            Ok(output) if output.status.success() => return,
+            Ok(output) => String::from_utf8_lossy(&output.stderr)
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
+            Err(error) => error.to_string(),
+        };
+        if scene.now_us() > end_us && scene.destroys {
+            return drop(scene.refusal.replace(Some(said)));
+        }
+        if scene.now_us() > end_us {
+            return scene.report(Violation::new(
+                Property::P10,
+                format!("a change does not go through: {said}"),
+            ));
+        }
+        sleep(AGAIN).await;
+    }
+}

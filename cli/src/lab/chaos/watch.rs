@@ -1,0 +1,366 @@
+//! The watch: asks the running nodes a few times a second what they hold, as `kv status` and `kv key why` do.
+//!
+//! A node that is down holds what it was last seen to hold, unless its disk was emptied.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use kvorum_client::Client;
+use kvorum_protocol::message::{KeptCopy, LeafSum, StatusDone, Testimony};
+use kvorum_protocol::{BucketName, Clock};
+use kvorum_ring::NodeId;
+use kvorum_simulations::limits::{KEYS_WATCHED, LOOK_EVERY_US, SETTLED_US};
+use kvorum_simulations::scenario::{Look, Record, Work};
+use kvorum_simulations::violation::{Property, Violation};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{Scene, Standing, key};
+use crate::connect::together;
+use crate::state::metrics::{Metrics, Moment};
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::Step;
+
+/// The time between two looks.
+pub(super) const EVERY: Duration = Duration::from_micros(LOOK_EVERY_US);
+
+/// How long after the last fault the cluster has to be complete. It takes seconds; a delivery that failed rests for half a minute at most.
+pub(super) const COMPLETE_WITHIN: Duration = Duration::from_secs(90);
+
+/// Keys that are asked for at once, and all that a usual look examines. Each costs a message to every owner and fallback.
+const KEYS_SAMPLED: usize = 32;
+
+/// How long a node may take to answer a look.
+const PATIENCE: Duration = Duration::from_millis(150);
+
+/// The same in the end, when nothing is disturbed and the machine may be busy.
+const LAST_PATIENCE: Duration = Duration::from_secs(5);
+
+/// What the owners and fallbacks of a key have said.
+#[derive(Debug, Default)]
+struct Hearing {
+    owners: Vec<NodeId>,
+    testimonies: Vec<Testimony>,
+    /// A running node that may hold the key has not answered.
+    has_gaps: bool,
+}
+
+impl Hearing {
+    /// Asks the first of the running nodes, and then those that it could not reach.
+    async fn of(
+        client: Client,
+        about: (BucketName, u16),
+        running: Vec<NodeId>,
+        patience: Duration,
+    ) -> Hearing {
+        let ask = |node: NodeId| {
+            let (client, about) = (client.clone(), (about.0.clone(), key(about.1)));
+            async move { timeout(patience, client.why_of(node, about, patience / 2)).await.ok()?.ok() }
+        };
+        let Some(first) = running.get(usize::from(about.1) % running.len().max(1)) else {
+            return Hearing::default();
+        };
+        let Some(told) = ask(*first).await else {
+            return Hearing { has_gaps: true, ..Hearing::default() };
+        };
+        let silent: Vec<NodeId> =
+            told.silent.iter().map(|it| it.node).filter(|it| running.contains(it)).collect();
+        let mut hearing =
+            Hearing { owners: told.owners, testimonies: told.testimonies, has_gaps: false };
+        for (node, told) in silent.iter().zip(together(silent.iter().copied().map(ask)).await) {
+            let own =
+                told.and_then(|told| told.testimonies.into_iter().find(|it| it.node == *node));
+            hearing.has_gaps |= own.is_none();
+            hearing.testimonies.extend(own);
+        }
+        hearing.has_gaps |=
+            hearing.testimonies.iter().any(|it| matches!(it.owned, KeptCopy::Unread { .. }));
+        hearing
+    }
+
+    /// Whether all owners have answered, and hold the same.
+    fn is_unanimous(&self) -> bool {
+        let digest =
+            |owner: &NodeId| match &self.testimonies.iter().find(|it| it.node == *owner)?.owned {
+                KeptCopy::Record(record) => Some(record.digest),
+                KeptCopy::Absent | KeptCopy::Removed { .. } => Some(LeafSum::default()),
+                _ => None,
+            };
+        let first = self.owners.first().and_then(digest);
+        first.is_some() && self.owners.iter().all(|owner| digest(owner) == first)
+    }
+}
+
+/// All that a node holds of a key, as an owner and for others.
+fn clock_of(testimony: &Testimony) -> Clock {
+    [&testimony.owned, &testimony.hinted].into_iter().fold(Clock::default(), |all, copy| match copy
+    {
+        KeptCopy::Record(record) => all.merge(&record.clock),
+        _ => all,
+    })
+}
+
+fn work_of(metrics: &Metrics) -> Work {
+    let sum = |name: &str| metrics.sum(&format!("kvorum_{name}_total"), &[]).unwrap_or(0.0) as u64;
+    Work {
+        hints_delivered: sum("hints_delivered"),
+        read_repairs: sum("read_repairs"),
+        exchanged: sum("exchange_given") + sum("exchange_taken"),
+        refilled: sum("refilled_records"),
+        copied: sum("copied_records"),
+        peer_bytes: sum("peer_sent_bytes"),
+    }
+}
+
+/// See the page.
+pub(super) struct Watch {
+    client: Client,
+    scene: Rc<Scene>,
+    ids: Vec<NodeId>,
+    /// What each node last held of each watched key, and how often its disk had been emptied then.
+    held: BTreeMap<(NodeId, u16), (Clock, u32)>,
+    /// The counters of each node when they were last read, with the number of its process.
+    counted: BTreeMap<NodeId, (u64, Work)>,
+    /// What keeps the cluster from being complete.
+    trouble: Option<Violation>,
+    record: Record,
+}
+
+impl Watch {
+    pub(super) fn new(client: Client, scene: &Rc<Scene>, ids: Vec<NodeId>) -> Watch {
+        let (held, counted, record) = Default::default();
+        Watch { client, scene: Rc::clone(scene), ids, held, counted, trouble: None, record }
+    }
+
+    pub(super) fn into_record(self) -> Record {
+        self.record
+    }
+
+    fn those(&self, is_one: impl Fn(Standing) -> bool) -> Vec<NodeId> {
+        let standings = self.scene.standings.borrow();
+        self.ids
+            .iter()
+            .zip(standings.iter())
+            .filter(|(_, it)| is_one(**it))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    fn position(&self, node: NodeId) -> usize {
+        self.ids.iter().position(|id| *id == node).unwrap_or(0)
+    }
+
+    /// Waits until the new cluster has its keys, and forgets what it did until then.
+    pub(super) async fn settle(&mut self) -> Outcome<()> {
+        let end = Instant::now() + COMPLETE_WITHIN;
+        while self.look(KEYS_SAMPLED, LAST_PATIENCE).await.is_none_or(|look| !look.is_complete) {
+            if let Some(trouble) = self.trouble.as_ref().filter(|_| Instant::now() > end) {
+                return Err(Failure::unavailable(format!(
+                    "the new cluster does not come to rest: {}",
+                    trouble.what
+                )));
+            }
+            sleep(EVERY).await;
+        }
+        self.count_work(LAST_PATIENCE).await;
+        self.record = Record::default();
+        Ok(())
+    }
+
+    /// Looks until `is_over`.
+    pub(super) async fn keep(&mut self, is_over: impl Fn() -> bool, step: &Step) {
+        while !is_over() && !self.scene.is_broken() {
+            let now_us = self.scene.now_us();
+            step.reach_saying(now_us, format!("{} s", now_us / 1_000_000));
+            self.take_look(PATIENCE).await;
+        }
+    }
+
+    /// Looks until the cluster is complete, also with the last writes. If it does not become so, that is a violation.
+    pub(super) async fn until_complete(&mut self, step: &Step) {
+        let time_us = self.scene.scenario.time_us;
+        step.reach_saying(time_us, "waiting for repairs".to_owned());
+        let (is_fresh_us, end) =
+            (self.scene.now_us() + SETTLED_US, Instant::now() + COMPLETE_WITHIN);
+        while !self.record.looks.last().is_some_and(|it| it.is_complete && it.at_us > is_fresh_us) {
+            if let Some(trouble) = self.trouble.clone().filter(|_| Instant::now() > end) {
+                let what = format!(
+                    "{} {} s after the last fault",
+                    trouble.what,
+                    COMPLETE_WITHIN.as_secs()
+                );
+                return self.scene.report(Violation { what, ..trouble });
+            }
+            self.take_look(LAST_PATIENCE).await;
+        }
+        self.count_work(LAST_PATIENCE).await;
+    }
+
+    /// Waits until the owners of every key hold the same. If they do not come to, that violates P2.
+    pub(super) async fn compare_owners(&self) {
+        let keys: Vec<u16> = (0..self.scene.scenario.workload.keys).collect();
+        let end = Instant::now() + COMPLETE_WITHIN;
+        for keys in keys.chunks(KEYS_SAMPLED).take_while(|_| !self.scene.is_broken()) {
+            loop {
+                let hearings = self.hear(keys, LAST_PATIENCE).await;
+                let Some(at) = hearings.iter().position(|it| !it.is_unanimous()) else {
+                    for (key, Hearing { testimonies, .. }) in keys.iter().zip(&hearings) {
+                        let all = testimonies
+                            .iter()
+                            .fold(Clock::default(), |all, it| all.merge(&clock_of(it)));
+                        self.scene.ledger.borrow_mut().note_clock(*key, &all);
+                    }
+                    break;
+                };
+                if Instant::now() > end {
+                    let what = "its owners do not come to hold the same".to_owned();
+                    return self.scene.report(Violation::new(Property::P2, what).on_key(keys[at]));
+                }
+                sleep(EVERY).await;
+            }
+        }
+    }
+
+    async fn take_look(&mut self, patience: Duration) {
+        let next = self.scene.instant((self.scene.now_us() / LOOK_EVERY_US + 1) * LOOK_EVERY_US);
+        let mut look = self.look(KEYS_SAMPLED, patience).await;
+        // The last few keys that wait for their repair are seldom in the sample.
+        let was_repairing = self.record.looks.last().is_some_and(|it| !it.is_complete);
+        if was_repairing && look.as_ref().is_some_and(|it| it.is_complete) {
+            look = self.look(KEYS_WATCHED, patience).await;
+        }
+        self.record.looks.extend(look);
+        if self.record.looks.len().is_multiple_of(2) {
+            self.count_work(patience).await;
+        }
+        sleep_until(next).await;
+    }
+
+    async fn hear(&self, keys: &[u16], patience: Duration) -> Vec<Hearing> {
+        let running = self.those(|it| it == Standing::Running);
+        let about = |key: &u16| (self.scene.bucket.clone(), *key);
+        let hear = |key| Hearing::of(self.client.clone(), about(key), running.clone(), patience);
+        let mut hearings = Vec::new();
+        for keys in keys.chunks(KEYS_SAMPLED) {
+            hearings.extend(together(keys.iter().map(hear)).await);
+        }
+        hearings
+    }
+
+    /// One look at so many keys; none if it is spoilt, because a node went or came meanwhile, or no key could be heard of.
+    async fn look(&mut self, most: usize, patience: Duration) -> Option<Look> {
+        let (at_us, running) = (self.scene.now_us(), self.those(|it| it == Standing::Running));
+        let keys = self.scene.scenario.workload.keys;
+        let keys: Vec<u16> = (0..keys).step_by(usize::from(keys).div_ceil(most)).collect();
+        let statuses = together(running.iter().map(|node| {
+            let (client, node) = (self.client.clone(), *node);
+            async move { timeout(patience, client.status_of(node)).await.ok()?.ok() }
+        }));
+        let (statuses, hearings) = tokio::join!(statuses, self.hear(&keys, patience));
+        if running != self.those(|it| it == Standing::Running) {
+            return None;
+        }
+        let settled_us = (at_us as i64 - SETTLED_US as i64).max(0);
+        let heard =
+            keys.iter().zip(&hearings).filter_map(|(key, it)| self.copies(*key, it, settled_us));
+        let heard: Vec<(u16, u8, bool)> = heard.collect();
+        let behind: Vec<u16> =
+            heard.iter().filter(|(.., is_behind)| *is_behind).map(|(key, ..)| *key).collect();
+        self.trouble = self.find_trouble(&running, &statuses, &behind);
+        let is_silent = statuses.contains(&None)
+            && running.len() == self.those(|it| it != Standing::Gone).len();
+        let was_complete = self.record.looks.last().is_some_and(|look| look.is_complete);
+        // A node that is slow for a moment has lost nothing.
+        let is_hiccup = is_silent && was_complete && patience < LAST_PATIENCE;
+        Some(Look {
+            at_us,
+            copies: heard.iter().map(|(_, copies, _)| *copies).min().filter(|_| !is_hiccup)?,
+            behind: behind.len() as f64 / heard.len() as f64,
+            hints: statuses.iter().flatten().map(|status| status.node.hinted_keys).sum(),
+            is_changing: self.scene.changes.get() > 0,
+            is_complete: self.trouble.is_none(),
+        })
+    }
+
+    /// How many running nodes hold a key's latest settled write, and whether an owner lacks it that could still get it.
+    fn copies(&mut self, key: u16, hearing: &Hearing, settled_us: i64) -> Option<(u16, u8, bool)> {
+        let wipes = self.scene.wipes.borrow().clone();
+        for testimony in hearing.testimonies.iter().filter(|_| !hearing.has_gaps) {
+            let held = (clock_of(testimony), wipes[self.position(testimony.node)]);
+            self.held.insert((testimony.node, key), held);
+        }
+        let dot =
+            self.scene.ledger.borrow().latest(key, settled_us).filter(|_| !hearing.has_gaps)?;
+        let holds = |node: &NodeId| {
+            let held = self.held.get(&(*node, key));
+            held.is_some_and(|(clock, wiped)| {
+                clock.covers(dot) && *wiped == wipes[self.position(*node)]
+            })
+        };
+        let gone = self.those(|it| it == Standing::Gone);
+        let lacks = hearing.owners.iter().any(|owner| !holds(owner) && !gone.contains(owner));
+        let copies = hearing.testimonies.iter().filter(|testimony| holds(&testimony.node)).count();
+        Some((key, copies as u8, lacks && !hearing.is_unanimous()))
+    }
+
+    fn find_trouble(
+        &self,
+        running: &[NodeId],
+        statuses: &[Option<StatusDone>],
+        behind: &[u16],
+    ) -> Option<Violation> {
+        let present = self.those(|it| it != Standing::Gone);
+        let of_node = |node: &NodeId| {
+            let status = running
+                .iter()
+                .zip(statuses)
+                .find(|(id, _)| *id == node)
+                .and_then(|it| it.1.as_ref());
+            let sees = |status: &StatusDone, other: &NodeId| {
+                status.peers.iter().any(|it| it.node == *other && it.up)
+            };
+            let what = match status {
+                None => "it does not answer".to_owned(),
+                Some(it) if it.node.refilling => "it is still being refilled".to_owned(),
+                Some(it) if it.node.hinted_keys > 0 => {
+                    format!("it still holds {} keys for others", it.node.hinted_keys)
+                }
+                Some(it) if present.iter().any(|other| other != node && !sees(it, other)) => {
+                    "it does not see all others".to_owned()
+                }
+                Some(it) if it.large.is_some_and(|large| !large.is_safe()) => {
+                    "it has large values that are unchecked or at risk".to_owned()
+                }
+                Some(_) => return None,
+            };
+            Some(Violation {
+                node: Some(self.position(*node) as u16),
+                ..Violation::new(Property::P19, what)
+            })
+        };
+        let changing = (self.scene.changes.get() > 0)
+            .then(|| Violation::new(Property::P10, "a change is not over".to_owned()));
+        let lacking = behind.first().map(|key| {
+            Violation::new(Property::P2, "an owner still lacks its latest write".to_owned())
+                .on_key(*key)
+        });
+        changing.or_else(|| present.iter().find_map(of_node)).or(lacking)
+    }
+
+    /// Adds what the counters of the nodes have gained. What a process did in its last half second is not counted.
+    async fn count_work(&mut self, patience: Duration) {
+        let asked = together(self.those(|it| it == Standing::Running).into_iter().map(|node| {
+            let client = self.client.clone();
+            async move { Moment::ask(&client, Some(node), patience).await }
+        }));
+        for told in asked.await.iter().flat_map(|moment| &moment.nodes) {
+            let Ok(metrics) = &told.metrics else { continue };
+            let (starts, now) =
+                (metrics.sum("kvorum_starts_total", &[]).unwrap_or(0.0) as u64, work_of(metrics));
+            let before =
+                self.counted.insert(told.node, (starts, now)).filter(|(then, _)| *then == starts);
+            let gained = now.with(before.unwrap_or_default().1, u64::saturating_sub);
+            self.record.work = self.record.work.with(gained, u64::saturating_add);
+        }
+    }
+}

@@ -1,0 +1,395 @@
+//! `kv demo [PATH]`: the whole system at work, on real files, with a real crash, checked by itself.
+//!
+//! Five nodes run as real processes. A directory tree is stored, read back and compared byte for byte. Two clients write concurrently and get
+//! siblings. A node is killed during a write load, and every write is accounted for. The node returns and gets what it missed. Each stage ends with a
+//! check. A failed check gives a non-zero exit code and keeps the nodes' logs.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use clap::Args;
+use kvorum_client::{Bucket, Client, Config, OperationError};
+use kvorum_protocol::Context;
+use serde::Serialize;
+use serde_json::json;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::connect::explain;
+use crate::lab::demo::crash::{Account, Crash, RepairReport, each};
+use crate::lab::demo::tree::{Sample, Skipped, Tree};
+use crate::lab::local::process::wait_until_ready;
+use crate::lab::local::{Access, LocalCluster, Plan, Sizing};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, Step, units};
+use crate::terminal::signals::Signals;
+
+pub(crate) const DEMO_EXAMPLES: &str = "\
+Examples:
+  kv demo                  store a sample of this directory in five nodes, kill one, account for all
+  kv demo ~/photos         the same with another directory
+  kv demo --json           the summary as JSON
+";
+
+/// Arguments of `kv demo`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DemoArguments {
+    /// The directory to take files from: at most 5,000 files and 64 MiB. It is only read
+    #[arg(default_value = ".")]
+    pub(crate) path: PathBuf,
+    /// How many nodes
+    #[arg(long, default_value_t = 5, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(3..=20))]
+    pub(crate) nodes: u16,
+}
+
+mod crash;
+mod tree;
+
+/// The bucket that everything is stored in; every cluster has it.
+const BUCKET: &str = "default";
+
+/// How long one request may take, retries included.
+const DEADLINE: Duration = Duration::from_secs(8);
+
+/// How long the demo may take: twice what it should ever need.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A client of the demo's cluster.
+#[derive(Debug, Clone)]
+struct Demo {
+    client: Client,
+    bucket: Bucket,
+    output: Output,
+}
+
+/// Runs the demo and cleans up behind it.
+pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<ExitCode> {
+    let begun = Instant::now();
+    let mut signals = Signals::watch()?;
+    let sample = tokio::select! {
+        () = signals.first() => return Err(interrupted()),
+        sample = take_sample(&options.path, output) => sample?,
+    };
+    let plan = Plan {
+        nodes: Some(options.nodes),
+        directory: None,
+        port_base: Some(0),
+        log_level: "info".to_owned(),
+        access: Access::Plaintext,
+        sizing: Sizing::shared_machine(),
+    };
+    let mut cluster = LocalCluster::open(&plan)?;
+    let outcome = tokio::select! {
+        () = signals.first() => Err(interrupted()),
+        played = timeout(PATIENCE, play(&mut cluster, sample, options, output)) => match played {
+            Ok(outcome) => outcome,
+            Err(_) => Err(Failure::unavailable(format!("the demo did not end within {} s", PATIENCE.as_secs()))),
+        },
+    };
+    let is_failed_check =
+        outcome.as_ref().is_err_and(|failure| failure.code() == ExitCode::Damaged);
+    let kept = if is_failed_check { cluster.keep() } else { None };
+    cluster.stop(signals.first()).await?;
+    match outcome {
+        Ok(summary) => {
+            summary.say(begun.elapsed(), output)?;
+            Ok(ExitCode::Success)
+        }
+        Err(failure) => Err(match kept {
+            Some(path) => {
+                failure.advise(format!("The nodes' data and logs are kept in {}", path.display()))
+            }
+            None => failure,
+        }),
+    }
+}
+
+fn interrupted() -> Failure {
+    Failure::unavailable("interrupted; nothing is left behind")
+}
+
+/// Reads the files on another thread, so that a slow file system does not hold up a signal.
+async fn take_sample(root: &Path, output: Output) -> Outcome<Sample> {
+    let shown = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
+    if !output.is_json() {
+        output.remark(&format!("Reading a sample of the files in {}", shown.display()));
+    }
+    let root = root.to_owned();
+    match timeout(PATIENCE, spawn_blocking(move || Tree::walk(&root).map(Tree::read))).await {
+        Ok(sample) => sample.expect("reading does not panic"),
+        Err(_) => {
+            let message =
+                format!("{} was not read within {} s", shown.display(), PATIENCE.as_secs());
+            Err(Failure::unavailable(message).advise("Name another directory: kv demo PATH"))
+        }
+    }
+}
+
+async fn play(
+    cluster: &mut LocalCluster,
+    sample: Sample,
+    options: &DemoArguments,
+    output: Output,
+) -> Outcome<Summary> {
+    let count = cluster.nodes().len();
+    let step = Step::begin(output, "start the nodes", 1);
+    let all: Vec<usize> = (0..count).collect();
+    for node in &all {
+        cluster.start(*node)?;
+    }
+    wait_until_ready(cluster, &all).await?;
+    step.end(&format!("{count} processes, each sees all others"));
+
+    let demo = Demo::open(cluster, output).await?;
+    let files = store_and_compare(&demo, &options.path, sample).await?;
+    let siblings = make_and_resolve(&demo).await?;
+    let mut crash = Crash::under_load(&demo, cluster).await?;
+    let account = crash.account(&demo).await?;
+    let repair = crash::catch_up(&demo, cluster, &crash, &files.keys, siblings.key).await?;
+    Ok(Summary {
+        nodes: count,
+        files: files.report,
+        siblings: siblings.report,
+        killed: crash.victim_name,
+        account,
+        repair,
+    })
+}
+
+impl Demo {
+    async fn open(cluster: &LocalCluster, output: Output) -> Outcome<Demo> {
+        let config = Config::new(cluster.endpoints()).deadline(DEADLINE);
+        let client = Client::connect(config).await;
+        let client = client.map_err(|error| Failure::unavailable(error.to_string()))?;
+        let bucket = client.bucket(BUCKET).map_err(|error| Failure::usage(error.to_string()))?;
+        Ok(Demo { client, bucket, output })
+    }
+
+    /// Prints a remark.
+    fn say(&self, text: &str) {
+        if !self.output.is_json() {
+            self.output.remark(&format!("      {text}"));
+        }
+    }
+}
+
+/// A check that failed: the system did not keep a promise.
+fn broken(message: impl Into<String>) -> Failure {
+    Failure::new(ExitCode::Damaged, message)
+}
+
+/// Bytes in some time as text: `12.0 MiB, 40.0 MiB/s`.
+fn rate(bytes: u64, time: Duration) -> String {
+    let per_second = bytes as f64 / time.as_secs_f64().max(1e-6);
+    format!("{}, {}/s", units::bytes(bytes), units::bytes(per_second as u64))
+}
+
+/// The result of a stage.
+#[derive(Debug)]
+pub(super) struct Files {
+    /// The keys that were stored.
+    pub(super) keys: Vec<Bytes>,
+    /// The report.
+    report: FilesReport,
+}
+
+/// What was stored and what was not.
+#[derive(Debug, Clone, Serialize)]
+struct FilesReport {
+    pub(super) path: String,
+    pub(super) stored: u64,
+    pub(super) bytes: u64,
+    pub(super) identical: u64,
+    pub(super) skipped: Skipped,
+}
+
+/// Stores the sample, reads it back, compares.
+async fn store_and_compare(demo: &Demo, root: &Path, sample: Sample) -> Outcome<Files> {
+    let Sample { files, skipped } = sample;
+    let bytes = files.iter().map(|(_, value)| value.len() as u64).sum();
+    store(demo, &files, bytes).await?;
+    demo.say(&skipped.in_words());
+    let identical = compare(demo, &files, bytes).await?;
+    let stored = files.len() as u64;
+    let report =
+        FilesReport { path: root.display().to_string(), stored, bytes, identical, skipped };
+    Ok(Files { keys: files.into_iter().map(|(key, _)| key).collect(), report })
+}
+
+async fn store(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<()> {
+    let step = Step::begin(demo.output, "store the files", files.len() as u64);
+    let begun = Instant::now();
+    let put = |(key, value): (Bytes, Bytes)| {
+        let demo = demo.clone();
+        async move {
+            let put = demo.bucket.put(key, value).send().await;
+            put.map_err(|error| explain::operation("store a file", &error, &demo.client.topology()))
+        }
+    };
+    let stored = |_| {
+        step.advance(1);
+        Ok(())
+    };
+    each(files.to_vec(), put, stored).await?;
+    let time = begun.elapsed();
+    step.end(&format!("{} ({})", units::plural(files.len() as u64, "file"), rate(bytes, time)));
+    Ok(())
+}
+
+async fn compare(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<u64> {
+    let step = Step::begin(demo.output, "read them back", files.len() as u64);
+    let begun = Instant::now();
+    let get = |(key, expected): (Bytes, Bytes)| {
+        let demo = demo.clone();
+        async move {
+            let read = demo.bucket.get(key.clone()).send().await;
+            let read = read.map_err(|error| {
+                explain::operation("read a file", &error, &demo.client.topology())
+            })?;
+            let is_same = matches!(&read.values[..], [value] if value.value == expected);
+            Ok((key, is_same))
+        }
+    };
+    let mut identical = 0;
+    let mut different: Option<Failure> = None;
+    let read = |(key, is_same): (Bytes, bool)| {
+        step.advance(1);
+        if is_same {
+            identical += 1;
+        } else {
+            let key = String::from_utf8_lossy(&key).into_owned();
+            different.get_or_insert_with(|| broken(format!("{key} came back with other bytes")));
+        }
+        Ok(())
+    };
+    each(files.to_vec(), get, read).await?;
+    if let Some(failure) = different {
+        return Err(failure);
+    }
+    step.end(&format!("every byte identical ({})", rate(bytes, begun.elapsed())));
+    Ok(identical)
+}
+
+const KEY: &str = "demo/cart";
+
+/// The result of a stage.
+#[derive(Debug)]
+pub(super) struct Siblings {
+    /// The key that was written.
+    pub(super) key: &'static str,
+    /// The report.
+    report: SiblingsReport,
+}
+
+/// The values on the way.
+#[derive(Debug, Clone, Serialize)]
+struct SiblingsReport {
+    /// Both values, as one read saw them.
+    pub(super) siblings: Vec<String>,
+    /// The one value at the end.
+    pub(super) resolved: String,
+}
+
+/// Makes two siblings with one old context and replaces both with a put that has read both.
+async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
+    let step = Step::begin(demo.output, "write concurrently", 5);
+    let bucket = &demo.bucket;
+    let failed = |error: OperationError| {
+        explain::operation("write the cart", &error, &demo.client.topology())
+    };
+    bucket.put(KEY, "milk").send().await.map_err(failed)?;
+    let (_, context) = read(demo).await?;
+    step.advance(1);
+    let eggs = bucket.put(KEY, "milk, eggs").context(context.clone());
+    let bread = bucket.put(KEY, "milk, bread").context(context);
+    let (eggs, bread) = tokio::join!(eggs.send(), bread.send());
+    eggs.map_err(failed)?;
+    bread.map_err(failed)?;
+    step.advance(2);
+    let (mut siblings, both) = read(demo).await?;
+    siblings.sort();
+    if siblings != ["milk, bread", "milk, eggs"] {
+        return Err(broken(format!(
+            "two concurrent writes left {siblings:?} instead of two siblings"
+        )));
+    }
+    step.advance(1);
+    let merged = "milk, bread, eggs";
+    bucket.put(KEY, merged).context(both).send().await.map_err(failed)?;
+    let (resolved, _) = read(demo).await?;
+    if resolved != [merged] {
+        return Err(broken(format!("a write that had read both siblings left {resolved:?}")));
+    }
+    step.end("two clients, one old context: both values survive");
+    demo.say(&format!("siblings: {:?} and {:?}", siblings[0], siblings[1]));
+    demo.say(&format!("a write with the context of both leaves {merged:?}"));
+    let report = SiblingsReport { siblings, resolved: merged.to_owned() };
+    Ok(Siblings { key: KEY, report })
+}
+
+/// The values of the key, and the context that covers them.
+async fn read(demo: &Demo) -> Outcome<(Vec<String>, Context)> {
+    let read = demo.bucket.get(KEY).send().await;
+    let read =
+        read.map_err(|error| explain::operation("read the cart", &error, &demo.client.topology()))?;
+    let values = read.values.iter().map(|value| String::from_utf8_lossy(&value.value).into_owned());
+    let context: Option<Context> = read.context.clone();
+    let context = context
+        .ok_or_else(|| -> Failure { broken("a read of what was just written has no context") })?;
+    Ok((values.collect(), context))
+}
+
+/// The results of all stages; it exists only when every check held.
+#[derive(Debug)]
+struct Summary {
+    pub(super) nodes: usize,
+    pub(super) files: FilesReport,
+    pub(super) siblings: SiblingsReport,
+    pub(super) killed: String,
+    pub(super) account: Account,
+    pub(super) repair: RepairReport,
+}
+
+impl Summary {
+    /// Prints it.
+    pub(super) fn say(&self, time: Duration, output: Output) -> Outcome<()> {
+        let Summary { nodes, files, siblings, killed, account, repair } = self;
+        if output.is_json() {
+            return output.json(&json!({
+                "ok": true, "seconds": (time.as_secs_f64() * 10.0).round() / 10.0, "nodes": nodes, "files": files,
+                "concurrent_writes": siblings, "killed": killed, "account": account, "repair": repair,
+            }));
+        }
+        let style = output.style();
+        output.line(&format!("\n{}", style.bold("What you saw")))?;
+        output.line(&format!(
+            "  {} of {} ({}) stored on {nodes} nodes, three copies each, and read back identical",
+            units::plural(files.identical, "file"),
+            files.path,
+            units::bytes(files.bytes),
+        ))?;
+        output.line(&format!("  {}", files.skipped.in_words()))?;
+        output
+            .line("  two concurrent writes kept as two siblings, then resolved into one value")?;
+        output.line(&format!(
+            "  {} under a SIGKILL of {killed}: {} acknowledged and found, {} not applied, {} uncertain, 0 lost",
+            units::plural(account.writes, "write"),
+            units::count(account.acknowledged_found),
+            units::count(account.not_applied()),
+            units::count(account.uncertain()),
+        ))?;
+        output.line(&format!(
+            "  {killed} came back without {} of its {} keys, and was handed them",
+            units::count(repair.owns.saturating_sub(repair.held_at_return)),
+            units::count(repair.owns),
+        ))?;
+        output.line(&format!(
+            "{} in {}; nothing is left behind",
+            style.good("ok"),
+            units::duration(time)
+        ))?;
+        output.line(&style.dim("Next: kv dev, then kv put, kv get, kv status in another shell."))
+    }
+}

@@ -1,0 +1,523 @@
+//! Clusters of real processes on this machine, for `kv dev`, `kv demo`, `kv bench` and `kv chaos`.
+//!
+//! Each node is a process of `kv node start` with its own directory, as on its own machine, plus a plaintext client port on loopback. The cluster's
+//! directory has `cluster.toml`, a directory and a log for each node, the CA, and a client directory.
+
+pub(crate) mod process;
+
+use std::fs;
+use std::future::{Future, poll_fn};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::process::ExitStatus;
+use std::task::Poll;
+use std::time::Duration;
+
+use kvorum_client::{Config, Endpoint, Transport};
+use kvorum_node::config::StoreConfig;
+use kvorum_node::runtime::GONE_FILE;
+use kvorum_ring::{NodeId, Weight, Zone};
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use crate::admin::create::{CLIENT_DIRECTORY, Creation, create};
+use crate::admin::init::NodeSpec;
+use crate::admin::node::temporary::{keep, mark};
+use crate::connect::config_file::ClientConfig;
+use crate::lab::local::process::{Launch, NodeProcess};
+use crate::terminal::encoding::quoted;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// How clients connect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// With the certificate in the client directory over QUIC, or in plaintext over TCP on loopback.
+    Plaintext,
+    /// Only with the certificate, over QUIC and TLS, as on separate machines.
+    Certificates,
+}
+
+impl Access {
+    /// The setting of the node.
+    fn node_option(self) -> Option<&'static str> {
+        (self == Access::Plaintext).then_some("--plaintext-loopback")
+    }
+}
+
+/// The size of each node's store.
+#[derive(Debug, Clone)]
+pub(crate) struct Sizing {
+    /// Partitions of the cluster.
+    pub(crate) partitions: u32,
+    /// The store of each node.
+    pub(crate) store: StoreConfig,
+}
+
+impl Sizing {
+    /// Small, because many nodes share the machine with other work: few partitions, small segments.
+    pub(crate) fn shared_machine() -> Sizing {
+        let store = StoreConfig { segment_mib: 4, ..StoreConfig::default() };
+        Sizing { partitions: 256, store }
+    }
+
+    /// As `kv cluster init` sets it for nodes on separate machines.
+    pub(crate) fn own_machines() -> Sizing {
+        let partitions = kvorum_ring::limits::DEFAULT_PARTITIONS;
+        Sizing { partitions, store: StoreConfig::default() }
+    }
+}
+
+/// How long the nodes may take to stop before they are killed: a little longer than their own limit.
+const STOP_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The default number of nodes.
+const DEFAULT_NODES: u16 = 5;
+
+/// The default first port.
+pub(crate) const DEFAULT_PORT_BASE: u16 = 7400;
+
+/// The wanted cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct Plan {
+    /// How many nodes; `None` takes what the directory holds, or the default.
+    pub(crate) nodes: Option<u16>,
+    /// The directory; `None` is a temporary one that is removed with the cluster.
+    pub(crate) directory: Option<PathBuf>,
+    /// The first port, 0 for free ones; `None` takes what the directory holds, or the default.
+    pub(crate) port_base: Option<u16>,
+    /// What the nodes log.
+    pub(crate) log_level: String,
+    /// How clients connect.
+    pub(crate) access: Access,
+    /// The size of a new cluster.
+    pub(crate) sizing: Sizing,
+}
+
+/// The name, zone and weight of a node of a new cluster.
+pub(crate) type Founder = (String, Zone, Weight);
+
+/// A cluster on this machine, its processes running or not.
+#[derive(Debug)]
+pub(crate) struct LocalCluster {
+    directory: PathBuf,
+    file: ClusterFile,
+    processes: Vec<Option<NodeProcess>>,
+    log_level: String,
+    access: Access,
+    temporary: Option<TempDir>,
+}
+
+impl LocalCluster {
+    /// Opens the cluster in the plan's directory, or creates one. Starts no node.
+    ///
+    /// # Errors
+    /// A port is in use, or the plan and the directory disagree.
+    pub(crate) fn open(plan: &Plan) -> Outcome<LocalCluster> {
+        let founder = |number| (format!("n{number}"), Zone::default(), Weight::default());
+        let founders = (1..=plan.nodes.unwrap_or(DEFAULT_NODES)).map(founder).collect();
+        LocalCluster::open_with(plan, founders)
+    }
+
+    /// The same with these nodes in a new cluster.
+    ///
+    /// # Errors
+    /// As for [`LocalCluster::open`].
+    pub(crate) fn open_with(plan: &Plan, founders: Vec<Founder>) -> Outcome<LocalCluster> {
+        let (directory, temporary) = match &plan.directory {
+            Some(directory) => {
+                fs::create_dir_all(directory)
+                    .map_err(|error| Failure::file("create", directory, &error))?;
+                let absolute = fs::canonicalize(directory);
+                (absolute.map_err(|error| Failure::file("open", directory, &error))?, None)
+            }
+            None => {
+                let temporary = tempfile::Builder::new().prefix("kvorum-").tempdir();
+                let temporary = temporary
+                    .map_err(|error| Failure::file("create", &std::env::temp_dir(), &error))?;
+                (temporary.path().to_owned(), Some(temporary))
+            }
+        };
+        let file = match ClusterFile::read(&directory)? {
+            Some(file) => reopened(file, plan, &directory)?,
+            None => made(plan, founders, &directory)?,
+        };
+        if temporary.is_some() {
+            mark(&directory)?;
+        }
+        let processes = file.nodes.iter().map(|_| None).collect();
+        Ok(LocalCluster {
+            directory,
+            file,
+            processes,
+            log_level: plan.log_level.clone(),
+            access: plan.access,
+            temporary,
+        })
+    }
+
+    /// The cluster's directory.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Whether the directory is removed when the cluster ends.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.temporary.is_some()
+    }
+
+    /// Its nodes, in order.
+    pub(crate) fn nodes(&self) -> &[LocalNode] {
+        &self.file.nodes
+    }
+
+    /// The position of the node called `name`.
+    pub(crate) fn position(&self, name: &str) -> Option<usize> {
+        self.file.nodes.iter().position(|node| node.name == name)
+    }
+
+    /// Whether a node has heard that it has left the cluster, or was named lost. It never starts again.
+    pub(crate) fn is_gone(&self, node: usize) -> bool {
+        self.directory.join(&self.file.nodes[node].name).join(GONE_FILE).exists()
+    }
+
+    /// The positions of the nodes that are not gone.
+    pub(crate) fn present(&self) -> Vec<usize> {
+        (0..self.file.nodes.len()).filter(|node| !self.is_gone(*node)).collect()
+    }
+
+    /// The plaintext client ports.
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        self.present().into_iter().map(|node| self.file.nodes[node].endpoint()).collect()
+    }
+
+    /// The client's config for these nodes: in plaintext where that is allowed, else with the cluster's client certificate, by default over QUIC.
+    pub(crate) fn client_config(
+        &self,
+        nodes: &[usize],
+        transport: Option<Transport>,
+    ) -> Outcome<Config> {
+        match self.access {
+            Access::Plaintext => {
+                let endpoints = nodes.iter().map(|node| self.file.nodes[*node].endpoint());
+                Ok(Config::new(endpoints))
+            }
+            Access::Certificates => {
+                let file = self.directory.join(CLIENT_DIRECTORY).join("config.toml");
+                let found = ClientConfig::read(&file)?;
+                let endpoint =
+                    |node: &usize| Endpoint { transport, ..found.endpoints[*node].clone() };
+                let config = Config::new(nodes.iter().map(endpoint));
+                Ok(match found.identity {
+                    Some(identity) => config.identity(identity),
+                    None => config,
+                })
+            }
+        }
+    }
+
+    /// The process id of a node that runs.
+    pub(crate) fn pid(&self, node: usize) -> Option<u32> {
+        self.processes[node].as_ref().and_then(NodeProcess::pid)
+    }
+
+    /// Where a node's log is.
+    pub(crate) fn log(&self, node: usize) -> PathBuf {
+        self.directory.join(format!("{}.log", self.file.nodes[node].name))
+    }
+
+    /// The command that runs one node of this cluster again.
+    pub(crate) fn restart_command(&self, node: usize) -> String {
+        let directory = quoted(self.directory.as_os_str().as_encoded_bytes());
+        format!("kv dev --dir {directory} --only {}", self.file.nodes[node].name)
+    }
+
+    /// Starts one node.
+    pub(crate) fn start(&mut self, node: usize) -> Outcome<()> {
+        self.launch(node, &Launch::default())
+    }
+
+    /// Takes in a node that was invited, and whose directory lies beside those of the others.
+    pub(crate) fn adopt(&mut self, node: LocalNode) -> Outcome<()> {
+        self.file.nodes.push(node);
+        self.processes.push(None);
+        self.file.write(&self.directory)
+    }
+
+    /// The process of a node, from its start until it is killed.
+    pub(crate) fn process(&mut self, node: usize) -> Option<&mut NodeProcess> {
+        self.processes[node].as_mut()
+    }
+
+    /// Starts one node in this way.
+    pub(crate) fn launch(&mut self, node: usize, launch: &Launch) -> Outcome<()> {
+        let directory = self.directory.join(&self.file.nodes[node].name);
+        let occupies = self.temporary.as_ref().map(TempDir::path);
+        let (log, level) = (self.log(node), &self.log_level);
+        let process = NodeProcess::start(&directory, &log, level, occupies, (self.access, launch))?;
+        self.processes[node] = Some(process);
+        Ok(())
+    }
+
+    /// SIGKILLs one node and waits until it is gone.
+    pub(crate) async fn kill(&mut self, node: usize) -> Outcome<()> {
+        let Some(mut process) = self.processes[node].take() else { return Ok(()) };
+        let killed = process.kill().await;
+        killed.map_err(|error| Failure::unavailable(format!("cannot kill a node: {error}")))
+    }
+
+    /// Waits until a node ends unexpectedly; never returns when none runs.
+    pub(crate) async fn next_death(&mut self) -> (usize, Option<ExitStatus>) {
+        let (node, status) = {
+            let running = self.processes.iter_mut().enumerate();
+            let mut waits: Vec<_> = running
+                .filter_map(|(node, process)| process.as_mut().map(|process| (node, process)))
+                .map(|(node, process)| Box::pin(async move { (node, process.ended().await.ok()) }))
+                .collect();
+            poll_fn(|context| {
+                let first = waits.iter_mut().find_map(|wait| match Pin::new(wait).poll(context) {
+                    Poll::Ready(death) => Some(death),
+                    Poll::Pending => None,
+                });
+                first.map_or(Poll::Pending, Poll::Ready)
+            })
+            .await
+        };
+        self.processes[node] = None;
+        (node, status)
+    }
+
+    /// The nodes that have ended by themselves, without waiting.
+    pub(crate) fn dead(&mut self) -> Vec<(usize, ExitStatus)> {
+        let processes = self.processes.iter_mut().enumerate();
+        processes
+            .filter_map(|(node, process)| Some((node, process.as_mut()?.try_ended()?)))
+            .collect()
+    }
+
+    /// Keeps a temporary directory, and returns its path.
+    pub(crate) fn keep(&mut self) -> Option<PathBuf> {
+        keep(&self.directory);
+        self.temporary.take().map(TempDir::keep)
+    }
+
+    /// Stops all nodes and waits for them. Kills those that have not ended when `hurry` completes or the time is over. Then removes a temporary
+    /// directory.
+    pub(crate) async fn stop(mut self, hurry: impl Future<Output = ()>) -> Outcome<Stopped> {
+        self.processes.iter_mut().flatten().for_each(NodeProcess::ask_to_stop);
+        let stopped = tokio::select! {
+            all = self.all_ended() => all.map(|()| Stopped::Cleanly)?,
+            () = hurry => Stopped::Hurried,
+            () = sleep(STOP_PATIENCE) => Stopped::TooSlow,
+        };
+        if stopped != Stopped::Cleanly {
+            self.kill_all().await?;
+        }
+        match self.temporary.take() {
+            // The last node may have ended meanwhile.
+            Some(temporary) if temporary.path().exists() => {
+                let path = temporary.path().to_owned();
+                temporary.close().map_err(|error| Failure::file("remove", &path, &error))?;
+            }
+            _ => {}
+        }
+        Ok(stopped)
+    }
+
+    async fn kill_all(&mut self) -> Outcome<()> {
+        self.processes.iter_mut().flatten().for_each(NodeProcess::ask_to_die);
+        self.all_ended().await
+    }
+
+    async fn all_ended(&mut self) -> Outcome<()> {
+        for process in self.processes.iter_mut().flatten() {
+            let ended = process.ended().await;
+            ended.map_err(|error| Failure::unavailable(format!("cannot stop a node: {error}")))?;
+        }
+        Ok(())
+    }
+}
+
+/// How the nodes of a cluster ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stopped {
+    /// All ended by themselves.
+    Cleanly,
+    /// Some were killed because the user did not wait.
+    Hurried,
+    /// Some were killed because they took too long.
+    TooSlow,
+}
+
+/// Checks that an existing cluster fits the plan.
+fn reopened(file: ClusterFile, plan: &Plan, directory: &Path) -> Outcome<ClusterFile> {
+    let held = file.nodes.len();
+    let first = file.nodes[0].peer_port;
+    let place = directory.display();
+    if plan.nodes.is_some_and(|nodes| usize::from(nodes) != held) {
+        let failure = Failure::usage(format!("{place} holds a cluster of {held} nodes"));
+        return Err(failure.advise("Leave out --nodes, or choose another --dir."));
+    }
+    if plan.port_base.is_some_and(|base| base != 0 && base != first) {
+        let failure =
+            Failure::usage(format!("{place} holds a cluster whose ports begin at {first}"));
+        return Err(failure.advise("Leave out --port-base, or choose another --dir."));
+    }
+    Ok(file)
+}
+
+/// Makes a new cluster in an empty directory.
+fn made(plan: &Plan, founders: Vec<Founder>, directory: &Path) -> Outcome<ClusterFile> {
+    let nodes = founders.len() as u16;
+    let bases = match plan.port_base.unwrap_or(DEFAULT_PORT_BASE) {
+        0 => process::free(nodes)?,
+        first => process::fixed(first, nodes)?,
+    };
+    let specs = bases.iter().zip(founders).map(|(base, (name, zone, weight))| NodeSpec {
+        name,
+        host: "127.0.0.1".to_owned(),
+        port_base: *base,
+        zone,
+        weight,
+    });
+    let creation = Creation {
+        name: "dev".to_owned(),
+        partitions: plan.sizing.partitions,
+        nodes: specs.collect(),
+        is_local: true,
+        store: plan.sizing.store.clone(),
+    };
+    let created = create(&creation, directory)?;
+    let nodes = created.iter().zip(&bases);
+    let nodes =
+        nodes.map(|(node, base)| LocalNode::at(node.name.clone(), node.id, *base)).collect();
+    let file = ClusterFile::new("dev", nodes);
+    file.write(directory)?;
+    Ok(file)
+}
+
+/// The file's name in the cluster's directory.
+pub(crate) const NAME: &str = "cluster.toml";
+
+/// The version of the file's format.
+const FORMAT: u32 = 1;
+
+/// The file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClusterFile {
+    /// The version of this format.
+    pub(crate) format: u32,
+    /// The cluster's name.
+    pub(crate) name: String,
+    /// Its nodes, in order.
+    #[serde(rename = "node")]
+    pub(crate) nodes: Vec<LocalNode>,
+}
+
+/// One node of a cluster on this machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LocalNode {
+    /// Its name, and that of its directory beside `cluster.toml`.
+    pub(crate) name: String,
+    /// Its id, 32 hex digits.
+    pub(crate) id: String,
+    /// Its UDP port for peers.
+    pub(crate) peer_port: u16,
+    /// Its TCP and UDP port for clients.
+    pub(crate) client_port: u16,
+    /// Its TCP port for administration.
+    pub(crate) admin_port: u16,
+}
+
+impl LocalNode {
+    /// A node at the three ports from `base` on.
+    pub(crate) fn at(name: String, id: NodeId, base: u16) -> LocalNode {
+        LocalNode {
+            name,
+            id: id.to_string(),
+            peer_port: base,
+            client_port: base + 1,
+            admin_port: base + 2,
+        }
+    }
+
+    /// Where clients of this machine reach it in plaintext.
+    pub(crate) fn endpoint(&self) -> Endpoint {
+        Endpoint::loopback(self.client_port)
+    }
+}
+
+impl ClusterFile {
+    /// A file of this format.
+    pub(crate) fn new(name: &str, nodes: Vec<LocalNode>) -> ClusterFile {
+        ClusterFile { format: FORMAT, name: name.to_owned(), nodes }
+    }
+
+    /// Reads the file in `directory`; `None` when there is none.
+    ///
+    /// # Errors
+    /// A usage failure when it is invalid.
+    pub(crate) fn read(directory: &Path) -> Outcome<Option<ClusterFile>> {
+        let path = directory.join(NAME);
+        let text = match fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(Failure::file("read", &path, &error)),
+        };
+        let file: ClusterFile = toml::from_str(&text)
+            .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+        if file.format != FORMAT || file.nodes.is_empty() {
+            let problem = format!(
+                "{}: format {} is not known here, or no node is in it",
+                path.display(),
+                file.format
+            );
+            return Err(Failure::usage(problem));
+        }
+        Ok(Some(file))
+    }
+
+    /// Writes the file into `directory`, whole or not at all.
+    ///
+    /// # Errors
+    /// A failure that names the file.
+    pub(crate) fn write(&self, directory: &Path) -> Outcome<()> {
+        let path = directory.join(NAME);
+        let body = toml::to_string(self)
+            .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+        let text = format!(
+            "# Written by kv dev. The nodes are the directories beside this file.\n\n{body}"
+        );
+        let fresh = directory.join(format!("{NAME}.new"));
+        let written = fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path));
+        written.map_err(|error| Failure::file("write", &path, &error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use kvorum_ring::NodeId;
+
+    use super::{ClusterFile, LocalNode, NAME};
+
+    #[test]
+    fn a_cluster_file_reads_back_and_a_missing_one_is_none() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        assert_eq!(ClusterFile::read(directory.path()), Ok(None));
+        let file = ClusterFile::new("dev", vec![LocalNode::at("n1".to_owned(), NodeId(7), 7400)]);
+        file.write(directory.path()).expect("written");
+        assert_eq!(ClusterFile::read(directory.path()), Ok(Some(file)));
+    }
+
+    #[test]
+    fn an_unknown_format_is_refused() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        fs::write(directory.path().join(NAME), "format = 9\nname = \"dev\"\nnode = []")
+            .expect("written");
+        assert!(ClusterFile::read(directory.path()).is_err());
+    }
+}

@@ -1,0 +1,395 @@
+//! The node processes of a cluster on this machine: their ports, their start and their end.
+
+use std::ffi::OsStr;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use kvorum_client::Client;
+use kvorum_node::runtime::handicap::Handicap;
+use rustix::process::{Pid, kill_process};
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, ChildStdin, Command};
+use tokio::time::{Instant, sleep};
+
+use crate::lab::local::{Access, LocalCluster, LocalNode};
+use crate::state::health::{Health, NodeHealth};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// How a node is started, if not as usual.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Launch {
+    /// Another `kv` than this one.
+    pub(crate) program: Option<PathBuf>,
+    /// More options of `kv node start`.
+    pub(crate) options: Vec<String>,
+}
+
+/// A running node.
+#[derive(Debug)]
+pub(crate) struct NodeProcess {
+    child: Child,
+    lifeline: Option<ChildStdin>,
+}
+
+impl NodeProcess {
+    /// Starts the node of `directory`, whose output is appended to `log`. The last process in the temporary directory `occupies` removes it.
+    ///
+    /// # Errors
+    /// The log or this binary cannot be opened.
+    pub(crate) fn start(
+        directory: &Path,
+        log: &Path,
+        level: &str,
+        occupies: Option<&Path>,
+        (access, launch): (Access, &Launch),
+    ) -> Outcome<NodeProcess> {
+        let file = OpenOptions::new().create(true).append(true).open(log);
+        let file = file.map_err(|error| Failure::file("open", log, &error))?;
+        let errors = file.try_clone().map_err(|error| Failure::file("open", log, &error))?;
+        let program = launch.program.clone().map_or_else(own_binary, Ok)?;
+        let mut child = Command::new(&program)
+            .args(["node", "start"])
+            .arg(directory)
+            .args(occupies.iter().flat_map(|home| [OsStr::new("--occupies"), home.as_os_str()]))
+            .args(["--until-stdin-closes", "--log-level", level])
+            .args(access.node_option())
+            .args(&launch.options)
+            .stdin(Stdio::piped())
+            .stdout(file)
+            .stderr(errors)
+            .process_group(0)
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(|error| Failure::file("start", &program, &error))?;
+        let lifeline = child.stdin.take();
+        Ok(NodeProcess { child, lifeline })
+    }
+
+    /// The process id, for as long as it runs.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        self.child.id()
+    }
+
+    /// Waits for the process to end by itself. Dropping the future changes nothing.
+    pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
+        self.child.wait().await
+    }
+
+    /// How it ended, if it has.
+    pub(crate) fn try_ended(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().ok().flatten()
+    }
+
+    /// Kills the process.
+    pub(crate) async fn kill(&mut self) -> io::Result<()> {
+        self.child.kill().await
+    }
+
+    /// Sends a signal, unless the process has ended.
+    pub(crate) fn signal(&self, signal: rustix::process::Signal) {
+        if let Some(pid) = self.pid().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+            // It may be ending just now.
+            let _ = kill_process(pid, signal);
+        }
+    }
+
+    /// Imposes a handicap in place of the last one.
+    pub(crate) async fn impose(&mut self, handicap: Handicap) {
+        if let Some(lifeline) = &mut self.lifeline {
+            // A process that has ended is noticed elsewhere.
+            let _ = lifeline.write_all(format!("{}\n", json!(handicap)).as_bytes()).await;
+        }
+    }
+
+    /// Asks the node to stop, without waiting for it.
+    pub(crate) fn ask_to_stop(&mut self) {
+        self.lifeline = None;
+    }
+
+    /// Kills the process, without waiting for its end.
+    pub(crate) fn ask_to_die(&mut self) {
+        // It may have ended already.
+        let _ = self.child.start_kill();
+    }
+}
+
+/// This binary, which is also the node's.
+pub(crate) fn own_binary() -> Outcome<PathBuf> {
+    std::env::current_exe()
+        .map_err(|error| Failure::unavailable(format!("cannot find the running binary: {error}")))
+}
+
+/// How a process ended, in words.
+pub(crate) fn how_it_ended(status: ExitStatus) -> String {
+    use std::os::unix::process::ExitStatusExt;
+    match (status.code(), status.signal()) {
+        (Some(code), _) => format!("exit code {code}"),
+        (None, Some(9)) => "killed by SIGKILL".to_owned(),
+        (None, Some(signal)) => format!("killed by signal {signal}"),
+        (None, None) => "ended for no known reason".to_owned(),
+    }
+}
+
+/// Distance from one node's base to the next.
+const STEP: u16 = 10;
+
+/// Attempts to find free ports. Each fails only if one of three random neighbouring ports is in use.
+const MAX_ATTEMPTS: usize = 200;
+
+/// The range for free ports. It is below the ports of outgoing connections (from 32,768 on Linux, 49,152 elsewhere), which could take them while
+/// the cluster is stopped.
+const FREE_PORTS: std::ops::Range<u16> = 10_000..32_000;
+
+/// How long a process that was killed may take to give its ports back.
+const LEAVING: Duration = Duration::from_secs(3);
+
+/// The pause before a port in use is tried again.
+const PORT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How many ports a node takes, one behind the other.
+pub(crate) const PORTS: u16 = 3;
+
+/// The sockets of one node's ports, which reserve them.
+struct Held {
+    base: u16,
+    _udp: [UdpSocket; 2],
+    _tcp: [TcpListener; 2],
+}
+
+fn hold(base: u16) -> Result<Held, u16> {
+    let udp = |port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).map_err(|_| port);
+    let tcp = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|_| port);
+    Ok(Held { base, _udp: [udp(base)?, udp(base + 1)?], _tcp: [tcp(base + 1)?, tcp(base + 2)?] })
+}
+
+/// The bases of `nodes` nodes from `first` on, after a check that all their ports are free.
+///
+/// # Errors
+/// A failure that names the taken port, or says that the numbers run out of range.
+pub(crate) fn fixed(first: u16, nodes: u16) -> Outcome<Vec<u16>> {
+    let last = u32::from(first) + u32::from(STEP) * u32::from(nodes.saturating_sub(1)) + 2;
+    if first == 0 || last > u32::from(u16::MAX) {
+        return Err(Failure::usage(format!(
+            "{nodes} nodes from port {first} on need ports up to {last}"
+        )));
+    }
+    let bases: Vec<u16> = (0..nodes).map(|node| first + STEP * node).collect();
+    check_free(&bases)?;
+    Ok(bases)
+}
+
+/// Waits briefly until all ports of these nodes are free: a killed process may not have ended yet.
+///
+/// # Errors
+/// A failure that names the taken port and the node that needs it.
+pub(crate) async fn await_free<'a>(nodes: impl Iterator<Item = &'a LocalNode>) -> Outcome<()> {
+    let end = Instant::now() + LEAVING;
+    for node in nodes {
+        while let Err(port) = hold(node.peer_port).map(drop) {
+            if Instant::now() >= end {
+                return Err(taken(port, &node.name));
+            }
+            sleep(PORT_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+fn check_free(bases: &[u16]) -> Outcome<()> {
+    for (position, base) in bases.iter().enumerate() {
+        hold(*base).map_err(|port| taken(port, &format!("n{}", position + 1)))?;
+    }
+    Ok(())
+}
+
+fn taken(port: u16, node: &str) -> Failure {
+    Failure::unavailable(format!("port {port} is taken (node {node} needs it)"))
+        .advise("End the program that holds it, or choose others: --port-base PORT, --port-base 0 for free ones.")
+        .detail("port", port)
+}
+
+/// The bases of `nodes` nodes at ports that are free now.
+///
+/// # Errors
+/// A failure when the machine has no three free ports in a row left.
+pub(crate) fn free(nodes: u16) -> Outcome<Vec<u16>> {
+    let mut held: Vec<Held> = Vec::new();
+    for _ in 0..MAX_ATTEMPTS {
+        if held.len() == usize::from(nodes) {
+            break;
+        }
+        let base: u16 = rand::random_range(FREE_PORTS);
+        // One's UDP and another one's TCP port could be held at once, but a cluster gives each number to one node.
+        if held.iter().all(|other| other.base.abs_diff(base) >= PORTS) {
+            held.extend(hold(base).ok());
+        }
+    }
+    if held.len() < usize::from(nodes) {
+        return Err(Failure::unavailable("this machine has no free ports left on 127.0.0.1"));
+    }
+    Ok(held.iter().map(|held| held.base).collect())
+}
+
+/// How long a cluster may take to get ready: a second or two on an idle machine, much longer on a busy one.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The pause between two checks.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long one check may take.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// Lines of a dead node's log that are shown.
+const LOG_LINES: usize = 8;
+
+/// Waits until these nodes are ready. When they are all nodes of the cluster, each must see every other one.
+///
+/// # Errors
+/// A failure with the end of the log when a node dies meanwhile, or with what is missing when it takes too long.
+pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]) -> Outcome<()> {
+    let begun = Instant::now();
+    loop {
+        // A node that was named lost while it was down hears of it now.
+        let dead = cluster.dead();
+        let is_excused = |node: &usize| nodes.len() > 1 && cluster.is_gone(*node);
+        let nodes: Vec<usize> = nodes.iter().copied().filter(|node| !is_excused(node)).collect();
+        if let Some((node, status)) = dead.iter().find(|(node, _)| !is_excused(node)) {
+            let name = &cluster.nodes()[*node].name;
+            let message = format!("node {name} did not start: {}", how_it_ended(*status));
+            return Err(with_log(
+                Failure::new(ExitCode::Unavailable, message),
+                &cluster.log(*node),
+            ));
+        }
+        let missing = match look(cluster, &nodes).await {
+            Ok(()) => return Ok(()),
+            Err(missing) => missing,
+        };
+        if begun.elapsed() > PATIENCE {
+            let seconds = PATIENCE.as_secs();
+            return Err(Failure::unavailable(format!(
+                "the cluster is not ready after {seconds} s: {missing}"
+            )));
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Returns what is still missing.
+async fn look(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
+    let config =
+        cluster.client_config(nodes, None).map_err(|failure| failure.message().to_owned())?;
+    let client = Client::connect(config.deadline(LOOK)).await;
+    let client = client.map_err(|error| error.to_string())?;
+    let health = Health::ask(&client).await;
+    let wanted: Vec<&str> = nodes.iter().map(|node| cluster.nodes()[*node].name.as_str()).collect();
+    let whole = wanted.len() == cluster.present().len();
+    for name in wanted {
+        let Some(node) = health.nodes.iter().find(|node| node.name == name) else {
+            return Err(format!("{name} is not a member yet"));
+        };
+        check_ready(node, if whole { nodes.len() } else { 1 })?;
+    }
+    Ok(())
+}
+
+/// A node answers and sees `members` nodes, itself included.
+fn check_ready(node: &NodeHealth, members: usize) -> Result<(), String> {
+    let name = &node.name;
+    match &node.status {
+        Err(error) => Err(format!("{name} does not answer: {error}")),
+        Ok(status) => {
+            let seen =
+                status.peers.iter().filter(|peer| peer.up && peer.node != node.id).count() + 1;
+            if seen >= members {
+                Ok(())
+            } else {
+                Err(format!("{name} sees {seen} of {members} nodes"))
+            }
+        }
+    }
+}
+
+/// The same failure with the end of a node's log.
+fn with_log(failure: Failure, log: &Path) -> Failure {
+    let failure = end_of(log).into_iter().fold(failure, Failure::advise);
+    failure.advise(format!("The whole log: {}", log.display()))
+}
+
+/// The last lines of a node's log.
+pub(crate) fn end_of(log: &Path) -> Vec<String> {
+    let text = fs::read_to_string(log).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|line| (*line).to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::net::{Ipv4Addr, TcpListener};
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::ExitStatus;
+
+    use kvorum_ring::NodeId;
+
+    use super::{await_free, check_free, fixed, free, how_it_ended, with_log};
+    use crate::lab::local::LocalNode;
+    use crate::terminal::exit_code::ExitCode;
+    use crate::terminal::failure::Failure;
+
+    #[test]
+    fn the_end_of_a_process_is_said_in_words() {
+        assert_eq!(how_it_ended(ExitStatus::from_raw(9)), "killed by SIGKILL");
+        assert_eq!(how_it_ended(ExitStatus::from_raw(3 << 8)), "exit code 3");
+    }
+
+    #[test]
+    fn no_two_nodes_are_given_the_same_free_port() {
+        // So many nodes, and so often, that bases two apart are drawn.
+        for _ in 0..20 {
+            let mut bases = free(60).expect("free ports");
+            bases.sort_unstable();
+            assert!(bases.windows(2).all(|pair| pair[1] - pair[0] >= 3), "{bases:?}");
+        }
+    }
+
+    #[test]
+    fn a_taken_port_is_an_error_that_names_it() {
+        let holder = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+        let port = holder.local_addr().expect("its address").port();
+        let failure = check_free(&[port - 1]).expect_err("the client port is taken");
+        assert_eq!(failure.code(), ExitCode::Unavailable);
+        assert!(failure.message().contains(&format!("port {port} ")), "{failure}");
+    }
+
+    #[tokio::test]
+    async fn a_port_that_is_given_back_in_time_is_waited_for() {
+        let base = free(1).expect("free ports")[0];
+        let node = LocalNode::at("n1".to_owned(), NodeId(1), base);
+        let holder = TcpListener::bind((Ipv4Addr::LOCALHOST, base + 1)).expect("it is free");
+        let (waited, ()) = tokio::join!(await_free(std::iter::once(&node)), async { drop(holder) });
+        waited.expect("the holder left");
+    }
+
+    #[test]
+    fn bases_beyond_the_last_port_are_refused() {
+        assert_eq!(fixed(65_530, 2).expect_err("too high").code(), ExitCode::Usage);
+    }
+
+    #[test]
+    fn a_node_that_died_shows_the_end_of_its_log() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let log = directory.path().join("n1.log");
+        let lines: Vec<String> = (0..20).map(|number| format!("line {number}")).collect();
+        fs::write(&log, lines.join("\n")).expect("written");
+        let failure = with_log(Failure::unavailable("dead"), &log);
+        assert_eq!(failure.advice()[0], "line 12");
+        assert_eq!(failure.advice().len(), 9);
+    }
+}

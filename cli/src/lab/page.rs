@@ -1,0 +1,13 @@
+//! The pages of `--html`: one file each, which fetches nothing.
+//!
+//! `frame.html` has the styles, and `draw.js` the scales, plots and tables. A verb adds its report, and the script that lays it out.
+
+use serde_json::Value;
+
+/// The page in which `script` draws `report`.
+pub(crate) fn page(script: &str, report: &Value) -> String {
+    let script = [include_str!("page/draw.js"), script].join("\n");
+    // A name with </script> in it would end the element that holds the report.
+    let report = report.to_string().replace('<', "\\u003c");
+    include_str!("page/frame.html").replacen("SCRIPT", &script, 1).replacen("REPORT", &report, 1)
+}

@@ -1,0 +1,489 @@
+//! `kv sim`: the simulator at the command line. Here are the verbs of seeds; scenarios and the others have files of their own.
+//!
+//! The simulator reads no clock and starts no thread: this file does both. The exit code tells the kind of the violated property.
+
+mod consistency;
+mod corpus;
+mod rehearse;
+mod scale;
+pub(super) mod scenario;
+
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use kvorum_simulations::limits::SHRINK_RUNS;
+use kvorum_simulations::plan::Plan;
+use kvorum_simulations::run::{
+    RunError, RunOptions, RunReport, Source, run as run_once, twins as run_twins,
+};
+use kvorum_simulations::swarm::{Swarm, SwarmOptions, SwarmReport};
+use kvorum_simulations::violation::{FailureClass, Violation};
+
+use crate::admin::node::BugArguments;
+use crate::terminal::encoding::quoted;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::read_text_up_to;
+use crate::terminal::output::{Align, Output, Step, Table, units};
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  kv sim run zone-lost                  a scenario that kv sim scenarios lists
+  kv sim run mine.toml --seeds 100      one of your own, in many variations
+  kv sim run mine.toml --html run.html  the same with a page to look at
+  kv sim run --seed 42                  without a scenario the seed draws everything: its plan, what happened, its trace hash
+  kv sim run --plan failing.json        an edited or shrunk plan
+";
+
+const SWARM_EXAMPLES: &str = "\
+Examples:
+  kv sim swarm --seconds 60            one seed after another, until time is up or a property is violated
+  kv sim swarm --seconds 10 --first-seed 1000
+
+A swarm that violates nothing says little unless it went where bugs are. It counts the rare states that it reached, and
+fails (exit code 24) when one was missed by so many seeds that luck is no excuse.
+";
+
+const TWINS_EXAMPLES: &str = "\
+Examples:
+  kv sim twins --seed 42               the same seed twice: the traces must be identical
+  kv sim twins --seed 0 --count 20
+";
+
+/// The verbs of `kv sim`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum SimVerb {
+    /// List the scenarios that come with kv, or print one to copy
+    #[command(after_help = scenario::LIST_EXAMPLES)]
+    Scenarios {
+        /// Print this one
+        name: Option<String>,
+    },
+    /// Play a scenario, or what one seed draws
+    #[command(after_help = RUN_EXAMPLES)]
+    Run(RunArguments),
+    /// Play a change on a simulated likeness of a running cluster, which is only asked for its figures
+    #[command(after_help = rehearse::EXAMPLES)]
+    Rehearse(Box<rehearse::RehearseArguments>),
+    /// Say how often a read is stale, and for how long
+    #[command(after_help = consistency::EXAMPLES)]
+    Consistency(consistency::ConsistencyArguments),
+    /// Run random seeds until time is up
+    #[command(after_help = SWARM_EXAMPLES)]
+    Swarm(SwarmArguments),
+    /// Run seeds twice and compare
+    #[command(after_help = TWINS_EXAMPLES)]
+    Twins(TwinsArguments),
+    /// Find the smallest plan that still violates a property
+    #[command(after_help = corpus::SHRINK_EXAMPLES)]
+    Shrink(corpus::ShrinkArguments),
+    /// Play saved plans again
+    #[command(after_help = corpus::REPLAY_EXAMPLES)]
+    Replay(corpus::ReplayArguments),
+    /// Measure what the number of nodes costs each of them
+    #[command(after_help = scale::EXAMPLES)]
+    Scale(scale::ScaleArguments),
+}
+
+/// Arguments of `kv sim run`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RunArguments {
+    /// A scenario: its file, its name, or all
+    #[arg(conflicts_with_all = ["plan", "trace", "shrink"])]
+    scenario: Option<String>,
+    /// The seed that everything random is drawn from [default with a scenario: 1]
+    #[arg(long, required_unless_present_any = ["plan", "scenario"], conflicts_with = "plan")]
+    pub(crate) seed: Option<u64>,
+    /// Play the scenario with so many seeds from --seed on, and tell of the worst
+    #[arg(long, value_name = "COUNT", requires = "scenario", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    seeds: Option<u64>,
+    /// Write a page about the scenario's run to this file
+    #[arg(long, value_name = "FILE", requires = "scenario", help_heading = "Output")]
+    html: Option<PathBuf>,
+    /// Run this plan instead of drawing one
+    #[arg(long, value_name = "FILE")]
+    pub(crate) plan: Option<PathBuf>,
+    /// Print the whole trace, whatever came of the run
+    #[arg(long)]
+    pub(crate) trace: bool,
+    /// When something was violated, look for the smallest plan that still does it, and write it here
+    #[arg(long, value_name = "FILE")]
+    pub(crate) shrink: Option<PathBuf>,
+    #[command(flatten)]
+    bug: BugArguments,
+}
+
+/// Arguments of `kv sim swarm`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SwarmArguments {
+    /// How long to go on
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604_800))]
+    pub(crate) seconds: u64,
+    /// At most so many seeds
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) seeds: Option<u64>,
+    /// Go on after a violation
+    #[arg(long)]
+    pub(crate) keep_going: bool,
+    /// How many threads [default: one for each core]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub(crate) threads: Option<u16>,
+    /// The first seed; the others follow
+    #[arg(long, default_value_t = 0, value_name = "SEED")]
+    pub(crate) first_seed: u64,
+    /// Shrink the seeds that violate something, and write their plans into this directory
+    #[arg(long, value_name = "DIR")]
+    corpus: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) bug: BugArguments,
+}
+
+impl SwarmArguments {
+    /// How long to go on.
+    pub(crate) fn budget(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+}
+
+/// Arguments of `kv sim twins`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TwinsArguments {
+    /// The first seed
+    #[arg(long, default_value_t = 0)]
+    pub(crate) seed: u64,
+    /// How many seeds
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) count: u64,
+    #[command(flatten)]
+    pub(crate) bug: BugArguments,
+}
+
+impl From<FailureClass> for ExitCode {
+    fn from(class: FailureClass) -> ExitCode {
+        match class {
+            FailureClass::Crash => ExitCode::SimulationCrash,
+            FailureClass::Safety => ExitCode::SimulationSafety,
+            FailureClass::Liveness => ExitCode::SimulationLiveness,
+            FailureClass::NotDeterministic => ExitCode::SimulationNotDeterministic,
+        }
+    }
+}
+
+/// Runs one of the simulator's verbs.
+pub(crate) fn run(verb: SimVerb, output: Output) -> Outcome<ExitCode> {
+    match verb {
+        SimVerb::Scenarios { name } => scenario::list(name.as_deref(), output),
+        SimVerb::Run(options) => match &options.scenario {
+            Some(named) => scenario::run(named, &options, output),
+            None => one(&options, output),
+        },
+        SimVerb::Rehearse(options) => crate::terminal::wait(rehearse::run(&options, output)),
+        SimVerb::Consistency(options) => consistency::run(&options, output),
+        SimVerb::Shrink(options) => corpus::shrink(&options, output),
+        SimVerb::Replay(options) => corpus::replay(&options, output),
+        SimVerb::Swarm(options) => swarm(&options, output),
+        SimVerb::Twins(options) => twins(&options, output),
+        SimVerb::Scale(options) => scale::run(&options, output),
+    }
+}
+
+fn one(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
+    let source = match (&options.plan, options.seed) {
+        (Some(path), _) => Source::Plan(Box::new(read_plan(path)?)),
+        (None, seed) => Source::Seed(seed.unwrap_or_default()),
+    };
+    let options_of_run = RunOptions { source, planted: options.bug.name(), trace: options.trace };
+    let mut report = run_once(&options_of_run).map_err(refused)?;
+    if let Some(path) = &options.plan {
+        report.replay = report.replay.replace("FILE", &quoted(path.display().to_string()));
+    }
+    if let Some(path) = &options.shrink
+        && let Some(shrunk) = corpus::write_shrunk(&options_of_run, SHRINK_RUNS, path)?
+    {
+        output.remark(&corpus::told(&shrunk, path));
+    }
+    say_run(&report, output)?;
+    Ok(code_of(report.class))
+}
+
+/// The longest plan file: room for all requests of the largest scenario.
+const PLAN_BYTES: u64 = 256 << 20;
+
+fn read_plan(path: &Path) -> Outcome<Plan> {
+    let text = read_text_up_to(path, PLAN_BYTES)?;
+    Plan::from_json(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+}
+
+/// Does `work` for each of the items, on all cores, and returns the results in their order.
+fn on_all_cores<Item: Sync, Done: Send>(
+    items: &[Item],
+    (output, title): (Output, &str),
+    work: impl Fn(&Item) -> Done + Sync,
+) -> Vec<Done> {
+    let (next, step) = (AtomicUsize::new(0), Step::begin(output, title, items.len() as u64));
+    let share = || {
+        let places = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        let done = places.map_while(|place| Some((place, work(items.get(place)?))));
+        done.inspect(|_| step.advance(1)).collect::<Vec<_>>()
+    };
+    let mut done: Vec<(usize, Done)> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores()).map(|_| scope.spawn(share)).collect();
+        let shares = workers.into_iter().map(|worker| worker.join());
+        shares.flat_map(|share| share.unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    });
+    done.sort_by_key(|(place, _)| *place);
+    done.into_iter().map(|(_, done)| done).collect()
+}
+
+fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+fn twins(options: &TwinsArguments, output: Output) -> Outcome<ExitCode> {
+    let mut reports = Vec::new();
+    for number in 0..options.count {
+        let source = Source::Seed(options.seed.wrapping_add(number));
+        let options = RunOptions { source, planted: options.bug.name(), trace: false };
+        let report = run_twins(&options).map_err(refused)?;
+        if report.violation.is_some() {
+            say_run(&report, output)?;
+            return Ok(code_of(report.class));
+        }
+        if !output.is_json() {
+            output.line(&format!("seed {}  trace {} twice", report.seed, report.trace_hash))?;
+        }
+        reports.push((report.seed, report.trace_hash));
+    }
+    if output.is_json() {
+        let twins: Vec<_> = reports
+            .iter()
+            .map(|(seed, hash)| serde_json::json!({ "seed": seed, "trace_hash": hash }))
+            .collect();
+        output.json(&serde_json::json!({ "twins": twins }))?;
+    }
+    Ok(ExitCode::Success)
+}
+
+fn swarm(options: &SwarmArguments, output: Output) -> Outcome<ExitCode> {
+    let swarm = Swarm::new(SwarmOptions {
+        start_seed: options.first_seed,
+        seeds: options.seeds,
+        planted: options.bug.name(),
+        keep_going: options.keep_going,
+    });
+    let swarm = swarm.map_err(refused)?;
+    let begun = Instant::now();
+    let budget = options.budget();
+    let threads = options.threads.map_or_else(cores, usize::from);
+    let step = Step::measured(output, "swarm", options.seconds);
+    let outcomes: Vec<Result<(), RunError>> = thread::scope(|scope| {
+        let work = || {
+            swarm.work(|progress| {
+                let said = units::plural(progress.seeds, "seed");
+                step.reach_saying(begun.elapsed().as_secs(), said);
+                begun.elapsed() < budget
+            })
+        };
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().filter_map(|worker| worker.join().ok()).collect()
+    });
+    drop(step);
+    let finished = outcomes.len();
+    outcomes.into_iter().collect::<Result<(), RunError>>().map_err(refused)?;
+    let elapsed = begun.elapsed();
+    let report = swarm.report(elapsed.as_millis() as u64).map_err(refused)?;
+    say_swarm(&report, elapsed, threads, output)?;
+    if let Some(directory) = &options.corpus {
+        corpus::add(directory, &report.violations, options.bug.name(), output)?;
+    }
+    if finished < threads {
+        return Err(Failure::new(ExitCode::SimulationCrash, "a thread of the swarm panicked"));
+    }
+    Ok(code_of_swarm(&report))
+}
+
+/// The exit code of a swarm: of its violation, or of a search that missed rare states.
+fn code_of_swarm(report: &SwarmReport) -> ExitCode {
+    match &report.first {
+        Some(first) => code_of(first.class),
+        None if !report.missed.is_empty() => ExitCode::SimulationMissed,
+        None => ExitCode::Success,
+    }
+}
+
+fn code_of(class: Option<FailureClass>) -> ExitCode {
+    class.map_or(ExitCode::Success, ExitCode::from)
+}
+
+pub(super) fn refused(error: RunError) -> Failure {
+    match &error {
+        RunError::Violated(it) => Failure::new(it.property.class().into(), error.to_string()),
+        _ => Failure::usage(error.to_string()),
+    }
+}
+
+fn say_run(report: &RunReport, output: Output) -> Outcome<()> {
+    if output.is_json() {
+        return output.json(report);
+    }
+    let style = output.style();
+    let plan = &report.plan;
+    output.line(&format!(
+        "seed {}: {}, {}, {}",
+        report.seed,
+        units::plural(u64::from(plan.topology.nodes), "node"),
+        units::plural(u64::from(plan.topology.clients), "client"),
+        units::plural(plan.events.len() as u64, "planned event"),
+    ))?;
+    if output.is_verbose() {
+        output.line(&plan.to_json())?;
+    }
+    output.line(&format!(
+        "{} in {} of virtual time, trace {}",
+        units::plural(report.events, "event"),
+        units::duration(Duration::from_millis(report.virtual_ms)),
+        report.trace_hash,
+    ))?;
+    for line in &report.last_events {
+        output.line(&format!("  {}", style.dim(line)))?;
+    }
+    match &report.violation {
+        None => output.line(&format!("{}: no property was violated", style.good("ok"))),
+        Some(violation) => {
+            output.line(&format!("{} {}", style.bad("violated"), describe(violation)))?;
+            output.line(&format!("run it again: {}", style.name(&report.replay)))
+        }
+    }
+}
+
+/// Property, time and place, and what was seen.
+fn describe(violation: &Violation) -> String {
+    let mut text = format!(
+        "{:?} at {}",
+        violation.property,
+        units::duration(Duration::from_nanos(violation.at_ns))
+    );
+    if let Some(node) = violation.node {
+        text.push_str(&format!(", node {node}"));
+    }
+    if let Some(key) = violation.key {
+        text.push_str(&format!(", key {key}"));
+    }
+    format!("{text}: {}", violation.what)
+}
+
+fn say_swarm(
+    report: &SwarmReport,
+    elapsed: Duration,
+    threads: usize,
+    output: Output,
+) -> Outcome<()> {
+    if output.is_json() {
+        return output.json(report);
+    }
+    let style = output.style();
+    let last = report.start_seed.wrapping_add(report.seeds.saturating_sub(1));
+    output.line(&format!(
+        "{} ({} to {last}) in {}, {} twice to compare their traces",
+        units::plural(report.seeds, "seed"),
+        report.start_seed,
+        units::duration(elapsed),
+        units::count(report.twins),
+    ))?;
+    output.line(&format!(
+        "{}, {} a second ({} a second on each of {})",
+        units::plural(report.events, "event"),
+        units::count(report.events_per_s),
+        units::count(report.events_per_s / threads.max(1) as u64),
+        units::plural(threads as u64, "thread"),
+    ))?;
+    output.line(&format!(
+        "{} between owners while faults ran, each explained by what had happened",
+        units::plural(report.explained, "difference"),
+    ))?;
+    output.line(&format!(
+        "{} reclaimed; {} came back",
+        units::plural(report.reclaimed, "tombstone"),
+        units::plural(report.resurrections(), "deleted value"),
+    ))?;
+    let columns =
+        [("rare state", Align::Left), ("reached", Align::Right), ("in seeds", Align::Right)];
+    let mut table = Table::new(&columns);
+    for visits in &report.reached {
+        let counts = [units::count(visits.times), units::count(visits.runs)];
+        table.row([vec![visits.state.clone()], counts.to_vec()].concat());
+    }
+    for state in &report.never_reached {
+        table.row(vec![style.warn(state), style.warn("never"), units::count(0)]);
+    }
+    output.table(&table)?;
+    match &report.first {
+        None if !report.missed.is_empty() => output.line(&format!(
+            "{} {}: so many seeds should have; no property was violated, but not where bugs are",
+            style.bad("never reached"),
+            report.missed.join(", ")
+        )),
+        None => output.line(&format!("{}: no property was violated", style.good("ok"))),
+        Some(first) => {
+            let seeds: Vec<String> =
+                report.violations.iter().take(10).map(|(seed, _)| seed.to_string()).collect();
+            output.line(&format!(
+                "{} by seed {}; the first:",
+                style.bad("violated"),
+                seeds.join(", ")
+            ))?;
+            say_run(first, output)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_simulations::run::{RunOptions, RunReport, Source, run as run_once};
+    use kvorum_simulations::swarm::{SwarmOptions, swarm as simulated_swarm};
+    use kvorum_simulations::violation::{FailureClass, Property, Violation};
+
+    use super::{code_of, code_of_swarm, describe};
+    use crate::terminal::exit_code::ExitCode;
+
+    #[test]
+    fn a_violation_is_told_with_its_place() {
+        let violation = Violation {
+            at_ns: 1_500_000_000,
+            node: Some(2),
+            ..Violation::new(Property::P1, "lost".to_owned())
+        };
+        assert_eq!(describe(&violation.on_key(7)), "P1 at 1.5 s, node 2, key 7: lost");
+    }
+
+    #[test]
+    fn each_class_of_violations_has_the_exit_code_that_the_simulator_promises() {
+        let classes = [
+            FailureClass::Crash,
+            FailureClass::Safety,
+            FailureClass::Liveness,
+            FailureClass::NotDeterministic,
+        ];
+        for class in classes {
+            assert_eq!(code_of(Some(class)).number(), class.exit_code());
+        }
+        assert_eq!(code_of(None).number(), 0);
+    }
+
+    #[test]
+    fn a_swarm_that_missed_a_rare_state_fails_unless_it_found_something_worse() {
+        let options = |seeds| SwarmOptions { seeds: Some(seeds), ..SwarmOptions::default() };
+        let mut report = simulated_swarm(options(1), |_| true).unwrap();
+        assert_eq!(code_of_swarm(&report), ExitCode::Success, "one seed owes nothing");
+        report.missed.push("wiped".to_owned());
+        assert_eq!(code_of_swarm(&report).number(), 24);
+        let worse = RunOptions { source: Source::Seed(0), planted: None, trace: false };
+        let class = Some(FailureClass::Liveness);
+        report.first = Some(Box::new(RunReport { class, ..run_once(&worse).unwrap() }));
+        assert_eq!(code_of_swarm(&report).number(), 22);
+    }
+}

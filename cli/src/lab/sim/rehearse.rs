@@ -1,0 +1,343 @@
+//! `kv sim rehearse`: plays a change on a simulated likeness of a running cluster.
+//!
+//! The cluster is only asked. What it tells becomes the text of a scenario, which can be saved, changed, and played like any other.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::Client;
+use kvorum_protocol::BucketName;
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
+use kvorum_protocol::message::{ChangePhase, ClusterMember};
+use kvorum_ring::{Weight, Zone};
+use kvorum_simulations::limits::MAX_KEYS;
+use kvorum_simulations::scenario::{Node, Scenario};
+use tokio::time::sleep;
+use toml::{Table, Value, toml};
+
+use super::scenario::{FIRST_SEED, answer};
+use crate::connect::connect;
+use crate::lab::answer::{Answer, Named, check_writable, conclude, time};
+use crate::state::cost::{BYTES_PER_S, RECORDS_PER_S};
+use crate::state::metrics::figures::Figures;
+use crate::state::metrics::{Interval, Moment};
+use crate::state::survey::{Survey, is_gone};
+use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::write_text;
+use crate::terminal::output::{Output, units};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kv sim rehearse --change \"replace n3 n6\"
+  kv sim rehearse --change \"join n6\" --fault \"cut n2\" --seeds 10 --html join.html
+  kv sim rehearse --change \"leave n1\" --save leave.toml
+
+Changes: join NEW, leave NODE, replace OLD NEW [--lost], weight NODE WEIGHT, zone NODE ZONE. A new node need not be invited yet.
+";
+
+/// For how long the cluster's load is measured.
+const MEASURED: Duration = Duration::from_secs(2);
+
+/// How long a node may take to tell its figures.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Bytes of the values of all simulated keys, and again of all simulated writes.
+const BYTES: u64 = 32 << 20;
+
+/// Requests a second that are simulated: enough to feel a fault, and no more than a run holds for [`SECONDS`].
+const RATES: (u64, u64) = (100, 2_400);
+
+/// For how long simulated clients work.
+const SECONDS: u64 = 20;
+
+/// Keys of a run that shows what a change takes without any data.
+const FEW_KEYS: u64 = 100;
+
+/// Arguments of `kv sim rehearse`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RehearseArguments {
+    /// The change, in the words of kv cluster
+    #[arg(long, value_name = "WORDS")]
+    change: String,
+    /// What goes wrong for five seconds from just after its beginning, in the words of a scenario's step; may be given several times, for a run each
+    #[arg(long, value_name = "WORDS", default_values = ["kill any", "cut any"])]
+    fault: Vec<String>,
+    /// The bucket whose n, r and w the simulated keys have
+    #[arg(long, short, default_value = DEFAULT_BUCKET, value_name = "BUCKET")]
+    bucket: BucketName,
+    /// Play each run with so many seeds, and tell of the worst
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    seeds: u64,
+    /// Write the scenario with the first fault to this file, for kv sim run and kv chaos run
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
+    save: Option<PathBuf>,
+    /// Write a page about the runs to this file
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
+    html: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+/// What the cluster has told.
+#[derive(Debug, Clone)]
+struct Likeness {
+    nodes: Vec<Node>,
+    /// Members that do not answer.
+    silent: Vec<String>,
+    partitions: u32,
+    /// n, r and w.
+    quorums: [u8; 3],
+    keys: u64,
+    record_bytes: u64,
+    fragment_bytes: u64,
+    rate: u64,
+    read_percent: u64,
+    network_us: Option<u64>,
+    disk_us: Option<u64>,
+}
+
+impl Likeness {
+    async fn ask(client: &Client, bucket: &BucketName) -> Outcome<Likeness> {
+        let survey = Survey::ask(client).await?;
+        let (cluster, layout) = (&survey.cluster, &survey.cluster.layout);
+        if cluster.phase != ChangePhase::Resting {
+            let failure = Failure::new(ExitCode::Refused, "a change is under way");
+            return Err(
+                failure.advise("Rehearse the next one when kv cluster status says `at rest`.")
+            );
+        }
+        let settings = survey.buckets.get(bucket);
+        let settings = settings.ok_or_else(|| {
+            Failure::new(ExitCode::NotFound, format!("there is no bucket {bucket}"))
+        })?;
+        let n = settings.n().unwrap_or(3).min(layout.members().len().min(5) as u8);
+        let quorum = |quorum: Option<u8>| quorum.unwrap_or(n / 2 + 1).min(n);
+        let mut members: Vec<&ClusterMember> = cluster.members.iter().collect();
+        members.retain(|member| !is_gone(member) || survey.is_placed(member.id));
+        members.sort_by_key(|member| &member.name);
+        let node = |member: &&ClusterMember| Node {
+            name: member.name.clone(),
+            zone: Some(member.zone.clone()).filter(|zone| zone != Zone::default().as_str()),
+            weight: Some(member.weight).filter(|weight| *weight != Weight::default().get()),
+            door: !survey.is_placed(member.id),
+        };
+        let silent = members.iter().filter(|member| !survey.loads.contains_key(&member.id));
+        let loads = || survey.loads.values();
+        let records: u64 = loads().map(|load| load.records).sum();
+        let owned = survey.loads.keys().map(|node| crate::state::cost::owned(layout, *node));
+        let partitions = layout.partitions().partitions().count() as u64;
+        let figures = measure(client).await;
+        let reads = figures.operations.get("get").map_or(0.0, |gets| gets.per_second);
+        let rate = figures.requests.per_second;
+        let us = |ms: Option<f64>| ms.map(|ms| ((ms * 1e3) as u64).clamp(1, 200_000));
+        Ok(Likeness {
+            nodes: members.iter().map(node).collect(),
+            silent: survey.names(silent.map(|member| member.id)),
+            partitions: partitions as u32,
+            quorums: [n, quorum(settings.r), quorum(settings.w)],
+            keys: records * partitions / owned.sum::<u64>().max(1),
+            record_bytes: loads().map(|load| load.record_bytes).sum::<u64>() / records.max(1),
+            fragment_bytes: loads().map(|load| load.fragment_bytes).sum(),
+            rate: rate.round() as u64,
+            read_percent: if rate >= 1.0 {
+                (100.0 * reads / rate).round().min(100.0) as u64
+            } else {
+                50
+            },
+            network_us: us(figures.network.rtt_ms.map(|ms| ms / 2.0)),
+            disk_us: us(figures.syncs.get("commit").and_then(|syncs| syncs.p50_ms)),
+        })
+    }
+
+    fn value_bytes(&self) -> u64 {
+        self.record_bytes.clamp(4, INLINE_VALUE_BYTES as u64)
+    }
+
+    /// As many of the keys as a run holds, and enough to meet every node.
+    fn simulated_keys(&self) -> u64 {
+        self.keys.max(FEW_KEYS).min(BYTES / self.value_bytes()).min(MAX_KEYS.into())
+    }
+
+    fn simulated_rate(&self) -> u64 {
+        self.rate.clamp(RATES.0, RATES.1).min(BYTES / SECONDS / self.value_bytes()).max(1)
+    }
+
+    /// The text of a scenario with so many keys.
+    fn text(&self, change: &str, fault: Option<&str>, keys: u64) -> String {
+        let ([n, r, w], partitions, seconds) =
+            (self.quorums, self.partitions, format!("{SECONDS}s"));
+        let about = format!(
+            "The rehearsal of `{change}`{}.",
+            fault.map(|it| format!(" with `{it}`")).unwrap_or_default()
+        );
+        let [rate, read_percent, keys, value_bytes] =
+            [self.simulated_rate(), self.read_percent, keys, self.value_bytes()]
+                .map(|it| it as i64);
+        let mut file = toml! {
+            about = about
+            partitions = partitions
+            n = n
+            r = r
+            w = w
+            time = seconds
+
+            [workload]
+            rate = rate
+            read_percent = read_percent
+            keys = keys
+            value_bytes = value_bytes
+        };
+        let times = [("network", self.network_us), ("disk", self.disk_us)].into_iter();
+        let times =
+            times.filter_map(|(name, us)| Some((name.to_owned(), format!("{}us", us?).into())));
+        file.insert("machines".to_owned(), times.collect::<Table>().into());
+        file.extend(Value::try_from(&self.nodes).map(|nodes| ("node".to_owned(), nodes)));
+        let mut steps = vec![toml! { at = "2s" do = change }];
+        steps.extend(fault.map(|fault| toml! { at = "2100ms" do = fault for = "5s" }));
+        file.insert("step".to_owned(), steps.into());
+        file.to_string()
+    }
+
+    fn named(&self, change: &str, fault: Option<&str>, keys: u64) -> Outcome<Named> {
+        let scenario =
+            Scenario::parse(&self.text(change, fault, keys)).map_err(|error| match error {
+                kvorum_simulations::scenario::ScenarioError::Step { words, problem, .. } => {
+                    Failure::usage(format!("`{words}`: {problem}"))
+                }
+                other => Failure::new(
+                    ExitCode::Refused,
+                    format!("this cluster cannot be simulated: {other}"),
+                ),
+            })?;
+        let name = fault.map_or("without a fault".to_owned(), |fault| format!("with {fault}"));
+        Ok(Named { name, argument: "FILE".to_owned(), scenario })
+    }
+
+    /// What was taken from the cluster, and what was not.
+    fn told(&self) -> Vec<String> {
+        let mut told = vec![format!(
+            "The cluster has about {}, whose records take {} each, and serves {} a second. The simulation has {} and {} a second.",
+            units::plural(self.keys, "key"),
+            units::bytes(self.record_bytes),
+            units::plural(self.rate, "request"),
+            units::plural(self.simulated_keys(), "key"),
+            units::plural(self.simulated_rate(), "request"),
+        )];
+        if !self.silent.is_empty() {
+            told.push(format!("Silent now, and simulated as running: {}. The real change waits for every node that is neither back nor named lost.", self.silent.join(", ")));
+        }
+        if self.fragment_bytes > 0 {
+            let bytes = units::bytes(self.fragment_bytes);
+            told.push(format!("Its {bytes} of large values are not simulated; `kv cluster plan` says how long they take."));
+        }
+        told
+    }
+
+    /// How long the change takes with all keys, from a run with the simulated ones and one with few.
+    fn extrapolated(&self, simulated: &Answer, few: &Answer) -> String {
+        let [took_us, fixed_us] = [simulated, few].map(|it| it.figures.changing_us.unwrap_or(0));
+        let times = self.keys as f64 / self.simulated_keys() as f64;
+        let all_us = took_us + (took_us.saturating_sub(fixed_us) as f64 * (times - 1.0)) as u64;
+        let records = (simulated.figures.work.copied as f64 * times) as u64;
+        let bytes = records * self.record_bytes;
+        // They are copied, and then dropped by their former owners.
+        let busy = Duration::from_secs(2 * (records / RECORDS_PER_S).max(bytes / BYTES_PER_S));
+        format!(
+            "With all keys {} move, with {}: about {} if the time grows as in the simulation. Nodes that are busy with clients make way for them, and may take {}.",
+            units::plural(records, "record"),
+            units::bytes(bytes),
+            units::rough_duration(Duration::from_micros(all_us)),
+            units::rough_duration(busy.max(Duration::from_micros(2 * all_us))),
+        )
+    }
+}
+
+/// What all nodes do together.
+async fn measure(client: &Client) -> Figures {
+    let before = Moment::ask_present(client, None, PATIENCE).await;
+    sleep(MEASURED).await;
+    let after = Moment::ask_present(client, None, PATIENCE).await;
+    let each = after
+        .nodes
+        .iter()
+        .filter_map(|told| Some(Interval::of(before.of(told.node), after.of(told.node)?)));
+    Figures::of(&each.fold(Interval::default(), |all, one| all.and(&one)))
+}
+
+fn is_change(words: &str) -> bool {
+    let verb = words.split_whitespace().next().unwrap_or_default();
+    ["join", "leave", "replace", "weight", "zone"].contains(&verb)
+}
+
+pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<ExitCode> {
+    let (change, html) = (options.change.as_str(), options.html.as_deref());
+    if !is_change(change) {
+        return Err(Failure::usage(format!(
+            "`{change}` is no change: join, leave, replace, weight or zone"
+        )));
+    }
+    let is_repeated = |fault: &str| fault.split_whitespace().any(|word| word == "each");
+    if let Some(fault) = options.fault.iter().find(|fault| is_change(fault) || is_repeated(fault)) {
+        let failure = Failure::usage(format!(
+            "--fault `{fault}`: that is no single fault, such as `kill any`"
+        ));
+        return Err(failure.advise("--save FILE writes the scenario, which takes any steps."));
+    }
+    check_writable(html).and(check_writable(options.save.as_deref()))?;
+    let client = connect(&options.connection, output).await?;
+    let likeness = Likeness::ask(&client, &options.bucket).await?;
+    let keys = likeness.simulated_keys();
+    let faults =
+        std::iter::once(None).chain(options.fault.iter().map(|fault| Some(fault.as_str())));
+    let all =
+        faults.map(|fault| likeness.named(change, fault, keys)).collect::<Outcome<Vec<_>>>()?;
+    if let Some(path) = &options.save {
+        let text = likeness.text(change, options.fault.first().map(String::as_str), keys);
+        write_text(path, &text)?;
+    }
+    let seeds: Vec<u64> = (FIRST_SEED..).take(options.seeds as usize).collect();
+    let mut answers = Vec::new();
+    for named in &all {
+        let mut answer = answer(named, &seeds, None, output)?;
+        answer.replay = format!("kv sim rehearse with --save FILE, and {}", answer.replay);
+        if output.is_verbose() {
+            answer.say(output)?;
+        }
+        answers.push(answer);
+    }
+    let mut findings = likeness.told();
+    findings.extend(summary(change, &answers));
+    findings.extend(
+        answers.iter().flat_map(|it| it.unmet.first()).map(|unmet| format!("But {unmet}.")),
+    );
+    if likeness.keys > keys {
+        let few =
+            answer(&likeness.named(change, None, FEW_KEYS.min(keys))?, &seeds[..1], None, output)?;
+        findings.push(likeness.extrapolated(&answers[0], &few));
+    }
+    conclude((&answers, &findings), html, output)
+}
+
+/// The first answer is that without a fault.
+fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
+    let told = |answers: &[Answer]| {
+        let figures = || answers.iter().map(|answer| &answer.figures);
+        format!(
+            "took {}, the fewest copies were {}, {} failed, and no write waited longer than {}",
+            time(figures().filter_map(|it| it.changing_us).max().unwrap_or(0)),
+            figures().map(|it| it.copies).min().unwrap_or(0),
+            units::plural(
+                figures().map(|it| it.refused + it.unknown).max().unwrap_or(0),
+                "request"
+            ),
+            time(figures().map(|it| it.gap_us).max().unwrap_or(0)),
+        )
+    };
+    [
+        format!("Undisturbed, `{change}` {}.", told(&answers[..1])),
+        format!("With a fault, at worst it {}.", told(&answers[1..])),
+    ]
+}

@@ -1,0 +1,118 @@
+//! `kv sim scenarios` and `kv sim run SCENARIO`.
+
+use std::path::Path;
+
+use kvorum_simulations::scenario::{BUILT_IN, Scenario};
+use serde_json::json;
+
+use super::{RunArguments, on_all_cores, refused};
+use crate::lab::answer::{Answer, Named, Run, Stage, Variation, check_writable, conclude};
+use crate::terminal::encoding::quoted;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{is_standard, read_text_up_to};
+use crate::terminal::output::{Align, Output, Table};
+
+pub(super) const LIST_EXAMPLES: &str = "\
+Examples:
+  kv sim scenarios
+  kv sim scenarios zone-lost > mine.toml     a copy to change
+";
+
+/// The seed of a scenario when none is given.
+pub(crate) const FIRST_SEED: u64 = 1;
+
+/// The longest scenario file: room for as many steps as a scenario may have.
+const SCENARIO_BYTES: u64 = 1 << 20;
+
+fn parsed(name: &str, argument: String, text: &str) -> Outcome<Named> {
+    let scenario = Scenario::parse(text).map_err(|error| {
+        Failure::usage(format!("{argument}: {error}"))
+            .advise("kv sim scenarios NAME prints one to copy; docs/scenarios.md has all settings.")
+    })?;
+    Ok(Named { name: name.to_owned(), argument, scenario })
+}
+
+fn unknown(name: &str) -> Failure {
+    let names = BUILT_IN.map(|(name, _)| name).join(", ");
+    Failure::usage(format!("no file or scenario is called {}", quoted(name)))
+        .advise(format!("These come with kv: {names}."))
+}
+
+/// The scenarios that a word names: one that comes with `kv`, all of those, or a file.
+///
+/// # Errors
+/// There is none, or the file is no scenario.
+pub(crate) fn find(word: &str) -> Outcome<Vec<Named>> {
+    let built_in = BUILT_IN.iter().filter(|(name, _)| word == *name || word == "all");
+    let found = built_in.map(|(name, text)| parsed(name, (*name).to_owned(), text));
+    let (found, path) = (found.collect::<Outcome<Vec<Named>>>()?, Path::new(word));
+    match (found.is_empty(), path.exists() || is_standard(path)) {
+        (false, _) => Ok(found),
+        (true, false) => Err(unknown(word)),
+        (true, true) => {
+            let name = path.file_stem().unwrap_or_default().to_string_lossy();
+            Ok(vec![parsed(&name, quoted(word), &read_text_up_to(path, SCENARIO_BYTES)?)?])
+        }
+    }
+}
+
+/// Lists the scenarios, or prints one.
+pub(super) fn list(name: Option<&str>, output: Output) -> Outcome<ExitCode> {
+    let all = find("all")?.into_iter().zip(BUILT_IN);
+    let shown: Vec<_> = all.filter(|(one, _)| name.is_none_or(|name| name == one.name)).collect();
+    if let (Some(name), []) = (name, &shown[..]) {
+        return Err(unknown(name));
+    }
+    if output.is_json() {
+        let one = |(one, (name, text)): &(Named, (&str, &str))| json!({ "name": name, "about": one.scenario.about, "text": text });
+        output.json(&json!({ "scenarios": shown.iter().map(one).collect::<Vec<_>>() }))?;
+    } else if name.is_some() {
+        output.raw(shown[0].1.1.as_bytes())?;
+    } else {
+        let mut table = Table::new(&[("scenario", Align::Left), ("about", Align::Left)]);
+        for (one, _) in shown {
+            table.row(vec![output.style().name(&one.name), one.scenario.about]);
+        }
+        output.table(&table)?;
+    }
+    Ok(ExitCode::Success)
+}
+
+/// Plays the scenarios that `word` names.
+pub(super) fn run(word: &str, options: &RunArguments, output: Output) -> Outcome<ExitCode> {
+    let (all, html) = (find(word)?, options.html.as_deref());
+    check_writable(html)?;
+    let first = options.seed.unwrap_or(FIRST_SEED);
+    let seeds: Vec<u64> =
+        (0..options.seeds.unwrap_or(1)).map(|at| first.wrapping_add(at)).collect();
+    let mut answers = Vec::new();
+    for named in &all {
+        let answer = answer(named, &seeds, options.bug.name().as_deref(), output)?;
+        if all.len() == 1 || output.is_verbose() {
+            answer.say(output)?;
+        }
+        answers.push(answer);
+    }
+    conclude((&answers, &[]), html, output)
+}
+
+/// The answer about the worst of these seeds.
+pub(super) fn answer(
+    named: &Named,
+    seeds: &[u64],
+    bug: Option<&str>,
+    output: Output,
+) -> Outcome<Answer> {
+    let (scenario, step) = (&named.scenario, (output, named.name.as_str()));
+    let play = |seed: &u64| Run::simulated(scenario, *seed, bug).map_err(refused);
+    let variations = match seeds {
+        [_] => Vec::new(),
+        _ => on_all_cores(seeds, step, |seed| play(seed).map(|run| run.variation(scenario))),
+    };
+    let variations: Vec<Variation> = variations.into_iter().collect::<Outcome<_>>()?;
+    let worst = variations.iter().rev().max_by_key(|variation| variation.badness());
+    let run = on_all_cores(&[worst.map_or(seeds[0], |worst| worst.seed)], step, play).remove(0)?;
+    let answer = Answer::of(named, Stage::Simulator, &run).planted(bug);
+    Ok(if variations.is_empty() { answer } else { answer.among(variations) })
+}

@@ -1,0 +1,11 @@
+//! Collects and interprets the state of a running cluster: its health, its metrics, and the progress of rebalancing.
+
+pub(crate) mod cost;
+pub(crate) mod health;
+pub(crate) mod large_values;
+pub(crate) mod metrics;
+pub(crate) mod progress;
+pub(crate) mod refusal;
+#[cfg(test)]
+pub(crate) mod sample;
+pub(crate) mod survey;

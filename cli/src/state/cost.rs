@@ -1,0 +1,272 @@
+//! What a change costs: what each node holds before and after it, the bytes that move, the time, and the fewest copies on the way.
+//!
+//! Nodes tell their totals, not each partition's. Keys are hashed, so all partitions are taken to hold the same. That is close for many
+//! small values. It is rough for a few large ones, and where buckets with different numbers of copies differ much in size.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvorum_node::bulk::Policy;
+use kvorum_ring::limits::DEFAULT_REPLICAS;
+use kvorum_ring::{ClassId, Layout, NodeId, PartitionId};
+use serde::Serialize;
+
+use crate::state::survey::{Load, Survey};
+
+/// Records that a node takes or hands over in a second, as a refill does beside clients that use 40 % of the cluster.
+pub(crate) const RECORDS_PER_S: u64 = 2_500;
+
+/// Bytes of large records and of fragments that a node takes or hands over in a second, as when it mends large values.
+pub(crate) const BYTES_PER_S: u64 = 40 << 20;
+
+/// What a change takes without any data: three epochs are agreed on.
+const AGREEING: Duration = Duration::from_secs(5);
+
+/// The cost of a change.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Cost {
+    /// The members of both layouts, by name.
+    pub(crate) nodes: Vec<NodeCost>,
+    pub(crate) moved_records: u64,
+    /// Of records and of fragments.
+    pub(crate) moved_bytes: u64,
+    pub(crate) time: Duration,
+    /// For each replication class.
+    pub(crate) copies: Vec<Copies>,
+}
+
+/// A figure before and after the change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) struct Both {
+    pub(crate) before: u64,
+    pub(crate) after: u64,
+}
+
+/// What a change means for one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NodeCost {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) is_lost: bool,
+    /// Those that it owns for buckets with three copies.
+    pub(crate) partitions: Both,
+    pub(crate) record_bytes: Both,
+    pub(crate) fragment_bytes: Both,
+    /// What it is sent, records and fragments.
+    pub(crate) incoming_bytes: u64,
+    pub(crate) free_bytes: Option<u64>,
+}
+
+/// The copies of the partitions of one class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) struct Copies {
+    /// What the class asks for.
+    pub(crate) n: u8,
+    /// The fewest that a partition has at any time. Old copies go only when the new ones are there.
+    pub(crate) lowest: usize,
+    /// What each has at the end.
+    pub(crate) after: usize,
+}
+
+/// A node's share of some kind of data, in partitions: what it has, what it is given, and what it gives up.
+#[derive(Debug, Clone, Copy, Default)]
+struct Share {
+    held: f64,
+    gained: f64,
+    dropped: f64,
+}
+
+/// The shares of all nodes.
+#[derive(Debug, Default)]
+struct Shares(BTreeMap<NodeId, Share>);
+
+/// The nodes that hold a partition's data, each with its part of it.
+type Row = BTreeMap<NodeId, f64>;
+
+impl Shares {
+    /// Each owner holds all records of a partition.
+    fn of_records(before: &Layout, after: &Layout) -> Shares {
+        let mut shares = Shares::default();
+        for class in before.classes() {
+            shares.add(before, after, |layout, partition| {
+                let row = layout.preference(class.id(), partition);
+                row.iter().flat_map(|row| row.owners()).map(|node| (node, 1.0)).collect()
+            });
+        }
+        shares
+    }
+
+    /// Owners and fallbacks share the fragments of a partition evenly, or zone by zone. One or two nodes hold four of six each, enough to read
+    /// them alone.
+    fn of_fragments(before: &Layout, after: &Layout) -> Shares {
+        let mut shares = Shares::default();
+        let [old, new] = [before, after].map(|it| Policy::new(it, |_| false, DEFAULT_REPLICAS));
+        shares.add(before, after, |layout, partition| {
+            let row = layout.preference(ClassId(0), partition);
+            let mut nodes: Vec<NodeId> = row.iter().flat_map(|row| row.nodes()).collect();
+            let policy = if std::ptr::eq(layout, before) { &old } else { &new };
+            if policy.full.zone {
+                nodes = policy.holders(6, &nodes);
+            }
+            let part = if nodes.len() <= 2 { 4.0 / 6.0 } else { 1.0 / nodes.len() as f64 };
+            let mut row = Row::new();
+            nodes.iter().for_each(|node| *row.entry(*node).or_default() += part);
+            row
+        });
+        shares
+    }
+
+    fn add(&mut self, before: &Layout, after: &Layout, row: impl Fn(&Layout, PartitionId) -> Row) {
+        for partition in before.partitions().partitions() {
+            let (old, new) = (row(before, partition), row(after, partition));
+            let part = |row: &Row, node| row.get(node).copied().unwrap_or(0.0);
+            for (node, held) in &old {
+                let share = self.0.entry(*node).or_default();
+                share.held += held;
+                share.dropped += (held - part(&new, node)).max(0.0);
+            }
+            for (node, held) in &new {
+                self.0.entry(*node).or_default().gained += (held - part(&old, node)).max(0.0);
+            }
+        }
+    }
+
+    /// What each node holds, gains and drops of a figure, by the mean of the nodes that have all their data.
+    fn flows(&self, survey: &Survey, figure: fn(&Load) -> u64) -> BTreeMap<NodeId, Flow> {
+        let whole =
+            self.0.iter().filter(|(_, share)| share.held > 0.0).filter_map(|(node, share)| {
+                let load = survey.loads.get(node).filter(|load| !load.is_refilling)?;
+                Some((figure(load) as f64, share.held))
+            });
+        let (sum, held) = whole.fold((0.0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
+        let mean = if held > 0.0 { sum / held } else { 0.0 };
+        let flow = |(node, share): (&NodeId, &Share)| {
+            let held = survey.loads.get(node).map_or(0, figure);
+            let part = if share.held > 0.0 { share.dropped / share.held } else { 0.0 };
+            let (gained, dropped) = ((share.gained * mean).round(), (held as f64 * part).round());
+            (*node, Flow { held, gained: gained as u64, dropped: dropped as u64 })
+        };
+        self.0.iter().map(flow).collect()
+    }
+}
+
+/// A [`Share`] in records or bytes.
+#[derive(Debug, Clone, Copy, Default)]
+struct Flow {
+    held: u64,
+    gained: u64,
+    dropped: u64,
+}
+
+impl Flow {
+    fn both(self) -> Both {
+        Both { before: self.held, after: (self.held + self.gained).saturating_sub(self.dropped) }
+    }
+}
+
+impl Cost {
+    /// The cost of going from the layout in force to `target`.
+    pub(crate) fn of(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) -> Cost {
+        let layout = &survey.cluster.layout;
+        let shares = Shares::of_records(layout, target);
+        let records = shares.flows(survey, |load| load.records);
+        let bytes = shares.flows(survey, |load| load.record_bytes);
+        let fragments =
+            Shares::of_fragments(layout, target).flows(survey, |load| load.fragment_bytes);
+        let mut ids: Vec<NodeId> =
+            layout.members().iter().chain(target.members()).map(|member| member.id).collect();
+        ids.sort();
+        ids.dedup();
+        let node = |id: NodeId| {
+            let of = |flows: &BTreeMap<NodeId, Flow>| flows.get(&id).copied().unwrap_or_default();
+            NodeCost {
+                id,
+                name: survey.cluster.name_of(id),
+                is_lost: is_lost(id),
+                partitions: Both { before: owned(layout, id), after: owned(target, id) },
+                record_bytes: of(&bytes).both(),
+                fragment_bytes: of(&fragments).both(),
+                incoming_bytes: of(&bytes).gained + of(&fragments).gained,
+                free_bytes: survey.loads.get(&id).and_then(|load| load.free_bytes),
+            }
+        };
+        let mut nodes: Vec<NodeCost> = ids.into_iter().map(node).collect();
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        // Nodes work side by side, and the three steps follow each other: copying, handing over, fragments.
+        let seconds = |flows: &BTreeMap<NodeId, Flow>, figure: fn(&Flow) -> u64, per_s: u64| {
+            flows.values().map(figure).max().unwrap_or(0) / per_s
+        };
+        let step = |figure| {
+            seconds(&records, figure, RECORDS_PER_S).max(seconds(&bytes, figure, BYTES_PER_S))
+        };
+        let last = seconds(&fragments, |flow| flow.gained.max(flow.dropped), BYTES_PER_S);
+        let time = Duration::from_secs(step(|flow| flow.gained) + step(|flow| flow.dropped) + last);
+        Cost {
+            moved_records: records.values().map(|flow| flow.gained).sum(),
+            moved_bytes: nodes.iter().map(|node| node.incoming_bytes).sum(),
+            time: AGREEING + time,
+            copies: copies(survey, target, is_lost),
+            nodes,
+        }
+    }
+}
+
+/// The partitions that a node owns for buckets with three copies.
+pub(crate) fn owned(layout: &Layout, node: NodeId) -> u64 {
+    layout.owned_by(node, ClassId(0)).count() as u64
+}
+
+fn copies(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) -> Vec<Copies> {
+    let layout = &survey.cluster.layout;
+    let is_whole = |node: &NodeId| {
+        !is_lost(*node) && !survey.loads.get(node).is_some_and(|load| load.is_refilling)
+    };
+    let of_class = |class: kvorum_ring::ReplicationClass| {
+        let partitions = layout.partitions().partitions();
+        let rows = partitions.filter_map(|partition| layout.preference(class.id(), partition));
+        let now = rows.map(|row| row.owners().filter(is_whole).count()).min().unwrap_or(0);
+        let after = usize::from(class.n()).min(target.members().len());
+        Copies { n: class.n(), lowest: now.min(after), after }
+    };
+    layout.classes().map(of_class).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_ring::NodeId;
+
+    use super::{Both, Copies, Cost};
+    use crate::state::sample::{GIB, layout_of, survey};
+
+    fn gib(before: u64, after: u64) -> Both {
+        Both { before: before * GIB, after: after * GIB }
+    }
+
+    #[test]
+    fn a_fourth_node_takes_a_quarter_of_the_records_and_of_the_fragments() {
+        let mut survey = survey(3, 1);
+        (1..=3).for_each(|node| {
+            survey.loads.get_mut(&NodeId(node)).expect("a load").fragment_bytes = 8 * GIB
+        });
+        let cost = Cost::of(&survey, &layout_of(&survey, &[1, 2, 3, 4]), |_| false);
+        let (old, new) = (&cost.nodes[0], &cost.nodes[3]);
+        assert_eq!(
+            (old.partitions, old.record_bytes),
+            (Both { before: 64, after: 48 }, gib(40, 30))
+        );
+        assert_eq!((old.fragment_bytes, old.incoming_bytes), (gib(8, 6), 0));
+        assert_eq!((new.record_bytes, new.fragment_bytes), (gib(0, 30), gib(0, 6)));
+        assert_eq!((cost.moved_bytes, cost.moved_records), (36 * GIB, 750_000));
+        assert_eq!(cost.copies, [Copies { n: 3, lowest: 3, after: 3 }]);
+        assert_eq!(cost.time.as_secs(), 5 + 768 + 256 + 153);
+    }
+
+    #[test]
+    fn the_heir_of_a_lost_node_gets_what_that_held_and_until_then_a_copy_is_missing() {
+        let mut survey = survey(3, 1);
+        survey.loads.remove(&NodeId(2));
+        let cost = Cost::of(&survey, &layout_of(&survey, &[1, 3, 4]), |node| node == NodeId(2));
+        assert_eq!((cost.nodes[1].is_lost, cost.nodes[3].record_bytes), (true, gib(0, 40)));
+        assert_eq!(cost.copies, [Copies { n: 3, lowest: 2, after: 3 }]);
+    }
+}

@@ -1,0 +1,891 @@
+//! The health of a cluster: the figures of every node, and the quorum of every partition.
+//!
+//! A partition has its quorum when one of its owners reaches enough of the others, whether or not this client reaches them. A node that answers
+//! its peers but not this client is up, and is named. While a change copies, a partition needs its quorum in both layouts.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvorum_client::admin::Cluster;
+use kvorum_client::{Client, ConnectError, ErrorKind, OperationError, Topology};
+use kvorum_protocol::OperationId;
+use kvorum_protocol::message::{
+    DiskFault, DiskRoom, LargeValueStatus, NodeStatus, PeerStatus, StatusDone,
+};
+use kvorum_ring::{Layout, NodeId};
+use serde::Serialize;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::state::large_values::Totals;
+use crate::state::progress::Progress;
+use crate::state::survey::{is_gone, members_if_told};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::output::units;
+
+/// The most partitions below quorum that are named.
+const NAMED_PARTITIONS: usize = 16;
+
+/// Hints for a node that is up are delivered at once. Only older ones show that the node lacks something.
+const HANDED_OVER_MS: u64 = 10_000;
+
+/// From this share of its limit on, the memory of an index is low.
+const MEMORY_LOW_PERCENT: u128 = 90;
+
+/// How long a node that has just given the topology may take to say who its peers are.
+const LOST_WITHIN: Duration = Duration::from_secs(1);
+
+/// The answers of all nodes, and what follows from them.
+#[derive(Debug)]
+pub(crate) struct Health {
+    /// By node, in the order of their names.
+    pub(crate) nodes: Vec<NodeHealth>,
+    /// The partitions.
+    pub(crate) partitions: Partitions,
+    /// The roles of the members, and the change under way; `None` when they are not told, as to holders of tokens.
+    pub(crate) progress: Option<Progress>,
+}
+
+/// One node.
+#[derive(Debug)]
+pub(crate) struct NodeHealth {
+    /// The node.
+    pub(crate) id: NodeId,
+    /// Its name.
+    pub(crate) name: String,
+    /// Its own figures, or why there are none.
+    pub(crate) status: Result<StatusDone, OperationError>,
+    /// The names of the nodes that believe it down.
+    pub(crate) doubted_by: Vec<String>,
+    /// Its troubles.
+    pub(crate) troubles: Vec<Trouble>,
+}
+
+/// The number of partitions by the state of their owners.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Partitions {
+    /// A coordinator reaches all owners, and all take writes.
+    pub(crate) healthy: u32,
+    /// A coordinator reaches a majority of the owners that take writes, and not all.
+    pub(crate) degraded: u32,
+    /// No owner reaches a majority.
+    pub(crate) below_quorum: u32,
+    /// The first partitions below quorum, by number.
+    pub(crate) first_below_quorum: Vec<u32>,
+}
+
+/// The answers by node.
+type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
+
+impl Partitions {
+    /// Judges every partition by which of its owners reach each other, in the class in which it is worst off.
+    fn judge(layout: &Layout, target: Option<&Layout>, sights: &Sights) -> Partitions {
+        let mut judged = Partitions::default();
+        for partition in layout.partitions().partitions() {
+            let layouts = [layout].into_iter().chain(target);
+            let rows = layouts.flat_map(|layout| {
+                layout.classes().filter_map(move |class| layout.preference(class.id(), partition))
+            });
+            let counts = rows.map(|row| {
+                let owners: Vec<NodeId> = row.owners().collect();
+                (sights.most_reached(&owners), owners.len())
+            });
+            let counts: Vec<(usize, usize)> = counts.collect();
+            if counts.iter().all(|(reached, owners)| reached == owners) {
+                judged.healthy += 1;
+            } else if counts.iter().all(|(reached, owners)| *reached > owners / 2) {
+                judged.degraded += 1;
+            } else {
+                judged.below_quorum += 1;
+                if judged.first_below_quorum.len() < NAMED_PARTITIONS {
+                    judged.first_below_quorum.push(partition.0);
+                }
+            }
+        }
+        judged
+    }
+
+    /// The exit code by the partitions alone.
+    pub(crate) fn code(&self) -> ExitCode {
+        match self {
+            Partitions { below_quorum: 1.., .. } => ExitCode::BelowQuorum,
+            Partitions { degraded: 1.., .. } => ExitCode::Degraded,
+            _ => ExitCode::Success,
+        }
+    }
+}
+
+/// Which nodes reach each other, by those that answered.
+#[derive(Debug, Default)]
+struct Sights {
+    /// Nodes that take writes: they answer this client or a peer, and their disk is not full.
+    taking: BTreeSet<NodeId>,
+    /// Pairs, the lower id first, of which one does not reach the other.
+    apart: BTreeSet<(NodeId, NodeId)>,
+}
+
+impl Sights {
+    fn of(answers: &Answers) -> Sights {
+        let mut sights = Sights::default();
+        let mut full = BTreeSet::new();
+        for (node, status) in answers {
+            let Ok(status) = status else { continue };
+            sights.taking.insert(*node);
+            if status.node.disk == DiskRoom::Full {
+                full.insert(*node);
+            }
+            for peer in others(*node, status) {
+                if peer.up {
+                    sights.taking.insert(peer.node);
+                } else {
+                    sights.apart.insert(pair(*node, peer.node));
+                }
+            }
+        }
+        sights.taking.retain(|node| !full.contains(node));
+        sights
+    }
+
+    /// The most owners of a partition that one of them reaches, itself included.
+    fn most_reached(&self, owners: &[NodeId]) -> usize {
+        let taking: Vec<NodeId> =
+            owners.iter().copied().filter(|owner| self.taking.contains(owner)).collect();
+        let reached = |coordinator: &NodeId| {
+            taking.iter().filter(|owner| !self.apart.contains(&pair(*coordinator, **owner))).count()
+        };
+        taking.iter().map(reached).max().unwrap_or(0)
+    }
+}
+
+fn pair(one: NodeId, other: NodeId) -> (NodeId, NodeId) {
+    (one.min(other), one.max(other))
+}
+
+/// How a node sees all others.
+fn others(node: NodeId, status: &StatusDone) -> impl Iterator<Item = &PeerStatus> {
+    status.peers.iter().filter(move |peer| peer.node != node)
+}
+
+impl Health {
+    /// Asks every member at once.
+    pub(crate) async fn ask(client: &Client) -> Health {
+        let topology = client.topology();
+        let lost = lost(client, &topology).await;
+        let mut asking = JoinSet::new();
+        for node in topology.nodes.iter().filter(|node| !lost.contains(&node.id)) {
+            let (client, id) = (client.clone(), node.id);
+            asking.spawn(async move { (id, client.status_of(id).await) });
+        }
+        let cluster = members_if_told(client).await;
+        let mut answers = Answers::new();
+        while let Some(answer) = asking.join_next().await {
+            // A task that panicked is a node without an answer. The panic was printed.
+            if let Ok((id, status)) = answer {
+                answers.insert(id, status);
+            }
+        }
+        Health::judge(&topology, cluster, &lost, answers)
+    }
+
+    /// Judges the answers.
+    fn judge(
+        topology: &Topology,
+        cluster: Option<Cluster>,
+        lost: &[NodeId],
+        mut answers: Answers,
+    ) -> Health {
+        let is_gone = |node: &NodeId| {
+            let member = cluster.as_ref().and_then(|cluster| cluster.member(*node));
+            lost.contains(node) || member.is_some_and(is_gone)
+        };
+        let unasked = OperationError {
+            operation: OperationId(0),
+            attempts: 0,
+            retried: false,
+            kind: ErrorKind::NoAnswer,
+        };
+        answers.extend(lost.iter().map(|node| (*node, Err(unasked.clone()))));
+        let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
+        answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
+        let mut sights = Sights::of(&answers);
+        sights.taking.retain(|node| !is_gone(node));
+        let partitions =
+            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &sights);
+        let names = |nodes: Vec<NodeId>| {
+            let mut names: Vec<String> = nodes.iter().map(|node| topology.name_of(*node)).collect();
+            names.sort();
+            names
+        };
+        let behind = behind(&answers);
+        let has_fragments =
+            answers.values().flatten().filter_map(|it| it.large).any(|it| it.fragments > 0);
+        let told = answers.keys().map(|node| {
+            if is_gone(node) {
+                return (*node, (Vec::new(), vec![Trouble::Lost]));
+            }
+            let (reached_by, doubted_by) = seen_by(*node, &answers);
+            let (reached_by, doubted_by) = (names(reached_by), names(doubted_by));
+            let behind = names(behind.get(node).cloned().unwrap_or_default());
+            let held = held_for(*node, &answers);
+            let mut troubles =
+                Trouble::of(&answers[node], (&reached_by, &doubted_by), (&behind, held));
+            let large = answers[node].as_ref().ok().and_then(|status| status.large);
+            troubles.extend(
+                large.into_iter().flat_map(|it| Trouble::of_large_values(it, has_fragments)),
+            );
+            (*node, (doubted_by, troubles))
+        });
+        let mut told: BTreeMap<NodeId, (Vec<String>, Vec<Trouble>)> = told.collect();
+        let mut nodes: Vec<NodeHealth> = answers
+            .into_iter()
+            .map(|(id, status)| {
+                let (doubted_by, troubles) = told.remove(&id).unwrap_or_default();
+                NodeHealth { id, name: topology.name_of(id), status, doubted_by, troubles }
+            })
+            .collect();
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        let progress = cluster.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
+        Health { nodes, partitions, progress }
+    }
+
+    /// The large values of the nodes that answer.
+    pub(crate) fn large_values(&self) -> Totals {
+        let nodes = self.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.large);
+        Totals::of(&nodes.collect::<Vec<_>>())
+    }
+
+    /// The exit code of `kv status`. A node in trouble degrades the cluster even if every partition has all its owners.
+    pub(crate) fn code(&self) -> ExitCode {
+        let mut troubles = self.nodes.iter().flat_map(|node| &node.troubles);
+        match self.partitions.code() {
+            ExitCode::Success if troubles.any(Trouble::degrades) => ExitCode::Degraded,
+            code => code,
+        }
+    }
+}
+
+/// Nodes that were declared lost. The topology lists them as down while the layout names them, but they are nobody's peers any more.
+pub(crate) async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
+    let down = topology.nodes.iter().filter(|node| !node.up).map(|node| node.id);
+    let mut down: Vec<NodeId> = down.collect();
+    if down.is_empty() {
+        return down;
+    }
+    // Who does not answer at once is asked again with all others.
+    let Ok(Ok(status)) = timeout(LOST_WITHIN, client.status_of(topology.told_by)).await else {
+        return Vec::new();
+    };
+    down.retain(|node| status.peers.iter().all(|peer| peer.node != *node));
+    down
+}
+
+/// The nodes that reach a node, and those that do not.
+fn seen_by(node: NodeId, answers: &Answers) -> (Vec<NodeId>, Vec<NodeId>) {
+    let said = answers.iter().filter_map(|(observer, status)| {
+        let peer = others(*observer, status.as_ref().ok()?).find(|peer| peer.node == node)?;
+        Some((*observer, peer.up))
+    });
+    let (reached, doubted): (Vec<_>, Vec<_>) = said.partition(|(_, up)| *up);
+    let ids = |said: Vec<(NodeId, bool)>| said.into_iter().map(|(observer, _)| observer).collect();
+    (ids(reached), ids(doubted))
+}
+
+/// Records that a node lacks because another one could not deliver its hints: the most that one of them holds.
+fn held_for(node: NodeId, answers: &Answers) -> u64 {
+    let told = answers.iter().filter_map(|(observer, status)| {
+        others(*observer, status.as_ref().ok()?).find(|peer| peer.node == node)
+    });
+    let late = told.filter(|peer| peer.up && peer.hinted_ms >= HANDED_OVER_MS);
+    late.map(|peer| peer.hinted_keys).max().unwrap_or(0)
+}
+
+/// The nodes that may lack what was written while they were down, and with which others they have yet to exchange.
+///
+/// Of two that have not compared, the one whose peer alone held something is behind. Where both did, it is the one that has to
+/// compare with more others, because it was away from them all; else the one that started last.
+fn behind(answers: &Answers) -> BTreeMap<NodeId, Vec<NodeId>> {
+    let open = open_pairs(answers);
+    let weight = |node: NodeId| {
+        let pairs = open.iter().filter(|pair| [pair.one, pair.other].contains(&node)).count();
+        let status = answers.get(&node).and_then(|status| status.as_ref().ok());
+        (pairs, Reverse(status.map_or(0, |status| status.node.uptime_ms)))
+    };
+    let mut behind: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+    for pair in &open {
+        let is_first = match (pair.one_may_lack, pair.other_may_lack) {
+            (true, true) => weight(pair.one) > weight(pair.other),
+            (one_may_lack, _) => one_may_lack,
+        };
+        let (late, with) = if is_first { (pair.one, pair.other) } else { (pair.other, pair.one) };
+        behind.entry(late).or_default().push(with);
+    }
+    behind
+}
+
+/// Two nodes that were disconnected, and have not completed an exchange since.
+struct OpenPair {
+    one: NodeId,
+    other: NodeId,
+    one_may_lack: bool,
+    other_may_lack: bool,
+}
+
+fn open_pairs(answers: &Answers) -> Vec<OpenPair> {
+    let told = |node: NodeId| answers.get(&node).and_then(|status| status.as_ref().ok());
+    let holds_more = |one: NodeId, other: NodeId| {
+        told(one).is_some_and(|status| {
+            others(one, status).any(|peer| peer.node == other && peer.may_lack)
+        })
+    };
+    let mut open = Vec::new();
+    for one in answers.keys().copied() {
+        let peers = told(one).into_iter().flat_map(|status| others(one, status));
+        for peer in peers.filter(|peer| peer.up && peer.uncompared) {
+            let (one_may_lack, other_may_lack) = (holds_more(peer.node, one), peer.may_lack);
+            if one_may_lack || other_may_lack {
+                open.push(OpenPair { one, other: peer.node, one_may_lack, other_may_lack });
+            }
+        }
+    }
+    open
+}
+
+/// A trouble of a node, as `kv status` names it. All of them but a wrong clock degrade the cluster. Names of nodes are sorted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Trouble {
+    /// It answers neither this client nor any node.
+    Down {
+        /// The nodes that say so.
+        seen_by: Vec<String>,
+    },
+    /// It was named lost, and its partitions have no other owner in its place yet.
+    Lost,
+    /// It answers other nodes, but not this client.
+    NoAnswer {
+        /// Those.
+        reached_by: Vec<String>,
+    },
+    /// It answers this client, but not these nodes.
+    CutOff {
+        /// Those.
+        from: Vec<String>,
+    },
+    /// Its log is damaged, and it gets everything again from the other owners.
+    Refilling,
+    /// It may lack what was written while it was down.
+    CatchingUp {
+        /// The nodes with which it has yet to complete an exchange.
+        with: Vec<String>,
+    },
+    /// Others cannot deliver their hints for it.
+    NotHandedOver {
+        /// How many.
+        keys: u64,
+    },
+    /// It has started, and may lack fragments of large values.
+    MayLackFragments,
+    /// It has yet to check the redundancy of large values.
+    CheckingValues {
+        /// How many.
+        values: u64,
+    },
+    /// It knows of large values that are below full redundancy.
+    ValuesAtRisk {
+        /// How many.
+        values: u64,
+    },
+    /// It knows of large values that are lost.
+    ValuesLost {
+        /// How many.
+        values: u64,
+    },
+    /// Its disk has no room for writes.
+    DiskFull {
+        /// What is left.
+        free_bytes: u64,
+    },
+    /// Its disk will soon have none.
+    DiskLow {
+        /// What is left.
+        free_bytes: u64,
+    },
+    /// Its disk does not accept fragments of large values.
+    DiskFault(DiskFault),
+    /// Others refuse its certificate, for this reason.
+    CertificateRefused(String),
+    /// It cannot use its certificate files, for this reason.
+    CertificateFiles(String),
+    /// Its index has no memory for new keys.
+    MemoryFull,
+    /// Its index will soon have none.
+    MemoryLow {
+        /// What is left.
+        free_bytes: u64,
+    },
+    /// Its clock is ahead of the one that most nodes share.
+    ClockAhead {
+        /// By so much.
+        ms: u64,
+    },
+    /// Its clock is behind the one that most nodes share.
+    ClockBehind {
+        /// By so much.
+        ms: u64,
+    },
+}
+
+impl Trouble {
+    /// All troubles of a node. `reached_by` and `doubted_by` say who sees it up and who down; it has yet to compare what it holds
+    /// `with` others, and one of them holds so many `keys` for it.
+    pub(crate) fn of(
+        status: &Result<StatusDone, OperationError>,
+        (reached_by, doubted_by): (&[String], &[String]),
+        (with, keys): (&[String], u64),
+    ) -> Vec<Trouble> {
+        let Ok(status) = status else {
+            let silence = match reached_by {
+                [] => Trouble::Down { seen_by: doubted_by.to_vec() },
+                _ => Trouble::NoAnswer { reached_by: reached_by.to_vec() },
+            };
+            let certificate = status.as_ref().err().and_then(Trouble::of_handshake);
+            return [silence].into_iter().chain(certificate).collect();
+        };
+        let figures = &status.node;
+        let free_bytes = figures.disk_free_bytes;
+        let disk = match figures.disk {
+            DiskRoom::Full => Some(Trouble::DiskFull { free_bytes }),
+            DiskRoom::Low => Some(Trouble::DiskLow { free_bytes }),
+            DiskRoom::Enough | DiskRoom::Unknown(_) => None,
+        };
+        // A full disk is named once.
+        let is_news =
+            |fault: &DiskFault| (*fault, figures.disk) != (DiskFault::NoSpace, DiskRoom::Full);
+        let fault = figures.disk_fault.filter(is_news).map(Trouble::DiskFault);
+        let clock = match (figures.clock_ahead_ms, figures.clock_behind_ms) {
+            (0, 0) => None,
+            (0, ms) => Some(Trouble::ClockBehind { ms }),
+            (ms, _) => Some(Trouble::ClockAhead { ms }),
+        };
+        let cut_off =
+            (!doubted_by.is_empty()).then(|| Trouble::CutOff { from: doubted_by.to_vec() });
+        let certificates = *figures.certificate_errors.clone().unwrap_or_default();
+        let refilling = figures.refilling.then_some(Trouble::Refilling);
+        let catching_up = (!with.is_empty()).then(|| Trouble::CatchingUp { with: with.to_vec() });
+        let not_handed_over = (keys > 0).then_some(Trouble::NotHandedOver { keys });
+        [
+            cut_off,
+            refilling,
+            catching_up,
+            not_handed_over,
+            disk,
+            fault,
+            certificates.in_use.map(Trouble::CertificateRefused),
+            certificates.files.map(Trouble::CertificateFiles),
+            Trouble::of_memory(figures),
+            clock,
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
+    }
+
+    /// That this client has refused the node's certificate.
+    fn of_handshake(error: &OperationError) -> Option<Trouble> {
+        let ErrorKind::NoNode(causes) = &error.kind else { return None };
+        causes.iter().find_map(|(_, cause)| match cause {
+            ConnectError::NodeCertificate { fault, .. } => {
+                Some(Trouble::CertificateRefused(format!("{fault}: {}", fault.remedy())))
+            }
+            _ => None,
+        })
+    }
+
+    /// A node that has started lacks nothing if no node `has_fragments`.
+    fn of_large_values(large: LargeValueStatus, has_fragments: bool) -> Vec<Trouble> {
+        let some = |values: u64| Some(values).filter(|values| *values > 0);
+        let troubles = [
+            (large.is_starting && has_fragments).then_some(Trouble::MayLackFragments),
+            some(large.unchecked).map(|values| Trouble::CheckingValues { values }),
+            some(large.at_risk.known).map(|values| Trouble::ValuesAtRisk { values }),
+            some(large.lost.known).map(|values| Trouble::ValuesLost { values }),
+        ];
+        troubles.into_iter().flatten().collect()
+    }
+
+    fn of_memory(figures: &NodeStatus) -> Option<Trouble> {
+        let (bytes, limit) = (figures.index_bytes, figures.index_limit_bytes);
+        let is_low = u128::from(bytes) * 100 >= u128::from(limit) * MEMORY_LOW_PERCENT;
+        match limit.saturating_sub(bytes) {
+            0 => (limit > 0).then_some(Trouble::MemoryFull),
+            free_bytes => is_low.then_some(Trouble::MemoryLow { free_bytes }),
+        }
+    }
+
+    /// Whether it degrades the cluster.
+    pub(crate) fn degrades(&self) -> bool {
+        !matches!(self, Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. })
+    }
+
+    /// Its stable name in `--json`.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Trouble::Down { .. } => "down",
+            Trouble::Lost => "lost",
+            Trouble::NoAnswer { .. } => "no_answer",
+            Trouble::CutOff { .. } => "cut_off",
+            Trouble::Refilling => "refilling",
+            Trouble::CatchingUp { .. } => "catching_up",
+            Trouble::NotHandedOver { .. } => "not_handed_over",
+            Trouble::MayLackFragments => "may_lack_fragments",
+            Trouble::CheckingValues { .. } => "checking_values",
+            Trouble::ValuesAtRisk { .. } => "values_at_risk",
+            Trouble::ValuesLost { .. } => "values_lost",
+            Trouble::DiskFull { .. } => "disk_full",
+            Trouble::DiskLow { .. } => "disk_low",
+            Trouble::DiskFault(DiskFault::NoInodes) => "no_inodes",
+            Trouble::DiskFault(DiskFault::NoSpace) => "no_fragment_space",
+            Trouble::DiskFault(_) => "disk_failing",
+            Trouble::CertificateRefused(_) => "certificate_refused",
+            Trouble::CertificateFiles(_) => "certificate_files",
+            Trouble::MemoryFull => "memory_full",
+            Trouble::MemoryLow { .. } => "memory_low",
+            Trouble::ClockAhead { .. } => "clock_ahead",
+            Trouble::ClockBehind { .. } => "clock_behind",
+        }
+    }
+
+    /// Its title before the names of the nodes that have it.
+    pub(crate) fn title(&self) -> &'static str {
+        match self {
+            Trouble::Down { .. } => "down",
+            Trouble::Lost => "lost",
+            Trouble::NoAnswer { .. } => "no answer to us",
+            Trouble::CutOff { .. } => "cut off from others",
+            Trouble::Refilling => "refilling",
+            Trouble::CatchingUp { .. } => "catching up",
+            Trouble::NotHandedOver { .. } => "lacking what others hold for it",
+            Trouble::MayLackFragments => "may lack fragments",
+            Trouble::CheckingValues { .. } => "checking large values",
+            Trouble::ValuesAtRisk { .. } => "large values at risk, seen by",
+            Trouble::ValuesLost { .. } => "large values lost, seen by",
+            Trouble::DiskFull { .. } => "disk full",
+            Trouble::DiskLow { .. } => "disk nearly full",
+            Trouble::DiskFault(DiskFault::NoInodes) => "out of inodes",
+            Trouble::DiskFault(DiskFault::NoSpace) => "disk too full for large values",
+            Trouble::DiskFault(_) => "disk writes fail",
+            Trouble::CertificateRefused(_) => "certificate refused",
+            Trouble::CertificateFiles(_) => "certificate files unusable",
+            Trouble::MemoryFull => "memory full",
+            Trouble::MemoryLow { .. } => "memory nearly full",
+            Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } => "clock off",
+        }
+    }
+
+    /// Its text in the node's row.
+    pub(crate) fn remark(&self) -> String {
+        let large = |values: &u64| units::plural(*values, "large value");
+        let time = |ms: u64| units::duration(Duration::from_millis(ms));
+        match self {
+            Trouble::Down { seen_by } if seen_by.is_empty() => "does not answer us".to_owned(),
+            Trouble::Down { seen_by } => format!("seen down by us, {}", seen_by.join(", ")),
+            Trouble::Lost => "lost: its partitions lack a copy until it is replaced".to_owned(),
+            Trouble::NoAnswer { reached_by } => {
+                format!("does not answer us, but {}", reached_by.join(", "))
+            }
+            Trouble::CutOff { from } => format!("believed down by {}", from.join(", ")),
+            Trouble::Refilling => "refilling".to_owned(),
+            Trouble::CatchingUp { with } => {
+                format!("catching up: yet to be compared with {}", with.join(", "))
+            }
+            Trouble::NotHandedOver { keys } => {
+                format!("lacks {} that others hold for it", units::plural(*keys, "key"))
+            }
+            Trouble::MayLackFragments => "may lack fragments".to_owned(),
+            Trouble::CheckingValues { values } => format!("{} to check", large(values)),
+            Trouble::ValuesAtRisk { values } => format!("{} below full redundancy", large(values)),
+            Trouble::ValuesLost { values } => format!("{} LOST", large(values)),
+            Trouble::DiskFull { free_bytes } => {
+                format!("DISK FULL: {} left, writes are refused", units::bytes(*free_bytes))
+            }
+            Trouble::DiskLow { free_bytes } => {
+                format!("disk nearly full: {} left", units::bytes(*free_bytes))
+            }
+            Trouble::DiskFault(fault) => format!("cannot store large values: {fault}"),
+            Trouble::CertificateRefused(error) => format!("its certificate {error}"),
+            Trouble::CertificateFiles(error) => {
+                format!("cannot use its certificate files: {error}")
+            }
+            Trouble::MemoryFull => "MEMORY FULL: new keys are refused".to_owned(),
+            Trouble::MemoryLow { free_bytes } => {
+                format!("memory nearly full: {} left for the index", units::bytes(*free_bytes))
+            }
+            Trouble::ClockAhead { ms } => format!("clock {} ahead of the others", time(*ms)),
+            Trouble::ClockBehind { ms } => format!("clock {} behind the others", time(*ms)),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::collections::BTreeMap;
+
+    use kvorum_client::{ErrorKind, OperationError, Topology};
+    use kvorum_protocol::OperationId;
+    use kvorum_protocol::message::{
+        ChangePhase, DiskFault, DiskRoom, MemberState, NodeStatus, PeerStatus, StatusDone,
+        TopologyNode,
+    };
+    use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
+
+    use super::{Answers, Health, Trouble};
+    use crate::state::sample::{layout_of, member, survey};
+    use crate::state::survey::Survey;
+    use crate::terminal::exit_code::ExitCode;
+
+    /// Three nodes, each an owner of everything.
+    fn topology() -> Topology {
+        let ids = [1, 2, 3].map(NodeId);
+        let input = LayoutInput {
+            lineage: 0,
+            version: 1,
+            partitions: PartitionCount::new(16).expect("a power of two"),
+            classes: vec![ReplicationClass::default()],
+            members: ids.into_iter().map(Member::new).collect(),
+        };
+        let node = |id: NodeId| TopologyNode {
+            id,
+            name: format!("n{}", id.0),
+            zone: String::new(),
+            weight: 1,
+            peer_address: String::new(),
+            client_address: String::new(),
+            admin_address: String::new(),
+            up: true,
+        };
+        Topology {
+            cluster: "c".to_owned(),
+            told_by: NodeId(1),
+            nodes: ids.into_iter().map(node).collect(),
+            layout: Layout::plan(input, None).expect("a layout"),
+            buckets: BTreeMap::new(),
+        }
+    }
+
+    fn status(answers: &mut Answers, node: u128) -> &mut StatusDone {
+        answers.get_mut(&NodeId(node)).expect("a node").as_mut().expect("an answer")
+    }
+
+    fn peer(answers: &mut Answers, observer: u128, node: u128) -> &mut PeerStatus {
+        let peers = &mut status(answers, observer).peers;
+        peers.iter_mut().find(|peer| peer.node == NodeId(node)).expect("a peer")
+    }
+
+    /// The figures of a node that lacks nothing.
+    pub(crate) fn node_status(id: u128, name: &str) -> NodeStatus {
+        NodeStatus {
+            node: NodeId(id),
+            name: name.to_owned(),
+            version: "0.1.0".to_owned(),
+            run: 1,
+            uptime_ms: 61_000,
+            keys: 5,
+            log_bytes: 0,
+            live_bytes: 0,
+            index_backlog: 0,
+            refilling: false,
+            requests: 0,
+            hinted_keys: 0,
+            certificate_expires_at_ms: 0,
+            disk_free_bytes: 1 << 30,
+            disk: DiskRoom::Enough,
+            clock_ahead_ms: 0,
+            clock_behind_ms: 0,
+            index_bytes: 0,
+            index_limit_bytes: 0,
+            disk_fault: None,
+            certificate_errors: None,
+        }
+    }
+
+    /// Three nodes that answer and reach each other.
+    fn whole() -> Answers {
+        let answer = |id: u128| {
+            let peers = (1..=3).filter(|other| *other != id).map(|other| PeerStatus {
+                node: NodeId(other),
+                name: format!("n{other}"),
+                up: true,
+                p95_us: 0,
+                hinted_keys: 0,
+                hinted_ms: 0,
+                may_lack: false,
+                uncompared: false,
+            });
+            let (peers, tasks) = (peers.collect(), Vec::new());
+            let node = node_status(id, &format!("n{id}"));
+            (
+                NodeId(id),
+                Ok(StatusDone { node, peers, tasks, below_quorum: 0, degraded: 0, large: None }),
+            )
+        };
+        (1..=3).map(answer).collect()
+    }
+
+    fn cut(answers: &mut Answers, one: u128, other: u128) {
+        peer(answers, one, other).up = false;
+        peer(answers, other, one).up = false;
+    }
+
+    fn silence(answers: &mut Answers, node: u128) {
+        let (operation, kind) = (OperationId(1), ErrorKind::NoAnswer);
+        let error = OperationError { operation, attempts: 0, retried: false, kind };
+        answers.insert(NodeId(node), Err(error));
+    }
+
+    /// The exit code, and the troubles of each node.
+    fn judged(answers: Answers) -> (ExitCode, Vec<Vec<&'static str>>) {
+        let health = Health::judge(&topology(), None, &[], answers);
+        let troubles = |node: &crate::state::health::NodeHealth| {
+            node.troubles.iter().map(crate::state::health::Trouble::name).collect()
+        };
+        (health.code(), health.nodes.iter().map(troubles).collect())
+    }
+
+    #[test]
+    fn nodes_that_cannot_hear_each_other_are_below_quorum_although_we_reach_them_all() {
+        assert_eq!(judged(whole()), (ExitCode::Success, vec![vec![]; 3]));
+        let mut answers = whole();
+        cut(&mut answers, 1, 2);
+        // The third reaches both, so it can coordinate.
+        let one_cut = Health::judge(&topology(), None, &[], answers.clone());
+        assert_eq!((one_cut.code(), one_cut.partitions.healthy), (ExitCode::Degraded, 16));
+        cut(&mut answers, 1, 3);
+        assert_eq!(Health::judge(&topology(), None, &[], answers.clone()).partitions.degraded, 16);
+        cut(&mut answers, 2, 3);
+        assert_eq!(judged(answers), (ExitCode::BelowQuorum, vec![vec!["cut_off"]; 3]));
+    }
+
+    #[test]
+    fn a_node_that_only_we_cannot_reach_takes_no_quorum_away() {
+        let mut answers = whole();
+        silence(&mut answers, 2);
+        silence(&mut answers, 3);
+        let health = Health::judge(&topology(), None, &[], answers.clone());
+        assert_eq!((health.code(), health.partitions.healthy), (ExitCode::Degraded, 16));
+        assert_eq!(judged(answers.clone()).1, [vec![], vec!["no_answer"], vec!["no_answer"]]);
+        peer(&mut answers, 1, 2).up = false;
+        peer(&mut answers, 1, 3).up = false;
+        let (code, troubles) = judged(answers);
+        assert_eq!(
+            (code, &troubles[1..]),
+            (ExitCode::BelowQuorum, &[vec!["down"], vec!["down"]][..])
+        );
+    }
+
+    #[test]
+    fn a_node_that_came_back_is_named_until_it_was_compared_with_the_others() {
+        let mut answers = whole();
+        // All nodes hold something, and of two nodes only the one with the lower id knows whether they completed an exchange.
+        for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+            peer(&mut answers, one, other).may_lack = true;
+            peer(&mut answers, other, one).may_lack = true;
+        }
+        assert_eq!(judged(answers.clone()).0, ExitCode::Success, "all were compared");
+        peer(&mut answers, 1, 2).uncompared = true;
+        peer(&mut answers, 1, 3).uncompared = true;
+        let behind = vec![vec!["catching_up"], vec![], vec![]];
+        assert_eq!(judged(answers.clone()), (ExitCode::Degraded, behind), "it was away from both");
+        peer(&mut answers, 1, 3).uncompared = false;
+        status(&mut answers, 2).node.uptime_ms = 1_000;
+        assert_eq!(judged(answers).1, [vec![], vec!["catching_up"], vec![]], "it started last");
+    }
+
+    #[test]
+    fn a_lost_node_is_named_until_it_is_replaced_and_a_change_needs_the_quorums_of_both_layouts() {
+        let mut survey = survey(3, 2);
+        member(&mut survey, 2).state = MemberState::Gone;
+        let mut answers = whole();
+        silence(&mut answers, 2);
+        let health = |survey: &Survey| {
+            Health::judge(&topology(), Some(survey.cluster.clone()), &[], answers.clone())
+        };
+        let lost = health(&survey);
+        assert_eq!(
+            (lost.partitions.degraded, &lost.nodes[1].troubles[..]),
+            (64, &[Trouble::Lost][..])
+        );
+        survey.cluster.other = Some(layout_of(&survey, &[1, 4, 5]));
+        survey.cluster.phase = ChangePhase::Copying;
+        assert_eq!(health(&survey).code(), ExitCode::BelowQuorum, "nobody reaches n4 and n5");
+        survey.cluster.phase = ChangePhase::Resting;
+        (survey.cluster.layout, survey.cluster.other) = (layout_of(&survey, &[1, 3]), None);
+        assert_eq!((health(&survey).code(), health(&survey).nodes.len()), (ExitCode::Success, 2));
+    }
+
+    #[test]
+    fn nodes_that_began_empty_have_nothing_to_catch_up_with() {
+        let mut answers = whole();
+        peer(&mut answers, 1, 3).uncompared = true;
+        assert_eq!(judged(answers.clone()).0, ExitCode::Success);
+        peer(&mut answers, 3, 1).may_lack = true;
+        assert_eq!(judged(answers).1, [vec!["catching_up"], vec![], vec![]]);
+    }
+
+    #[test]
+    fn what_cannot_be_handed_over_is_lacking_and_what_is_on_its_way_is_not() {
+        let mut answers = whole();
+        let held = peer(&mut answers, 1, 3);
+        (held.hinted_keys, held.hinted_ms) = (7, 900);
+        assert_eq!(judged(answers.clone()).0, ExitCode::Success);
+        peer(&mut answers, 1, 3).hinted_ms = 60_000;
+        assert_eq!(judged(answers).1, [vec![], vec![], vec!["not_handed_over"]]);
+    }
+
+    #[test]
+    fn an_index_that_is_short_of_memory_degrades_and_takes_no_quorum_away() {
+        let of = |bytes, limit| {
+            let mut answers = whole();
+            for node in 1..=3 {
+                let figures = &mut status(&mut answers, node).node;
+                (figures.index_bytes, figures.index_limit_bytes) = (bytes, limit);
+            }
+            let (code, troubles) = judged(answers);
+            (code, troubles[0].clone())
+        };
+        assert_eq!(of(899, 1_000), (ExitCode::Success, vec![]));
+        assert_eq!(of(900, 1_000), (ExitCode::Degraded, vec!["memory_low"]));
+        assert_eq!(of(1_000, 1_000), (ExitCode::Degraded, vec!["memory_full"]));
+        assert_eq!(of(2_000, 1_000), (ExitCode::Degraded, vec!["memory_full"]));
+        assert_eq!(of(2_000, 0), (ExitCode::Success, vec![]), "no limit");
+    }
+
+    #[test]
+    fn a_disk_that_takes_no_fragments_degrades_the_cluster() {
+        for (disk, fault, kind) in [
+            (DiskRoom::Enough, DiskFault::NoInodes, "no_inodes"),
+            (DiskRoom::Enough, DiskFault::NoSpace, "no_fragment_space"),
+            (DiskRoom::Enough, DiskFault::ReadOnly, "disk_failing"),
+            (DiskRoom::Full, DiskFault::NoSpace, "disk_full"),
+        ] {
+            let mut answers = whole();
+            let node = &mut status(&mut answers, 1).node;
+            (node.disk, node.disk_fault) = (disk, Some(fault));
+            assert_eq!(judged(answers), (ExitCode::Degraded, vec![vec![kind], vec![], vec![]]));
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_is_named_and_disks_count_and_full_ones_take_quorums_away() {
+        let mut answers = whole();
+        status(&mut answers, 2).node.clock_behind_ms = 3_600_000;
+        let troubles = vec![vec![], vec!["clock_behind"], vec![]];
+        assert_eq!(judged(answers.clone()), (ExitCode::Success, troubles));
+        status(&mut answers, 1).node.disk = DiskRoom::Low;
+        let troubles = vec![vec!["disk_low"], vec!["clock_behind"], vec![]];
+        assert_eq!(judged(answers.clone()), (ExitCode::Degraded, troubles));
+        status(&mut answers, 1).node.disk = DiskRoom::Full;
+        assert_eq!(judged(answers.clone()).0, ExitCode::Degraded);
+        status(&mut answers, 3).node.disk = DiskRoom::Full;
+        assert_eq!(judged(answers).0, ExitCode::BelowQuorum);
+    }
+}

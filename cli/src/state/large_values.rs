@@ -1,0 +1,128 @@
+//! What is said about large values as a whole: their space, how many are at risk or lost, and which failures they survive.
+
+use kvorum_node::bulk::{Policy, Tolerance};
+use kvorum_protocol::limits::{LARGE_VALUE_COPIES, PIECE_BYTES};
+use kvorum_protocol::message::{LargeValueStatus, ValueCount};
+use kvorum_ring::{ClassId, Layout, NodeId};
+use serde::Serialize;
+
+use crate::terminal::output::units;
+
+/// The large values of all nodes that report them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Totals {
+    pub(crate) fragments: u64,
+    pub(crate) bytes: u64,
+    /// The most values that one node has yet to check.
+    pub(crate) unchecked: u64,
+    pub(crate) at_risk: u64,
+    pub(crate) lost: u64,
+}
+
+impl Totals {
+    pub(crate) fn of(nodes: &[LargeValueStatus]) -> Totals {
+        // The node that counts a value may not have looked at it yet.
+        let values = |count: fn(&LargeValueStatus) -> ValueCount| {
+            let counted = nodes.iter().map(|node| count(node).counted).sum();
+            nodes.iter().map(|node| count(node).known).fold(counted, u64::max)
+        };
+        Totals {
+            fragments: nodes.iter().map(|node| node.fragments).sum(),
+            bytes: nodes.iter().map(|node| node.bytes).sum(),
+            unchecked: nodes.iter().map(|node| node.unchecked).max().unwrap_or(0),
+            at_risk: values(|node| node.at_risk),
+            lost: values(|node| node.lost),
+        }
+    }
+
+    /// `large values: 429.2 MiB in 360 fragments; 2 below full redundancy, 0 lost; kv repair ls lists them`.
+    ///
+    /// The nodes count the values at risk only after they have noticed that a node is down.
+    pub(crate) fn line(&self, have_all_answered: bool) -> String {
+        let (bytes, fragments) =
+            (units::bytes(self.bytes), units::plural(self.fragments, "fragment"));
+        let (at_risk, lost) = (units::count(self.at_risk), units::count(self.lost));
+        let advice = if self.at_risk + self.lost > 0 { "; kv repair ls lists them" } else { "" };
+        let risk = match have_all_answered || self.at_risk > 0 {
+            true => format!("{at_risk} below full redundancy"),
+            false => "redundancy unknown while a node does not answer".to_owned(),
+        };
+        format!("large values: {bytes} in {fragments}; {risk}, {lost} lost{advice}")
+    }
+}
+
+/// What the large values of buckets with `n` copies survive at full redundancy.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct Survival {
+    pub(crate) n: u8,
+    /// Nodes that may be lost, whichever they are.
+    pub(crate) nodes: usize,
+    /// Whether one zone may be lost instead.
+    pub(crate) zone: bool,
+    /// The most space that a new value takes, as a multiple of its size.
+    pub(crate) space: f64,
+}
+
+impl Survival {
+    /// One for each number of copies that a layout has and that takes large values.
+    pub(crate) fn of(layout: &Layout, is_gone: impl Fn(NodeId) -> bool) -> Vec<Survival> {
+        let copies = layout.classes().map(|class| class.n()).filter(|n| *n >= LARGE_VALUE_COPIES);
+        let survival = |n| {
+            let policy = Policy::new(layout, &is_gone, n);
+            let rows =
+                layout.partitions().partitions().filter_map(|it| layout.preference(ClassId(0), it));
+            let spaces = rows.take(ROWS_SAMPLED).filter_map(|row| {
+                let nodes: Vec<NodeId> = row.nodes().filter(|node| !is_gone(*node)).collect();
+                let coding = policy.coding(&nodes, PIECE_BYTES)?;
+                Some(coding.fragments() as f64 / f64::from(coding.data))
+            });
+            let Tolerance { nodes, zone } = policy.full;
+            Survival { n, nodes, zone, space: spaces.fold(1.0, f64::max) }
+        };
+        copies.map(survival).collect()
+    }
+
+    /// `large values survive the loss of any one node or any one zone, and take 1.5 times their size`, for each of them.
+    pub(crate) fn lines(all: &[Survival]) -> Vec<String> {
+        let line = |Survival { n, nodes, zone, space }: &Survival| {
+            let whose =
+                if all.len() > 1 { format!(" in buckets with n = {n}") } else { String::new() };
+            let nodes = ["no node", "any one node", "any two nodes"][(*nodes).min(2)];
+            let zone = if *zone { " or any one zone" } else { "" };
+            let space = (space * 100.0).round() / 100.0;
+            format!(
+                "large values{whose} survive the loss of {nodes}{zone}; new ones take {space} times their size"
+            )
+        };
+        all.iter().map(line).collect()
+    }
+}
+
+/// Preference lists that are looked at for the space. They differ only in which of several equal nodes and zones they name.
+const ROWS_SAMPLED: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::{LargeValueStatus, ValueCount};
+
+    use super::{Survival, Totals};
+    use crate::state::sample::survey;
+
+    #[test]
+    fn a_value_that_several_nodes_know_to_be_at_risk_counts_once() {
+        let node = |known, counted| LargeValueStatus {
+            at_risk: ValueCount { known, counted },
+            ..LargeValueStatus::default()
+        };
+        assert_eq!(Totals::of(&[node(5, 4), node(5, 2)]).at_risk, 6);
+        assert_eq!(Totals::of(&[node(0, 0), node(5, 0)]).at_risk, 5, "the first has yet to look");
+    }
+
+    #[test]
+    fn the_tolerance_is_that_of_the_nodes_that_are_left() {
+        let layout = survey(6, 0).cluster.layout;
+        let lines = |gone: u128| Survival::lines(&Survival::of(&layout, |node| node.0 <= gone));
+        assert!(lines(0)[0].ends_with("loss of any two nodes; new ones take 1.5 times their size"));
+        assert!(lines(4)[0].ends_with("loss of any one node; new ones take 2 times their size"));
+    }
+}

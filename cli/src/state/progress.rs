@@ -1,0 +1,395 @@
+//! How far a change is: what each node is to the cluster and has still to do, who is waited for, and whether all is over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvorum_client::admin::Cluster;
+use kvorum_protocol::message::{ChangePhase, ClusterMember, FragmentsLeft, MemberState};
+use kvorum_ring::NodeId;
+
+use crate::state::cost::{Both, owned};
+use crate::state::survey::is_gone;
+use crate::terminal::output::units;
+
+/// What a member is to the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Owner,
+    /// It copies the partitions that it will own.
+    Joining,
+    /// It will own nothing, or still holds what it owned.
+    Leaving,
+    /// It owns nothing, and passes the requests of clients on.
+    Door,
+    /// It was named lost, and a layout still has it.
+    Lost,
+    /// It has left or was lost, and nothing is expected of it.
+    Removed,
+}
+
+impl Role {
+    pub(crate) fn of(cluster: &Cluster, member: &ClusterMember) -> Role {
+        let owns = cluster.layout.member(member.id).is_some();
+        let will_own = cluster.target().map_or(owns, |target| target.member(member.id).is_some());
+        match (owns, will_own) {
+            (false, false) if is_gone(member) => Role::Removed,
+            _ if is_gone(member) => Role::Lost,
+            (true, true) => Role::Owner,
+            (false, true) => Role::Joining,
+            _ if owns || member.state == MemberState::Leaving => Role::Leaving,
+            _ => Role::Door,
+        }
+    }
+
+    /// Its stable name.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Role::Owner => "owner",
+            Role::Joining => "joining",
+            Role::Leaving => "leaving",
+            Role::Door => "door",
+            Role::Lost => "lost",
+            Role::Removed => "removed",
+        }
+    }
+}
+
+/// What a node says of its moves among its background work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Moves {
+    pub(crate) is_paused: bool,
+    pub(crate) left: Option<Duration>,
+}
+
+/// Why a node is waited for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Down,
+    Paused,
+    /// It has not said how far it is.
+    Silent,
+    Records,
+    Fragments,
+}
+
+impl Wait {
+    /// Its stable name.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Wait::Down => "down",
+            Wait::Paused => "paused",
+            Wait::Silent => "silent",
+            Wait::Records => "records",
+            Wait::Fragments => "fragments",
+        }
+    }
+}
+
+/// One member.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeProgress {
+    pub(crate) member: ClusterMember,
+    pub(crate) role: Role,
+    /// Before and after the change; the same at rest.
+    pub(crate) partitions: Both,
+    pub(crate) wait: Option<Wait>,
+    pub(crate) left: Option<Duration>,
+}
+
+/// A cluster, and how far its change is.
+#[derive(Debug, Clone)]
+pub(crate) struct Progress {
+    pub(crate) cluster: Cluster,
+    /// By name.
+    pub(crate) nodes: Vec<NodeProgress>,
+}
+
+fn fragments(member: &ClusterMember) -> Option<FragmentsLeft> {
+    member.duty.as_ref()?.fragments
+}
+
+impl Progress {
+    pub(crate) fn of(cluster: Cluster, moves: &BTreeMap<NodeId, Moves>) -> Progress {
+        let has_large_values =
+            cluster.members.iter().filter_map(fragments).any(|left| left.held > 0);
+        let (before, after) = cluster.course();
+        let node = |member: &ClusterMember| {
+            let (role, moves) =
+                (Role::of(&cluster, member), moves.get(&member.id).copied().unwrap_or_default());
+            let wait = match (cluster.phase, role) {
+                (_, Role::Lost | Role::Removed) => None,
+                // The new nodes of a cancelled change are doors that still have to hand back.
+                (_, Role::Door) if !cluster.places(member.id) => None,
+                (ChangePhase::Resting, Role::Leaving) => {
+                    wait_for_fragments(member).or(Some(Wait::Fragments))
+                }
+                // A node that is away may have fragments to hand over only where there are some, and the members have changed.
+                (ChangePhase::Resting, _)
+                    if !member.up && (cluster.epoch == 0 || !has_large_values) =>
+                {
+                    None
+                }
+                (ChangePhase::Resting, _) if !member.can_change && member.up => None,
+                (ChangePhase::Resting, _) => wait_for_fragments(member),
+                _ => wait_for_records(member),
+            };
+            let is_held = |wait| moves.is_paused && matches!(wait, Wait::Records | Wait::Fragments);
+            let wait = wait.map(|wait| if is_held(wait) { Wait::Paused } else { wait });
+            let partitions =
+                Both { before: owned(before, member.id), after: owned(after, member.id) };
+            NodeProgress { member: member.clone(), role, partitions, wait, left: moves.left }
+        };
+        let mut nodes: Vec<NodeProgress> = cluster.members.iter().map(node).collect();
+        nodes.sort_by(|one, other| one.member.name.cmp(&other.member.name));
+        Progress { cluster, nodes }
+    }
+
+    /// Whether nothing is left to move, and nobody to leave.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.cluster.phase == ChangePhase::Resting
+            && self.nodes.iter().all(|node| node.wait.is_none())
+    }
+
+    /// The stable name of the phase.
+    pub(crate) fn phase(&self) -> &'static str {
+        let is_moving = |node: &NodeProgress| {
+            node.role == Role::Leaving
+                || fragments(&node.member).is_some_and(|left| left.to_move > 0)
+        };
+        match self.cluster.phase {
+            ChangePhase::Resting if self.nodes.iter().any(is_moving) => "moving_fragments",
+            ChangePhase::Resting => "at_rest",
+            ChangePhase::Copying => "copying",
+            ChangePhase::HandingOver => "handing_over",
+            ChangePhase::Other(_) => "other",
+        }
+    }
+
+    /// `layout 3 -> 4: copying`.
+    pub(crate) fn headline(&self) -> String {
+        let (before, after) = self.cluster.course();
+        let (before, after) = (before.name().version, after.name().version);
+        let phase = self.phase().replace('_', " ");
+        match self.cluster.phase {
+            ChangePhase::Resting => format!("layout {after}: {phase}"),
+            _ if after < before => format!("back to layout {after}: {phase}"),
+            _ => format!("layout {before} -> {after}: {phase}"),
+        }
+    }
+
+    /// A line for other verbs to say that a change is under way.
+    pub(crate) fn notice(&self) -> Option<String> {
+        let what = match self.cluster.phase {
+            _ if self.phase() == "at_rest" => return None,
+            ChangePhase::Resting => {
+                "fragments of large values are being checked, moved or reconstructed".to_owned()
+            }
+            _ => format!("a change is under way, {}", self.headline()),
+        };
+        Some(format!("{what}; kv cluster status follows it"))
+    }
+
+    /// What a node is to the cluster.
+    pub(crate) fn role(&self, node: NodeId) -> Option<Role> {
+        self.nodes.iter().find(|known| known.member.id == node).map(|known| known.role)
+    }
+
+    /// The names of the nodes in a role.
+    pub(crate) fn names(&self, role: Role) -> Vec<&str> {
+        let those = self.nodes.iter().filter(|node| node.role == role);
+        those.map(|node| node.member.name.as_str()).collect()
+    }
+
+    /// The names of the removed nodes, each once. A name that a present node has taken over is left out.
+    pub(crate) fn removed(&self) -> Vec<&str> {
+        let names = self.names(Role::Removed).into_iter();
+        let names: BTreeSet<&str> = names.filter(|name| !self.is_in_use(name)).collect();
+        names.into_iter().collect()
+    }
+
+    /// Whether a node that is not removed has this name.
+    pub(crate) fn is_in_use(&self, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.role != Role::Removed && node.member.name == name)
+    }
+
+    /// The part of this phase's partitions that is done, from 0 to 1.
+    pub(crate) fn part_done(&self) -> f64 {
+        let duties = self.nodes.iter().filter_map(|node| node.member.duty.as_ref());
+        let (done, all) = duties.fold((0.0, 0.0), |(done, all), duty| {
+            (done + duty.partitions_done as f64, all + duty.partitions as f64)
+        });
+        if all > 0.0 { done / all } else { 0.0 }
+    }
+
+    /// What holds the change up or is amiss, each with what to do about it.
+    pub(crate) fn advice(&self) -> Vec<String> {
+        let copying = self.cluster.phase == ChangePhase::Copying;
+        let of_node = |node: &NodeProgress| {
+            let name = &node.member.name;
+            Some(match (node.wait, node.role) {
+                (Some(Wait::Down), Role::Joining) => format!(
+                    "waiting for {name}, which is down: start it, or kv cluster cancel and kv cluster lost {name}"
+                ),
+                (Some(Wait::Down), _) => {
+                    format!(
+                        "waiting for {name}, which is down: start it, or kv cluster lost {name}"
+                    )
+                }
+                (Some(Wait::Paused), _) => {
+                    format!(
+                        "waiting for {name}, whose moves are paused: kv tasks resume --node {name}"
+                    )
+                }
+                (_, Role::Lost) if self.cluster.is_stuck => return None,
+                (_, Role::Lost) if copying && node.partitions.after > 0 => format!(
+                    "{name} is lost, and the new layout has it: kv cluster cancel, or replace it afterwards"
+                ),
+                (_, Role::Lost) if node.partitions.after > 0 => format!(
+                    "{name} is lost, and its partitions lack a copy: kv cluster replace {name} NEW, or kv cluster leave {name}"
+                ),
+                (_, role) if role != Role::Removed && node.member.up && !node.member.can_change => {
+                    format!("{name} runs a release that cannot change members: upgrade it")
+                }
+                _ => return None,
+            })
+        };
+        let stuck = "so many new owners are lost that this change cannot end: kv cluster cancel";
+        self.nodes
+            .iter()
+            .filter_map(of_node)
+            .chain(self.cluster.is_stuck.then(|| stuck.to_owned()))
+            .collect()
+    }
+}
+
+fn wait_for_records(member: &ClusterMember) -> Option<Wait> {
+    match &member.duty {
+        _ if !member.up => Some(Wait::Down),
+        None => Some(Wait::Silent),
+        Some(duty) => (!duty.done).then_some(Wait::Records),
+    }
+}
+
+fn wait_for_fragments(member: &ClusterMember) -> Option<Wait> {
+    match fragments(member) {
+        _ if !member.up => Some(Wait::Down),
+        None => Some(Wait::Silent),
+        Some(left) => (left.to_move > 0).then_some(Wait::Fragments),
+    }
+}
+
+impl NodeProgress {
+    /// `62 % of its partitions, 1.2 GiB, 3 min left`; empty when it has nothing to do.
+    pub(crate) fn work(&self) -> String {
+        let mut said = Vec::new();
+        if let Some(duty) = self.member.duty.as_ref().filter(|duty| !duty.done) {
+            let percent = (100 * duty.partitions_done).checked_div(duty.partitions).unwrap_or(0);
+            said.push(format!("{percent} % of its partitions"));
+            said.extend((duty.bytes > 0).then(|| units::bytes(duty.bytes)));
+        }
+        let to_move = fragments(&self.member).map_or(0, |left| match self.role {
+            Role::Leaving if self.wait != Some(Wait::Records) => left.held,
+            _ => left.to_move,
+        });
+        said.extend(
+            (to_move > 0).then(|| format!("{} to move", units::plural(to_move, "fragment"))),
+        );
+        match self.wait {
+            Some(Wait::Paused) => said.push("paused".to_owned()),
+            Some(Wait::Silent) => said.push("has not said yet how far it is".to_owned()),
+            Some(Wait::Records | Wait::Fragments) => {
+                said.extend(self.left.map(|left| format!("{} left", units::rough_duration(left))));
+            }
+            Some(Wait::Down) | None => {}
+        }
+        said.join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use kvorum_protocol::message::{ChangePhase, FragmentsLeft, MemberState};
+    use kvorum_ring::NodeId;
+
+    use super::{Moves, Progress};
+    use crate::state::sample::{layout_of, member, survey};
+    use crate::state::survey::Survey;
+
+    fn progress(survey: &Survey) -> Progress {
+        Progress::of(survey.cluster.clone(), &BTreeMap::new())
+    }
+
+    fn hold(survey: &mut Survey, node: u128, fragments: Option<(u64, u64)>) {
+        let duty = member(survey, node).duty.as_mut().expect("a duty");
+        duty.fragments = fragments.map(|(held, to_move)| FragmentsLeft { held, to_move });
+    }
+
+    #[test]
+    fn a_change_names_its_roles_its_work_and_whom_it_waits_for() {
+        let mut survey = survey(3, 2);
+        survey.cluster.other = Some(layout_of(&survey, &[2, 3, 4]));
+        survey.cluster.phase = ChangePhase::Copying;
+        let duty = member(&mut survey, 4).duty.as_mut().expect("a duty");
+        (duty.done, duty.partitions_done, duty.partitions) = (false, 16, 64);
+        for node in [2, 5] {
+            member(&mut survey, node).up = false;
+        }
+        let moves = Moves { is_paused: false, left: Some(Duration::from_secs(200)) };
+        let found = Progress::of(survey.cluster.clone(), &[(NodeId(4), moves)].into());
+        let roles: Vec<&str> = found.nodes.iter().map(|node| node.role.name()).collect();
+        assert_eq!(roles, ["leaving", "owner", "owner", "joining", "door"]);
+        assert_eq!(found.headline(), "layout 1 -> 2: copying");
+        assert_eq!(found.nodes[3].work(), "25 % of its partitions, 3 min left");
+        assert_eq!(
+            found.advice(),
+            ["waiting for n2, which is down: start it, or kv cluster lost n2"]
+        );
+        let paused =
+            Progress::of(survey.cluster, &[(NodeId(4), Moves { is_paused: true, ..moves })].into());
+        assert!(paused.advice()[1].ends_with("kv tasks resume --node n4"));
+    }
+
+    #[test]
+    fn it_is_over_when_nobody_leaves_and_all_have_said_that_no_fragment_is_to_move() {
+        let mut survey = survey(3, 1);
+        assert!(progress(&survey).is_settled());
+        for fragments in [None, Some((5, 1))] {
+            hold(&mut survey, 1, fragments);
+            assert!(!progress(&survey).is_settled(), "{fragments:?}");
+        }
+        hold(&mut survey, 1, Some((5, 0)));
+        member(&mut survey, 4).state = MemberState::Leaving;
+        assert_eq!(
+            (progress(&survey).is_settled(), progress(&survey).phase()),
+            (false, "moving_fragments")
+        );
+        member(&mut survey, 4).state = MemberState::Gone;
+        assert!(progress(&survey).is_settled());
+    }
+
+    #[test]
+    fn a_node_that_is_down_at_rest_is_waited_for_only_where_it_may_have_fragments_to_move() {
+        let mut survey = survey(3, 0);
+        (member(&mut survey, 2).up, member(&mut survey, 2).duty) = (false, None);
+        assert!(progress(&survey).is_settled());
+        hold(&mut survey, 1, Some((5, 0)));
+        assert!(!progress(&survey).is_settled());
+        member(&mut survey, 2).state = MemberState::Gone;
+        assert!(progress(&survey).is_settled());
+        assert!(progress(&survey).advice()[0].contains("kv cluster replace n2 NEW"));
+    }
+
+    #[test]
+    fn a_name_that_is_used_again_is_not_listed_as_removed() {
+        let mut survey = survey(3, 2);
+        for node in [4, 5] {
+            member(&mut survey, node).state = MemberState::Gone;
+        }
+        assert_eq!(progress(&survey).removed(), ["n4", "n5"]);
+        member(&mut survey, 4).name = "n3".to_owned();
+        assert_eq!(progress(&survey).removed(), ["n5"]);
+    }
+}

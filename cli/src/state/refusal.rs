@@ -1,0 +1,150 @@
+//! Why a change is not begun, and what the operator can do about it. Nothing was changed by any of these.
+
+use kvorum_protocol::BucketName;
+use kvorum_ring::{LayoutError, NodeId};
+
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::units;
+
+/// Why there is no plan. Nodes are given by their names.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("no node of this cluster is called {name}")]
+    Unknown { name: String },
+    #[error("{} nodes are called {name}", ids.len())]
+    Ambiguous { name: String, ids: Vec<NodeId> },
+    #[error("{name} is named for two things that exclude each other")]
+    Twice { name: String },
+    #[error("{name} owns no partitions")]
+    NotPlaced { name: String },
+    #[error("{name} is a door: it owns no partitions that could move")]
+    Door { name: String },
+    #[error("{old} has no partitions any more that {new} could take over")]
+    NothingToInherit { old: String, new: String },
+    #[error("{name} owns partitions already, and cannot take the place of another node")]
+    Placed { name: String },
+    #[error("{name} has left the cluster or is leaving it, and never returns")]
+    Gone { name: String },
+    #[error("another change is under way")]
+    Busy,
+    #[error("the change needs {}, which we do not reach", names.join(", "))]
+    Down { names: Vec<String> },
+    #[error("{} cannot take part in a change: the release is too old", names.join(", "))]
+    OldRelease { names: Vec<String> },
+    #[error("{} is still leaving, and holds fragments of large values", names.join(", "))]
+    StillLeaving { names: Vec<String> },
+    #[error("no node can leave while large values are unchecked or below full redundancy, as reported by {}", names.join(", "))]
+    FragmentsLack { names: Vec<String> },
+    #[error("{name} has no room: it would get {}, and has {} free", units::bytes(*needed_bytes), units::bytes(*free_bytes))]
+    NoRoom { name: String, needed_bytes: u64, free_bytes: u64 },
+    #[error("bucket {bucket} has {setting} = {needed}, and the cluster would have {}", units::plural(*nodes as u64, "node"))]
+    TooFew { bucket: BucketName, setting: &'static str, needed: u8, nodes: usize },
+    #[error("{name} answers: it is not lost")]
+    Answers { name: String },
+    #[error("{name} does not answer us, but other nodes reach it")]
+    Reached { name: String },
+    #[error(
+        "{left} of {voters} nodes are left, and only a majority can agree that the others are lost"
+    )]
+    NoMajority { left: usize, voters: usize, lost: Vec<String> },
+    #[error("no node that owns partitions would be left")]
+    NobodyLeft,
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+}
+
+impl Refusal {
+    /// How many times `--timeout` it may last only because news of a node that has just started or died is still on its way.
+    pub(crate) fn timeouts_to_pass(&self) -> u32 {
+        match self {
+            Refusal::Reached { .. } => 6,
+            Refusal::Unknown { .. } => 3,
+            Refusal::Down { .. } | Refusal::OldRelease { .. } | Refusal::FragmentsLack { .. } => 1,
+            _ => 0,
+        }
+    }
+
+    fn code(&self) -> ExitCode {
+        match self {
+            Refusal::Unknown { .. }
+            | Refusal::Ambiguous { .. }
+            | Refusal::Twice { .. }
+            | Refusal::NotPlaced { .. }
+            | Refusal::Door { .. }
+            | Refusal::NothingToInherit { .. }
+            | Refusal::Placed { .. } => ExitCode::Usage,
+            Refusal::Down { .. } => ExitCode::Unavailable,
+            _ => ExitCode::Refused,
+        }
+    }
+
+    fn advice(&self) -> Vec<String> {
+        let one = |advice: &str| vec![advice.to_owned()];
+        match self {
+            Refusal::Unknown { .. } => one(
+                "kv cluster status shows the nodes. A new one is there once it runs: kv cluster invite, kv node join.",
+            ),
+            Refusal::Ambiguous { ids, .. } => {
+                ids.iter().map(|id| format!("Name it by its id: {id}")).collect()
+            }
+            Refusal::Door { name } => {
+                vec![format!("kv cluster leave {name}, by itself, removes it.")]
+            }
+            Refusal::NotPlaced { name } | Refusal::NothingToInherit { new: name, .. } => {
+                vec![format!("kv cluster join {name} gives it some.")]
+            }
+            Refusal::Placed { .. } => {
+                one("kv cluster leave spreads a node's partitions over the others.")
+            }
+            Refusal::Gone { .. } => {
+                one("Invite its machine as a new node, with an empty directory.")
+            }
+            Refusal::Busy => {
+                one("kv cluster status --wait waits for its end; kv cluster cancel takes it back.")
+            }
+            Refusal::Down { names } => vec![format!(
+                "Start what is down. If it is gone for good: kv cluster lost {}",
+                names.join(" ")
+            )],
+            Refusal::OldRelease { .. } => one("Upgrade every node first."),
+            Refusal::StillLeaving { .. } | Refusal::FragmentsLack { .. } => {
+                one("kv cluster status --wait waits for that.")
+            }
+            Refusal::NoRoom { .. } => {
+                one("Give it a larger disk or a lower weight, or add more nodes.")
+            }
+            Refusal::TooFew { setting: "n", .. } => {
+                one("Let another node join in the same change: kv cluster plan.")
+            }
+            Refusal::TooFew { bucket, setting, nodes, .. } => {
+                vec![format!("Keep more nodes, or: kv bucket set {bucket} --{setting} {nodes}")]
+            }
+            Refusal::Answers { name } => {
+                vec![format!(
+                    "kv cluster leave {name} moves its data first. To give up what it holds, stop it."
+                )]
+            }
+            Refusal::Reached { .. } => {
+                one("Stop it, or mend the way from here to its port for clients.")
+            }
+            Refusal::NoMajority { lost, .. } => vec![
+                "If one of them can be started again, do that: nothing is lost then.".to_owned(),
+                format!("Else: kv cluster lost {} --anew", lost.join(" ")),
+                format!("With --anew {ANEW}"),
+            ],
+            Refusal::Twice { .. } | Refusal::NobodyLeft | Refusal::Layout(_) => Vec::new(),
+        }
+    }
+}
+
+/// What a new lineage means.
+pub(crate) const ANEW: &str = "those who are left go on without a majority, in a new lineage. The lost nodes must be off for \
+    good: if they only are cut off, they go on as a second cluster, and what is written there never comes back.";
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Failure {
+        let failure = Failure::new(refusal.code(), format!("{refusal}; nothing was changed"));
+        refusal.advice().into_iter().fold(failure, Failure::advise)
+    }
+}

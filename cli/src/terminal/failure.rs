@@ -1,0 +1,206 @@
+//! Failures of verbs: an exit code, what happened, and advice. They are made only here, from the typed errors of the other crates.
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+
+use serde_json::{Map, Value, json};
+
+use crate::terminal::exit_code::ExitCode;
+
+/// Why a verb did not succeed.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Failure {
+    code: ExitCode,
+    message: String,
+    advice: Vec<String>,
+    details: Map<String, Value>,
+    quiet: bool,
+}
+
+/// The result type of most functions of this crate.
+pub(crate) type Outcome<T> = Result<T, Failure>;
+
+impl Failure {
+    /// A failure with its code and one sentence that says what happened.
+    pub(crate) fn new(code: ExitCode, message: impl Into<String>) -> Failure {
+        Failure {
+            code,
+            message: without_secrets(message.into()),
+            advice: Vec::new(),
+            details: Map::new(),
+            quiet: false,
+        }
+    }
+
+    /// The arguments, or a file that they name, are invalid.
+    pub(crate) fn usage(message: impl Into<String>) -> Failure {
+        Failure::new(ExitCode::Usage, message)
+    }
+
+    /// Something is not available. Nothing was applied.
+    pub(crate) fn unavailable(message: impl Into<String>) -> Failure {
+        Failure::new(ExitCode::Unavailable, message)
+    }
+
+    /// An I/O error on a file of this machine.
+    pub(crate) fn file(doing: &str, path: &Path, error: &io::Error) -> Failure {
+        Failure::usage(format!("cannot {doing} {}: {error}", path.display()))
+    }
+
+    /// The reader of standard output has gone: the process ends at once without a message, as a filter should.
+    pub(crate) fn closed_pipe() -> Failure {
+        Failure {
+            quiet: true,
+            ..Failure::new(ExitCode::Success, "the reader of standard output has gone")
+        }
+    }
+
+    /// Adds a line of advice.
+    #[must_use]
+    pub(crate) fn advise(mut self, advice: impl Into<String>) -> Failure {
+        self.advice.push(without_secrets(advice.into()));
+        self
+    }
+
+    /// Adds a field for `--json`.
+    #[must_use]
+    pub(crate) fn detail(mut self, name: &str, value: impl Into<Value>) -> Failure {
+        self.details.insert(name.to_owned(), value.into());
+        self
+    }
+
+    /// The code that the shell will see.
+    pub(crate) fn code(&self) -> ExitCode {
+        self.code
+    }
+
+    /// What happened.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// The lines of advice.
+    pub(crate) fn advice(&self) -> &[String] {
+        &self.advice
+    }
+
+    /// Whether nothing is to be printed.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.quiet
+    }
+
+    /// The failure as `--json` prints it on standard error.
+    pub(crate) fn to_json(&self) -> Value {
+        let mut error = self.details.clone();
+        error.insert("code".to_owned(), json!(self.code.number()));
+        error.insert("kind".to_owned(), json!(self.code.name()));
+        error.insert("message".to_owned(), json!(self.message));
+        error.insert("advice".to_owned(), json!(self.advice));
+        json!({ "error": error })
+    }
+}
+
+/// The beginning of an access token, and the number of hex digits after which a text counts as one.
+const TOKEN_PREFIX: &str = "kvorum_";
+const TOKEN_DIGITS: usize = 12;
+/// A part of the first line of a private key.
+const PRIVATE_KEY: &str = "PRIVATE KEY-----";
+
+/// Removes access tokens and private keys from a text. Messages repeat arguments and settings, and a secret may be in the wrong one: in
+/// `--token-file` in place of a path, for instance.
+pub(crate) fn without_secrets(mut text: String) -> String {
+    if let Some(at) = text.find(PRIVATE_KEY) {
+        text.truncate(at + PRIVATE_KEY.len());
+        text.push('…');
+    }
+    let mut from = 0;
+    while let Some(at) = text[from..].find(TOKEN_PREFIX) {
+        from += at + TOKEN_PREFIX.len();
+        let is_of_token = |character: char| character.is_ascii_hexdigit() || character == '_';
+        let rest = &text[from..];
+        let length = rest.find(|character| !is_of_token(character)).unwrap_or(rest.len());
+        if length >= TOKEN_DIGITS {
+            text.replace_range(from..from + length, "…");
+        }
+    }
+    text
+}
+
+/// Removes context keys from a message about a node's settings. Elsewhere that many digits may be data.
+pub(crate) fn without_context_keys(text: &str) -> String {
+    const DIGITS: usize = 64;
+    let is_other = |character: char| !character.is_ascii_hexdigit();
+    let parts = text.split_inclusive(is_other).map(|part| {
+        let digits = part.trim_end_matches(is_other);
+        if digits.len() == DIGITS { part.replace(digits, "…") } else { part.to_owned() }
+    });
+    parts.collect()
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)
+    }
+}
+
+/// For standard output and standard error only. Errors of files become [`Failure::file`], with the path.
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            Failure::closed_pipe()
+        } else {
+            Failure::usage(format!("cannot write the output: {error}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::{Failure, without_context_keys, without_secrets};
+    use crate::terminal::exit_code::ExitCode;
+
+    #[test]
+    fn a_message_never_repeats_a_secret() {
+        let token = format!("kvorum_{}_{}", "0a".repeat(8), "b1".repeat(32));
+        let failure = Failure::usage(format!("cannot read {token}: no such file"))
+            .advise(format!("{token}, {}", &token[..30]));
+        assert_eq!(failure.message(), "cannot read kvorum_…: no such file");
+        assert_eq!(failure.advice(), ["kvorum_…, kvorum_…"]);
+        let key = "a -----BEGIN PRIVATE KEY-----\nMC4CAQAw".to_owned();
+        assert_eq!(without_secrets(key), "a -----BEGIN PRIVATE KEY-----…");
+        let harmless = "kvorum_accepted_total of kvorum_ and kvorum_node".to_owned();
+        assert_eq!(without_secrets(harmless.clone()), harmless);
+    }
+
+    #[test]
+    fn a_message_about_settings_never_repeats_a_context_key() {
+        let (key, id) = ("0a".repeat(32), "0a".repeat(16));
+        let said = without_context_keys(&format!("{id}: n1/{key}: no such file, {key}"));
+        assert_eq!(said, format!("{id}: n1/…: no such file, …"));
+    }
+
+    #[test]
+    fn a_closed_pipe_ends_quietly_and_any_other_write_error_is_said() {
+        let closed = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        assert!(closed.is_quiet());
+        assert_eq!(closed.code(), ExitCode::Success);
+        let full = Failure::from(io::Error::from(io::ErrorKind::StorageFull));
+        assert!(!full.is_quiet());
+        assert_eq!(full.code(), ExitCode::Usage);
+    }
+
+    #[test]
+    fn json_carries_code_kind_advice_and_details() {
+        let failure = Failure::new(ExitCode::Unknown, "no answer")
+            .advise("try again")
+            .detail("operation", "ab");
+        let error = &failure.to_json()["error"];
+        assert_eq!(error["code"], 6);
+        assert_eq!(error["kind"], "unknown");
+        assert_eq!(error["operation"], "ab");
+        assert_eq!(error["advice"][0], "try again");
+    }
+}

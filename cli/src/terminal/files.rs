@@ -1,0 +1,175 @@
+//! Files that the user names, treated as `cp` and `curl` treat them.
+//!
+//! `-` is standard input or output. Links are followed. A file that is replaced keeps its owner and permissions.
+
+use std::borrow::Cow;
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+
+use kvorum_protocol::text;
+use kvorum_ring::KeyHash;
+use rustix::fs::{Access, access};
+
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::units;
+
+/// The longest file of settings, certificates or latencies. The limit keeps an endless or wrong file out of memory.
+const TEXT_BYTES: u64 = 16 << 20;
+
+/// Links that are followed, as many as Linux follows.
+const LINKS: usize = 40;
+
+/// Bytes of a name that are repeated in the name of its temporary file. File systems allow 143 to 255 bytes for both.
+const NAME_BYTES: usize = 100;
+
+/// Whether a path stands for standard input or output.
+pub(crate) fn is_standard(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// Reads a text file in any Unicode encoding.
+///
+/// # Errors
+/// A usage failure that names the file.
+pub(crate) fn read_text(path: &Path) -> Outcome<String> {
+    read_text_up_to(path, TEXT_BYTES)
+}
+
+/// The same with another limit.
+///
+/// # Errors
+/// As for [`read_text`].
+pub(crate) fn read_text_up_to(path: &Path, most_bytes: u64) -> Outcome<String> {
+    let file = if is_standard(path) { duplicate(io::stdin().as_fd()) } else { File::open(path) };
+    let mut bytes = Vec::new();
+    let read = file.and_then(|file| file.take(most_bytes + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| Failure::file("read", path, &error))? as u64 > most_bytes {
+        let (path, most) = (path.display(), units::bytes(most_bytes));
+        let failure = Failure::usage(format!("{path} is too large: the limit is {most}"));
+        return Err(failure.advise("Check that it is the right file."));
+    }
+    let text = text::decode(&bytes).map(Cow::into_owned);
+    text.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+}
+
+/// Writes a report, a page or a plan.
+///
+/// # Errors
+/// A usage failure that names the file.
+pub(crate) fn write_text(path: &Path, text: &str) -> Outcome<()> {
+    let written = Target::of(path).and_then(|target| match target {
+        Target::Stream(mut file) => file.write_all(text.as_bytes()),
+        Target::File(path) => fs::write(path, text),
+    });
+    written.map_err(|error| Failure::file("write", path, &error))
+}
+
+/// What a path names that is to be written.
+pub(crate) enum Target {
+    /// A device, a pipe or a descriptor of this process, open. It is written as it is.
+    Stream(File),
+    /// A file that may be there, with links resolved. Another one can take its place.
+    File(PathBuf),
+}
+
+impl Target {
+    /// Looks what is there.
+    ///
+    /// # Errors
+    /// It is write-protected, or it is no file and cannot be opened.
+    pub(crate) fn of(path: &Path) -> io::Result<Target> {
+        if is_standard(path) {
+            return duplicate(io::stdout().as_fd()).map(Target::Stream);
+        }
+        let (mut path, descriptors) = (path.to_owned(), fs::canonicalize("/dev/fd").ok());
+        for _ in 0..LINKS {
+            let directory = path.parent().unwrap_or(Path::new(""));
+            // Behind /dev/stdout there may be a log that the shell appends to. It must not be replaced.
+            if descriptors.is_some() && fs::canonicalize(directory).ok() == descriptors {
+                return descriptor(&path).map(Target::Stream);
+            }
+            let Ok(link) = fs::read_link(&path) else { break };
+            path = directory.join(link);
+        }
+        match fs::metadata(&path) {
+            Ok(found) if found.is_file() => {
+                access(&path, Access::WRITE_OK)?;
+                Ok(Target::File(path))
+            }
+            Ok(_) => File::options().write(true).open(path).map(Target::Stream),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Err(error) if path.as_os_str().as_bytes().ends_with(b"/") => Err(error),
+            Err(_) => Ok(Target::File(path)),
+        }
+    }
+}
+
+fn duplicate(descriptor: BorrowedFd<'_>) -> io::Result<File> {
+    descriptor.try_clone_to_owned().map(File::from)
+}
+
+/// Opens an entry of `/dev/fd`. A duplicate shares its position with the shell's descriptor.
+fn descriptor(path: &Path) -> io::Result<File> {
+    match path.file_name().map(OsStrExt::as_bytes) {
+        Some(b"1") => duplicate(io::stdout().as_fd()),
+        Some(b"2") => duplicate(io::stderr().as_fd()),
+        _ => File::options().append(true).open(path),
+    }
+}
+
+/// `.NAME.SUFFIX` in the directory of a file. A long name is cut, and a hash tells it from others.
+pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.file_name().unwrap_or_default().as_bytes().to_vec();
+    if name.len() > NAME_BYTES {
+        let hash = KeyHash::of(b"", &name).0 as u64;
+        // Some file systems take only UTF-8.
+        let whole = name[..NAME_BYTES].utf8_chunks().next().map_or(0, |chunk| chunk.valid().len());
+        name.truncate(whole);
+        name.extend(format!("-{hash:016x}").bytes());
+    }
+    path.with_file_name(OsString::from_vec([b".", &name[..], b".", suffix.as_bytes()].concat()))
+}
+
+/// Whether an error says that a directory takes no new file.
+pub(crate) fn is_forbidden(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
+}
+
+/// Puts a finished file, which is at `from` if it has a name, in the place of `path`. It is renamed, unless the old file has hard links, must
+/// stay with another user, or is a mount point: then the old file is overwritten. Returns whether it was renamed.
+///
+/// # Errors
+/// It cannot be written or moved.
+pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::Result<bool> {
+    let old = fs::metadata(path).ok();
+    if let Some(from) = from
+        && old.as_ref().is_none_or(|old| old.nlink() == 1 && inherit(file, old).is_ok())
+    {
+        file.sync_all()?;
+        let moved = fs::rename(from, path);
+        if moved.is_ok() || old.is_none() {
+            return moved.map(|()| true);
+        }
+    }
+    let mut target = File::options().write(true).truncate(true).open(path)?;
+    file.rewind()?;
+    io::copy(&mut file, &mut target)?;
+    target.sync_all().map(|()| false)
+}
+
+/// Gives a new file the owner, the group and the permissions of the one that it replaces.
+///
+/// # Errors
+/// This user may not give files away.
+pub(crate) fn inherit(file: &File, old: &Metadata) -> io::Result<()> {
+    let new = file.metadata()?;
+    if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
+        fchown(file, Some(old.uid()), Some(old.gid()))?;
+    }
+    file.set_permissions(old.permissions())
+}

@@ -1,0 +1,79 @@
+//! Catches the signals that ask a command to stop.
+
+use std::fs;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::terminal::failure::{Failure, Outcome};
+
+/// Waits for any of SIGINT, SIGTERM, SIGQUIT and SIGHUP.
+#[derive(Debug)]
+pub(crate) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    quit: Signal,
+    /// `None` under `nohup`, where the process outlives the terminal.
+    hang_up: Option<Signal>,
+}
+
+impl Signals {
+    /// From now on these signals no longer end the process by themselves.
+    ///
+    /// # Errors
+    /// The system does not allow to watch them.
+    pub(crate) fn watch() -> Outcome<Signals> {
+        let watch = |kind| {
+            signal(kind)
+                .map_err(|error| Failure::unavailable(format!("cannot watch signals: {error}")))
+        };
+        let hang_up = SignalKind::hangup();
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        Ok(Signals {
+            interrupt: watch(SignalKind::interrupt())?,
+            terminate: watch(SignalKind::terminate())?,
+            quit: watch(SignalKind::quit())?,
+            hang_up: match is_ignored(&status, hang_up) {
+                true => None,
+                false => Some(watch(hang_up)?),
+            },
+        })
+    }
+
+    /// Waits for the first of them.
+    pub(crate) async fn first(&mut self) {
+        let hung_up = async {
+            match &mut self.hang_up {
+                Some(signal) => signal.recv().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            _ = self.quit.recv() => {}
+            _ = hung_up => {}
+        }
+    }
+}
+
+/// Whether a process ignores a signal, by its `/proc/PID/status`. Where there is none, it does not.
+fn is_ignored(status: &str, kind: SignalKind) -> bool {
+    let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
+    ignored >> (kind.as_raw_value() - 1) & 1 == 1
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::signal::unix::SignalKind;
+
+    use super::is_ignored;
+
+    #[test]
+    fn what_nohup_has_us_ignore_is_known() {
+        let status = |mask: &str| format!("Name:\tkv\nSigBlk:\tffffffff\nSigIgn:\t{mask}\n");
+        let ignored = |mask| is_ignored(&status(mask), SignalKind::hangup());
+        assert!(ignored("0000000000001001"), "SIGHUP and SIGPIPE");
+        assert!(!ignored("0000000000001000") && !is_ignored("", SignalKind::hangup()));
+    }
+}
