@@ -73,11 +73,11 @@ const STYLES: Styles = Styles::styled()
 
 const EXAMPLES: &str = "\
 Examples:
-  kv demo                            see it work: five nodes, real files, one of them killed
-  kv dev                             a cluster on this machine, until Ctrl-C
+  kv demo                            store real files on five nodes, and kill one node
+  kv dev                             run a cluster on this machine, until Ctrl-C
   echo hello | kv put greeting -     store a value in it, from another shell
   kv get greeting                    read it back
-  kv status                          what is up, and whether every partition has its quorum
+  kv status                          check that the cluster is healthy
 ";
 
 /// A leaderless key-value cluster: node, client and simulator in one binary.
@@ -97,7 +97,7 @@ pub(crate) struct GlobalArguments {
     /// Print one JSON document instead of text
     #[arg(long, global = true, help_heading = "Output")]
     json: bool,
-    /// Say more on standard error: the context, the coordinator, who answered
+    /// Print details on standard error: the context, the coordinator, how many replicas answered
     #[arg(long, short, global = true, help_heading = "Output")]
     verbose: bool,
     /// When to use colour
@@ -123,13 +123,13 @@ impl GlobalArguments {
 /// What `kv` can be told to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Show the whole system at work on a sample of your files, then clean up
+    /// Demonstrate a temporary cluster on a sample of your files
     #[command(after_help = demo::DEMO_EXAMPLES)]
     Demo(demo::DemoArguments),
     /// Run a cluster on this machine until Ctrl-C
     #[command(after_help = dev::DEV_EXAMPLES)]
     Dev(dev::DevArguments),
-    /// Make a cluster, and add, remove and replace its machines
+    /// Create a cluster, and add, remove and replace its nodes
     #[command(subcommand)]
     Cluster(init::ClusterVerb),
     /// Run a node
@@ -141,7 +141,7 @@ pub(crate) enum Verb {
     /// Write a value to standard output or a file, byte for byte
     #[command(after_help = get::GET_EXAMPLES)]
     Get(get::GetArguments),
-    /// Show what is known about values: size, time, type, tags
+    /// Show the metadata of values: size, time, content type, tags
     #[command(after_help = stat::STAT_EXAMPLES)]
     Stat(stat::StatArguments),
     /// Delete keys (also: rm, del)
@@ -159,31 +159,31 @@ pub(crate) enum Verb {
     /// Import keys from an export file or CSV
     #[command(after_help = import::IMPORT_EXAMPLES)]
     Import(import::ImportArguments),
-    /// Read and add to counters, in a bucket of that rule
+    /// Read and add to counters (in a bucket with --rule counter)
     #[command(subcommand)]
     Counter(crdt::CounterVerb),
-    /// Read and change sets, in a bucket of that rule
+    /// Read and change sets (in a bucket with --rule set)
     #[command(subcommand)]
     Set(crdt::SetVerb),
-    /// Read and assign registers, in a bucket of that rule
+    /// Read and assign registers (in a bucket with --rule register)
     #[command(subcommand)]
     Register(crdt::RegisterVerb),
-    /// Read and change maps of counters, sets and registers, in a bucket of that rule
+    /// Read and change maps of counters, sets and registers (--rule map)
     #[command(subcommand)]
     Map(crdt::MapVerb),
-    /// Show the nodes, whether every partition has its quorum, and what is wrong
+    /// Show the health of the nodes, and whether every partition has a quorum
     #[command(after_help = status::STATUS_EXAMPLES)]
     Status(status::StatusArguments),
-    /// Show what the nodes do: rates, latencies, queues, storage, syncs, network
+    /// Show metrics: rates, latencies, queues, storage, syncs, network
     #[command(after_help = stats::STATS_EXAMPLES)]
     Stats(stats::StatsArguments),
-    /// Watch the nodes at work in a live view
+    /// Show a live view of the nodes' metrics
     #[command(after_help = top::TOP_EXAMPLES)]
     Top(top::TopArguments),
     /// Show which nodes own which partitions
     #[command(subcommand)]
     Ring(ring::RingVerb),
-    /// Look into one key: what each owner holds, and why
+    /// Inspect the replicas of one key, and explain why they differ
     #[command(subcommand)]
     Key(why::KeyVerb),
     /// List, show and resolve siblings
@@ -204,31 +204,31 @@ pub(crate) enum Verb {
     /// Create, change and show buckets
     #[command(subcommand)]
     Bucket(bucket::BucketVerb),
-    /// Make, list and revoke access tokens
+    /// Create, list and revoke access tokens
     #[command(subcommand)]
     Auth(auth::AuthVerb),
     /// Show, create, renew and revoke certificates
     #[command(subcommand)]
     Cert(cert::CertVerb),
-    /// Gather what a bug report needs, without secrets
+    /// Collect diagnostics for a bug report, without secrets
     #[command(after_help = diag::DIAG_EXAMPLES)]
     Diag(diag::DiagArguments),
-    /// Measure a cluster
+    /// Benchmark a cluster
     #[command(subcommand)]
     Bench(bench::BenchVerb),
-    /// Play faults and changes on a simulated cluster
+    /// Simulate a cluster under faults and membership changes
     #[command(subcommand)]
     Sim(sim::SimVerb),
-    /// Play faults and changes on real processes, in a cluster of its own on this machine
+    /// Inject faults and membership changes into a temporary cluster of real processes
     #[command(subcommand)]
     Chaos(chaos::ChaosVerb),
     /// Print a completion script for a shell
     #[command(after_help = COMPLETIONS_EXAMPLES)]
     Completions {
-        /// The shell to write for
+        /// The shell
         shell: Shell,
     },
-    /// Print the version, and what this binary was built with
+    /// Print the version, commit and build details
     #[command(after_help = VERSION_EXAMPLES)]
     Version,
 }

@@ -96,7 +96,7 @@ pub(crate) async fn connect_with(
     }
     output.detail(|| {
         format!(
-            "cluster {} (from {}), told by {}",
+            "cluster {} (from {}), topology from {}",
             topology.cluster,
             found.origin,
             topology.name_of(topology.told_by),
@@ -233,12 +233,9 @@ impl Found {
     /// Names the config file in a failure that may be caused by its certificates, token or cluster name.
     pub(crate) fn blame(&self, failure: Failure) -> Failure {
         match &self.config {
-            Some(path) if self.origin != Origin::ConfigFile(path.clone()) => {
-                failure.advise(format!(
-                    "{} was read, too: certificates and the like come from there.",
-                    path.display()
-                ))
-            }
+            Some(path) if self.origin != Origin::ConfigFile(path.clone()) => failure.advise(
+                format!("Certificates and other settings were read from {}.", path.display()),
+            ),
             _ => failure,
         }
     }
@@ -305,7 +302,9 @@ fn over_tls(endpoint: &Endpoint) -> Endpoint {
 
 /// Refuses to send a token to the ports of `kv dev`: any program may listen there.
 fn guessed() -> Failure {
-    let failure = Failure::usage("there is an access token, and no endpoint to show it to");
+    let failure = Failure::usage(
+        "an access token is set but no endpoint is, and tokens are not sent to the default ports",
+    );
     failure.advise(
         "Name a node: --endpoint ID@HOST:PORT, KVORUM_ENDPOINTS, or endpoints in the config file.",
     )
@@ -564,9 +563,11 @@ impl SessionFile {
             .and_then(|()| fs::rename(&file.next, &file.path));
         written.map_err(|error| {
             let path = file.path.display();
-            let message = format!("done, but the session cannot be kept in {path}: {error}");
+            let message = format!(
+                "the request succeeded, but the session cannot be saved in {path}: {error}"
+            );
             Failure::new(ExitCode::Unknown, message)
-                .advise("Begin a new session: use another file.")
+                .advise("Start a new session: use another file.")
         })
     }
 }
@@ -582,8 +583,8 @@ impl Drop for SessionFile {
 
 fn read_session(path: &Path) -> Outcome<SessionToken> {
     let not_one = || {
-        Failure::usage(format!("{} holds no session", path.display()))
-            .advise("A session begins with a file that is not there yet.")
+        Failure::usage(format!("{} is not a session file", path.display()))
+            .advise("To start a session, name a file that does not exist yet.")
     };
     match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(SessionToken::default()),

@@ -284,8 +284,12 @@ fn the_last_node_of_three_goes_on_anew_and_a_lost_one_that_returns_is_refused() 
     let application = Application::start(&site);
     ["n2", "n3"].into_iter().for_each(|name| site.kill(name));
     let refused = cluster(&site, "lost n2 n3 --yes").expect(REFUSED);
-    assert!(refused.stderr.contains("kv cluster lost n2 n3 --anew"), "{}", refused.stderr);
-    let lost = cluster(&site, "lost n2 n3 --anew --yes --json").expect(0).json();
+    assert!(
+        refused.stderr.contains("kv cluster lost n2 n3 --force-recovery"),
+        "{}",
+        refused.stderr
+    );
+    let lost = cluster(&site, "lost n2 n3 --force-recovery --yes --json").expect(0).json();
     assert_eq!(lost["buckets"][0]["partitions_in_doubt"], 32);
     assert_eq!(status(&site)["lineage"], 1);
 

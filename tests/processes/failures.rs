@@ -104,7 +104,7 @@ fn a_node_whose_data_are_gone_comes_back_and_hides_nothing() {
     // What it does not hold is no knowledge: with one more owner away it does not say "not found".
     dev.kill_node(1);
     let unsure = again.kv(&["get", "never written", "--timeout", "2s"]);
-    assert!(unsure.code == Some(3) || unsure.stderr.contains("not every node"), "{unsure:?}");
+    assert!(unsure.code == Some(3) || unsure.stderr.contains("might have it"), "{unsure:?}");
 }
 
 #[test]

@@ -84,7 +84,10 @@ fn a_put_that_was_killed_goes_on_when_it_is_run_again() {
         (parts() > 0).then_some(())
     });
     let said = dev.kv(&put).expect(0).stderr;
-    assert!(said.contains("going on: ") && said.contains(" of 5 parts are there"), "{said}");
+    assert!(
+        said.contains("resuming: ") && said.contains(" of 5 parts are already stored"),
+        "{said}"
+    );
     assert!(dev.kv(&["get", "film"]).expect(0).stdout == value);
     until("nothing is left over", || (parts() == 0).then_some(()));
 }
@@ -182,7 +185,7 @@ fn the_status_tells_for_whom_the_space_of_an_aborted_upload_waits() {
     });
     assert_eq!((task["name"].as_str(), task["total"].as_u64()), (Some("collections"), Some(1)));
     let said = String::from_utf8(dev.kv(&["status"]).stdout).expect("UTF-8");
-    let remark = format!("collection of 1 large value waits for {}", names[2]);
+    let remark = format!("fragment GC of 1 large value waits for {}", names[2]);
     assert!(said.contains(&remark), "{said}");
 }
 

@@ -84,7 +84,7 @@ fn several_keys_are_told_in_their_order_and_one_that_is_missing_keeps_no_other()
     dev.kv(&["put", "port", "5432\n"]).expect(0);
     let read = dev.kv(&["get", "host", "user", "port"]).expect(1);
     assert_eq!(read.stdout, b"db1\n\n5432\n", "a line for each");
-    assert!(read.stderr.contains("user is not there"), "{}", read.stderr);
+    assert!(read.stderr.contains("user was not found"), "{}", read.stderr);
     assert_eq!(dev.kv(&["get", "port", "host"]).expect(0).stdout, b"5432\ndb1\n");
     let told = dev.kv(&["get", "host", "user", "port", "--json"]).expect(1).json();
     let member = |name: &str| [0, 1, 2].map(|place| told[place][name].clone());

@@ -181,7 +181,7 @@ fn an_import_overwrites_nothing_unseen_and_a_prefix_is_deleted_only_on_purpose()
 
     let other = std::fs::read_to_string(&export).expect("text").replace("siblings", "lossy-lww");
     let refused = dev.kv_with_input(&["import"], other.as_bytes()).expect(2);
-    assert!(refused.stderr.contains("merges by the rule siblings here"), "{refused:?}");
+    assert!(refused.stderr.contains("merge rule siblings in the cluster"), "{refused:?}");
     dev.stop();
 }
 
@@ -246,7 +246,7 @@ fn a_large_value_that_is_cut_or_damaged_in_the_input_is_not_shown() {
     dev.kv(&["delete", "film"]).expect(0);
     let cut = whole.lines().take(8).collect::<Vec<_>>().join("\n");
     for (input, cause) in
-        [(cut, "the file cut"), (whole.replacen("AAAA", "AAAB", 1), "hash differs")]
+        [(cut, "the file is truncated"), (whole.replacen("AAAA", "AAAB", 1), "hash differs")]
     {
         let refused = dev.kv_with_input(&["import"], input.as_bytes()).expect(2);
         assert!(refused.stderr.contains(cause), "{}", refused.stderr);

@@ -136,7 +136,7 @@ fn a_delete_is_seen_to_wait_for_its_reclaim_which_can_be_paused() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["put", "a", "1"]).expect(0);
-    assert!(dev.kv(&["tombstones"]).expect(0).text().contains("no delete"));
+    assert!(dev.kv(&["tombstones"]).expect(0).text().contains("no tombstones"));
     dev.kv(&["delete", "a"]).expect(0);
     // Nodes look at all partitions every quarter of a minute.
     let waiting = until("the tombstone is found", || {
@@ -144,7 +144,7 @@ fn a_delete_is_seen_to_wait_for_its_reclaim_which_can_be_paused() {
         (told["tombstones"] == 1).then_some(told)
     });
     assert_eq!(waiting["nodes"][0]["tombstones"]["paused"], false, "{waiting}");
-    dev.kv(&["tasks", "pause", "reclaims"]).expect(0);
+    dev.kv(&["tasks", "pause", "tombstone-gc"]).expect(0);
     let paused = dev.kv(&["tombstones", "--json"]).expect(0).json();
     assert_eq!(paused["nodes"][0]["tombstones"]["paused"], true, "{paused}");
     dev.kv(&["tasks", "resume", "reclaims"]).expect(0);

@@ -17,36 +17,36 @@ use crate::terminal::output::{Align, Output, Table, units};
 /// The verbs of `kv auth`. They need the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum AuthVerb {
-    /// Make an access token and print it, this once
+    /// Create an access token and print it once
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
-        /// What to call it
+        /// The token's name
         name: TokenName,
-        /// What it allows: BUCKET:read,write,admin or a part of it, with * for every bucket; may be given several times
+        /// Rights on a bucket: any of read, write and admin, separated by commas; * means every bucket; may be repeated
         #[arg(long = "bucket", value_name = "BUCKET:RIGHTS", required = true)]
         grants: Vec<Grant>,
-        /// After how long it is refused [default: never]
+        /// How long the token is valid [default: no expiry]
         #[arg(long, value_name = "TIME", value_parser = long_duration)]
         expires: Option<Duration>,
-        /// Requests that clients with it may have at work in each node; items of batches count singly [default: no limit]
+        /// Maximum concurrent requests per node; each item of a batch counts as one [default: no limit]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         in_flight: Option<u32>,
-        /// Requests that clients with it may begin in a second in each node; likewise [default: no limit]
+        /// Maximum requests per second per node; each item of a batch counts as one [default: no limit]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// List the access tokens and what they allow
+    /// List the access tokens and their rights
     #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// End an access token for good, on open connections, too
+    /// Revoke an access token permanently, also on open connections
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke {
-        /// Its id or its name; a name ends all tokens that are called so
+        /// The token's id or name; a name revokes all tokens with that name
         token: String,
         #[command(flatten)]
         connection: ConnectionArguments,
@@ -59,7 +59,7 @@ Examples:
   kv auth create reports --bucket orders:read --bucket audit:read --expires 30d
   kv auth create batch --bucket orders:read --in-flight 64 --rate 2000
 
-The token is kept nowhere: whoever loses it makes another one. Give it to a client with
+The token is not stored anywhere: if you lose it, create a new one. Pass it to a client with
 --token-file or KVORUM_TOKEN, never as an argument.
 ";
 
@@ -111,9 +111,9 @@ async fn create(
 ) -> Outcome<ExitCode> {
     let created_at_ms = terms.created_at_ms;
     let made = client.create_token(token.id(), terms).await;
-    let made = made.map_err(|error| failed(client, "make the token", &error))?;
+    let made = made.map_err(|error| failed(client, "create the token", &error))?;
     let Some(listed) = made.tokens.first() else {
-        return Err(Failure::unavailable("an empty answer"));
+        return Err(Failure::unavailable("the node sent an empty reply"));
     };
     if output.is_json() {
         let mut document = token_json(listed, created_at_ms);
@@ -146,7 +146,7 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         token.revoked_at_ms.is_none() || token.id.to_string() == wanted
     }) {
         if token.revoked_at_ms.is_some() && !output.is_json() {
-            output.remark(&format!("kv: nothing to change: token {wanted} was revoked before"));
+            output.remark(&format!("kv: nothing to change: token {wanted} is already revoked"));
         }
         let done = client.revoke_token(token.id, units::now_ms()).await;
         let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
@@ -176,7 +176,7 @@ fn print(tokens: &[ListedToken], output: Output) -> Outcome<ExitCode> {
         ("token", Align::Left),
         ("name", Align::Left),
         ("state", Align::Left),
-        ("made (UTC)", Align::Left),
+        ("created (UTC)", Align::Left),
         ("expires (UTC)", Align::Left),
         ("in flight", Align::Right),
         ("per second", Align::Right),

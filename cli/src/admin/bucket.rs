@@ -23,10 +23,10 @@ pub(crate) enum BucketVerb {
     Create {
         #[command(flatten)]
         settings: SettingsArguments,
-        /// What becomes of writes that did not see each other; fixed from then on
+        /// How concurrent writes are merged; cannot be changed later
         #[arg(long, default_value = "siblings", value_name = "RULE", value_parser = rule_parser())]
         rule: MergeRule,
-        /// How many nodes keep each key, from 1 to 5; fixed from then on
+        /// Replication factor: the number of replicas of each key, 1 to 5; cannot be changed later
         #[arg(short, long, default_value_t = 3, value_name = "COUNT", value_parser = n_parser())]
         n: u8,
     },
@@ -35,7 +35,7 @@ pub(crate) enum BucketVerb {
     Set {
         #[command(flatten)]
         settings: SettingsArguments,
-        /// Taken only to say that it cannot be changed
+        /// Accepted only to report that it cannot be changed
         #[arg(short, long, hide = true)]
         n: Option<u8>,
     },
@@ -60,16 +60,16 @@ Examples:
   kv bucket create shop
   kv bucket create audit -w 3
   kv bucket create ledger --n 5               five copies of each key: two machines may fail
-  kv bucket create sessions --ttl 12h         kv put --ttl says otherwise for one value
+  kv bucket create sessions --ttl 12h         kv put --ttl overrides it for one value
   kv bucket create visits --rule counter      kv counter add, instead of kv put
-  kv bucket create seen --rule lossy-lww      of concurrent writes one is kept, by the nodes' clocks
+  kv bucket create seen --rule lossy-lww      last write wins, by the nodes' clocks
 ";
 
 const SET_EXAMPLES: &str = "\
 Examples:
   kv bucket set shop -r 1 -w 2
   kv bucket set shop -w 3
-  kv bucket set sessions --ttl never          what was written before expires when it was to
+  kv bucket set sessions --ttl never          existing values keep their expiry time
 ";
 
 const SHOW_EXAMPLES: &str = "\
@@ -101,13 +101,13 @@ fn n_parser() -> impl TypedValueParser<Value = u8> {
 pub(crate) struct SettingsArguments {
     /// The bucket
     pub(crate) name: BucketName,
-    /// How many nodes must answer a read when it does not say
+    /// Default read quorum: how many nodes must answer a read
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=7))]
     pub(crate) r: Option<u8>,
-    /// How many nodes must hold a write durably when it does not say
+    /// Default write quorum: how many nodes must store a write durably
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=7))]
     pub(crate) w: Option<u8>,
-    /// After how long values read as deleted when their put does not say: 12h, 30d; or never
+    /// Default time to live of values: 12h, 30d or never
     #[arg(long, value_name = "DURATION", value_parser = args::ttl)]
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
@@ -120,10 +120,10 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
         BucketVerb::Create { settings, rule, n } => create(&settings, rule, n, output).await,
         BucketVerb::Set { settings, n: None } => set(&settings, output).await,
         BucketVerb::Set { n: Some(_), .. } => Err(Failure::usage(
-            "n is fixed when a bucket is made",
+            "the replication factor n cannot be changed after a bucket is created",
         )
         .advise(
-            "Make another bucket with kv bucket create NAME --n COUNT, and write the keys there.",
+            "Create another bucket with kv bucket create NAME --n COUNT, and write the keys there.",
         )),
         BucketVerb::Show { name, connection } => {
             let client = connect(&connection, output).await?;
@@ -161,7 +161,7 @@ async fn create(
                 error: RequestError::ChangeRefused { .. } | RequestError::OldNode { .. },
                 ..
             } => failure.advise(format!(
-                "The first bucket with --n {n} changes the layout. kv cluster status tells what stands in the way."
+                "The first bucket with --n {n} changes the layout. kv cluster status shows what blocks that."
             )),
             _ => failure,
         }
@@ -192,7 +192,8 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     known.settings.n().map_or(Ok(()), |n| check_quorums(n, options))?;
     let settings = changed(known.settings.clone(), options);
     if settings == known.settings && !output.is_json() {
-        output.remark(&format!("kv: nothing to change: {} has these settings", options.name));
+        output
+            .remark(&format!("kv: nothing to change: {} already has these settings", options.name));
     }
     let changed = client.set_bucket(options.name.clone(), settings).await;
     let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
@@ -230,7 +231,7 @@ fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
     if n > members {
         let nodes = units::plural(members.into(), "node");
         remarks.push(format!(
-            "the cluster has {nodes}: each keeps a copy, and there will be {n} when it has grown"
+            "the cluster has {nodes}: each keeps a copy, and there will be {n} once enough nodes have joined"
         ));
     }
     remarks
@@ -274,7 +275,7 @@ fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings
 fn one(client: &Client, buckets: &[Bucket], output: Output) -> Outcome<ExitCode> {
     if output.is_json() {
         let Some(bucket) = buckets.first() else {
-            return Err(Failure::unavailable("an empty answer"));
+            return Err(Failure::unavailable("the node sent an empty reply"));
         };
         warn(&client.topology(), buckets, output);
         output.json(&bucket_json(bucket, &client.topology()))?;
@@ -390,7 +391,9 @@ mod tests {
         assert_eq!(remarks(&five, 5), [""; 0]);
         assert_eq!(
             remarks(&five, 3),
-            ["the cluster has 3 nodes: each keeps a copy, and there will be 5 when it has grown"]
+            [
+                "the cluster has 3 nodes: each keeps a copy, and there will be 5 once enough nodes have joined"
+            ]
         );
     }
 }

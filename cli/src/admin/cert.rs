@@ -30,34 +30,34 @@ use crate::terminal::output::{Align, Output, Table, units};
 /// What a new certificate opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Purpose {
-    /// Everything: an operator's
+    /// An operator, with full access
     Operator,
-    /// The figures at the admin ports of all nodes, and nothing else
+    /// A scraper, which may only read metrics from the nodes' admin ports
     Metrics,
-    /// Nothing yet: a new authority, to replace the one of --ca
+    /// A new certificate authority, to replace the one in --ca
     Authority,
 }
 
 /// The verbs of `kv cert`. They work on directories of this machine. Only `revoke` also talks to the cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CertVerb {
-    /// Show for whom certificates are, and until when
+    /// Show the subject and expiry date of certificates
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
         /// Directories of nodes, of clients or of an authority
         #[arg(required = true, value_name = "DIR")]
         directories: Vec<PathBuf>,
     },
-    /// Make a certificate for an operator, for a scraper of metrics, or for a new authority
+    /// Create a certificate for an operator, a metrics scraper or a new authority
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
-        /// The directory to make
+        /// The directory to create
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// The directory with the authority and its key
+        /// The directory of the certificate authority, with its key
         #[arg(long, value_name = "DIR")]
         ca: PathBuf,
-        /// What the certificate opens
+        /// Who will use the certificate
         #[arg(long = "for", value_enum, default_value = "operator", value_name = "PURPOSE")]
         purpose: Purpose,
         /// How long it is valid [default: five years]
@@ -67,13 +67,13 @@ pub(crate) enum CertVerb {
     /// Revoke the certificate of a node or client, and report which nodes refuse it
     #[command(after_help = revoke::EXAMPLES)]
     Revoke(revoke::RevokeArguments),
-    /// Replace the certificate of a node or client by a new one for the same key
+    /// Renew the certificate of a node or client, keeping its key
     #[command(after_help = RENEW_EXAMPLES)]
     Renew {
         /// The directory of the node or client
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// The directory with the authority and its key
+        /// The directory of the certificate authority, with its key
         #[arg(long, value_name = "DIR")]
         ca: PathBuf,
         /// How long the new certificate is valid [default: five years]
@@ -94,7 +94,7 @@ Examples:
   kv cert create cluster/prometheus --ca cluster/authority --for metrics
   kv cert create cluster/next --ca cluster/authority --for authority
 
-An operator's directory works like cluster/client: copied to ~/.config/kvorum, it lets every verb find the cluster.
+An operator's directory works like cluster/client: copied to ~/.config/kvorum, it lets every command find the cluster.
 ";
 
 const RENEW_EXAMPLES: &str = "\
@@ -102,8 +102,8 @@ Examples:
   kv cert renew --dir cluster/n1 --ca cluster/authority
   kv cert renew --dir cluster/client --ca cluster/authority --expires 90d
 
-Only certificates change. Copy certificates/node.pem and metrics.pem to the node's machine: a node that runs takes them
-within seconds, and its status then tells the new date.
+Only certificates change. Copy certificates/node.pem and metrics.pem to the node's machine. A running node loads them
+within seconds, and its status then shows the new date.
 ";
 
 /// Runs one of the verbs.
@@ -148,7 +148,7 @@ fn owner(directory: &Path) -> Outcome<Owner> {
         ("authority", AUTHORITY_FILE)
     } else {
         let message =
-            format!("{}: no directory of a node, client or authority", directory.display());
+            format!("{}: not the directory of a node, client or authority", directory.display());
         return Err(Failure::usage(message));
     };
     let who = who.to_owned();
@@ -158,12 +158,12 @@ fn owner(directory: &Path) -> Outcome<Owner> {
 fn certificate(path: &Path) -> Outcome<CertificateDer<'static>> {
     let pem = read_text(path)?;
     CertificateDer::from_pem_slice(pem.as_bytes())
-        .map_err(|_| Failure::usage(format!("{}: no certificate in PEM", path.display())))
+        .map_err(|_| Failure::usage(format!("{}: not a PEM certificate", path.display())))
 }
 
 fn show(directories: &[PathBuf], output: Output) -> Outcome<ExitCode> {
     let mut table = Table::new(&[
-        ("whose", Align::Left),
+        ("subject", Align::Left),
         ("valid until (UTC)", Align::Left),
         ("file", Align::Left),
     ]);
@@ -209,7 +209,7 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
     if is_revoked(ca, &authority, &held).map_err(|error| refused(&error))? {
         let message = format!("{} was not renewed: its key is revoked", directory.display());
         return Err(Failure::new(ExitCode::Refused, message)
-            .advise("To give access again, make a new key: kv cert create, or kv cluster invite for a node."));
+            .advise("To give access again, create a new key: kv cert create, or kv cluster invite for a node."));
     }
     renew_certificate(&owner.certificates, name, &authority, valid, now)
         .map_err(|error| refused(&error))
@@ -237,7 +237,7 @@ pub(crate) fn refused(error: &dyn std::fmt::Display) -> Failure {
 /// Creates a client directory as `kv cluster init` does, with the settings of the first client.
 fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duration>) -> Outcome<()> {
     if directory.exists() {
-        let message = format!("{} is there already", directory.display());
+        let message = format!("{} already exists", directory.display());
         return Err(Failure::new(ExitCode::Refused, message));
     }
     let now = SystemTime::now();

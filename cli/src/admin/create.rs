@@ -97,7 +97,7 @@ fn members(creation: &Creation) -> Outcome<Vec<MemberConfig>> {
     for spec in &creation.nodes {
         if reserved.contains(&spec.name.as_str()) {
             return Err(Failure::usage(format!(
-                "no node can be called {}: its directory has that name",
+                "the node name {} is reserved for another directory: choose a different name",
                 spec.name
             )));
         }
@@ -109,7 +109,7 @@ fn members(creation: &Creation) -> Outcome<Vec<MemberConfig>> {
         for other in &creation.nodes[..position] {
             if let Some(port) = spec.shared_port(other) {
                 return Err(Failure::usage(format!(
-                    "{} and {} would both take port {port} of {}: each node takes three ports, from the one that is given",
+                    "{} and {} would both use port {port} of {}: each node needs three consecutive ports",
                     other.name, spec.name, spec.host
                 )));
             }
@@ -229,7 +229,7 @@ fn not_written(error: ProvisionError) -> Failure {
 }
 
 fn not_issued(error: IssueError) -> Failure {
-    Failure::usage(format!("cannot make a certificate: {error}"))
+    Failure::usage(format!("cannot create a certificate: {error}"))
 }
 
 #[cfg(test)]

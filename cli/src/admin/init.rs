@@ -21,10 +21,10 @@ use crate::terminal::output::Output;
 /// The verbs of `kv cluster`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterVerb {
-    /// Make certificates and one directory for each node, to be copied to its machine
+    /// Create a cluster: certificates, and one directory to copy to each node's machine
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArguments),
-    /// Certify a new node, and write the invitation with which its machine joins
+    /// Issue a certificate for a new node, and write the invitation that it needs to join
     #[command(after_help = super::invite::EXAMPLES)]
     Invite(super::invite::InviteArguments),
     #[command(flatten)]
@@ -41,16 +41,16 @@ Examples:
 /// Arguments of `kv cluster init`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArguments {
-    /// A node: NAME=HOST:PORT[,zone=ZONE][,weight=WEIGHT]; PORT is the peers' UDP port, the next two are taken too
+    /// A node: NAME=HOST:PORT[,zone=ZONE][,weight=WEIGHT]; it uses PORT for peers (UDP), PORT+1 for clients and PORT+2 for admin
     #[arg(long = "node", value_name = "NODE", required = true)]
     pub(crate) nodes: Vec<NodeSpec>,
-    /// Where to make the directories; it must not exist yet, or be empty
+    /// The output directory, which must be new or empty
     #[arg(long, value_name = "DIR")]
     pub(crate) out: PathBuf,
     /// The cluster's name
     #[arg(long, default_value = "kvorum", value_name = "NAME")]
     pub(crate) name: String,
-    /// How many partitions: a power of two, never changed afterwards
+    /// The number of partitions: a power of two; cannot be changed later
     #[arg(long, default_value_t = kvorum_ring::limits::DEFAULT_PARTITIONS, value_name = "COUNT")]
     pub(crate) partitions: u32,
 }
@@ -128,7 +128,9 @@ impl FromStr for NodeSpec {
             return Err("the address is HOST:PORT, without a scheme or an id".to_owned());
         }
         if endpoint.port > u16::MAX - (PORTS - 1) {
-            return Err("the port and the two after it must exist: at most 65533".to_owned());
+            return Err(
+                "the port must be at most 65533, because a node also uses the next two".to_owned()
+            );
         }
         let mut spec = NodeSpec {
             name,
@@ -148,7 +150,8 @@ impl FromStr for NodeSpec {
                     spec.zone = zone.parse().map_err(|error| format!("{error}"))?
                 }
                 Some(("weight", weight)) => {
-                    let number = weight.parse().map_err(|_| "a weight is a number".to_owned())?;
+                    let number =
+                        weight.parse().map_err(|_| "the weight must be a number".to_owned())?;
                     spec.weight = Weight::new(number).map_err(|error| format!("{error}"))?;
                 }
                 _ => return Err(format!("'{field}' is neither zone=ZONE nor weight=WEIGHT")),
@@ -224,7 +227,7 @@ fn walk(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> St
             text.push_str(&format!("     kv node start {} 2>{log} &\n", at(&node.name)));
         }
     }
-    text.push_str("   Ports that the others must reach:\n");
+    text.push_str("   Ports to open:\n");
     for node in nodes {
         let (name, peers, clients) = (&node.name, node.port_base, node.port_base + 1);
         text.push_str(&format!(
@@ -237,7 +240,7 @@ fn walk(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> St
         first_steps(&out.join(CLIENT_DIRECTORY), client_config)
     ));
     text.push_str(&format!(
-        "\nKeep {} safe and off the nodes: whoever has it can join the cluster.\n\
+        "\nKeep {} safe and off the nodes: anyone who has it can join the cluster.\n\
          It is needed again to add nodes and clients.",
         out.join(AUTHORITY_DIRECTORY).display(),
     ));

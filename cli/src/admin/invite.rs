@@ -33,26 +33,26 @@ Examples:
   kv cluster invite n4 --zone rack2 --ca cluster/authority --out n4.join
   kv cluster invite n5 --weight 200 --ca cluster/authority --request n5.request --out n5.join
 
-The invitation holds the node's private key, unless that was requested. Bring it to the new machine, and run there:
+The invitation contains the node's private key, unless you give --request. Copy it to the new machine, and run there:
   kv node join n4.join --at 10.0.0.4:7400 /var/lib/kvorum
 ";
 
 /// Arguments of `kv cluster invite`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InviteArguments {
-    /// What people will call the node
+    /// The new node's name
     #[arg(value_name = "NAME", value_parser = node_name)]
     name: String,
-    /// The directory with the authority and its key
+    /// The directory of the certificate authority, with its key
     #[arg(long, value_name = "DIR")]
     ca: PathBuf,
-    /// Its failure zone: a rack, a room
+    /// Its failure zone, such as a rack or a room
     #[arg(long, value_name = "ZONE")]
     zone: Option<Zone>,
-    /// How much it is to carry, relative to the others: 1 to 1000 [default: 100]
+    /// Its share of the data, relative to other nodes: 1 to 1000 [default: 100]
     #[arg(long, value_name = "WEIGHT", value_parser = weight)]
     weight: Option<Weight>,
-    /// What kv node request has printed: certify that key and make none
+    /// The output of kv node request: certify that public key instead of generating a key pair
     #[arg(long, value_name = "FILE")]
     request: Option<PathBuf>,
     /// Write the invitation to this new file [default: standard output]
@@ -99,16 +99,16 @@ pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<Ex
 
 fn requested_key(path: &Path) -> Outcome<PublicKey> {
     PublicKey::from_pem(&read_text(path)?).ok_or_else(|| {
-        Failure::usage(format!("{}: no public key of kv node request", path.display()))
+        Failure::usage(format!("{}: not a public key from kv node request", path.display()))
     })
 }
 
 /// The cluster as it is now, if a node of this name fits in.
 fn cluster(topology: &Topology, name: &str) -> Outcome<ClusterConfig> {
     if topology.nodes.iter().any(|node| node.name == name) {
-        let message = format!("the cluster has a node called {name}");
+        let message = format!("the cluster already has a node called {name}");
         return Err(Failure::new(ExitCode::Refused, message)
-            .advise("Choose another name, also for a machine that is to replace that one."));
+            .advise("Choose another name, even if the new node will replace that one."));
     }
     let member = |node: &TopologyNode| MemberConfig {
         id: node.id,
@@ -150,7 +150,7 @@ fn hand_out(invitation: &Invitation, out: Option<&Path>, output: Output) -> Outc
         output.raw(text.as_bytes())?;
     }
     output.remark(&format!(
-        "{name} is invited as {id}. Bring the invitation to its machine, and run there:\n  \
+        "{name} is invited as {id}. Copy the invitation to its machine, and run there:\n  \
          kv node join {name}.join --at HOST:PORT /var/lib/kvorum"
     ));
     Ok(())

@@ -33,13 +33,13 @@ use crate::terminal::output::Output;
 /// The verbs of `kv node`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum NodeVerb {
-    /// Run the node of a directory until SIGTERM or Ctrl-C
+    /// Run a node from its directory until SIGTERM or Ctrl-C
     #[command(after_help = START_EXAMPLES)]
     Start(StartArguments),
-    /// Make the directory of an invited node, and run it as a new member of its cluster
+    /// Create a node's directory from an invitation, and run the node as a new member
     #[command(after_help = join::JOIN_EXAMPLES)]
     Join(JoinArguments),
-    /// Make the key of a node that is yet to be invited, and print its public half
+    /// Generate the key of a node before it is invited, and print the public key
     #[command(after_help = join::REQUEST_EXAMPLES)]
     Request(RequestArguments),
 }
@@ -62,23 +62,23 @@ Examples:
 /// Arguments of `kv node start`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct StartArguments {
-    /// The node's directory, as kv cluster init or kv node join made it
+    /// The node's directory, created by kv cluster init or kv node join
     pub(crate) dir: PathBuf,
-    /// Listen at this port and the two after it, instead of where kvorum.toml says
+    /// Listen on this port and the next two, instead of the ports in kvorum.toml
     ///
-    /// Other nodes and clients still dial what the list of members says: for a machine behind forwarded ports.
+    /// Use this behind port forwarding. Other nodes and clients still connect to the addresses in the member list.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65533))]
     pub(crate) port_base: Option<u16>,
     /// What to log: error, warn, info, debug, trace, or a filter [default: from kvorum.toml]
     #[arg(long, value_name = "LEVEL", value_parser = LogConfig::parse_level)]
     pub(crate) log_level: Option<String>,
-    /// How to log [default: from kvorum.toml]
+    /// The log format [default: from kvorum.toml]
     #[arg(long, value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Stop when standard input ends; how a child of kv dev notices that its parent has died
+    /// Stop when standard input closes, so that a child of kv dev exits with its parent
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
-    /// A temporary directory that the last process which uses it removes; only for children of kv dev and kv demo
+    /// A temporary directory to remove after its last user exits; only for children of kv dev and kv demo
     #[arg(long, value_name = "DIR", hide = true, requires = "until_stdin_closes")]
     pub(crate) occupies: Option<PathBuf>,
     /// Accept unauthenticated plaintext from clients on 127.0.0.1; only for children of kv dev and kv demo
@@ -123,7 +123,7 @@ impl BugArguments {
 /// How a node writes its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
     /// One JSON object on each line.
     Json,
@@ -164,7 +164,7 @@ fn settings(options: &StartArguments, output: Output) -> Outcome<Config> {
     let config = Config::load(&options.dir);
     let mut config = config.map_err(|error| {
         Failure::usage(without_context_keys(&error.to_string()))
-            .advise("kv cluster init makes the directories of a cluster.")
+            .advise("kv cluster init creates the directories of a cluster.")
     })?;
     if let Some(level) = &options.log_level {
         config.log.level.clone_from(level);
@@ -181,7 +181,7 @@ fn settings(options: &StartArguments, output: Output) -> Outcome<Config> {
     }
     if config.listen.dev_plaintext && !options.plaintext_loopback {
         config.listen.dev_plaintext = false;
-        output.remark("kv: plaintext is only for children of kv dev and kv demo; clients need their certificate here");
+        output.remark("kv: plaintext is only for nodes started by kv dev and kv demo; clients need their certificate here");
     }
     Ok(config)
 }
@@ -263,10 +263,10 @@ fn explain(error: &RunError) -> Failure {
     match error {
         RunError::PortTaken { address, .. } => failure.detail("port", address.port()),
         RunError::DuplicateNode(_) => {
-            failure.advise("A copy of a node's directory must never run: make a new node instead.")
+            failure.advise("Never start a copy of a node's directory. Invite a new node instead.")
         }
         RunError::Gone { .. } => failure.advise(
-            "Its data is out of date and is served no more. To use this machine again, empty the directory and invite a new node: kv cluster invite.",
+            "Its data is out of date and is no longer served. To use this machine again, empty the directory and invite a new node: kv cluster invite.",
         ),
         _ => failure,
     }
@@ -289,7 +289,7 @@ pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
         .with(lines.with_filter(filter))
         .with(RemembersTrouble.with_filter(LevelFilter::WARN))
         .try_init();
-    begun.map_err(|error| Failure::usage(format!("cannot begin to log: {error}")))
+    begun.map_err(|error| Failure::usage(format!("cannot set up logging: {error}")))
 }
 
 /// Remembers warnings and errors for `kv diag`.

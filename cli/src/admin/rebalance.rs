@@ -36,16 +36,16 @@ const TIMEOUTS_IN_ALL: u32 = 12;
 /// The verbs. All need the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ChangeVerb {
-    /// Show the members, how far a change is, and whom it waits for
+    /// Show the members, the progress of rebalancing, and which nodes it waits for
     #[command(after_help = STATUS_EXAMPLES)]
     Status {
-        /// Return when nothing is left to move and nobody to leave
+        /// Wait until all data has moved and all leaving nodes have left
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// Give partitions to new nodes, which run already
+    /// Assign partitions to new nodes that are already running
     #[command(visible_alias = "add", after_help = JOIN_EXAMPLES)]
     Join {
         /// Their names or ids
@@ -65,14 +65,14 @@ pub(crate) enum ChangeVerb {
         #[command(flatten)]
         consent: ConsentArguments,
     },
-    /// Have a new node take the place of an old one, dead or alive
+    /// Replace a node, running or dead, with a new one
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
-        /// The node that goes
+        /// The node to replace
         old: String,
-        /// The node that gets its partitions, and its zone and weight unless others were named
+        /// The new node; it inherits the partitions, and by default the zone and weight
         new: String,
-        /// The old node is gone for good: do not wait for it
+        /// The old node is permanently lost: do not wait for it
         #[arg(long)]
         lost: bool,
         #[command(flatten)]
@@ -85,7 +85,7 @@ pub(crate) enum ChangeVerb {
     Weight {
         /// Its name or id
         node: String,
-        /// From 1 to 1,000; the usual one is 100
+        /// The new weight, from 1 to 1000; nodes have 100 by default
         #[arg(value_parser = weight)]
         weight: Weight,
         #[command(flatten)]
@@ -96,12 +96,12 @@ pub(crate) enum ChangeVerb {
     Zone {
         /// Its name or id
         node: String,
-        /// The rack or room whose fate it shares
+        /// The new failure zone, such as a rack or a room
         zone: Zone,
         #[command(flatten)]
         consent: ConsentArguments,
     },
-    /// Show what several changes at once would cost, and change nothing
+    /// Show the cost of one or more changes without applying them
     #[command(after_help = PLAN_EXAMPLES)]
     Plan {
         #[command(flatten)]
@@ -109,31 +109,33 @@ pub(crate) enum ChangeVerb {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// Make several changes at once
+    /// Apply several changes at once
     #[command(after_help = COMMIT_EXAMPLES)]
     Commit {
         #[command(flatten)]
         wishes: WishArguments,
-        /// Commit without asking if the plan has this id, and refuse if it is another by now
+        /// Commit without confirmation, but only if the plan still has this id
         #[arg(long, value_name = "ID", value_parser = plan_id)]
         plan: Option<String>,
         #[command(flatten)]
         consent: ConsentArguments,
     },
-    /// Take back a change that is still copying
+    /// Cancel a change that is still copying data
     #[command(after_help = CANCEL_EXAMPLES)]
     Cancel {
         #[command(flatten)]
         consent: ConsentArguments,
     },
-    /// Give up nodes that are gone for good, so that nothing waits for them
+    /// Declare nodes permanently lost, so that the cluster stops waiting for them
     #[command(after_help = LOST_EXAMPLES)]
     Lost {
         /// Their names or ids
         #[arg(value_name = "NODE", required = true)]
         nodes: Vec<String>,
-        /// Half of the nodes or more are lost: those who are left go on without a majority
-        #[arg(long)]
+        /// Continue without a majority, after half or more of the nodes are lost
+        ///
+        /// --anew is an alias of this option.
+        #[arg(long = "force-recovery", alias = "anew")]
         anew: bool,
         #[command(flatten)]
         consent: ConsentArguments,
@@ -143,12 +145,12 @@ pub(crate) enum ChangeVerb {
 const STATUS_EXAMPLES: &str = "\
 Examples:
   kv cluster status
-  kv cluster status --wait           until the change is over; says which machines may be switched off
+  kv cluster status --wait           waits for the change to finish, and lists which machines may be switched off
 ";
 
 const JOIN_EXAMPLES: &str = "\
 Examples:
-  kv cluster join n4                 prints the plan, and asks
+  kv cluster join n4                 prints the plan, and asks for confirmation
   kv cluster join n4 n5 --zone rack2 --yes --wait
 
 A node has to be invited and running first: docs/cluster.md.
@@ -194,19 +196,19 @@ Examples:
 
 const LOST_EXAMPLES: &str = "\
 Examples:
-  kv cluster lost n2                 says what may be missing, and asks
-  kv cluster lost n2 n3 --anew       two of three
+  kv cluster lost n2                        shows which data may be lost, and asks first
+  kv cluster lost n2 n3 --force-recovery    when two of three nodes are lost
 
-A lost node is refused for ever. Its partitions lack a copy until it is replaced, or leaves.
+A lost node can never rejoin. Its partitions lack one replica until you replace or remove it.
 ";
 
 /// Where new nodes stand, and how much they carry.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PlaceArguments {
-    /// The zone of the new node [default: that of its invitation]
+    /// The new node's zone [default: from its invitation]
     #[arg(long, value_name = "ZONE")]
     zone: Option<Zone>,
-    /// Its weight, from 1 to 1,000 [default: that of its invitation]
+    /// The new node's weight, from 1 to 1000 [default: from its invitation]
     #[arg(long, value_name = "WEIGHT", value_parser = weight)]
     weight: Option<Weight>,
 }
@@ -223,16 +225,16 @@ impl PlaceArguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Changes")]
 pub(crate) struct WishArguments {
-    /// Give partitions to a new node
+    /// Assign partitions to a new node
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     join: Vec<String>,
     /// Move all data off a node, and remove it
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     leave: Vec<String>,
-    /// Have a new node take the place of an old one
+    /// Replace a node with a new one
     #[arg(long, value_name = "OLD=NEW", value_parser = pair::<String>)]
     replace: Vec<(String, String)>,
-    /// Change a node's share
+    /// Change a node's share of the partitions
     #[arg(long, value_name = "NODE=WEIGHT", value_parser = weighted)]
     weight: Vec<(String, Weight)>,
     /// Change a node's zone
@@ -249,10 +251,10 @@ impl From<WishArguments> for Wishes {
 /// Options of every verb that changes something.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsentArguments {
-    /// Do not ask. Without it and without a terminal nothing is changed
+    /// Do not ask for confirmation; required when there is no terminal
     #[arg(long, short, help_heading = "Committing")]
     yes: bool,
-    /// Return when the change is over, as kv cluster status --wait does
+    /// Wait until the change has finished, like kv cluster status --wait
     #[arg(long, help_heading = "Committing")]
     wait: bool,
     #[command(flatten)]
@@ -266,7 +268,7 @@ fn weight(text: &str) -> Result<Weight, String> {
 
 fn pair<T: FromStr<Err: ToString>>(text: &str) -> Result<(String, T), String> {
     let parts = text.split_once('=').filter(|(node, value)| !node.is_empty() && !value.is_empty());
-    let (node, value) = parts.ok_or("write a node's name, then =, then the value")?;
+    let (node, value) = parts.ok_or("write NODE=VALUE")?;
     Ok((node.to_owned(), value.parse().map_err(|error: T::Err| error.to_string())?))
 }
 
@@ -373,8 +375,7 @@ impl Operator {
             if self.output.is_watched()
                 && last.as_ref().is_none_or(|(former, _)| *former != refusal)
             {
-                let remark =
-                    format!("{refusal}; looking again for {}", units::rough_duration(patience));
+                let remark = format!("{refusal}; retrying for {}", units::rough_duration(patience));
                 self.output.remark(&self.output.remark_style().dim(&remark));
             }
             last = Some((refusal, since));
@@ -426,12 +427,12 @@ impl Operator {
             }
         };
         let failure = explain::operation(doing, &error, &self.client.topology());
-        let look = "kv cluster status shows the members, and what is under way.";
+        let look = "kv cluster status shows the members and any change in progress.";
         Err(match failure.code() {
             // The same exit code, whether the survey or a node finds that another operator was quicker.
             ExitCode::Conflict => Failure::new(ExitCode::Refused, failure.message()).advise(look),
             ExitCode::Unknown => failure.advise(
-                "kv cluster status tells what came of it. The same command may be run again.",
+                "kv cluster status shows whether it took effect. It is safe to repeat the command.",
             ),
             _ => failure.advise(look),
         })
@@ -458,7 +459,8 @@ impl Operator {
 
     /// Says that something is under way now, and how to watch it.
     fn say_begun(&self, what: &str) -> Outcome<()> {
-        let watch = if self.consent.wait { "" } else { "; kv cluster status --wait follows it" };
+        let watch =
+            if self.consent.wait { "" } else { "; kv cluster status --wait shows the progress" };
         self.say([format!("{}{watch}", self.output.style().good(what))])
     }
 }

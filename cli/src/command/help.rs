@@ -31,7 +31,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 
 /// Words that are no verb here, and what to use instead.
 const ADVICE: [(&[&str], &str); 8] = [
-    (&["help"], "kv --help lists the verbs, and kv VERB --help explains one."),
+    (&["help"], "kv --help lists the commands, and kv COMMAND --help explains one."),
     (
         &["cat", "cp", "read", "write", "upload", "download"],
         "kv put stores a value or a file, and kv get reads it.",
@@ -113,6 +113,7 @@ mod tests {
             ("list a/", "ls a/"),
             ("bucket list", "bucket ls"),
             ("cluster add n4", "cluster join n4"),
+            ("cluster lost n2 --anew", "cluster lost n2 --force-recovery"),
             ("cluster remove n4", "cluster leave n4"),
         ] {
             let [tried, ours] =

@@ -54,10 +54,10 @@ impl ConfigText {
 
 /// The comment at the top of the file.
 const HEADER: &str = "\
-# Settings of a Kvorum client. Copied to ~/.config/kvorum/config.toml they make every kv verb find the cluster.
+# Settings of a Kvorum client. Copied to ~/.config/kvorum/config.toml they let every kv command find the cluster.
 #
 # cluster      the cluster's name: nodes of another cluster are refused
-# endpoints    nodes to ask first, [NODE-ID@]HOST:PORT; any one that answers tells of all others, and kv remembers them
+# endpoints    nodes to ask first, [NODE-ID@]HOST:PORT; kv learns the other nodes from any of them, and remembers them
 # ca           the cluster's authority; paths are relative to this file
 # certificate  the client's certificate
 # key          its private key: keep it secret
@@ -163,7 +163,9 @@ impl ClientConfig {
     /// A usage failure that names both files.
     pub(crate) fn token(&self) -> Outcome<Option<AccessToken>> {
         let token = self.token_file.as_deref().map(read_token).transpose();
-        token.map_err(|failure| failure.advise(format!("{} names it.", self.path.display())))
+        token.map_err(|failure| {
+            failure.advise(format!("The path is set in {}.", self.path.display()))
+        })
     }
 
     /// Whether the file lists this endpoint.
@@ -186,7 +188,7 @@ fn named(config: &Path, key: &str, file: &Path) -> Outcome<Vec<u8>> {
     let path = config.parent().unwrap_or(Path::new(".")).join(file);
     let text = read_text(&path);
     let text = text.map_err(|failure| {
-        failure.advise(format!("{} names it: {key} = {file:?}.", config.display()))
+        failure.advise(format!("The path is set in {}: {key} = {file:?}.", config.display()))
     })?;
     Ok(text.into_bytes())
 }
@@ -197,9 +199,8 @@ fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> Failure {
     let line = before.map_or(1, |before| before.matches('\n').count() + 1);
     let failure = Failure::usage(format!("{}: line {line}: {}", path.display(), error.message()));
     if error.message().contains("token") {
-        return failure.advise(
-            "An access token stands in a file of its own, which token_file = \"PATH\" names.",
-        );
+        return failure
+            .advise("Put the access token in a separate file, and set token_file = \"PATH\".");
     }
     failure
 }

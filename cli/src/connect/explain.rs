@@ -20,7 +20,7 @@ use crate::terminal::failure::{Failure, Outcome, without_secrets};
 use crate::terminal::output::units;
 
 /// The advice when a node rejects the client's credentials.
-pub(crate) const CREDENTIALS_ADVICE: &str = "Show a valid access token (--token-file, KVORUM_TOKEN) or the operator's certificate (--config).";
+pub(crate) const CREDENTIALS_ADVICE: &str = "Provide a valid access token (--token-file, KVORUM_TOKEN) or the operator's certificate (--config).";
 
 /// The exit code of a class of errors.
 pub(crate) fn code_of(class: ErrorClass) -> ExitCode {
@@ -65,7 +65,7 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
     };
     let message = match code {
         ExitCode::Unknown if error.retried => {
-            format!("{doing}: {error}; what an earlier attempt did is not known")
+            format!("{doing}: {error}; an earlier attempt may have been applied")
         }
         ExitCode::Unknown => format!("{doing}: {error}"),
         ExitCode::Unavailable => format!("cannot {doing}: {error}{unchanged}"),
@@ -121,8 +121,9 @@ pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) ->
     }
     let command = retry_command(std::env::args_os().skip(1), error.operation);
     let operation = error.operation;
-    let failure = failure
-        .advise(format!("operation {operation}: repeated under this id, it takes effect once:"));
+    let failure = failure.advise(format!(
+        "operation {operation}: retry with this id, so that the write takes effect only once:"
+    ));
     // Without its secrets the command would write something else.
     match without_secrets(command.clone()) == command {
         true => failure.detail("retry", command.as_str()).advise(format!("  {command}")),
@@ -153,51 +154,51 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         ErrorKind::Answered { error, .. } => error,
         ErrorKind::UnexpectedAnswer { .. } => {
             return Some(
-                "Is this a bucket of another merge rule? kv bucket show BUCKET tells its rule.",
+                "The bucket may have another merge rule. Check with kv bucket show BUCKET.",
             );
         }
         _ => return None,
     };
     match error.of_attempt() {
         RequestError::InvalidArgument { argument: ArgumentKind::Rule } => Some(
-            "kv bucket show BUCKET tells its rule: kv put is for siblings, and up to 1 MiB for lossy-lww; and there is kv counter, set, register, map.",
+            "Check the merge rule with kv bucket show BUCKET. kv put works with siblings, and with lossy-lww up to 1 MiB. Otherwise use kv counter, set, register or map.",
         ),
         RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest } => {
-            Some("That node is of an older version, which cannot do this yet: update all nodes.")
+            Some("That node runs an older version without this feature. Upgrade all nodes.")
         }
-        RequestError::InvalidArgument { argument: ArgumentKind::Copies } => {
-            Some("kv bucket ls tells n, which cannot be changed: put it into another bucket.")
-        }
+        RequestError::InvalidArgument { argument: ArgumentKind::Copies } => Some(
+            "Use a bucket with more replicas. kv bucket ls shows each bucket's n, which cannot be changed.",
+        ),
         RequestError::ClockSkew { .. } => {
-            Some("Set that node's clock right, or ask another owner.")
+            Some("Correct that node's clock, or send the request to another owner.")
         }
         RequestError::SessionUnmet { .. } => Some(
-            "Try again when they are back, or begin a new session: --session with another file.",
+            "Try again when those nodes are back, or start a new session: --session with another file.",
         ),
         RequestError::BadContext { .. } | RequestError::TooManySiblings => {
             Some("Read the key again (kv get KEY --all --json) and put with that context.")
         }
         RequestError::NoSuchBucket => {
-            Some("kv bucket ls shows the buckets; kv bucket create NAME makes one.")
+            Some("kv bucket ls shows the buckets; kv bucket create NAME creates one.")
         }
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
         RequestError::Uncovered { .. } => {
-            Some("kv status shows what is up. kv ls --partial lists what can be reached.")
+            Some("kv status shows which nodes are up. kv ls --partial lists the reachable keys.")
         }
-        RequestError::Unavailable { .. } => Some("kv status shows what is up."),
+        RequestError::Unavailable { .. } => Some("kv status shows which nodes are up."),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(
-            "kv auth ls shows the operator what each token may do; rights are fixed when it is made.",
+            "An operator can list each token's rights with kv auth ls. Other rights need a new token.",
         ),
         RequestError::NoSuchToken => Some("kv auth ls shows the tokens."),
         RequestError::LargeValue => Some("kv get KEY --file FILE reads it."),
-        RequestError::Replaced => Some("What came before is not all of it. Read it again."),
-        RequestError::NoSuchUpload => Some("kv uploads ls shows those that are open."),
+        RequestError::Replaced => Some("The output so far is incomplete. Read the value again."),
+        RequestError::NoSuchUpload => Some("kv uploads ls shows the open uploads."),
         RequestError::PartsMissing { .. } => {
-            Some("Nodes have lost them meanwhile. Put the value again.")
+            Some("The nodes lost these parts during the upload. Put the value again.")
         }
         RequestError::DiskFull => Some(
-            "kv status names the nodes that lack space or inodes. Delete something, or give them more room.",
+            "kv status names the nodes that lack space or inodes. Delete data, or add disk space.",
         ),
         RequestError::MemoryFull => Some(
             "Keys that exist can still be written. Raise store.index_mib, add nodes, or delete keys; kv status shows the memory.",

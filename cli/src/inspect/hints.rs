@@ -19,10 +19,10 @@ use crate::terminal::output::{Align, Output, Step, Table, units};
 /// The verbs of `kv hints`. They need the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum HintsVerb {
-    /// Show what each node holds for owners that were away
+    /// Show the hints that each node stores for owners that were down
     #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(NodeArguments),
-    /// Have everything handed over now, and wait until it is
+    /// Deliver all hints now, and wait until they are delivered
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain {
         /// How long to wait
@@ -31,21 +31,21 @@ pub(crate) enum HintsVerb {
         #[command(flatten)]
         options: NodeArguments,
     },
-    /// Keep everything back, until resumed or until the node starts again
+    /// Pause hinted handoff until it is resumed or the node restarts
     #[command(after_help = PAUSE_EXAMPLES)]
     Pause(NodeArguments),
-    /// Hand over again, at once
+    /// Resume hinted handoff immediately
     #[command(after_help = RESUME_EXAMPLES)]
     Resume(NodeArguments),
 }
 
 const LIST_EXAMPLES: &str = "\
 Examples:
-  kv hints ls                      a row for each node and each owner that it holds something for
+  kv hints ls                      a row for each node and each owner that it stores hints for
   kv hints ls --node n3 --json
 
-Bearing hints count as copies, because too few owners have their write; they are never dropped. Exit 0: every node
-answered, 12: some did not.
+Quorum hints (bearing in JSON) count as replicas, because too few owners have the write. They are never dropped.
+Exit 0: every node answered, 12: some did not.
 ";
 
 const DRAIN_EXAMPLES: &str = "\
@@ -53,7 +53,7 @@ Examples:
   kv hints drain                   also ends a pause
   kv hints drain --wait 10m --node n3
 
-Exit 0: nothing is held any more, 3: something is, because its owner is down or does not take it in time.
+Exit 0: all hints are delivered, 3: some remain, because their owner is down or did not accept them in time.
 ";
 
 const PAUSE_EXAMPLES: &str = "\
@@ -107,7 +107,7 @@ async fn drain(options: &NodeArguments, wait: Duration, output: Output) -> Outco
     let end = Instant::now() + wait;
     let mut told = ask(&client, &nodes, Some(false)).await;
     let first = keys(&told);
-    let step = Step::begin(output, "hand over", first);
+    let step = Step::begin(output, "deliver hints", first);
     let mut done = 0;
     while !is_drained(&told) && Instant::now() < end {
         sleep(INTERVAL).await;
@@ -147,7 +147,7 @@ fn print(told: &[Told], output: Output) -> Outcome<()> {
         ("node", Align::Left),
         ("for", Align::Left),
         ("keys", Align::Right),
-        ("bearing", Align::Right),
+        ("quorum", Align::Right),
         ("oldest", Align::Right),
         ("remarks", Align::Left),
     ]);
@@ -158,11 +158,11 @@ fn print(told: &[Told], output: Output) -> Outcome<()> {
         };
         let none = || ["-".to_owned(), "-".to_owned(), "-".to_owned()];
         match hints {
-            Err(_) => row("-", none(), style.bad("does not answer us")),
+            Err(_) => row("-", none(), style.bad("does not answer")),
             Ok(hints) => {
                 let paused = if hints.paused { "paused" } else { "" };
                 if hints.unreadable > 0 {
-                    let remark = style.bad("cannot be read now, kept");
+                    let remark = style.bad("unreadable for now, but kept");
                     row(
                         "-",
                         [units::count(hints.unreadable), "-".to_owned(), "-".to_owned()],
@@ -178,7 +178,7 @@ fn print(told: &[Told], output: Output) -> Outcome<()> {
                     row(&target.name, cells, remarks.join(", "));
                 }
                 if hints.targets.is_empty() && hints.unreadable == 0 {
-                    let left = if hints.unread > 0 { "looking what it holds" } else { "nothing" };
+                    let left = if hints.unread > 0 { "loading its hints" } else { "nothing" };
                     row(
                         "-",
                         none(),

@@ -25,7 +25,7 @@ use crate::terminal::signals::Signals;
 /// The verbs of `kv repair`. A key needs the right to write, the others the operator's certificate or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum RepairVerb {
-    /// Have all owners of a key hold the same, and show who held what
+    /// Synchronise the replicas of a key, and show what each one stored
     #[command(after_help = KEY_EXAMPLES)]
     Key {
         #[command(flatten)]
@@ -33,10 +33,10 @@ pub(crate) enum RepairVerb {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// Compare all keys of a partition at all of its owners, and repair what differs
+    /// Compare all keys of a partition across its replicas, and repair the differences
     #[command(after_help = PARTITION_EXAMPLES)]
     Partition(PartitionArguments),
-    /// Do that with every partition that a node owns, then check and repair all large values
+    /// Repair every partition that a node owns, then check and repair all large values
     #[command(after_help = NODE_EXAMPLES)]
     Node(NodeArguments),
     /// List the large values that are below full redundancy or lost
@@ -50,13 +50,13 @@ pub(crate) enum RepairVerb {
 /// Arguments of `kv repair partition`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PartitionArguments {
-    /// The partition's number (kv ring where KEY tells it)
+    /// The partition's number, as shown by kv ring where KEY
     #[arg(value_name = "PARTITION", value_parser = partition)]
     pub(crate) partition: PartitionId,
     /// The replication class: 0 for buckets with 3 copies, else their number of copies
     #[arg(long, value_name = "CLASS", default_value = "0", value_parser = class)]
     pub(crate) class: ClassId,
-    /// Go on from here: the hash that a repair named when it was broken off
+    /// Resume at this hash, which an interrupted repair printed
     #[arg(long, value_name = "HASH", value_parser = hash)]
     pub(crate) from: Option<KeyHash>,
     #[command(flatten)]
@@ -69,7 +69,7 @@ pub(crate) struct NodeArguments {
     /// The node, by its name or id
     #[arg(value_name = "NODE")]
     pub(crate) node: String,
-    /// Go on from here: the partition that a repair named when it was broken off
+    /// Resume at this partition, which an interrupted repair printed
     #[arg(long, value_name = "PARTITION", value_parser = partition)]
     pub(crate) from: Option<PartitionId>,
     #[command(flatten)]
@@ -92,40 +92,40 @@ fn hash(text: &str) -> Result<KeyHash, String> {
 
 const KEY_EXAMPLES: &str = "\
 Examples:
-  kv repair key cart/17                each owner: what it held, and whether it agrees now
+  kv repair key cart/17                shows what each replica stored, and whether it agrees now
   kv repair key cart/17 --bucket shop --json
 
-All nodes look at once after what they hold of a large value, and compute anew what is missing.
+For a large value, all nodes also check their fragments and reconstruct the missing ones.
 
-Exit 0: all owners hold the same, durably. Exit 14: some owner is not known to, and its row says why; or a large value cannot be
-read before other nodes are back. Exit 7: a part of a large value is lost.
+Exit 0: all replicas agree, durably. Exit 14: a replica is not confirmed (its row says why), or a large value is
+unreadable until other nodes are back. Exit 7: a part of a large value is lost.
 ";
 
 const PARTITION_EXAMPLES: &str = "\
 Examples:
   kv repair partition 17
-  kv repair partition 17 --timeout 30s     how long one step may take, of some 2,000 keys
+  kv repair partition 17 --timeout 30s     the timeout for one step of about 2,000 keys
 
-Ctrl-C breaks it off, leaves nothing half done, and says how to go on. Exit 0: all owners hold the same, durably. Exit 14: some
-owner is not known to.
+Ctrl-C stops the repair safely and prints how to resume it.
+Exit 0: all replicas agree, durably. Exit 14: a replica is not confirmed.
 ";
 
 const NODE_EXAMPLES: &str = "\
 Examples:
-  kv repair node n2                    after n2 lost its disk: all that it owns, partition by partition
-  kv repair node n2 --from 512         go on with partition 512
+  kv repair node n2                    after n2 lost its disk: repairs its partitions one by one
+  kv repair node n2 --from 512         resumes at partition 512
 
-Ctrl-C breaks it off, leaves nothing half done, and says how to go on. Exit 0: all owners of these partitions hold the same,
-durably, and all large values are whole. Exit 14: that is not known. Exit 7: a large value is lost.
+Ctrl-C stops the repair safely and prints how to resume it. Exit 0: all replicas of these partitions agree,
+durably, and all large values have full redundancy. Exit 14: this is not confirmed. Exit 7: a large value is lost.
 ";
 
 const LIST_EXAMPLES: &str = "\
 Examples:
-  kv repair ls                         what the nodes have found in their background checks
+  kv repair ls                         the results of the nodes' background checks
   kv repair ls --json
 
-Exit 0: no large value is at risk or lost. Exit 14: some are below full redundancy. Exit 7: some are lost. Exit 12: none is
-known to be, but a node has not answered or is still checking.
+Exit 0: no large value is at risk or lost. Exit 14: some are below full redundancy. Exit 7: some are lost. Exit 12: none
+was found, but a node has not answered or is still checking.
 ";
 
 /// Parts of a partition's progress bar.
@@ -182,7 +182,7 @@ async fn repair_key(
         let now = match (owner.cause, owner.given) {
             (Some(cause), _) => style.bad(&not_repaired(cause)),
             (None, 0) => style.good("agreed already"),
-            (None, _) => style.good(&format!("agrees: was given {}", units::bytes(owner.bytes))),
+            (None, _) => style.good(&format!("agrees: received {}", units::bytes(owner.bytes))),
         };
         table.row(vec![style.name(&topology.name_of(owner.node)), held, now]);
     }
@@ -191,7 +191,8 @@ async fn repair_key(
         output.line(&format!("all owners hold {}, durably", holding_text(after)))?;
     }
     match values {
-        None => output.remark("kv: whether it has large values that lack something is not known"),
+        None => output
+            .remark("kv: could not check whether the key has large values with missing fragments"),
         Some(values) => {
             for value in values {
                 output.line(&value_text(value, &topology, style))?;
@@ -217,21 +218,21 @@ fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> Strin
     let silent: Vec<String> = silent.iter().map(|node| topology.name_of(*node)).collect();
     let silent = silent.join(", ");
     match (lacking, unreadable, silent.is_empty()) {
-        (0, ..) => style.good("the large value is whole"),
+        (0, ..) => style.good("the large value has all its fragments"),
         (_, 0, true) => format!(
-            "the large value can be read; {} lacked fragments, which are computed anew now",
+            "the large value can be read; {} lacked fragments, which are being reconstructed",
             of_parts(*lacking)
         ),
         (_, 0, false) => format!(
-            "the large value can be read; {} lacks fragments while {silent} cannot be asked",
+            "the large value can be read; {} lacks fragments (unreachable: {silent})",
             of_parts(*lacking)
         ),
         (.., true) => style.bad(&format!(
-            "the large value is damaged: too little is left of {}. Put it again",
+            "the large value is damaged: too few fragments are left for {}. Put it again",
             of_parts(*unreadable)
         )),
         (.., false) => style.bad(&format!(
-            "the large value cannot be read before {silent} can be asked: too little was found of {}",
+            "cannot read the large value: too few fragments were found for {} (unreachable: {silent})",
             of_parts(*unreadable)
         )),
     }
@@ -260,7 +261,7 @@ fn holding_text(holding: RepairHolding) -> String {
     match holding {
         RepairHolding::Nothing => "nothing".to_owned(),
         RepairHolding::Damaged => "a damaged record".to_owned(),
-        RepairHolding::Record { values: 0, .. } => "a delete".to_owned(),
+        RepairHolding::Record { values: 0, .. } => "a tombstone".to_owned(),
         RepairHolding::Record { values, bytes, digest } => {
             let [first, second, third, fourth, ..] = digest.0;
             let digest = u32::from_be_bytes([first, second, third, fourth]);
@@ -337,7 +338,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
     let node = named(&topology, &options.node)?;
     if topology.layout.member(node).is_none() {
         let failure = Failure::usage(format!("{} owns no partitions", topology.name_of(node)));
-        return Err(failure.advise("kv cluster status says what it is to the cluster."));
+        return Err(failure.advise("kv cluster status shows its role."));
     }
     let places = places_of(&topology, node, options.from);
     let mut signals = Signals::watch()?;
@@ -429,7 +430,7 @@ fn report(
         output.remark(&output.remark_style().bad(failure));
     }
     if let Some(command) = go_on {
-        output.remark(&format!("broken off; go on with: {command}"));
+        output.remark(&format!("interrupted; resume with: {command}"));
     }
     output.line(&verdict(sums, agree, output.style()))?;
     check
@@ -565,8 +566,7 @@ impl Sums {
 
     /// The owners of a partition are overloaded.
     pub(super) fn give_up(&mut self, place: Place) {
-        self.failures
-            .push(format!("partition {}: its owners have too much to do", place.partition.0));
+        self.failures.push(format!("partition {}: its owners are overloaded", place.partition.0));
     }
 
     /// The steps of one partition have ended.
@@ -602,10 +602,12 @@ impl Sums {
     pub(super) fn why(&self) -> String {
         let left_out = self.owners.values().filter(|owner| owner.cause.is_some()).count() as u64;
         match (left_out, self.left, self.failures.len()) {
-            (0, 0, 0) => "it was not done to the end".to_owned(),
-            (0, 0, failures) => format!("{} left", units::plural(failures as u64, "partition")),
-            (0, left, _) => format!("{} left", units::plural(left, "key")),
-            (owners, ..) => format!("{} left out", units::plural(owners, "owner")),
+            (0, 0, 0) => "the repair did not finish".to_owned(),
+            (0, 0, failures) => {
+                format!("{} not repaired", units::plural(failures as u64, "partition"))
+            }
+            (0, left, _) => format!("{} not repaired", units::plural(left, "key")),
+            (owners, ..) => format!("{} skipped", units::plural(owners, "owner")),
         }
     }
 
@@ -613,7 +615,7 @@ impl Sums {
     pub(super) fn table(&self, topology: &Topology, style: Style) -> Table {
         let mut table = Table::new(&[
             ("owner", Align::Left),
-            ("given", Align::Right),
+            ("received", Align::Right),
             ("bytes", Align::Right),
             ("state", Align::Left),
         ]);
@@ -713,7 +715,7 @@ mod tests {
         let mut left = sums.clone();
         left.add(&step(1, [None, None]));
         assert!(!left.all_agree());
-        assert_eq!(left.why(), "1 key left");
+        assert_eq!(left.why(), "1 key not repaired");
         for _ in 0..3 {
             sums.add(&step(0, [None, Some(OwnerCause::Unreachable)]));
             sums.add(&step(0, [None, Some(OwnerCause::Unreachable)]));
@@ -721,6 +723,6 @@ mod tests {
         }
         assert!(!sums.all_agree());
         assert_eq!(sums.owners[&NodeId(1)].left_out, 3, "partitions, not steps");
-        assert_eq!(sums.why(), "1 owner left out");
+        assert_eq!(sums.why(), "1 owner skipped");
     }
 }

@@ -32,13 +32,13 @@ Examples:
 /// The verbs of `kv ring`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum RingVerb {
-    /// Show how many partitions each node owns, and how even that is
+    /// Show how many partitions each node owns, and how balanced the ring is
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// Show where a key lives: hash, partition, owners, fallbacks
+    /// Show a key's hash, partition and preference list (owners and fallbacks)
     #[command(after_help = WHERE_EXAMPLES)]
     Where {
         #[command(flatten)]
@@ -107,7 +107,7 @@ pub(crate) async fn show(connection: &ConnectionArguments, output: Output) -> Ou
         let most = class.nodes.iter().map(|share| share.owned).max().unwrap_or(0);
         let least = class.nodes.iter().map(|share| share.owned).min().unwrap_or(0);
         output.line(&format!(
-            "{} of each partition; {} to {} partitions a node, balance {:.3} (1 is even)",
+            "{} of each partition; {} to {} partitions per node, balance {:.3} (1 is even)",
             units::plural(u64::from(class.n), "copy").replace("copys", "copies"),
             units::count(least.into()),
             units::count(most.into()),
@@ -262,7 +262,7 @@ pub(crate) async fn locate(
     output.table(&preference_table(&topology, &place, is_lost, style))?;
     if !next.is_empty() {
         let names: Vec<String> = next.iter().map(|node| topology.name_of(*node)).collect();
-        output.line(&format!("owners after the change that is under way: {}", names.join(", ")))?;
+        output.line(&format!("owners after the current change: {}", names.join(", ")))?;
     }
     Ok(ExitCode::Success)
 }

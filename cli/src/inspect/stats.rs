@@ -23,11 +23,11 @@ use crate::terminal::signals::Signals;
 pub(crate) const STATS_EXAMPLES: &str = "\
 Examples:
   kv stats                             rates, percentiles, queues, storage, syncs and network of every node
-  kv stats --node n1 --watch 5s        one node, again every five seconds, until Ctrl-C
-  kv stats --match kvorum_store        every series whose name begins so, as /metrics tells them
+  kv stats --node n1 --watch 5s        one node, every five seconds, until Ctrl-C
+  kv stats --match kvorum_store        every series of /metrics with this prefix
   kv stats --json
 
-Rates and percentiles are over the time between two looks: a second, or what --watch says. Exit 0: every node
+Rates and percentiles cover one second, or the interval of --watch. Exit 0: every node
 answered, 12: some did not and their rows say why, 3: none did, 5: they need the operator's certificate.
 node/METRICS.md explains the series and the names in the JSON.
 ";
@@ -38,10 +38,10 @@ pub(crate) struct StatsArguments {
     /// Only this node, by its name or id
     #[arg(long, value_name = "NODE")]
     pub(crate) node: Option<String>,
-    /// Look again and again, this far apart, until Ctrl-C; with --json, a line each time
+    /// Repeat at this interval until Ctrl-C; with --json, print one line each time
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) watch: Option<Duration>,
-    /// Show the series whose names begin so, as node/METRICS.md lists them, instead of the summary
+    /// Show the raw metrics with this name prefix instead of the summary; node/METRICS.md lists them
     #[arg(long = "match", value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) struct StatsArguments {
 pub(crate) fn interval(text: &str) -> Result<Duration, String> {
     let interval = duration(text)?;
     if interval < Duration::from_millis(200) {
-        return Err("it must be at least 200ms: looking costs the nodes something, too".to_owned());
+        return Err("it must be at least 200ms, because sampling adds load to the nodes".to_owned());
     }
     Ok(interval)
 }
@@ -346,7 +346,7 @@ fn remarks(told: &NodeFigures) -> Vec<String> {
     let store = &told.figures.store;
     let states = [
         (store.disk_full, "disk full"),
-        (store.refilling, "refilling"),
+        (store.refilling, "rebuilding"),
         (store.rebuilding, "rebuilding its index"),
     ];
     let states = states.into_iter().filter(|(is, _)| *is > 0);
@@ -367,7 +367,7 @@ fn work(stats: &Stats, style: Style) -> Table {
         "CPU",
         "memory",
         "clients",
-        "at work",
+        "in flight",
         "for peers",
         "passed on/s",
         "refused/s",

@@ -217,7 +217,7 @@ fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
     if let Ok(status) = &node.status {
         if status.node.hinted_keys > 0 {
             let keys = units::plural(status.node.hinted_keys, "key");
-            remarks.push(format!("holds {keys} for others"));
+            remarks.push(format!("holds hints for {keys}"));
         }
         // A node that copies has a task for each node that it copies from.
         let is_move = |task: &&TaskStatus| task.name == TaskKind::Moves.name();
@@ -242,7 +242,7 @@ fn task_remark(task: &TaskStatus) -> String {
     match &task.waits_for {
         _ if task.paused => format!("{name} paused"),
         Some(node) if name == TaskKind::Collections.name() => {
-            format!("collection of {} waits for {node}", units::plural(task.total, "large value"))
+            format!("fragment GC of {} waits for {node}", units::plural(task.total, "large value"))
         }
         _ => format!("{name}: {done} of {total}"),
     }
@@ -393,16 +393,16 @@ mod tests {
         let health = Health { nodes: vec![up("n1", 1), down("n2", 2)], partitions, progress: None };
         let lines = table(&health, Style::plain(), 0).lines(Style::plain());
         assert_eq!(lines.len(), 3);
-        assert!(lines[1].contains("1,234") && lines[1].ends_with("refilling"), "{}", lines[1]);
+        assert!(lines[1].contains("1,234") && lines[1].ends_with("rebuilding"), "{}", lines[1]);
         assert!(
-            lines[2].contains("down") && lines[2].ends_with("seen down by us, n1"),
+            lines[2].contains("down") && lines[2].ends_with("seen down by this client, n1"),
             "{}",
             lines[2]
         );
         let summary = summary(&health, Style::plain());
         assert_eq!(
             summary,
-            "degraded: 1 of 2 nodes up; partitions: 200 healthy, 56 degraded, 0 below quorum; refilling: n1; down: n2"
+            "degraded: 1 of 2 nodes up; partitions: 200 healthy, 56 degraded, 0 below quorum; rebuilding: n1; down: n2"
         );
     }
 }

@@ -26,13 +26,13 @@ pub(crate) struct TasksArguments {
 /// What else `kv tasks` does.
 #[derive(Debug, Clone, Subcommand)]
 enum TasksVerb {
-    /// Show what each node does in the background, as kv tasks alone does
+    /// List each node's background tasks (the default)
     #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(NodeArguments),
-    /// Have background work wait, until resumed or until the node starts again
+    /// Pause background tasks until they are resumed or the node restarts
     #[command(after_help = PAUSE_EXAMPLES)]
     Pause(KindArguments),
-    /// Let it go on
+    /// Resume paused background tasks
     #[command(after_help = RESUME_EXAMPLES)]
     Resume(KindArguments),
 }
@@ -40,8 +40,11 @@ enum TasksVerb {
 /// Which kinds of work, and at which nodes.
 #[derive(Debug, Clone, Args)]
 struct KindArguments {
-    /// Only these kinds: hints, exchanges, repairs, reclaims, refills, scrubs, compactions, healings, collections, mendings,
-    /// moves [default: all]
+    /// Only these kinds: hints, anti-entropy, repairs, tombstone-gc, node-rebuilds, scrubs, compactions, corruption-repair, fragment-gc,
+    /// reconstruction, rebalancing [default: all]
+    ///
+    /// The names in JSON and metrics work, too: exchanges (anti-entropy), reclaims (tombstone-gc), refills (node-rebuilds), healings
+    /// (corruption-repair), collections (fragment-gc), mendings (reconstruction), moves (rebalancing).
     #[arg(value_name = "KIND", value_parser = kind)]
     pub(crate) kinds: Vec<TaskKind>,
     #[command(flatten)]
@@ -54,30 +57,30 @@ fn kind(name: &str) -> Result<TaskKind, String> {
     match TaskKind::named(name) {
         Some(kind) if kind.can_wait() => Ok(kind),
         Some(_) => Err(format!(
-            "they cannot wait: a node takes no requests while they go on; these can: {}",
+            "an index rebuild cannot be paused, because the node serves no requests until it ends; choose from {}",
             known()
         )),
-        None => Err(format!("no such kind of background work; there are {}", known())),
+        None => Err(format!("unknown task kind; choose from {}", known())),
     }
 }
 
 pub(crate) const LIST_EXAMPLES: &str = "\
 Examples:
-  kv tasks                         a row for each node and each thing that it does in the background
+  kv tasks                         a row for each background task of each node
   kv tasks ls --node n3 --json
-  kv tasks pause exchanges         on every node; kv tasks resume
+  kv tasks pause anti-entropy      on every node, until kv tasks resume
 
-All background work of a node keeps to one pace, which falls when clients' requests take longer than usual (yielding) and
-never to nothing. Exit 0: every node answered, 12: some did not.
+A node's background tasks share one rate limit. It is lowered while client requests are slower than usual (throttled),
+but never to zero. Exit 0: every node answered, 12: some did not.
 ";
 
 const PAUSE_EXAMPLES: &str = "\
 Examples:
-  kv tasks pause                   all of it, on every node
-  kv tasks pause exchanges repairs --node n3
+  kv tasks pause                   all tasks, on every node
+  kv tasks pause anti-entropy repairs --node n3
 
-What is held for owners that were away, and what owners lack, stays so while this is paused. The log grows while compactions
-are, until the disk is full. A start ends the pause.
+While tasks are paused, hints are not delivered and replicas do not catch up. While compactions are paused, the log
+grows until the disk is full. A restart ends the pause.
 ";
 
 const RESUME_EXAMPLES: &str = "\
@@ -108,7 +111,7 @@ async fn tell(which: &NodeArguments, ask: &TasksAsk, output: Output) -> Outcome<
         async move { client.tasks_of(node, ask).await }
     })
     .await;
-    let code = heard(&told, "ask for background work", &client.topology())?;
+    let code = heard(&told, "ask for background tasks", &client.topology())?;
     if output.is_json() {
         let nodes: Vec<Value> = told.iter().map(told_json).collect();
         output.json(&json!({ "nodes": nodes }))?;

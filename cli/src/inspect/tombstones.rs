@@ -22,7 +22,7 @@ use crate::terminal::output::{Align, Output, Table, units};
 /// Which nodes, and how to reach them. It needs the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TombstonesArguments {
-    /// Only what this node holds, by its name or id
+    /// Only this node, by its name or id
     #[arg(long, value_name = "NODE")]
     pub(crate) node: Option<String>,
     #[command(flatten)]
@@ -31,11 +31,11 @@ pub(crate) struct TombstonesArguments {
 
 pub(crate) const TOMBSTONES_EXAMPLES: &str = "\
 Examples:
-  kv tombstones                    a row for each partition with deletes that have left a trace, and what holds it up
+  kv tombstones                    a row for each partition with tombstones, and what blocks their removal
   kv tombstones --node n3 --json
 
-A delete leaves a tombstone on every owner until nobody can bring back what it deleted: all owners and fallbacks have to
-answer for that, so one that is away holds its partitions up. In a healthy cluster it takes some three minutes.
+A delete leaves a tombstone on every replica until the deleted value can no longer reappear. All owners and fallbacks must
+confirm that, so a node that is down blocks its partitions. In a healthy cluster tombstone GC takes about three minutes.
 Exit 0: every node answered, 12: some did not.
 ";
 
@@ -65,7 +65,9 @@ pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
             .await
             .is_some_and(|cluster| cluster.phase != ChangePhase::Resting)
     {
-        output.line("none is reclaimed before the change of members is over: kv cluster status")?;
+        output.line(
+            "tombstone GC waits until the membership change has finished: see kv cluster status",
+        )?;
     }
     let all = told.iter().all(|told| told.tombstones.is_ok());
     Ok(if all { ExitCode::Success } else { ExitCode::SomeSilent })
@@ -93,16 +95,16 @@ fn name_of(topology: &Topology, node: NodeId) -> String {
 /// The state of a partition's reclaim in words, and whether something blocks it.
 fn describe(state: &ReclaimState, name: impl Fn(NodeId) -> String) -> (String, bool) {
     match state {
-        ReclaimState::Found => ("the next round takes them".to_owned(), false),
-        ReclaimState::LeftTo { node } => (format!("{} leads", name(*node)), false),
-        ReclaimState::Confirming => ("owners are made to agree".to_owned(), false),
+        ReclaimState::Found => ("waiting for the next GC round".to_owned(), false),
+        ReclaimState::LeftTo { node } => (format!("{} coordinates", name(*node)), false),
+        ReclaimState::Confirming => ("synchronising the replicas".to_owned(), false),
         ReclaimState::Resting { left_ms } => {
             let left = units::duration(Duration::from_millis(*left_ms));
-            (format!("rest for {left}, in case a request is repeated"), false)
+            (format!("kept for {left}, in case a request is retried"), false)
         }
-        ReclaimState::Settling => ("nodes end what is under way".to_owned(), false),
-        ReclaimState::Dropping => ("are being removed".to_owned(), false),
-        ReclaimState::Away { node } => (format!("{} is away", name(*node)), true),
+        ReclaimState::Settling => ("waiting for requests in flight".to_owned(), false),
+        ReclaimState::Dropping => ("being removed".to_owned(), false),
+        ReclaimState::Away { node } => (format!("{} is down", name(*node)), true),
         ReclaimState::Silent { node } => (format!("{} does not answer", name(*node)), true),
         ReclaimState::Hinted { node, targets } => {
             let targets: Vec<String> = targets.iter().map(|target| name(*target)).collect();
@@ -110,10 +112,10 @@ fn describe(state: &ReclaimState, name: impl Fn(NodeId) -> String) -> (String, b
             (format!("{} holds hints for {whom}", name(*node)), true)
         }
         ReclaimState::Disturbed { node } => {
-            (format!("{} was given hints, or is busy", name(*node)), true)
+            (format!("{} received hints, or is busy", name(*node)), true)
         }
         ReclaimState::Unconfirmed { node: Some(node) } => {
-            (format!("{} could not be made to agree", name(*node)), true)
+            (format!("{} could not be synchronised", name(*node)), true)
         }
         ReclaimState::Unconfirmed { node: None } => ("owners do not agree".to_owned(), true),
         ReclaimState::Other(_) => ("unknown to this version".to_owned(), false),
@@ -129,10 +131,10 @@ fn print(told: &[Told], topology: &Topology, output: Output) -> Outcome<()> {
     }
     let style = output.style();
     for Told { name, .. } in told.iter().filter(|told| told.tombstones.is_err()) {
-        output.line(&format!("{}: {}", style.name(name), style.bad("does not answer us")))?;
+        output.line(&format!("{}: {}", style.name(name), style.bad("does not answer")))?;
     }
     if rows.is_empty() {
-        return output.line("no delete has left a trace");
+        return output.line("no tombstones");
     }
     let mut table = Table::new(&[
         ("partition", Align::Right),

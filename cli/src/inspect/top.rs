@@ -35,21 +35,21 @@ pub(crate) const TOP_EXAMPLES: &str = "\
 Examples:
   kv top                               the cluster at a glance, redrawn every second
   kv top --interval 5s --sort cpu
-  kv top --once                        one frame as plain text; also when standard output is no terminal
+  kv top --once                        one frame as plain text; also when standard output is not a terminal
 
-Keys: q quits, p pauses, s sorts by the next column, r turns the order round.
+Keys: q quits, p pauses, s sorts by the next column, r reverses the order.
 ";
 
 /// Arguments of `kv top`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TopArguments {
-    /// How often to look, from 200ms on
+    /// The refresh interval, at least 200ms
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
     pub(crate) interval: Duration,
-    /// What the nodes are sorted by
+    /// The column to sort by; numbers sort from highest to lowest
     #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
     pub(crate) sort: Sort,
-    /// Print one frame and end
+    /// Print one frame and exit
     #[arg(long)]
     pub(crate) once: bool,
     #[command(flatten)]
@@ -62,15 +62,15 @@ pub(crate) enum Sort {
     /// The name, from a to z.
     #[default]
     Name,
-    /// Requests a second, most first; so the others.
+    /// Requests per second.
     Rate,
-    /// The 99th percentile of requests.
+    /// The 99th percentile of request latency.
     Latency,
     /// Processor time.
     Cpu,
     /// Memory.
     Memory,
-    /// Records that the index has not taken in.
+    /// Records that are not indexed yet.
     Backlog,
 }
 

@@ -25,18 +25,18 @@ use crate::terminal::output::{Align, Output, Table, units};
 
 const WHY_EXAMPLES: &str = "\
 Examples:
-  kv key why cart/17                    the verdict first, then what each node holds and what happened to it
+  kv key why cart/17                    a summary, then each node's record and its recent history
   kv key why cart/17 --bucket shop --json
 
-Values are not read. Nodes remember what happened lately and say how far back that goes. Exit 0: every owner answered
-and holds the same one version, 1: nobody holds anything, 4: the owners agree on siblings, 7: their records contradict
-each other or nothing explains a difference, 12: some owner did not answer or cannot tell, 16: some owner is behind.
+Values are not read. Nodes keep a limited history, and report how far back it goes. Exit 0: all owners answered
+and store the same single version, 1: no node has the key, 4: the owners agree on siblings, 7: their records contradict
+each other or a difference is unexplained, 12: an owner did not answer or its state is unknown, 16: an owner is behind.
 ";
 
 /// The verbs of `kv key`. They need the right to read the bucket.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum KeyVerb {
-    /// Explain what a key's owners hold, who is behind, and why
+    /// Show what each replica of a key stores, which replicas are behind, and why
     #[command(after_help = WHY_EXAMPLES)]
     Why {
         #[command(flatten)]
@@ -134,7 +134,7 @@ fn verdict(told: &Told<'_>) -> String {
     let silent: Vec<NodeId> = told.done.silent.iter().map(|silent| silent.node).collect();
     match silent.is_empty() {
         true => known(told),
-        false => format!("{}; {} could not be asked", known(told), told.names(&silent)),
+        false => format!("{}; {} did not answer", known(told), told.names(&silent)),
     }
 }
 
@@ -143,17 +143,17 @@ fn known(told: &Told<'_>) -> String {
     let owners = told.done.owners.len();
     let siblings = told.explanation.siblings.0.len();
     let what = match siblings {
-        0 => "nothing is live".to_owned(),
+        0 => "no live value".to_owned(),
         1 => "1 version".to_owned(),
-        more => format!("{more} siblings, of which none replaced another"),
+        more => format!("{more} concurrent siblings"),
     };
     match told.explanation.verdict {
-        Verdict::Nothing => "nobody holds anything of it".to_owned(),
+        Verdict::Nothing => "no node has a record of this key".to_owned(),
         Verdict::Agree => format!("all {owners} owners agree: {what}"),
         Verdict::AgreeOnLive => format!(
-            "all {owners} owners agree on what is live: {what}; some do not know of everything that was replaced"
+            "all {owners} owners agree on the live values: {what}; some have not seen every replaced version"
         ),
-        Verdict::AgreeAsFarAsKnown => format!("the owners that can tell agree: {what}"),
+        Verdict::AgreeAsFarAsKnown => format!("the owners whose state is known agree: {what}"),
         Verdict::Behind { owners: 1 } if siblings == 1 => first_behind(told).unwrap_or_default(),
         Verdict::Behind { owners: 1 } => {
             format!("{}: {what}", first_behind(told).unwrap_or_default())
@@ -203,13 +203,13 @@ fn sentence(told: &Told<'_>, finding: &Finding) -> String {
             format!("{} did not answer: {cause}{seen}", told.name(*node))
         }
         Finding::Unread { node, cause } => {
-            format!("{} could not look: {cause}", told.name(*node))
+            format!("{} could not read its record: {cause}", told.name(*node))
         }
         Finding::Damaged { node } => {
-            format!("{} cannot read its record; the next merge heals it", told.name(*node))
+            format!("{} cannot read its record; the next merge repairs it", told.name(*node))
         }
         Finding::Refilling { node } => {
-            format!("{} lost records and is being refilled", told.name(*node))
+            format!("{} lost records and is being rebuilt", told.name(*node))
         }
         Finding::Contradiction { holder, other, dot } => format!(
             "{} holds {dot}, which {} has seen and neither holds nor replaced: please report this",
@@ -217,17 +217,17 @@ fn sentence(told: &Told<'_>, finding: &Finding) -> String {
             told.name(*other),
         ),
         Finding::OtherLayout { node } => {
-            format!("{} goes by another layout", told.name(*node))
+            format!("{} uses a different layout", told.name(*node))
         }
         Finding::Hint(hint) => hint_line(told, hint),
         Finding::TreesDiffer { left, right } => format!(
-            "the hash trees of {} and {} differ near this key: the next exchange looks",
+            "the Merkle trees of {} and {} differ near this key: the next anti-entropy round will compare them",
             told.name(*left),
             told.name(*right),
         ),
         Finding::Tombstone { waits_for } => {
             let waits: Vec<String> = waits_for.iter().map(|one| waits(told, *one)).collect();
-            format!("it is deleted; the record of that stays until {}", waits.join(", "))
+            format!("it is deleted; the tombstone stays until {}", waits.join(", "))
         }
         Finding::Behind(behind) => {
             format!("{} is behind by {}", told.name(behind.node), by(behind))
@@ -238,10 +238,10 @@ fn sentence(told: &Told<'_>, finding: &Finding) -> String {
 fn waits(told: &Told<'_>, waits: WaitsFor) -> String {
     match waits {
         WaitsFor::Silent(node) => format!("{} answers", told.name(node)),
-        WaitsFor::Hint(node) => format!("{} has handed over what it holds", told.name(node)),
-        WaitsFor::Behind(node) => format!("{} knows of it", told.name(node)),
-        WaitsFor::Refilling(node) => format!("{} is refilled", told.name(node)),
-        WaitsFor::Round => "the next round of reclaiming".to_owned(),
+        WaitsFor::Hint(node) => format!("{} has delivered its hint", told.name(node)),
+        WaitsFor::Behind(node) => format!("{} has received it", told.name(node)),
+        WaitsFor::Refilling(node) => format!("{} is rebuilt", told.name(node)),
+        WaitsFor::Round => "the next round of tombstone GC".to_owned(),
     }
 }
 
@@ -254,8 +254,8 @@ fn behind_lines(told: &Told<'_>, behind: &Behind) -> Vec<String> {
         .collect();
     let mending: Vec<String> = behind.mending.iter().map(|one| mends(told, *one)).collect();
     lines.push(match mending.is_empty() {
-        true => format!("{name} learns of it by the next read or exchange"),
-        false => format!("{name} learns of it by {}", mending.join(", or by ")),
+        true => format!("{name} will catch up through read repair or anti-entropy"),
+        false => format!("{name} will catch up through {}", mending.join(", or through ")),
     });
     lines
 }
@@ -270,24 +270,28 @@ fn reason(told: &Told<'_>, lack: &Lack, name: &str) -> String {
         Reason::LeftBehind { by, cause, ago_ms, outage: seen } => {
             let at = told.wall_ms(*by, *ago_ms).map(units::time_of_day).unwrap_or_default();
             let seen = seen.map(|seen| format!("; {}", outage(told, &seen))).unwrap_or_default();
-            format!("{} wrote it, and at {at} ended without {name}: {cause}{seen}", told.name(*by))
+            format!(
+                "{} wrote it, and at {at} finished without {name}: {cause}{seen}",
+                told.name(*by)
+            )
         }
         Reason::UnderWay { by, left_ms } => format!(
             "{} is still writing it, for {} at most",
             told.name(*by),
             units::duration(Duration::from_millis(*left_ms))
         ),
-        Reason::Damaged => format!("{name}'s record was damaged, and is not whole again yet"),
-        Reason::Refilling => format!("{name} lost records and is being refilled"),
+        Reason::Damaged => format!("{name}'s record was damaged, and is not repaired yet"),
+        Reason::Refilling => format!("{name} lost records and is being rebuilt"),
         Reason::Reclaimed { ago_ms } => {
             let ago = units::duration(Duration::from_millis(*ago_ms));
-            format!("{name} reclaimed its record {ago} ago")
+            format!("{name} removed its tombstone {ago} ago")
         }
         Reason::WriterUnknown { suspects } => {
-            let former = told.done.unchanged_ms.map(|_| "a former owner may have".to_owned());
+            let former =
+                told.done.unchanged_ms.map(|_| "a former owner may have written it".to_owned());
             let suspects = suspects.iter().map(|one| suspect(told, *one));
             let suspects: Vec<String> = suspects.chain(former).collect();
-            format!("nobody who answered remembers its writing; {}", suspects.join("; "))
+            format!("no node that answered has this write in its history; {}", suspects.join("; "))
         }
         Reason::OwnersChanged => "the layout has changed since it was written".to_owned(),
         Reason::Unexplained => "nothing explains this: please report it with kv diag".to_owned(),
@@ -296,14 +300,17 @@ fn reason(told: &Told<'_>, lack: &Lack, name: &str) -> String {
 
 fn suspect(told: &Told<'_>, Suspect { node, why }: Suspect) -> String {
     let name = told.name(node);
-    let is = |is_writer: bool| if is_writer { "wrote it" } else { "may have" };
+    let is = |is_writer: bool| if is_writer { "wrote it" } else { "may have written it" };
     let since = |ago_ms| {
         told.wall_ms(node, ago_ms).map(units::time_of_day).unwrap_or_else(|| "lately".to_owned())
     };
     match why {
-        Forgotten::Silent => format!("{name} may have, and does not answer"),
+        Forgotten::Silent => format!("{name} may have written it, but does not answer"),
         Forgotten::Unanswered { ago_ms } => {
-            format!("{name} may have, whose store was late with a write at {}", since(ago_ms))
+            format!(
+                "{name} may have written it: its store was late with a write at {}",
+                since(ago_ms)
+            )
         }
         Forgotten::Restarted { ago_ms, is_writer, lacks } => {
             let now = just_now(lacks);
@@ -311,7 +318,7 @@ fn suspect(told: &Told<'_>, Suspect { node, why }: Suspect) -> String {
         }
         Forgotten::Overwritten { ago_ms, is_writer, lacks } => {
             let (now, at) = (just_now(lacks), since(ago_ms));
-            format!("{name} {}{now} before {at}, where its memory ends", is(is_writer))
+            format!("{name} {}{now} before {at}, where its history begins", is(is_writer))
         }
     }
 }
@@ -327,20 +334,20 @@ fn outage(told: &Told<'_>, outage: &Outage) -> String {
         (Some(fell), Some(rose)) if rose < fell => {
             format!("{by} saw it down from {} to {}", at(fell), at(rose))
         }
-        (Some(fell), _) => format!("{by} sees it down since {}", at(fell)),
+        (Some(fell), _) => format!("{by} has seen it down since {}", at(fell)),
         (None, _) => format!("{by} has not seen it since it started"),
     }
 }
 
 fn mends(told: &Told<'_>, mending: Mending) -> String {
     match mending {
-        Mending::Hint { node } => format!("what {} holds for it", told.name(node)),
-        Mending::Write { by } => format!("the write of {}", told.name(by)),
+        Mending::Hint { node } => format!("the hint on {}", told.name(node)),
+        Mending::Write { by } => format!("the write in progress on {}", told.name(by)),
         Mending::Exchange { with, compared_ms: None } => {
-            format!("an exchange with {} (none yet)", told.name(with))
+            format!("anti-entropy with {} (no round yet)", told.name(with))
         }
         Mending::Exchange { with, compared_ms: Some(ago_ms) } => format!(
-            "an exchange with {} (the last one {} ago)",
+            "anti-entropy with {} (last round {} ago)",
             told.name(with),
             units::duration(Duration::from_millis(ago_ms))
         ),
@@ -348,14 +355,14 @@ fn mends(told: &Told<'_>, mending: Mending) -> String {
 }
 
 fn hint_line(told: &Told<'_>, hint: &Hint) -> String {
-    let kind = if hint.spare { "spare" } else { "bearing" };
+    let kind = if hint.spare { "best-effort" } else { "quorum" };
     let held = hint.held_ms.map(|held_ms| units::duration(Duration::from_millis(held_ms)));
     let held = held.map(|held| format!(" for {held}")).unwrap_or_default();
     let failed = hint.failed.map(|(count, cause)| {
-        format!("; handing it over failed {}: {cause}", units::plural(count as u64, "time"))
+        format!("; delivery failed {}: {cause}", units::plural(count as u64, "time"))
     });
     format!(
-        "{} has held it{held} in the place of {} ({kind}{})",
+        "{} has held a hint{held} on behalf of {} ({kind}{})",
         told.name(hint.node),
         told.names(&hint.targets),
         failed.unwrap_or_default(),
@@ -369,10 +376,10 @@ fn sibling_lines(told: &Told<'_>) -> Vec<String> {
             (Some(writer), Some(at_ms)) => {
                 format!("written by {} at {}", told.name(writer), units::time_of_day(at_ms))
             }
-            _ => "nobody remembers who wrote it".to_owned(),
+            _ => "its writer is unknown".to_owned(),
         };
         let how = match sibling.mode {
-            Some(WriteMode::Beside) => ", meant to stand beside the others",
+            Some(WriteMode::Beside) => ", explicitly as a sibling",
             Some(WriteMode::Context) => ", with a context that did not cover the others",
             Some(WriteMode::Latest) => ", at a node that did not hold the others then",
             _ => "",
@@ -419,7 +426,7 @@ fn holdings(told: &Told<'_>, output: Output) -> Table {
         ("bytes", Align::Right),
         ("sequence", Align::Right),
         ("where", Align::Left),
-        ("remembers", Align::Right),
+        ("history", Align::Right),
     ]);
     let owners = told.done.owners.iter().map(|node| ("owner", node));
     for (role, node) in owners.chain(told.done.fallbacks.iter().map(|node| ("fallback", node))) {
@@ -504,41 +511,43 @@ pub(super) fn way(way: Way) -> &'static str {
 
 fn happened(told: &Told<'_>, what: &Happened) -> String {
     let siblings = |live: u32| match live {
-        0 => ", nothing is live".to_owned(),
+        0 => ", no live value".to_owned(),
         1 => String::new(),
         more => format!(", {more} siblings"),
     };
     match what {
         Happened::Minted { dot, mode, replaced, live, stands_in, .. } => {
             let mode = match mode {
-                WriteMode::Beside => " beside what was there",
+                WriteMode::Beside => " as a sibling",
                 WriteMode::Context => " with a context",
                 _ => "",
             };
-            let place = if *stands_in { " in the owners' place" } else { "" };
+            let place = if *stands_in { " as a fallback" } else { "" };
             let replaced = units::plural((*replaced).into(), "version");
             format!("wrote {dot}{mode}{place}, replacing {replaced}{}", siblings(*live))
         }
         Happened::Merged { from, way: on, live } => {
-            format!("merged what {} sent by {}{}", told.name(*from), way(*on), siblings(*live))
+            format!("merged a record from {} by {}{}", told.name(*from), way(*on), siblings(*live))
         }
         Happened::LeftBehind { node, cause, dot } => {
-            format!("ended the write of {dot} without {}: {cause}", told.name(*node))
+            format!("finished the write of {dot} without {}: {cause}", told.name(*node))
         }
         Happened::Refused { from, way: on, cause } => {
-            format!("refused what {} sent by {}: {cause}", told.name(*from), way(*on))
+            format!("refused a record from {} by {}: {cause}", told.name(*from), way(*on))
         }
-        Happened::HintDelivered { to } => format!("gave {} what it held for it", told.name(*to)),
+        Happened::HintDelivered { to } => format!("delivered its hint to {}", told.name(*to)),
         Happened::HintUndelivered { to, cause } => {
-            format!("could not give {} what it holds for it: {cause}", told.name(*to))
+            format!("could not deliver its hint to {}: {cause}", told.name(*to))
         }
-        Happened::HintDropped => "dropped what it held; enough owners have it".to_owned(),
+        Happened::HintDropped => {
+            "dropped its hint, because enough owners have the write".to_owned()
+        }
         Happened::FoundDamaged => "found its record damaged".to_owned(),
-        Happened::Reclaimed => "reclaimed its record".to_owned(),
+        Happened::Reclaimed => "removed its tombstone".to_owned(),
         Happened::Unanswered { operation } => {
             format!("ended operation {operation} before its own store had answered")
         }
-        Happened::Other(_) => "something that this version does not know".to_owned(),
+        Happened::Other(_) => "an event unknown to this version".to_owned(),
     }
 }
 

@@ -26,30 +26,30 @@ use crate::terminal::output::{Align, Output, Table, units};
 
 const LIST_EXAMPLES: &str = "\
 Examples:
-  kv conflicts ls                        of every bucket that keeps siblings
+  kv conflicts ls                        in every bucket that keeps siblings
   kv conflicts ls shop --prefix cart/ --json
 
-What has expired is no sibling. Exit 0, also when there is none; 12: some partitions could not be asked, and --partial was given.
+Expired values do not count. Exit 0, also without conflicts; 12: some partitions were unreachable, and --partial was given.
 ";
 
 const SHOW_EXAMPLES: &str = "\
 Examples:
-  kv conflicts show cart/17              side by side: dot, size, who wrote it when, the beginning of the value
+  kv conflicts show cart/17              side by side: dot, size, time, writer and the start of the value
   kv conflicts show cart/17 --json       with whole values, and the context to resolve exactly these
 
-Exit 0: one version or several are shown, 1: the key holds nothing.
+Exit 0: one version or several are shown, 1: the key has no value.
 ";
 
 const RESOLVE_EXAMPLES: &str = "\
 Examples:
-  kv conflicts resolve cart/17 --pick 2                       the second of those that show lists
+  kv conflicts resolve cart/17 --pick 2                       keeps the second sibling in the list
   kv conflicts resolve cart/17 --pick 00c0ffee00c0ffee:3      by its dot
   kv conflicts resolve cart/17 --value milk,eggs
   merge-carts cart/17 | kv conflicts resolve cart/17 --stdin
-  kv conflicts resolve cart/17 --newest                       by the writers' clocks; refused unless all of them are known
+  kv conflicts resolve cart/17 --newest                       by the writers' clocks; refused unless all write times are known
 
-What is written replaces the siblings that are there, or those of --context, and nothing else: a sibling that comes meanwhile stays.
-Exit 0: resolved, or there was nothing to resolve; 1: the key holds nothing, 4: no such sibling, or --newest cannot be told.
+The new value replaces only the current siblings, or those of --context. A concurrent write remains as a sibling.
+Exit 0: resolved, or there was nothing to resolve; 1: the key has no value, 4: no such sibling, or the newest is unknown.
 ";
 
 /// The verbs of `kv conflicts`. Reading needs the right to read the bucket, resolving the right to write it.
@@ -79,10 +79,10 @@ pub(crate) struct ConflictsArguments {
     /// Only keys that begin with this
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) prefix: OsString,
-    /// At most so many keys
+    /// The maximum number of keys to list
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) limit: u32,
-    /// List what can be reached, even when some partitions cannot
+    /// List the reachable partitions even if others are unreachable
     #[arg(long)]
     pub(crate) partial: bool,
     #[command(flatten)]
@@ -101,16 +101,16 @@ pub(crate) struct ResolveArguments {
     /// Write this value
     #[arg(long, value_name = "VALUE", group = "by", allow_hyphen_values = true)]
     value: Option<OsString>,
-    /// Write what comes on standard input
+    /// Read the new value from standard input
     #[arg(long, group = "by")]
     stdin: bool,
-    /// Write what is in a file
+    /// Read the new value from a file
     #[arg(long, value_name = "FILE", group = "by")]
     file: Option<PathBuf>,
-    /// Keep the sibling that was written last by the clocks of the nodes that wrote them
+    /// Keep the most recent sibling, by the clocks of the nodes that wrote them
     #[arg(long, group = "by")]
     newest: bool,
-    /// Replace exactly what was shown together with this context, as kv conflicts show --json prints it
+    /// Replace exactly the siblings that this context covers; kv conflicts show --json prints it
     #[arg(long, value_name = "CONTEXT")]
     pub(crate) context: Option<Context>,
     #[command(flatten)]
@@ -238,10 +238,10 @@ fn print(found: &Found, output: Output) -> Outcome<()> {
     }
     if found.uncovered > 0 {
         let partitions = units::plural(found.uncovered as u64, "partition");
-        output.remark(&format!("kv: {partitions} could not be asked: conflicts may be missing"));
+        output.remark(&format!("kv: {partitions} could not be reached: conflicts may be missing"));
     }
     if found.more {
-        output.remark("kv: there may be more: --limit");
+        output.remark("kv: there may be more: raise --limit");
     }
     Ok(())
 }
@@ -276,7 +276,7 @@ async fn look(client: &Client, key: &KeyArguments, access: Access) -> Outcome<Sh
     let read =
         read.map_err(|error| explain::read(&format!("read {name}"), &error, &client.topology()))?;
     if read.values.is_empty() {
-        return Err(Failure::new(ExitCode::NotFound, format!("{name} holds nothing")));
+        return Err(Failure::new(ExitCode::NotFound, format!("{name} has no value")));
     }
     // The siblings can be shown without it.
     let why = bucket.why(key.key.to_bytes()).await;
@@ -444,13 +444,13 @@ fn picked<'a>(values: &'a [GetValue], pick: &str) -> Outcome<&'a GetValue> {
 fn newest(shown: &Shown) -> Outcome<&GetValue> {
     let written = |value: &GetValue| shown.of(value).and_then(|sibling| sibling.written_at_ms);
     if let Some(unknown) = shown.read.values.iter().find(|value| written(value).is_none()) {
-        let what = format!("nobody remembers when sibling {} was written", unknown.dot);
+        let what = format!("the write time of sibling {} is unknown", unknown.dot);
         return Err(Failure::new(ExitCode::Conflict, what).advise(
-            "Pick one: kv conflicts resolve KEY --pick DOT. Nodes remember recent writes.",
+            "Pick one: kv conflicts resolve KEY --pick DOT. Nodes remember only recent writes.",
         ));
     }
     let newest = shown.read.values.iter().max_by_key(|value| written(value));
-    newest.ok_or_else(|| Failure::new(ExitCode::NotFound, "there is nothing".to_owned()))
+    newest.ok_or_else(|| Failure::new(ExitCode::NotFound, "the key has no value".to_owned()))
 }
 
 #[cfg(test)]

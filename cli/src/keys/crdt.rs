@@ -49,13 +49,13 @@ pub(crate) enum Merged {
 
 const COUNTER_GET_EXAMPLES: &str = "\
 Examples:
-  kv counter get visits --bucket counters           the number; exit 1 when nothing was ever counted
+  kv counter get visits --bucket counters           the number; exit 1 if the counter does not exist
   kv counter get visits --bucket counters --strict
 ";
 
 const COUNTER_ADD_EXAMPLES: &str = "\
 Examples:
-  kv counter add visits --bucket counters           one more
+  kv counter add visits --bucket counters           adds 1
   kv counter add stock -3 --bucket counters
   kv counter add visits 5 --bucket counters --operation 000102030405060708090a0b0c0d0e0f --retry
 ";
@@ -66,12 +66,12 @@ pub(crate) enum CounterVerb {
     /// Print a counter
     #[command(after_help = COUNTER_GET_EXAMPLES)]
     Get(KeyReadArguments),
-    /// Add to a counter and print what its coordinator makes of it
+    /// Add to a counter, and print the new value as its coordinator sees it
     #[command(after_help = COUNTER_ADD_EXAMPLES)]
     Add {
         #[command(flatten)]
         key: KeyArguments,
-        /// How much; less than 0 to subtract
+        /// The amount; negative to subtract
         #[arg(default_value_t = 1, allow_negative_numbers = true, value_parser = whole_number)]
         by: i64,
         #[command(flatten)]
@@ -93,8 +93,8 @@ impl CounterVerb {
 
 const SET_GET_EXAMPLES: &str = "\
 Examples:
-  kv set get tags --bucket sets                     one element a line; exit 1 when nothing was ever added
-  kv set get tags --bucket sets --json              elements that are no text, too
+  kv set get tags --bucket sets                     one element per line; exit 1 if the set does not exist
+  kv set get tags --bucket sets --json              with binary elements in base64
 ";
 
 const SET_ADD_EXAMPLES: &str = "\
@@ -104,13 +104,13 @@ Examples:
 
 const SET_REMOVE_EXAMPLES: &str = "\
 Examples:
-  kv set remove tags offer --bucket sets            an add that is under way at the same time wins
+  kv set remove tags offer --bucket sets            a concurrent add wins
 ";
 
 /// The verbs of `kv set`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SetVerb {
-    /// Print what is in a set
+    /// Print the elements of a set
     #[command(after_help = SET_GET_EXAMPLES)]
     Get(KeyReadArguments),
     /// Add elements to a set
@@ -222,7 +222,7 @@ Examples:
 
 const MAP_CLEAR_EXAMPLES: &str = "\
 Examples:
-  kv map clear ada mail phone --bucket users        a change that is under way at the same time stays
+  kv map clear ada mail phone --bucket users        a concurrent change survives
 ";
 
 /// The verbs of `kv map`.
@@ -247,7 +247,7 @@ pub(crate) enum MapVerb {
     Count {
         #[command(flatten)]
         field: FieldArguments,
-        /// How much; less than 0 to subtract
+        /// The amount; negative to subtract
         #[arg(default_value_t = 1, allow_negative_numbers = true, value_parser = whole_number)]
         by: i64,
         #[command(flatten)]
@@ -259,7 +259,7 @@ pub(crate) enum MapVerb {
     /// Remove elements from a field that is a set
     #[command(after_help = MAP_REMOVE_EXAMPLES)]
     Remove(FieldElementArguments),
-    /// Remove fields, of whatever kind
+    /// Remove fields of any kind
     #[command(after_help = MAP_CLEAR_EXAMPLES)]
     Clear {
         #[command(flatten)]
@@ -325,7 +325,7 @@ impl FieldArguments {
 }
 
 fn whole_number(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("a whole number from {} to {}", i64::MIN, i64::MAX))
+    text.parse().map_err(|_| format!("expected a whole number from {} to {}", i64::MIN, i64::MAX))
 }
 
 fn adding(by: i64) -> Operation {
@@ -422,7 +422,7 @@ fn print(key: &str, value: &Joined, output: Output) -> Outcome<ExitCode> {
         Joined::Map { fields } => output.table(&table(fields))?,
         Joined::Other(kind) => {
             return Err(Failure::usage(format!(
-                "a value of kind {kind}, which this kv does not know"
+                "this kv does not know values of kind {kind}: upgrade it"
             )));
         }
     }
@@ -498,7 +498,7 @@ fn bytes_json(bytes: &Bytes) -> Value {
 fn report(client: &Client, reply: &Reply<UpdateDone>, output: Output) -> Outcome<ExitCode> {
     let coordinator = client.topology().name_of(reply.node);
     if !reply.retry_checked {
-        output.remark("kv: it could not be checked whether this operation had been applied before");
+        output.remark("kv: could not check whether this operation was already applied");
     }
     if output.is_json() {
         let mut document = reply.value.as_ref().map(shown).unwrap_or_default();

@@ -42,10 +42,10 @@ pub(crate) struct PrefixArguments {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Many keys")]
 struct PrefixOptions {
-    /// Delete all keys that begin with this: they are counted, and you are asked
+    /// Delete all keys with this prefix, after showing their number and asking for confirmation
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["context", "operation", "base64_key"])]
     prefix: Option<OsString>,
-    /// Do not ask: needed where nobody sits at a terminal
+    /// Do not ask for confirmation; required when there is no terminal
     #[arg(long, requires = "prefix")]
     yes: bool,
 }
@@ -90,8 +90,8 @@ impl Args for DeleteVerb {
 pub(crate) const DELETE_EXAMPLES: &str = "\
 Examples:
   kv delete greeting                                       exit 1 when there is nothing to delete
-  kv delete host port                                      likewise when one of them is not there; the other is deleted
-  kv delete --prefix cart/                                 counts the keys, and asks
+  kv delete host port                                      exit 1 if one is missing; the other is still deleted
+  kv delete --prefix cart/                                 counts the keys, and asks for confirmation
   kv delete cart --context \"$(kv get cart --json | jq -r .context)\"
 ";
 
@@ -113,9 +113,9 @@ impl DeleteArguments {
     /// One context for several keys.
     pub(crate) fn context(&self) -> Outcome<Option<&Context>> {
         match &self.replaces.context {
-            Some(_) if self.keys.keys.len() > 1 => {
-                Err(Failure::usage("--context is for one key: each has its own"))
-            }
+            Some(_) if self.keys.keys.len() > 1 => Err(Failure::usage(
+                "--context works with only one key, because each key has its own context",
+            )),
             context => Ok(context.as_ref()),
         }
     }

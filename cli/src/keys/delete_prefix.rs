@@ -41,7 +41,7 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
     if keys.is_empty() {
         return Err(Failure::new(
             ExitCode::NotFound,
-            format!("no key of bucket {bucket} begins with that"),
+            format!("no key of bucket {bucket} begins with this prefix"),
         )
         .detail("found", 0)
         .detail("deleted", 0));
@@ -66,7 +66,7 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
         );
         let failure = failure.detail("done", counts);
         let failure = failures.iter().fold(failure, |failure, one| failure.advise(one.message()));
-        return Err(failure.advise("Run this again: it deletes what is left."));
+        return Err(failure.advise("Repeat the command to delete the remaining keys."));
     }
     course.end(&units::plural(deleted, "key"));
     if output.is_json() {

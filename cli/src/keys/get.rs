@@ -29,10 +29,10 @@ pub(crate) const GET_EXAMPLES: &str = "\
 Examples:
   kv get greeting                 the value and nothing else; exit 1: not found, 4: siblings
   kv get photo > cat.jpg
-  kv get film --file film.mkv     takes its place when it is whole; when it is interrupted, the same command goes on
+  kv get film --file film.mkv     replaces the file when complete; repeat the command to resume
   kv get film --range 0-999       the first thousand bytes; 1000- is the rest, -100 the last hundred
-  kv get host port                a line for each in this order, empty for what is not there; then exit 1
-  kv get host port --json         an array with a document for each
+  kv get host port                one line per key; a missing key gives an empty line and exit 1
+  kv get host port --json         an array with one document per key
   kv get cart --sibling 2         one of several siblings
   kv get cart --all --json        every sibling, and the context that covers them
 ";
@@ -42,7 +42,7 @@ Examples:
 pub(crate) struct GetArguments {
     #[command(flatten)]
     pub(crate) keys: KeysArguments,
-    /// Which sibling to write, counted from 1 as the list on standard error does
+    /// The sibling to print, numbered from 1 as in the list on standard error
     #[arg(long, value_name = "I", conflicts_with = "all", value_parser = clap::value_parser!(u32).range(1..))]
     sibling: Option<u32>,
     /// Every sibling; needs --json
@@ -79,7 +79,7 @@ fn range(text: &str) -> Result<ByteRange, &'static str> {
     let number = |text: &str| text.parse::<u64>().map_err(|_| FORM);
     match text.split_once('-').ok_or(FORM)? {
         ("", count) => match number(count)? {
-            0 => Err("the last 0 bytes are nothing: write -1 or more"),
+            0 => Err("the range is empty: COUNT must be at least 1"),
             count => Ok(ByteRange::Suffix(count)),
         },
         (first, "") => Ok(ByteRange::Span { first: number(first)?, last: None }),
@@ -110,7 +110,7 @@ impl GetArguments {
         let is_one = self.file.is_some() || self.range.is_some();
         match (self.sibling, self.all) {
             _ if is_one && (self.keys.keys.len() > 1 || self.all) => {
-                Err(Failure::usage("--file and --range are for one value"))
+                Err(Failure::usage("--file and --range work with only one value"))
             }
             _ if self.range.is_some() && is_json => {
                 Err(Failure::usage("--range writes bytes: leave out --json"))
@@ -119,7 +119,7 @@ impl GetArguments {
                 Err(Failure::usage("--file - writes bytes to standard output: leave out --json"))
             }
             (Some(_), _) if self.keys.keys.len() > 1 => {
-                Err(Failure::usage("--sibling is for one key: each numbers its own"))
+                Err(Failure::usage("--sibling works with only one key"))
             }
             (Some(number), _) => Ok(Selection::Sibling(number as usize - 1)),
             (None, true) if !is_json => {
@@ -297,7 +297,9 @@ impl Delivery<'_> {
         let broken_off = |error: OperationError| {
             let failure = self.failed(&error);
             match failure.code() {
-                ExitCode::Unavailable => failure.advise("The same command goes on from here."),
+                ExitCode::Unavailable => {
+                    failure.advise("Repeat the command to resume the download.")
+                }
                 _ => failure,
             }
         };
@@ -398,7 +400,10 @@ impl Found<'_> {
         value.large.as_ref()?;
         let (text, size) = (key_text(self.key), units::bytes(value.size()));
         let key = key_arguments(self.key, self.bucket);
-        let failure = Failure::new(ExitCode::Refused, format!("{text} has {size}: get it alone"));
+        let failure = Failure::new(
+            ExitCode::Refused,
+            format!("{text} is too large ({size}) to print with other keys: get it alone"),
+        );
         Some(failure.advise(format!("kv get {key} --file FILE")))
     }
 
@@ -427,14 +432,14 @@ impl Found<'_> {
 /// The failure when a key has no value.
 pub(super) fn not_found(key: &str, complete: bool) -> Failure {
     if complete {
-        return Failure::new(ExitCode::NotFound, format!("{key} is not there"))
+        return Failure::new(ExitCode::NotFound, format!("{key} was not found"))
             .detail("complete", true);
     }
     Failure::new(
         ExitCode::NotFound,
-        format!("{key} was not found, but not every node that could know was heard"),
+        format!("{key} was not found, but some nodes that might have it did not answer"),
     )
-    .advise("It may exist. kv status shows what is down; --strict asks the owners only.")
+    .advise("It may exist. kv status shows which nodes are down; --strict asks the owners only.")
     .detail("complete", false)
 }
 

@@ -27,8 +27,8 @@ Examples:
   kv ls                                every key of the bucket, in order
   kv ls cart/ --bucket shop            the keys that begin with cart/
   kv ls --limit 100 --after cart/17    the next hundred
-  kv ls photos/ --delimiter / --long   like a folder: with sizes, times and types, and what lies deeper rolled up
-  kv ls --quorum                       with all that was written a moment ago
+  kv ls photos/ --delimiter / --long   like a folder: with sizes, times and types, and deeper keys grouped by prefix
+  kv ls --quorum                       includes the most recent writes
 ";
 
 /// Arguments of `kv ls`.
@@ -40,25 +40,25 @@ pub(crate) struct ListArguments {
     /// The bucket
     #[arg(long, short, default_value = DEFAULT_BUCKET, value_name = "BUCKET")]
     pub(crate) bucket: BucketName,
-    /// At most so many keys
+    /// The maximum number of keys to list
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) limit: u32,
-    /// Begin behind this key: the last one of the page before
+    /// Start after this key, usually the last one of the previous page
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     after: Option<OsString>,
     /// The key of --after is given in base64, as --json prints it
     #[arg(long, hide_short_help = true, requires = "after")]
     base64_key: bool,
-    /// List what can be reached, even when some partitions cannot
+    /// List the reachable partitions even if others are unreachable
     #[arg(long)]
     pub(crate) partial: bool,
-    /// Roll keys up that have this behind the prefix: what they begin with, up to there, is listed once
+    /// Group keys like folders: list each common prefix up to this delimiter once
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     delimiter: Option<OsString>,
-    /// Ask a quorum of owners: shows what was just written, and not what was just deleted
+    /// Read from a quorum of replicas, so that the list reflects recent writes and deletes
     #[arg(long)]
     quorum: bool,
-    /// With the size, time of writing, type and tags of each value
+    /// Also show each value's size, write time, content type and tags
     #[arg(long, short)]
     long: bool,
     #[command(flatten)]
@@ -241,7 +241,7 @@ fn end(options: &ListArguments, listed: Listed, output: Output) -> Outcome<()> {
     known.print(output)?;
     if uncovered > 0 {
         let partitions = units::plural(uncovered as u64, "partition");
-        output.remark(&format!("kv: {partitions} could not be asked: keys may be missing"));
+        output.remark(&format!("kv: {partitions} could not be reached: keys may be missing"));
     }
     if let Some(next) = &after {
         output.remark(&format!("kv: there may be more: --after {}", key_argument(next)));

@@ -130,7 +130,7 @@ fn lock(part: &Path) -> io::Result<File> {
     loop {
         let file = options.open(part)?;
         file.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => io::Error::other("another command writes it now"),
+            TryLockError::WouldBlock => io::Error::other("another command is writing it"),
             TryLockError::Error(error) => error,
         })?;
         // The other command may have moved it into its place a moment ago.

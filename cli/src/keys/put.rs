@@ -27,17 +27,17 @@ use crate::terminal::output::{Output, units};
 
 pub(crate) const PUT_EXAMPLES: &str = "\
 Examples:
-  kv put greeting hello                          replaces what is there
-  kv put film --file film.mkv                    of any size; when it is interrupted, the same command goes on
+  kv put greeting hello                          replaces the current value
+  kv put film --file film.mkv                    any size; repeat the command to resume an interrupted upload
   tar c . | kv put backup - --bucket big
   kv put cart milk --context \"$(kv get cart --json | jq -r .context)\"
-                                                 replaces what was read; a value that comes meanwhile stays, as a sibling
+                                                 replaces the values that were read; a concurrent write remains as a sibling
   kv put cart eggs --sibling                     adds a sibling and replaces nothing
   kv put cart milk,eggs --resolve                reads the siblings and replaces exactly those
   kv put greeting hello --operation 000102030405060708090a0b0c0d0e0f --retry
-  kv put code 4711 --ttl 10m                     reads as deleted after ten minutes
+  kv put code 4711 --ttl 10m                     expires after ten minutes
   kv put photo --file cat.jpg --content-type image/jpeg --tag year=2024 --tag place=Lisbon
-  kv put greeting hello --session mine           kv get --session mine shows it, or what came after it
+  kv put greeting hello --session mine           kv get --session mine returns this value or a newer one
 ";
 
 /// Arguments of `kv put`.
@@ -45,7 +45,7 @@ Examples:
 pub(crate) struct PutArguments {
     #[command(flatten)]
     pub(crate) key: KeyArguments,
-    /// The value; - or nothing reads standard input
+    /// The value; - for standard input, which is the default
     #[arg(allow_hyphen_values = true, conflicts_with = "file")]
     value: Option<OsString>,
     /// Read the value from a file; - is standard input
@@ -53,13 +53,13 @@ pub(crate) struct PutArguments {
     file: Option<PathBuf>,
     #[command(flatten)]
     replaces: ReplacesArguments,
-    /// Replace nothing: the value becomes a sibling of what is there
+    /// Add the value as a sibling instead of replacing the current values
     #[arg(long, conflicts_with_all = ["context", "resolve"])]
     sibling: bool,
-    /// Read the key first and replace exactly what that read saw, siblings and all
+    /// Read the key first, and replace all siblings that the read returns
     #[arg(long, conflicts_with = "context")]
     resolve: bool,
-    /// After how long the value reads as deleted: 90s, 12h, 30d; or never [default: from the bucket]
+    /// Time to live: 90s, 12h, 30d or never [default: from the bucket]
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<Duration>,
     #[command(flatten)]
@@ -73,11 +73,11 @@ pub(crate) struct PutArguments {
 /// What is said about the value.
 #[derive(Debug, Clone, Args)]
 struct AboutArguments {
-    /// What the value is, such as image/png: kv stat shows it
-    #[arg(long, value_name = "TYPE", help_heading = "About the value")]
+    /// The media type, such as image/png; kv stat shows it
+    #[arg(long, value_name = "TYPE", help_heading = "Value metadata")]
     content_type: Option<String>,
-    /// A tag of yours; may be given several times
-    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = tag, help_heading = "About the value")]
+    /// A user-defined tag; may be given several times
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = tag, help_heading = "Value metadata")]
     tags: Vec<(String, String)>,
 }
 
@@ -101,7 +101,7 @@ impl AboutArguments {
         let about = About::described(content_type, tags);
         match about.is_valid() {
             true => Ok(about),
-            false => Err(Failure::usage(format!("no value takes {}", ArgumentKind::About))),
+            false => Err(Failure::usage(format!("invalid metadata: {}", ArgumentKind::About))),
         }
     }
 }
@@ -234,7 +234,7 @@ pub(super) fn report_json(client: &Client, reply: &Reply<PutDone>) -> Value {
 /// Prints the remarks on a write to standard error.
 pub(super) fn remark(client: &Client, reply: &Reply<PutDone>, verb: &str, output: Output) {
     if !reply.retry_checked {
-        output.remark("kv: it could not be checked whether this operation had been applied before");
+        output.remark("kv: could not check whether this operation was already applied");
     }
     if output.is_json() {
         return;
@@ -304,7 +304,7 @@ pub(super) fn store(
             flow = Flow::new(output, "Storing", bytes);
             if !output.is_json() {
                 let of = bytes.unwrap_or(0).div_ceil(PART_BYTES.into());
-                output.remark(&format!("kv: going on: {parts} of {of} parts are there"));
+                output.remark(&format!("kv: resuming: {parts} of {of} parts are already stored"));
             }
         }
         Progress::Stored { bytes: stored } => {
@@ -354,10 +354,10 @@ pub(super) fn failed(
     let bytes = source.and_then(Source::bytes);
     match (failure.code(), source) {
         (ExitCode::Unknown, Some(Source::Stdin)) => {
-            failure.advise("Give it the same value on standard input.")
+            failure.advise("Pass the same value on standard input when you retry.")
         }
         (ExitCode::Unavailable, _) if bytes.is_some_and(|bytes| bytes > PART_BYTES.into()) => {
-            failure.advise("The same command goes on with the parts that are stored.")
+            failure.advise("Repeat the command to resume the upload.")
         }
         _ => failure,
     }

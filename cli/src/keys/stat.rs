@@ -19,7 +19,7 @@ Examples:
   kv stat photo                    its size, when it was written, its type and its tags
   kv stat photo film --json | jq '.[].values[0].bytes'
 
-A line for each sibling. Exit 0: all keys are there, 1: some are not.
+Prints one line per sibling. Exit 0: all keys exist, 1: some do not.
 ";
 
 /// Arguments of `kv stat`.
@@ -45,7 +45,7 @@ pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<Exit
         let outcomes = session
             .send(request)
             .await
-            .map_err(|error| explain::read("read what is known", &error, &client.topology()))?;
+            .map_err(|error| explain::read("read the metadata", &error, &client.topology()))?;
         for (key, outcome) in keys.iter().zip(outcomes.answer.outcomes) {
             if let Some(failure) = known.add(key, &outcome) {
                 output.failure(&failure);

@@ -22,11 +22,11 @@ use crate::terminal::output::{Align, Output, Table, units};
 
 const LIST_EXAMPLES: &str = "\
 Examples:
-  kv uploads ls                        every open upload of the bucket: its key, its id, its age, what it has
+  kv uploads ls                        every open upload of the bucket: key, id, age and stored parts
   kv uploads ls films/ --bucket media --json
 
-What is being stored now is among them. An interrupted put of a file goes on when the same command is run again; after
-30 days the cluster gives it up.
+The list includes uploads in progress. To resume an interrupted put of a file, repeat its command.
+The cluster aborts an upload after 30 days.
 ";
 
 const ABORT_EXAMPLES: &str = "\
@@ -34,7 +34,7 @@ Examples:
   kv uploads abort film                every open upload of the key; a command that is storing it now fails
   kv uploads abort film 00c0ffee00c0ffee
 
-Exit 0: what it had stored is being deleted, 1: there is no such upload.
+Exit 0: the stored parts are being deleted, 1: there is no such upload.
 ";
 
 /// The verbs of `kv uploads`. They need the rights to read and write the bucket.
@@ -43,12 +43,12 @@ pub(crate) enum UploadsVerb {
     /// List open uploads
     #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls(UploadsArguments),
-    /// End open uploads of a key without a value
+    /// Abort the open uploads of a key, and discard their parts
     #[command(after_help = ABORT_EXAMPLES)]
     Abort {
         #[command(flatten)]
         key: KeyArguments,
-        /// Only the one with this id
+        /// Only the upload with this id
         #[arg(value_parser = upload)]
         id: Option<Actor>,
         #[command(flatten)]
@@ -65,10 +65,10 @@ pub(crate) struct UploadsArguments {
     /// The bucket
     #[arg(long, short, default_value = DEFAULT_BUCKET, value_name = "BUCKET")]
     bucket: BucketName,
-    /// Of at most about so many keys
+    /// The approximate maximum number of keys to list
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     limit: u32,
-    /// List what can be reached, even when some partitions cannot
+    /// List the reachable partitions even if others are unreachable
     #[arg(long)]
     partial: bool,
     #[command(flatten)]
@@ -184,10 +184,10 @@ fn print(options: &UploadsArguments, found: &Found, output: Output) -> Outcome<(
     }
     if *uncovered > 0 {
         let partitions = units::plural(*uncovered as u64, "partition");
-        output.remark(&format!("kv: {partitions} could not be asked: uploads may be missing"));
+        output.remark(&format!("kv: {partitions} could not be reached: uploads may be missing"));
     }
     if *more {
-        output.remark("kv: there may be more: --limit");
+        output.remark("kv: there may be more: raise --limit");
     }
     Ok(())
 }
@@ -225,7 +225,8 @@ async fn abort(
     }
     for id in &ids {
         let aborted = bucket.abort_upload(key.key.to_bytes(), *id).await;
-        aborted.map_err(|error| failed(&format!("end upload {id} of {name}"), &error, &client))?;
+        aborted
+            .map_err(|error| failed(&format!("abort upload {id} of {name}"), &error, &client))?;
     }
     if output.is_json() {
         let mut document = key_json(&key.key);
@@ -233,7 +234,7 @@ async fn abort(
         merge(&mut document, json!({ "aborted": ids }));
         output.json(&document)?;
     } else {
-        output.remark(&format!("kv: {} ended", units::plural(ids.len() as u64, "upload")));
+        output.remark(&format!("kv: {} aborted", units::plural(ids.len() as u64, "upload")));
     }
     Ok(ExitCode::Success)
 }

@@ -560,11 +560,11 @@ impl Trouble {
         match self {
             Trouble::Down { .. } => "down",
             Trouble::Lost => "lost",
-            Trouble::NoAnswer { .. } => "no answer to us",
+            Trouble::NoAnswer { .. } => "unreachable from this client",
             Trouble::CutOff { .. } => "cut off from others",
-            Trouble::Refilling => "refilling",
+            Trouble::Refilling => "rebuilding",
             Trouble::CatchingUp { .. } => "catching up",
-            Trouble::NotHandedOver { .. } => "lacking what others hold for it",
+            Trouble::NotHandedOver { .. } => "waiting for hints",
             Trouble::MayLackFragments => "may lack fragments",
             Trouble::CheckingValues { .. } => "checking large values",
             Trouble::ValuesAtRisk { .. } => "large values at risk, seen by",
@@ -578,7 +578,7 @@ impl Trouble {
             Trouble::CertificateFiles(_) => "certificate files unusable",
             Trouble::MemoryFull => "memory full",
             Trouble::MemoryLow { .. } => "memory nearly full",
-            Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } => "clock off",
+            Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } => "clock skew",
         }
     }
 
@@ -587,19 +587,21 @@ impl Trouble {
         let large = |values: &u64| units::plural(*values, "large value");
         let time = |ms: u64| units::duration(Duration::from_millis(ms));
         match self {
-            Trouble::Down { seen_by } if seen_by.is_empty() => "does not answer us".to_owned(),
-            Trouble::Down { seen_by } => format!("seen down by us, {}", seen_by.join(", ")),
+            Trouble::Down { seen_by } if seen_by.is_empty() => "does not answer".to_owned(),
+            Trouble::Down { seen_by } => {
+                format!("seen down by this client, {}", seen_by.join(", "))
+            }
             Trouble::Lost => "lost: its partitions lack a copy until it is replaced".to_owned(),
             Trouble::NoAnswer { reached_by } => {
-                format!("does not answer us, but {}", reached_by.join(", "))
+                format!("unreachable from this client, but reached by {}", reached_by.join(", "))
             }
             Trouble::CutOff { from } => format!("believed down by {}", from.join(", ")),
-            Trouble::Refilling => "refilling".to_owned(),
+            Trouble::Refilling => "rebuilding".to_owned(),
             Trouble::CatchingUp { with } => {
-                format!("catching up: yet to be compared with {}", with.join(", "))
+                format!("catching up: anti-entropy pending with {}", with.join(", "))
             }
             Trouble::NotHandedOver { keys } => {
-                format!("lacks {} that others hold for it", units::plural(*keys, "key"))
+                format!("hints for {} are not delivered yet", units::plural(*keys, "key"))
             }
             Trouble::MayLackFragments => "may lack fragments".to_owned(),
             Trouble::CheckingValues { values } => format!("{} to check", large(values)),

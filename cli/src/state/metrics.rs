@@ -148,13 +148,13 @@ pub(crate) enum Silence {
     #[error("does not answer: {0}: {1}")]
     Unreachable(Endpoint, ConnectError),
     /// The request failed, or was refused.
-    #[error("tells nothing: {0}")]
+    #[error("no metrics: {0}")]
     Failed(OperationError),
     /// It did not answer in time.
     #[error("does not answer within {} s", .0.as_secs_f64())]
     TooLate(Duration),
     /// Its version has no metrics.
-    #[error("tells nothing: its version has no figures")]
+    #[error("no metrics: its version does not report any")]
     NoFigures,
 }
 

@@ -186,7 +186,7 @@ impl Progress {
             }
             _ => format!("a change is under way, {}", self.headline()),
         };
-        Some(format!("{what}; kv cluster status follows it"))
+        Some(format!("{what}; kv cluster status shows the progress"))
     }
 
     /// What a node is to the cluster.
@@ -237,12 +237,12 @@ impl Progress {
                 }
                 (Some(Wait::Paused), _) => {
                     format!(
-                        "waiting for {name}, whose moves are paused: kv tasks resume --node {name}"
+                        "waiting for {name}, where rebalancing is paused: kv tasks resume --node {name}"
                     )
                 }
                 (_, Role::Lost) if self.cluster.is_stuck => return None,
                 (_, Role::Lost) if copying && node.partitions.after > 0 => format!(
-                    "{name} is lost, and the new layout has it: kv cluster cancel, or replace it afterwards"
+                    "{name} is lost, but is in the new layout: kv cluster cancel, or replace it afterwards"
                 ),
                 (_, Role::Lost) if node.partitions.after > 0 => format!(
                     "{name} is lost, and its partitions lack a copy: kv cluster replace {name} NEW, or kv cluster leave {name}"
@@ -253,7 +253,8 @@ impl Progress {
                 _ => return None,
             })
         };
-        let stuck = "so many new owners are lost that this change cannot end: kv cluster cancel";
+        let stuck =
+            "this change cannot finish, because too many new owners are lost: kv cluster cancel";
         self.nodes
             .iter()
             .filter_map(of_node)
@@ -296,7 +297,7 @@ impl NodeProgress {
         );
         match self.wait {
             Some(Wait::Paused) => said.push("paused".to_owned()),
-            Some(Wait::Silent) => said.push("has not said yet how far it is".to_owned()),
+            Some(Wait::Silent) => said.push("has not reported its progress yet".to_owned()),
             Some(Wait::Records | Wait::Fragments) => {
                 said.extend(self.left.map(|left| format!("{} left", units::rough_duration(left))));
             }

@@ -14,21 +14,21 @@ pub(crate) enum Refusal {
     Unknown { name: String },
     #[error("{} nodes are called {name}", ids.len())]
     Ambiguous { name: String, ids: Vec<NodeId> },
-    #[error("{name} is named for two things that exclude each other")]
+    #[error("{name} appears in two conflicting changes")]
     Twice { name: String },
     #[error("{name} owns no partitions")]
     NotPlaced { name: String },
-    #[error("{name} is a door: it owns no partitions that could move")]
+    #[error("{name} is a gateway node: it owns no partitions that could move")]
     Door { name: String },
-    #[error("{old} has no partitions any more that {new} could take over")]
+    #[error("{old} has no partitions left for {new} to take over")]
     NothingToInherit { old: String, new: String },
-    #[error("{name} owns partitions already, and cannot take the place of another node")]
+    #[error("{name} already owns partitions, so it cannot replace another node")]
     Placed { name: String },
-    #[error("{name} has left the cluster or is leaving it, and never returns")]
+    #[error("{name} has left the cluster or is leaving it, and cannot rejoin")]
     Gone { name: String },
     #[error("another change is under way")]
     Busy,
-    #[error("the change needs {}, which we do not reach", names.join(", "))]
+    #[error("the change needs {}, which cannot be reached", names.join(", "))]
     Down { names: Vec<String> },
     #[error("{} cannot take part in a change: the release is too old", names.join(", "))]
     OldRelease { names: Vec<String> },
@@ -36,13 +36,13 @@ pub(crate) enum Refusal {
     StillLeaving { names: Vec<String> },
     #[error("no node can leave while large values are unchecked or below full redundancy, as reported by {}", names.join(", "))]
     FragmentsLack { names: Vec<String> },
-    #[error("{name} has no room: it would get {}, and has {} free", units::bytes(*needed_bytes), units::bytes(*free_bytes))]
+    #[error("{name} lacks disk space: it needs {}, and has {} free", units::bytes(*needed_bytes), units::bytes(*free_bytes))]
     NoRoom { name: String, needed_bytes: u64, free_bytes: u64 },
     #[error("bucket {bucket} has {setting} = {needed}, and the cluster would have {}", units::plural(*nodes as u64, "node"))]
     TooFew { bucket: BucketName, setting: &'static str, needed: u8, nodes: usize },
-    #[error("{name} answers: it is not lost")]
+    #[error("{name} still answers, so it is not lost")]
     Answers { name: String },
-    #[error("{name} does not answer us, but other nodes reach it")]
+    #[error("{name} does not answer this client, but other nodes reach it")]
     Reached { name: String },
     #[error(
         "{left} of {voters} nodes are left, and only a majority can agree that the others are lost"
@@ -83,16 +83,16 @@ impl Refusal {
         let one = |advice: &str| vec![advice.to_owned()];
         match self {
             Refusal::Unknown { .. } => one(
-                "kv cluster status shows the nodes. A new one is there once it runs: kv cluster invite, kv node join.",
+                "kv cluster status shows the nodes. A new node appears once it is running: kv cluster invite, kv node join.",
             ),
             Refusal::Ambiguous { ids, .. } => {
                 ids.iter().map(|id| format!("Name it by its id: {id}")).collect()
             }
             Refusal::Door { name } => {
-                vec![format!("kv cluster leave {name}, by itself, removes it.")]
+                vec![format!("Remove it with a separate command: kv cluster leave {name}")]
             }
             Refusal::NotPlaced { name } | Refusal::NothingToInherit { new: name, .. } => {
-                vec![format!("kv cluster join {name} gives it some.")]
+                vec![format!("kv cluster join {name} assigns it partitions.")]
             }
             Refusal::Placed { .. } => {
                 one("kv cluster leave spreads a node's partitions over the others.")
@@ -100,16 +100,16 @@ impl Refusal {
             Refusal::Gone { .. } => {
                 one("Invite its machine as a new node, with an empty directory.")
             }
-            Refusal::Busy => {
-                one("kv cluster status --wait waits for its end; kv cluster cancel takes it back.")
-            }
+            Refusal::Busy => one(
+                "Wait for it with kv cluster status --wait, or cancel it with kv cluster cancel.",
+            ),
             Refusal::Down { names } => vec![format!(
-                "Start what is down. If it is gone for good: kv cluster lost {}",
+                "Start the nodes that are down. If they are permanently lost: kv cluster lost {}",
                 names.join(" ")
             )],
             Refusal::OldRelease { .. } => one("Upgrade every node first."),
             Refusal::StillLeaving { .. } | Refusal::FragmentsLack { .. } => {
-                one("kv cluster status --wait waits for that.")
+                one("Wait with kv cluster status --wait, then try again.")
             }
             Refusal::NoRoom { .. } => {
                 one("Give it a larger disk or a lower weight, or add more nodes.")
@@ -122,16 +122,16 @@ impl Refusal {
             }
             Refusal::Answers { name } => {
                 vec![format!(
-                    "kv cluster leave {name} moves its data first. To give up what it holds, stop it."
+                    "kv cluster leave {name} moves its data first. To abandon its data instead, stop the node and try again."
                 )]
             }
             Refusal::Reached { .. } => {
-                one("Stop it, or mend the way from here to its port for clients.")
+                one("Stop the node, or fix the connection from this machine to its client port.")
             }
             Refusal::NoMajority { lost, .. } => vec![
-                "If one of them can be started again, do that: nothing is lost then.".to_owned(),
-                format!("Else: kv cluster lost {} --anew", lost.join(" ")),
-                format!("With --anew {ANEW}"),
+                "If you can restart one of them, do so: then no data is lost.".to_owned(),
+                format!("Otherwise: kv cluster lost {} --force-recovery", lost.join(" ")),
+                format!("With --force-recovery {ANEW}"),
             ],
             Refusal::Twice { .. } | Refusal::NobodyLeft | Refusal::Layout(_) => Vec::new(),
         }
@@ -139,8 +139,8 @@ impl Refusal {
 }
 
 /// What a new lineage means.
-pub(crate) const ANEW: &str = "those who are left go on without a majority, in a new lineage. The lost nodes must be off for \
-    good: if they only are cut off, they go on as a second cluster, and what is written there never comes back.";
+pub(crate) const ANEW: &str = "the remaining nodes continue without a majority, as a new generation. The lost nodes must \
+    stay off: if they are only disconnected, they continue as a second cluster, whose writes are never merged back.";
 
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Failure {

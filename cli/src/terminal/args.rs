@@ -57,7 +57,7 @@ struct AboutKeys {
     /// The bucket
     #[arg(long, short, default_value = DEFAULT_BUCKET, value_name = "BUCKET")]
     bucket: BucketName,
-    /// Keys are given in base64, as --json prints them: for those with a zero byte, which no argument can hold
+    /// Keys are given in base64, as --json prints them; needed for keys that contain a zero byte
     #[arg(long, hide_short_help = true)]
     base64_key: bool,
 }
@@ -123,7 +123,8 @@ typed_as!(KeysArguments, TypedKeys, |TypedKeys { keys, about }| {
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Quorum")]
 pub(crate) struct QuorumArguments {
-    /// Count owners only, and repair before answering: reads then see every completed strict write
+    /// Use a strict quorum, not a sloppy one: count only owners, and finish read repair first. Strict reads see every completed strict
+    /// write
     #[arg(long)]
     pub(crate) strict: bool,
 }
@@ -131,20 +132,19 @@ pub(crate) struct QuorumArguments {
 /// What a write replaces in place of the latest value.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReplacesArguments {
-    /// Replace exactly what was read together with this context, as kv get --json prints it; with none, nothing
+    /// Replace exactly the values that this context covers, as printed by kv get --json; the context "none" replaces nothing
     #[arg(long, value_name = "CONTEXT", value_parser = context)]
     pub(crate) context: Option<Context>,
 }
 
 pub(crate) fn context(text: &str) -> Result<Context, &'static str> {
-    text.parse()
-        .map_err(|_| "not a context, as kv get KEY --json prints it; a get that failed has none")
+    text.parse().map_err(|_| "not a context: use the one printed by a successful kv get KEY --json")
 }
 
 /// Options of every read.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReadArguments {
-    /// How many nodes must answer [default: from the bucket]
+    /// Read quorum: how many nodes must answer [default: from the bucket]
     #[arg(short, long, value_name = "COUNT", help_heading = "Quorum", value_parser = clap::value_parser!(u8).range(1..=7))]
     pub(crate) r: Option<u8>,
     #[command(flatten)]
@@ -158,15 +158,15 @@ pub(crate) struct ReadArguments {
 /// Options of every write.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WriteArguments {
-    /// How many nodes must hold it durably [default: from the bucket]
+    /// Write quorum: how many nodes must store the write durably [default: from the bucket]
     #[arg(short, long, value_name = "COUNT", help_heading = "Quorum", value_parser = clap::value_parser!(u8).range(1..=7))]
     pub(crate) w: Option<u8>,
     #[command(flatten)]
     pub(crate) quorum: QuorumArguments,
-    /// The write's operation id: 32 hex digits [default: drawn at random]
+    /// The write's operation id: 32 hex digits [default: random]
     #[arg(long, value_name = "ID", help_heading = "Retry")]
     pub(crate) operation: Option<OperationId>,
-    /// The id was sent before: ask the owners for it first, so that the write takes effect once
+    /// Retry an earlier write: look its operation id up first, so that it takes effect only once
     #[arg(long, requires = "operation", help_heading = "Retry")]
     pub(crate) retry: bool,
     #[command(flatten)]
@@ -179,16 +179,16 @@ pub(crate) struct WriteArguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectionArguments {
-    /// A node to ask; may be given several times [default: KVORUM_ENDPOINTS, then the config file, then the ports of kv dev]
+    /// A node to connect to; may be given several times [default: KVORUM_ENDPOINTS, then the config file, then the ports of kv dev]
     ///
-    /// Written [quic://|tls://|plain://][ID@]HOST:PORT. With an id only that node is accepted; without one, any node of the
-    /// authority in the config file. Any node that answers tells of all others.
+    /// The form is [quic://|tls://|plain://][ID@]HOST:PORT. With an id, only that node is accepted. Without one, any node certified by the
+    /// config file's authority is accepted. The other nodes are discovered automatically.
     #[arg(long = "endpoint", value_name = "ENDPOINT", value_delimiter = ',')]
     pub(crate) endpoints: Vec<Endpoint>,
     /// The client's config file [default: ~/.config/kvorum/config.toml]
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// A file with the access token to show [default: KVORUM_TOKEN, then token_file in the config file]
+    /// A file that contains the access token [default: KVORUM_TOKEN, then token_file in the config file]
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// How long the whole request may take, retries included
@@ -199,7 +199,7 @@ pub(crate) struct ConnectionArguments {
 /// The way of large values.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RouteArguments {
-    /// Move a large value through a node, not directly to or from its holders: a put then sends a third less
+    /// Transfer a large value through one node, not directly to or from the nodes with its fragments; a put then sends a third less
     #[arg(long, help_heading = "Large values")]
     pub(crate) through_node: bool,
 }
@@ -218,10 +218,10 @@ pub(crate) struct NodeArguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Session")]
 pub(crate) struct SessionArguments {
-    /// Read what earlier commands with this file wrote or read, or what came after it; made when it is not there
+    /// A session file, for read-your-writes and monotonic reads across commands; created if it does not exist
     ///
-    /// Through whichever node, and while others are away. When what they saw cannot be shown now, the command fails with exit
-    /// code 8 and shows nothing older. One command at a time; any new file begins a new session.
+    /// A read never returns anything older than the session has written or read, whichever node serves it. If no such version is reachable,
+    /// the command fails with exit code 8. Use a file for one command at a time. A new file starts a new session.
     #[arg(long, value_name = "FILE")]
     pub(crate) session: Option<PathBuf>,
 }

@@ -117,31 +117,31 @@ impl ExitCode {
             ExitCode::NotFound => "not found",
             ExitCode::Usage => "wrong usage; nothing was sent",
             ExitCode::Unavailable => "unavailable; nothing was applied",
-            ExitCode::Conflict => "conflict: siblings, or a context that does not fit",
+            ExitCode::Conflict => "conflict: siblings, or a context that does not match",
             ExitCode::Refused => "refused; nothing was applied",
             ExitCode::Unknown => {
                 "outcome unknown, or applied on fewer nodes than asked (the operation id is printed)"
             }
             ExitCode::Damaged => "damaged data",
-            ExitCode::SessionUnmet => "--session: what the session has seen cannot be shown now",
+            ExitCode::SessionUnmet => "--session: no reachable replica is as recent as the session",
             ExitCode::Degraded => "status: degraded",
             ExitCode::BelowQuorum => "status: below quorum",
             ExitCode::SomeSilent => {
                 "stats, top, hints, tombstones, key why: some node did not answer"
             }
             ExitCode::OverloadFailed => {
-                "bench overload: a criterion does not hold, or the run shows nothing"
+                "bench overload: a criterion failed, or the run is inconclusive"
             }
-            ExitCode::NotRepaired => "repair: some owner is not known to hold what the others hold",
-            ExitCode::OwnersDiffer => "key why: some owner lacks something that others hold",
+            ExitCode::NotRepaired => "repair: not all replicas are confirmed to agree",
+            ExitCode::OwnersDiffer => "key why: a replica is behind",
             ExitCode::SimulationCrash => "sim, chaos: crash",
             ExitCode::SimulationSafety => "sim, chaos: safety violated",
             ExitCode::SimulationLiveness => "sim, chaos: liveness violated",
             ExitCode::SimulationNotDeterministic => "sim: not deterministic",
             ExitCode::SimulationMissed => {
-                "sim swarm: a rare state was missed; the search is at fault"
+                "sim swarm: a rare state was never reached, so coverage is too low"
             }
-            ExitCode::ExpectationUnmet => "sim, chaos: a figure is not what the scenario expects",
+            ExitCode::ExpectationUnmet => "sim, chaos: a result is not what the scenario expects",
         }
     }
 

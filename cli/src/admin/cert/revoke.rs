@@ -46,7 +46,7 @@ pub(crate) struct RevokeArguments {
     /// The directory of the node or client, or its certificate in PEM
     #[arg(value_name = "DIR")]
     whose: PathBuf,
-    /// The directory with the authority and its key
+    /// The directory of the certificate authority, with its key
     #[arg(long, value_name = "DIR")]
     ca: PathBuf,
     /// Exit with 10 unless every node enforces the revocation

@@ -34,29 +34,29 @@ pub(crate) const REQUEST_EXAMPLES: &str = "\
 Examples:
   kv node request /var/lib/kvorum
 
-With what it prints the node is invited, and no private key is ever copied:
+Invite the node with the printed public key, so that the private key never leaves its machine:
   kv cluster invite n4 --ca cluster/authority --request n4.request --out n4.join
 ";
 
 /// Arguments of `kv node join`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct JoinArguments {
-    /// The file of kv cluster invite; - for standard input
+    /// The file written by kv cluster invite; - for standard input
     #[arg(value_name = "INVITATION")]
     invitation: PathBuf,
-    /// The node's directory; it is made if it is not there
+    /// The node's directory; created if it does not exist
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Where the others reach this machine; PORT is the peers' UDP port, the next two are taken too
+    /// The address at which others reach this node; it uses PORT for peers (UDP), PORT+1 for clients and PORT+2 for admin
     #[arg(long, value_name = "HOST:PORT", value_parser = place)]
     at: NodeSpec,
-    /// Only make the directory: the node joins at its first kv node start
+    /// Only create the directory; the node joins at its first kv node start
     #[arg(long)]
     no_start: bool,
     /// What to log: error, warn, info, debug, trace, or a filter [default: info]
     #[arg(long, value_name = "LEVEL", value_parser = LogConfig::parse_level, conflicts_with = "no_start")]
     log_level: Option<String>,
-    /// How to log [default: text]
+    /// The log format [default: text]
     #[arg(long, value_name = "FORMAT", conflicts_with = "no_start")]
     log_format: Option<LogFormat>,
 }
@@ -64,7 +64,7 @@ pub(crate) struct JoinArguments {
 /// Arguments of `kv node request`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RequestArguments {
-    /// The directory that the node will have
+    /// The new node's directory
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
@@ -76,7 +76,7 @@ fn place(text: &str) -> Result<NodeSpec, String> {
     let spec: NodeSpec = format!("node={text}").parse()?;
     match spec.host.parse::<IpAddr>() {
         Ok(address) if address.is_unspecified() => {
-            Err("this is what the others dial: an address or a name of this machine".to_owned())
+            Err("other nodes cannot connect to a wildcard address: give this machine's address or host name".to_owned())
         }
         _ => Ok(spec),
     }
@@ -145,12 +145,12 @@ fn not_written(error: ProvisionError) -> Failure {
     match &error {
         ProvisionError::Write { path, error } => Failure::file("write", path, error),
         ProvisionError::InUse(_) => Failure::new(ExitCode::Refused, error.to_string()).advise(
-            "Nothing is overwritten: a new node needs an empty directory. kv node start runs one that is there.",
+            "Nothing is overwritten: a new node needs an empty directory. kv node start runs an existing node.",
         ),
         ProvisionError::Moved(_) => Failure::new(ExitCode::Refused, error.to_string())
             .advise("To move it, change its addresses in kvorum.toml and run kv node start."),
         ProvisionError::OtherKey(_) => Failure::usage(error.to_string()).advise(
-            "An invitation that was made with --request belongs in the directory of that kv node request, and no other one does.",
+            "If the invitation was created with --request, use the directory in which you ran kv node request. Otherwise use an empty one.",
         ),
         ProvisionError::Issue(_) | ProvisionError::NoList(_) => Failure::usage(error.to_string()),
     }

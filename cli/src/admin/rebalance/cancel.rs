@@ -16,7 +16,7 @@ pub(super) async fn run(operator: &Operator) -> Outcome<ExitCode> {
     match cluster.phase {
         ChangePhase::Copying => {}
         ChangePhase::HandingOver if to.version < from.version => {
-            operator.say(["nothing to change: the change was cancelled before".to_owned()])?;
+            operator.say(["nothing to change: the change is already cancelled".to_owned()])?;
             return operator.end(document, false).await;
         }
         ChangePhase::Resting => {
@@ -27,16 +27,16 @@ pub(super) async fn run(operator: &Operator) -> Outcome<ExitCode> {
         }
         _ => {
             let message = format!(
-                "all is copied, and layout {} is in force: it is too late to cancel",
+                "it is too late to cancel: all data is copied, and layout {} is in effect",
                 to.version
             );
-            let advice = "kv cluster status --wait waits for the end. Then plan the way back.";
+            let advice = "Wait with kv cluster status --wait, then undo the change with a new one.";
             return Err(Failure::new(ExitCode::Refused, message).advise(advice));
         }
     }
     document["cancelled"] = to.to_string().into();
     operator.say([format!(
-        "cancelling would give up layout {} -> {}: nodes hand back what they have copied",
+        "cancelling abandons layout {} -> {}: nodes hand back the data that they have copied",
         from.version, to.version
     )])?;
     operator.confirm("Cancel the change?", &document)?;

@@ -58,9 +58,8 @@ pub(super) async fn run(
     let cluster = &survey.cluster;
     let target = planned.as_ref().map_or(cluster.course().1, |planned| &planned.target);
     if let Some(id) = id.filter(|id| *id != id_of(target)) {
-        let message =
-            format!("the plan is {} by now, not {id}; nothing was changed", id_of(target));
-        let advice = format!("kv cluster plan{} shows it.", options(wishes));
+        let message = format!("the plan is now {}, not {id}; nothing was changed", id_of(target));
+        let advice = format!("kv cluster plan{} shows the current plan.", options(wishes));
         return Err(Failure::new(ExitCode::Refused, message).advise(advice));
     }
     let Some(planned) = planned else {
@@ -84,8 +83,9 @@ pub(super) async fn run(
     if let Some(Loss { nodes, .. }) = loss {
         let names = survey.names(nodes.iter().copied()).join(", ");
         let step = ChangeStep::Lose { nodes: nodes.into_iter().collect(), anew: false };
-        operator.take(&format!("name {names} lost"), step).await?;
-        named = Some(format!("{names} is named lost by now. Run the same command again."));
+        operator.take(&format!("declare {names} lost"), step).await?;
+        named =
+            Some(format!("{names} has already been declared lost. Run the same command again."));
     }
     let moved = operator.take("commit the plan", move_to(&planned.target)).await;
     moved.map_err(|failure| named.into_iter().fold(failure, Failure::advise))?;
@@ -95,7 +95,8 @@ pub(super) async fn run(
 
 async fn nothing_to_change(operator: &Operator, survey: &Survey) -> Outcome<ExitCode> {
     let target = survey.cluster.course().1;
-    operator.say([format!("nothing to change: layout {} is so already", target.name().version)])?;
+    operator
+        .say([format!("nothing to change: layout {} already matches", target.name().version)])?;
     operator.end(json!({ "plan": id_of(target), "changes": false }), false).await
 }
 
@@ -109,7 +110,7 @@ async fn remove_doors(
     let document = json!({ "changes": true, "removed": names, "committed": false });
     let names = names.join(", ");
     operator.say([format!(
-        "{names}: no partitions, so nothing moves. A node that is removed never returns."
+        "{names}: no partitions, so nothing moves. A removed node can never rejoin."
     )])?;
     operator.confirm("Remove?", &document)?;
     let step = ChangeStep::Lose { nodes: doors.into_iter().collect(), anew: false };
@@ -136,12 +137,12 @@ fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
     lines.extend(table(layout, plan, style).lines(style));
     lines.push(
         format!(
-            "{} move, with {}: about {}",
+            "{} to move, with {}: about {}",
             units::bytes(cost.moved_bytes),
             units::plural(cost.moved_records, "record"),
             units::rough_duration(cost.time),
         ) + &style.dim(&format!(
-            ", if a node takes {} records or {} a second",
+            ", at {} records or {} per second per node",
             units::count(RECORDS_PER_S),
             units::bytes(BYTES_PER_S),
         )),
@@ -163,9 +164,11 @@ fn redundancy(Copies { n, lowest, after }: &Copies, is_one_of_several: bool) -> 
     let whose = if is_one_of_several { format!("buckets with n = {n}: ") } else { String::new() };
     match (lowest == after, *after < usize::from(*n)) {
         (true, false) => format!("{whose}{} throughout", copies(*after)),
-        (true, true) => format!("{whose}only {} of {n}, for want of nodes", copies(*after)),
+        (true, true) => {
+            format!("{whose}only {} of {n}, because there are too few nodes", copies(*after))
+        }
         (false, _) => {
-            format!("{whose}as few as {} until it is copied, then {after}", copies(*lowest))
+            format!("{whose}as few as {} until the data is copied, then {after}", copies(*lowest))
         }
     }
 }

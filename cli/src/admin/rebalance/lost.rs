@@ -16,24 +16,26 @@ pub(super) async fn run(operator: &Operator, names: &[String], anew: bool) -> Ou
     let mut document = document(&survey, &loss);
     (document["anew"], document["committed"]) = (anew.into(), false.into());
     if loss.nodes.is_empty() {
-        operator
-            .say([format!("nothing to change: {} left or was lost before", names.join(", "))])?;
+        operator.say([format!(
+            "nothing to change: {} already left or was declared lost",
+            names.join(", ")
+        )])?;
         return operator.end(document, false).await;
     }
     let style = operator.output.style();
     operator.say(lines(&survey, &loss, style))?;
-    operator.say(anew.then(|| format!("{} {ANEW}", style.warn("--anew:"))))?;
+    operator.say(anew.then(|| format!("{} {ANEW}", style.warn("--force-recovery:"))))?;
     let names = survey.names(loss.nodes.iter().copied());
-    operator.confirm(&format!("Give up {} for good?", names.join(", ")), &document)?;
+    operator.confirm(&format!("Declare {} permanently lost?", names.join(", ")), &document)?;
     let step = ChangeStep::Lose { nodes: loss.nodes.iter().copied().collect(), anew };
-    operator.take(&format!("name {} lost", names.join(", ")), step).await?;
+    operator.take(&format!("declare {} lost", names.join(", ")), step).await?;
     let next = survey.cluster.course().1;
     let owners =
         survey.names(loss.nodes.iter().copied().filter(|node| next.member(*node).is_some()));
-    operator.say([style.good("named lost")])?;
+    operator.say([style.good("declared lost")])?;
     operator.say(owners.first().map(|first| {
         format!(
-            "Copies are lacking until: kv cluster replace {first} NEW, or kv cluster leave {}",
+            "To restore the missing replicas, run kv cluster replace {first} NEW, or kv cluster leave {}",
             owners.join(" ")
         )
     }))?;
@@ -45,11 +47,11 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     let names = survey.names(loss.nodes.iter().copied()).join(", ");
     let all = units::plural(survey.cluster.layout.partitions().get().into(), "partition");
     let of_all = |count: usize| format!("{} of {all}", units::count(count as u64));
-    let mut lines = vec![format!("{names} will be refused for ever, also with the same disk")];
+    let mut lines = vec![format!("{names} can never rejoin, even with the same disk")];
     for Missing { bucket, w, in_doubt, gone } in &loss.buckets {
         lines.extend((*gone > 0).then(|| {
             format!(
-                "{} bucket {bucket}: all keys of {}, of which no owner is left",
+                "{} bucket {bucket}: all keys of {}, which have no replica left",
                 style.bad("gone:"),
                 of_all(*gone)
             )
@@ -64,14 +66,14 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     }
     if loss.large_value_partitions > 0 {
         lines.push(format!(
-            "{} large values with a part in {}; kv repair ls lists those that are",
+            "{} large values with a part in {}; kv repair ls lists the lost ones",
             style.warn("may be gone:"),
             of_all(loss.large_value_partitions)
         ));
     }
     if lines.len() == 1 {
         lines.push(
-            "nothing is gone: every write with its bucket's w is on a node that is left".to_owned(),
+            "no data is lost: every write that met its bucket's write quorum is on a remaining node".to_owned(),
         );
     }
     lines

@@ -287,7 +287,7 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
         warnings.extend(match nodes {
             1 => Some("one node holds the only copy of everything".to_owned()),
             2 => Some(
-                "of two nodes each is needed for a quorum, and if one is lost the other goes on only by kv cluster lost --anew"
+                "with two nodes, a quorum needs both. If one is lost, the other needs kv cluster lost --force-recovery"
                     .to_owned(),
             ),
             _ => None,
@@ -296,7 +296,7 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
     warnings.extend(zone_warnings(survey, target));
     for node in &cost.nodes {
         if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
-            warnings.push(format!("{} gets more than half of what is free on its disk", node.name));
+            warnings.push(format!("{} will fill more than half of its free disk space", node.name));
         }
     }
     warnings
@@ -313,7 +313,7 @@ fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
     let mut warnings = Vec::new();
     if before.len().max(after.len()) > 1 && after.len() < copies {
         warnings.push(format!(
-            "{copies} copies cannot be kept apart in {}: the loss of one zone takes several",
+            "{copies} copies cannot be kept apart in {}: losing one zone loses several copies",
             units::plural(after.len() as u64, "zone")
         ));
     }
@@ -321,7 +321,7 @@ fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
         let unzoned = target.members().iter().filter(|member| member.zone == Zone::default());
         let names = survey.names(unzoned.map(|member| member.id)).join(", ");
         warnings.push(format!(
-            "no zone was named for {names}, so it counts as one of its own: give --zone"
+            "no zone was named for {names}, and the default zone counts as a separate one: give --zone"
         ));
     }
     warnings

@@ -103,7 +103,7 @@ pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
                 // That node lags behind.
                 Ok(_) => {}
                 Err(failure) if failure.code() == ExitCode::Refused => return Err(failure),
-                Err(_) => watch.advise(vec!["no node tells how far it is; asking on".to_owned()]),
+                Err(_) => watch.advise(vec!["no node reports the progress; retrying".to_owned()]),
             }
         };
     }
@@ -204,9 +204,9 @@ fn stale_endpoints(progress: &Progress, connection: &ConnectionArguments) -> Opt
     names.sort();
     let advice = match found.origin {
         Origin::ConfigFile(_) if found.members.as_ref().is_some_and(|file| file.is_saved()) => {
-            "kv remembers the other members. Give new clients these:"
+            "kv remembers the other members. Give new clients these endpoints:"
         }
-        _ => "give it, and other clients, these:",
+        _ => "update it, and other clients, to these endpoints:",
     };
     (!names.is_empty())
         .then(|| format!("{} still names {}; {advice}", found.origin, names.join(", ")))

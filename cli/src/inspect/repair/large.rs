@@ -227,7 +227,7 @@ impl Check {
             (None, false) => self.damaged.lines(style),
             (None, true) if self.checked == 0 => Vec::new(),
             (None, true) => vec![style.good(&format!(
-                "all large values are whole: {checked} checked, {repaired} repaired"
+                "all large values have full redundancy: {checked} checked, {repaired} repaired"
             ))],
         }
     }

@@ -27,7 +27,7 @@ pub(super) fn frame(view: &View, size: Size, live: bool, style: Style) -> Vec<St
     let room = size.rows.saturating_sub(if live { 2 } else { 0 });
     let mut lines = vec![head(view, style)];
     match &view.stats {
-        None => lines.push(style.dim("looking at the nodes")),
+        None => lines.push(style.dim("waiting for metrics")),
         Some(stats) => {
             // The nodes matter most, then the history.
             let needed = stats.rows.len().min(FEW_NODES) + 3;
@@ -72,8 +72,8 @@ fn keys(view: &View, style: Style) -> String {
         Sort::Memory => "memory",
         Sort::Backlog => "backlog",
     };
-    let turned = if view.reversed { ", turned round" } else { "" };
-    style.dim(&format!("q quit  p pause  s sort (by {by}{turned})  r turn round"))
+    let turned = if view.reversed { ", reversed" } else { "" };
+    style.dim(&format!("q quit  p pause  s sort (by {by}{turned})  r reverse"))
 }
 
 fn rate(per_second: f64) -> String {
@@ -103,7 +103,7 @@ fn past(view: &View, stats: &Stats, size: Size, style: Style) -> Vec<String> {
     let width = size.columns.saturating_sub(AROUND).clamp(1, REMEMBERED);
     let line = |label: &str, value: String, history: &History, most: String| {
         let line = sparkline(history, width);
-        let most = style.dim(&format!("most {most}"));
+        let most = style.dim(&format!("max {most}"));
         format!(
             "{label:<10}  {:>8}  {}  {most}",
             style.bold(&format!("{value:>8}")),
@@ -207,7 +207,7 @@ const COLUMNS: [Column; 15] = [
         figures.resident_bytes.map_or_else(|| "-".to_owned(), units::bytes)
     }),
     column("clients", 7, 13, |figures| units::count(figures.requests.clients)),
-    column("at work", 7, 4, |figures| units::count(figures.requests.at_work)),
+    column("in flight", 7, 4, |figures| units::count(figures.requests.at_work)),
     column("for peers", 9, 11, |figures| units::count(figures.requests.replica_at_work)),
     column("reads waiting", 13, 12, |figures| units::count(figures.store.queued_operations)),
     column("backlog", 9, 5, |figures| units::count(figures.store.index_backlog)),
@@ -264,7 +264,7 @@ fn table(view: &View, stats: &Stats, level: u8, spark: bool, style: Style) -> Ve
     let mut columns = vec![("node", Align::Left)];
     columns.extend(names.iter().map(|name| (name.as_str(), Align::Right)));
     if spark {
-        columns.push(("ops/s lately", Align::Left));
+        columns.push(("recent ops/s", Align::Left));
     }
     let mut table = Table::new(&columns);
     for row in view.rows() {
@@ -330,11 +330,11 @@ mod tests {
             header(80)
         );
         assert!(
-            header(120).contains("syncs/s") && !header(120).contains("lately"),
+            header(120).contains("syncs/s") && !header(120).contains("recent"),
             "{}",
             header(120)
         );
-        assert!(header(200).contains("lately"), "{}", header(200));
+        assert!(header(200).contains("recent"), "{}", header(200));
         assert!(lines(&view::<3>(1), 60, 12).iter().any(|line| line.starts_with("all ")));
     }
 
@@ -372,7 +372,7 @@ mod tests {
     #[test]
     fn before_the_second_look_and_while_paused_the_frame_says_so() {
         let begun = View::new("c", Duration::from_secs(1), Sort::Name);
-        assert_eq!(lines(&begun, 80, 24)[1], "looking at the nodes");
+        assert_eq!(lines(&begun, 80, 24)[1], "waiting for metrics");
         let mut view = view::<3>(1);
         view.press(Key::Pause);
         assert!(lines(&view, 80, 24)[0].starts_with("kv top  paused  cluster c"));

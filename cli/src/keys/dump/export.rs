@@ -36,13 +36,13 @@ pub(crate) const EXPORT_EXAMPLES: &str = "\
 Examples:
   kv export all.jsonl                              every bucket, a line of JSON for each value
   kv export --bucket shop --prefix cart/ | gzip > carts.gz
-  kv export --bucket visits | jq -r .shows.value   what the counters show
+  kv export --bucket visits | jq -r .shows.value   the counters' values
 ";
 
 /// Arguments of `kv export`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ExportArguments {
-    /// The file to write; - or nothing is standard output
+    /// The file to write; - for standard output, which is the default
     file: Option<PathBuf>,
     /// Only this bucket; may be given several times
     #[arg(long = "bucket", short, value_name = "BUCKET")]
@@ -115,7 +115,7 @@ pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     Err(match older.as_deref().map(Path::to_string_lossy) {
         Some(older) => failure
             .advise(format!(
-                "The older file may still have what is missing. It is kept as {older}."
+                "The older file may still have the missing values. It is kept as {older}."
             ))
             .detail("older_file", older),
         None => failure,
@@ -249,7 +249,7 @@ impl Export {
         let start = self.sink.position;
         while let Some((place, failure)) = self.write_siblings(described, &key, &siblings).await? {
             if !self.sink.can_truncate {
-                let what = format!("The export broke off in {}. {failure}", key_text(&key));
+                let what = format!("The export failed at {}. {failure}", key_text(&key));
                 return Err(Failure::new(failure.code(), what).advise("Run it again."));
             }
             self.sink.truncate(start).await?;

@@ -40,7 +40,7 @@ use crate::terminal::output::{Output, units};
 
 pub(crate) const IMPORT_EXAMPLES: &str = "\
 Examples:
-  kv import all.jsonl                              may be repeated: what is there already stays as it is
+  kv import all.jsonl                              safe to repeat: existing values are kept
   kv import carts.gz                               gzip, zstd, xz and bzip2 are recognised
   kv import prices.csv --bucket shop               a table with the columns key and value
   kv import products.csv --bucket shop --key-column sku --value-column name --existing replace
@@ -49,15 +49,15 @@ Examples:
 /// Arguments of `kv import`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ImportArguments {
-    /// The file to read, an export or a table with a header; - or nothing is standard input
+    /// An export, or a CSV table with a header; - for standard input, which is the default
     file: Option<PathBuf>,
-    /// Of an export, only this bucket; may be given several times. The bucket of a table [default: default]
+    /// For an export: import only this bucket; may be repeated. For a table: the target bucket [default: default]
     #[arg(long = "bucket", short, value_name = "BUCKET")]
     pub(crate) buckets: Vec<BucketName>,
     /// Only keys that begin with this
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: OsString,
-    /// What to do with a key that holds something else
+    /// What to do with a key that already has a different value
     #[arg(long, value_enum, default_value_t = Existing::Beside, value_name = "WHAT")]
     pub(crate) existing: Existing,
     /// The column of the keys [default: key or id]
@@ -66,7 +66,7 @@ pub(crate) struct ImportArguments {
     /// The column of the values [default: value]
     #[arg(long, value_name = "NAME", help_heading = "Tables")]
     value_column: Option<String>,
-    /// What separates the columns [default: the one that yields the two columns]
+    /// The column separator [default: detected from the header]
     #[arg(long, value_enum, value_name = "WHAT", help_heading = "Tables")]
     separator: Option<Separator>,
     /// What to do with blanks around unquoted cells [default: trim if the header has blanks after its separators]
@@ -120,7 +120,7 @@ impl ImportArguments {
             || self.blanks.is_some();
         match is_table {
             true if self.buckets.len() > 1 => {
-                Err(Failure::usage("a table belongs into one bucket: give --bucket once"))
+                Err(Failure::usage("a table goes into one bucket: give --bucket once"))
             }
             false if is_about_tables => Err(Failure::usage(
                 "this is an export, not a table: it has no columns and no separator",
@@ -227,7 +227,7 @@ async fn prepare(
         if let Some(known) = find(name).filter(|known| known.settings.rule != rule) {
             let theirs = known.settings.rule.name();
             let message = format!(
-                "bucket {name} merges by the rule {theirs} here, and by {} in the export; nothing was written",
+                "bucket {name} has the merge rule {theirs} in the cluster, but {} in the export; nothing was written",
                 rule.name()
             );
             return Err(Failure::usage(message));
@@ -238,7 +238,7 @@ async fn prepare(
             let made = client.create_bucket(bucket.name.clone(), bucket.settings.clone()).await;
             let doing = format!("create bucket {}", bucket.name);
             made.map_err(|error| failed(&doing, &error, client))?;
-            output.detail(|| format!("bucket {} was made", bucket.name));
+            output.detail(|| format!("bucket {} was created", bucket.name));
         }
     }
     Ok(chosen.into_iter().map(|bucket| find(&bucket.name).unwrap_or(bucket).clone()).collect())
@@ -250,7 +250,7 @@ fn table_bucket<'a>(
 ) -> Outcome<Vec<Bucket>> {
     let Some(bucket) = find(name) else {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {name}"))
-            .advise(format!("kv bucket create {name} makes it.")));
+            .advise(format!("kv bucket create {name} creates it.")));
     };
     match bucket.settings.rule.is_mergeable() {
         true => Err(Failure::usage(format!(
@@ -406,10 +406,10 @@ impl Tally {
         let counts = json!({ "written": written, "unchanged": unchanged, "kept": kept, "expired": expired, "warnings": warnings });
         let mut words = vec![
             format!("{} written", units::plural(written, "key")),
-            format!("{} held it already", units::count(unchanged)),
+            format!("{} unchanged", units::count(unchanged)),
         ];
         if kept > 0 {
-            words.push(format!("{} hold something else and were kept", units::count(kept)));
+            words.push(format!("{} kept with a different value", units::count(kept)));
         }
         if expired > 0 {
             words.push(format!("{} had expired", units::count(expired)));
@@ -427,17 +427,15 @@ impl Tally {
             return Err(Failure::new(code, format!("{name}: {wrong}"))
                 .detail("done", counts)
                 .advise(format!(
-                    "Before it: {done}. Fix it and run this again: what is there stays."
+                    "Before that line: {done}. Fix it and run this again: imported keys are kept."
                 )));
         };
         let is_untouched =
             written == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);
         let code = if is_untouched { first.code() } else { ExitCode::Unknown };
         let count = units::plural(failures.len() as u64, "key");
-        let failure = Failure::new(
-            code,
-            format!("{count} could not be imported, and the import ended there"),
-        );
+        let failure =
+            Failure::new(code, format!("{count} could not be imported, so the import stopped"));
         let failure = failure.detail("done", counts);
         let failure =
             wrong.iter().fold(failure, |failure, wrong| failure.advise(format!("{name}: {wrong}")));
@@ -453,6 +451,6 @@ impl Tally {
         });
         let next =
             if wrong.is_some() || code == ExitCode::Refused { "Fix it and run" } else { "Run" };
-        Err(failure.advise(format!("Done: {done}. {next} this again: what is there stays.")))
+        Err(failure.advise(format!("Done: {done}. {next} this again: imported keys are kept.")))
     }
 }

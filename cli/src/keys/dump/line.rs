@@ -237,7 +237,9 @@ pub(crate) fn read_head(text: &str) -> Result<(Vec<Bucket>, bool), String> {
         ));
     };
     if version > VERSION.into() {
-        return Err("an export of a later version: import it with the kv that made it".to_owned());
+        return Err(
+            "the export has a newer format: import it with the kv that created it".to_owned()
+        );
     }
     let head: Head = serde_json::from_str(text).map_err(|error| not_json(&error))?;
     if head.buckets.len() > BUCKETS {
@@ -331,7 +333,7 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said,
     }
     if let Some(piece) = line.piece.take() {
         let piece = from_base64(piece.as_bytes()).filter(|_| line == Line::default());
-        return Ok(Said::Piece(piece.ok_or("a piece is base64, and alone in its line")?.into()));
+        return Ok(Said::Piece(piece.ok_or("piece must be base64, and alone in its line")?.into()));
     }
     let name = line.bucket.as_deref();
     let bucket = match (name, buckets) {
@@ -413,7 +415,7 @@ fn about(
     let about = About { written_ms, ..About::described(content_type, tags) };
     match about.is_valid() {
         true => Ok(about),
-        false => Err(format!("what it tells about the value is {}", ArgumentKind::About)),
+        false => Err(format!("invalid metadata: {}", ArgumentKind::About)),
     }
 }
 
@@ -432,7 +434,7 @@ fn state_of(
     }
     match said {
         Some(said) if *said != shows(&state.shown()) => Err(
-            "its state shows something else than the line says: the state is what would be imported; change values in the cluster, or leave out \"shows\"".to_owned(),
+            "\"shows\" does not match \"state\", and only the state is imported. Remove \"shows\", and change the value in the cluster instead".to_owned(),
         ),
         _ => Ok(state.encode()),
     }

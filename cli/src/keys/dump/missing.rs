@@ -29,7 +29,7 @@ pub(crate) enum Existing {
     Beside,
     /// Leave the key as it is; CRDTs and lossy-lww values of an export are still merged
     Keep,
-    /// Make the key hold exactly what the file says
+    /// Replace the key's values with those in the file
     Replace,
 }
 

@@ -105,7 +105,8 @@ impl AsyncRead for Incoming {
     ) -> Poll<io::Result<()>> {
         while self.piece.is_empty() && self.left > 0 {
             let piece = ready!(self.pieces.poll_recv(context));
-            self.piece = piece.ok_or_else(|| io::Error::other("its pieces break off"))?;
+            self.piece = piece
+                .ok_or_else(|| io::Error::other("the input ends before the value's last piece"))?;
         }
         let length = self.piece.len().min(buffer.remaining());
         buffer.put_slice(&self.piece.split_to(length));

@@ -149,7 +149,8 @@ impl<R: BufRead> Export<R> {
         }
         let line = self.lines.number();
         if std::mem::take(&mut self.ends) && !self.lines.is_stopped() {
-            let cause = "the last line is missing: the export was broken off, or the file cut";
+            let cause =
+                "the last line is missing: the export was interrupted, or the file is truncated";
             return Err(Wrong::new(line, cause));
         }
         let pieces = self.announced.as_mut().map_or(Ok(()), Announced::end);
@@ -302,7 +303,7 @@ pub(super) mod tests {
         assert!(read(shorter.as_bytes())[0].contains("lines were added or are missing"));
         assert!(read(b"{\"version\":2}")[0].contains("not an export"));
         let later = HEAD.replace("\"version\":1", "\"version\":3");
-        assert!(read(later.as_bytes())[0].contains("later version"));
+        assert!(read(later.as_bytes())[0].contains("newer format"));
         let quoted = HEAD.replace(r#""version":"#, r#""version":"2","was":"#);
         assert!(read(quoted.as_bytes())[0].contains("without quotation marks"));
     }
