@@ -1,7 +1,7 @@
-//! House rules as ordinary tests: what a reviewer should not have to say twice, and neither the compiler nor clippy can.
+//! Tests for the project's conventions that neither the compiler nor clippy can check.
 //!
-//! What they can keep stands in `clippy.toml` and under `[workspace.lints]` in `Cargo.toml`: long functions, glob imports, clocks, threads and
-//! random draws in code that must replay.
+//! `clippy.toml` and `[workspace.lints]` in `Cargo.toml` cover the others: long functions, glob imports, and clocks, threads and randomness
+//! in deterministic code.
 
 #[path = "tidy/crates.rs"]
 mod crates;

@@ -1,4 +1,4 @@
-//! The verbs, one file each, and the entry point: parses the command line, runs the verb, prints how it failed.
+//! The command tree and entry point: parses the command line, runs the command and reports its failure.
 
 use clap::builder::styling::{AnsiColor, Styles};
 use clap::error::ErrorKind;
@@ -21,7 +21,6 @@ use crate::version;
 
 mod help;
 
-/// Runs the verb of the command line.
 pub(crate) fn main() -> ExitCode {
     let matches = help::grouped(Arguments::command()).try_get_matches();
     let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
@@ -91,7 +90,7 @@ pub(crate) struct Arguments {
     pub(crate) verb: Verb,
 }
 
-/// What every verb understands.
+/// Options that every command accepts.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GlobalArguments {
     /// Print one JSON document instead of text
@@ -113,14 +112,13 @@ pub(crate) struct GlobalArguments {
 }
 
 impl GlobalArguments {
-    /// The output with these options.
     pub(crate) fn output(&self) -> Output {
         let format = if self.json { Format::Json } else { Format::Text };
         Output::new(format, self.color, self.verbose)
     }
 }
 
-/// What `kv` can be told to do.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Demonstrate a temporary cluster on a sample of your files
@@ -302,7 +300,6 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
     }
 }
 
-/// Prints the script for `shell`.
 fn completions(shell: Shell, output: Output) -> Outcome<ExitCode> {
     output.raw(&script(shell))?;
     Ok(ExitCode::Success)
@@ -423,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_the_parser() {
+    fn the_parser_rejects_invalid_arguments() {
         for words in
             [&["get", ""][..], &["get", "k", "-r", "0"], &["put", "k", "v", "--operation", "xyz"]]
         {

@@ -1,12 +1,12 @@
-//! From the options of a verb to a connected client, and the requests and the session of one command.
+//! Finds the cluster, connects to it, and sends a command's requests, optionally within a session.
 //!
-//! The cluster is found by options, then the environment, then the config file, then the ports of `kv dev`. The first source that names an
-//! endpoint is used alone: with a mixture, a forgotten config file could send the writes of a test to production. The
-//! endpoints of the config file include the members that were seen through it.
+//! Endpoints come from the options, the environment, the config file or the ports of `kv dev`, in that order. Only the first source that
+//! names an endpoint is used: if they were mixed, a forgotten config file could send a test's writes to production. The config file's
+//! endpoints include the members discovered through it earlier.
 //!
-//! The config file always gives certificates, and the ids of the nodes that it lists. Its cluster name and access token are used only for the
-//! nodes that it lists and for nodes whose certificate is checked, because `kv dev` on this machine is another cluster. With `--config` they are
-//! used for all nodes.
+//! The config file always supplies the certificates and the ids of the nodes that it lists. Its cluster name and access token apply only to
+//! listed nodes and to nodes whose certificate is verified, because a local `kv dev` is a different cluster. With `--config` they apply to
+//! all nodes.
 
 pub(crate) mod config_file;
 pub(crate) mod explain;
@@ -46,7 +46,7 @@ pub(crate) async fn connect(options: &ConnectionArguments, output: Output) -> Ou
     connect_with(options, output, |config| config).await
 }
 
-/// The same with an adjusted config.
+/// Like [`connect`], with an adjusted config.
 ///
 /// # Errors
 /// As for [`connect`].
@@ -105,8 +105,8 @@ pub(crate) async fn connect_with(
     Ok(client)
 }
 
-/// The failure when a node rejects the client's credentials, or the client the certificates of all nodes. That is no outage: a retry would
-/// fail, too.
+/// The failure if a node rejects the client's credentials, or the client rejects every node's certificate. Unlike an outage, this is
+/// permanent.
 fn rejected(causes: &[(Endpoint, ConnectError)]) -> Option<Failure> {
     let refused = |endpoint: &Endpoint, what: &dyn std::fmt::Display| {
         Failure::new(ExitCode::Refused, format!("{endpoint}: {what}"))
@@ -158,7 +158,6 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    /// Reads the variables.
     pub(crate) fn read() -> Environment {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let absolute = |name| set(name).map(PathBuf::from).filter(|path| path.is_absolute());
@@ -205,9 +204,9 @@ impl std::fmt::Display for Origin {
 /// The endpoints, and the credentials for them.
 #[derive(Debug, Clone)]
 pub(crate) struct Found {
-    /// All that are tried.
+    /// All endpoints to try.
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Those that the origin names.
+    /// The endpoints that the source lists explicitly.
     pub(crate) named: Vec<Endpoint>,
     pub(crate) members: Option<MembersFile>,
     pub(crate) origin: Origin,
@@ -367,17 +366,17 @@ fn nobody_answers(found: &Found, causes: &[(Endpoint, String)]) -> Failure {
     failure.advise(advice)
 }
 
-/// Whether a verb reads or writes values.
+/// Whether a command reads or writes values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
     Write,
 }
 
-/// Checks that a verb fits the merge rule of a bucket. Deletes fit all of them.
+/// Checks that a command fits the merge rule of a bucket. Deletes fit all of them.
 ///
 /// # Errors
-/// Wrong usage, with the right verb. Nothing was sent.
+/// Wrong usage, with the right command. Nothing was sent.
 pub(crate) async fn check_rule(
     client: &Client,
     bucket: &BucketName,
@@ -386,7 +385,7 @@ pub(crate) async fn check_rule(
 ) -> Outcome<()> {
     let rule = |topology: &Topology| topology.buckets.get(bucket).map(|settings| settings.rule);
     let rule = match rule(&client.topology()) {
-        // It may be newer than the topology. If no node knows it, the request itself fails.
+        // The bucket may be newer than the cached topology. If no node knows it, the request itself fails.
         None => client.refresh_topology().await.ok().and_then(|topology| rule(&topology)),
         known => known,
     };
@@ -410,9 +409,7 @@ fn wrong_verb(bucket: &BucketName, rule: MergeRule, access: Access) -> Failure {
 
 /// A request of the client library that can be sent in a session.
 pub(crate) trait Request: Send + 'static {
-    /// The answer.
     type Done: Send + 'static;
-    /// Why there is none.
     type Error: Send + 'static;
 
     fn send(self) -> impl Future<Output = Answer<Self>> + Send;
@@ -525,7 +522,7 @@ impl SessionFile {
         let writer =
             File::create_new(&next).map_err(|error| Failure::file("write", path, &error))?;
         if let Ok(old) = fs::metadata(&place) {
-            // Only root may give a file away.
+            // Only root may change a file's owner.
             let _ = inherit(&writer, &old);
         }
         Ok(SessionFile(Some(Opened { path: place, token, next, writer })))

@@ -1,6 +1,6 @@
-//! Fuzz targets for what `kv` reads: its arguments, its config, imports, and the figures of nodes. `tests/fuzz/driver.rs` says how they run.
+//! Fuzz targets for the inputs of `kv`: arguments, config files, imports and node metrics. `tests/fuzz/driver.rs` explains how they run.
 //!
-//! No verb is run, and no address that is parsed is dialled.
+//! No command is run and no connection is opened.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -39,7 +39,7 @@ fn fuzz_durations() {
     });
 }
 
-/// Reaches the parsers that verbs have for their own options. Only the last word is changed: the others choose the parser.
+/// Reaches the parsers that commands have for their own options. Only the last word is changed: the others choose the parser.
 #[test]
 fn fuzz_option_values() {
     let commands = [

@@ -22,10 +22,9 @@ fn main() -> std::process::ExitCode {
     command::main().into()
 }
 
-/// A node keeps its newest records, of some hundred bytes each, in one large table, and many are allocated on one thread and freed on
-/// another. With pages of 4 KiB the table exceeds the reach of the processor's address cache, and a put spends much of its time on address
-/// translation. So memory comes from jemalloc, in huge pages where the kernel has them. Measured: a put takes 56 to 61 µs of processor time in place
-/// of 66 to 71, and the node a third more memory.
+/// A node keeps its newest records, a few hundred bytes each, in one large table, and often frees them on another thread than allocated
+/// them. With 4 KiB pages, a put spends much of its time on TLB misses. jemalloc with transparent huge pages saves about 15 % of a put's
+/// CPU time, at the cost of a third more memory.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 

@@ -11,7 +11,7 @@ pub(crate) mod signals;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
-/// Runs a verb on one thread. That is enough to wait for the network, and it keeps batches of frames together.
+/// Runs a command on one thread. That is enough to wait for the network, and it keeps batches of frames together.
 pub(crate) fn wait(verb: impl Future<Output = Outcome<ExitCode>>) -> Outcome<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| {

@@ -17,7 +17,6 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    /// Of this binary.
     pub(crate) fn of_this_binary() -> Version {
         Version {
             version: env!("CARGO_PKG_VERSION"),
@@ -40,7 +39,6 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// Prints the version.
 pub(crate) fn run(output: Output) -> Outcome<ExitCode> {
     let version = Version::of_this_binary();
     if output.is_json() {

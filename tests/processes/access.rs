@@ -1,4 +1,4 @@
-//! Access tokens as people use them: over TLS and QUIC, between processes, with files and environment variables.
+//! Access tokens and client certificates, over TLS and QUIC, from files and environment variables.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ struct Guarded {
 /// The directories of a cluster of one node.
 fn guarded_directories(home: &Path, name: &str) -> PathBuf {
     let out = home.join(name);
-    // The tests run side by side, so each cluster looks for its ports somewhere else. Lower seeds are those of other files.
+    // Tests run in parallel, so each cluster draws its ports from another seed. Other files use the lower seeds.
     static CLUSTERS: AtomicU64 = AtomicU64::new(100);
     let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let seed = u64::from(std::process::id()) << 8 | number;
@@ -189,7 +189,7 @@ fn certificates_of_another_cluster_are_refused_with_a_reason_and_a_remedy() {
 }
 
 #[test]
-fn a_token_opens_what_it_was_made_for_until_it_is_revoked() {
+fn a_token_grants_its_rights_until_it_is_revoked() {
     let cluster = guarded();
     let stranger = cluster.stranger();
     let home = cluster.home.path();
@@ -217,7 +217,7 @@ fn a_token_opens_what_it_was_made_for_until_it_is_revoked() {
         assert!(run.stdout.is_empty() && run.stderr.contains("access token"), "{}", run.stderr);
     }
 
-    // What it was not made for.
+    // Operations outside its rights are refused.
     let refused = run(Some(&token), &["bucket", "create", "other"]).expect(5);
     assert!(refused.stderr.contains("admin in bucket other"), "{}", refused.stderr);
     for arguments in [&["auth", "ls"][..], &["auth", "create", "x", "--bucket", "*:read"]] {
@@ -232,7 +232,7 @@ fn a_token_opens_what_it_was_made_for_until_it_is_revoked() {
     assert!(run(Some(&forged), &["get", "greeting"]).expect(5).stderr.contains("wrong"));
     run(Some("no token"), &["get", "greeting"]).expect(2);
 
-    // Nobody shows it again, and nowhere on the node's disk is it.
+    // The secret is never shown again and is not stored on the node's disk.
     let secret = token.rsplit_once('_').expect("a secret").1;
     let listed = cluster.operator(&["auth", "ls", "--json"]).expect(0);
     assert!(!listed.text().contains(secret));
@@ -253,7 +253,7 @@ fn a_token_opens_what_it_was_made_for_until_it_is_revoked() {
 }
 
 #[test]
-fn a_token_takes_no_more_than_it_was_made_for() {
+fn a_token_is_held_to_its_rate_limit() {
     let cluster = guarded();
     let create = ["auth", "create", "few", "--bucket", "*:read,write", "--in-flight", "9"];
     let made = cluster.operator(&[&create[..], &["--rate", "1"]].concat());
@@ -265,7 +265,7 @@ fn a_token_takes_no_more_than_it_was_made_for() {
     let table = cluster.operator(&["auth", "ls"]).expect(0).text();
     assert!(table.contains("in flight") && table.contains("per second"), "{table}");
 
-    // One a second, over whichever connections: the second one waits, as it is told to.
+    // The limit is one request per second across all connections, so the second request must wait.
     let config = cluster.stranger();
     for _ in 0..2 {
         bearer(cluster.home.path(), &config, Some(&token), &["put", "greeting", "hello"]).expect(0);

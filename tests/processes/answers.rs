@@ -1,4 +1,4 @@
-//! No answer misleads: nothing is dropped silently, limits are named, and foreign text does not control the terminal.
+//! Error messages: nothing is dropped silently, limits are stated, and untrusted text cannot control the terminal.
 
 use std::fs::{self, File};
 
@@ -6,7 +6,7 @@ use crate::dev::{Dev, directory};
 use crate::kv;
 
 #[test]
-fn what_cannot_work_is_said_with_its_cause() {
+fn impossible_requests_are_reported_with_their_cause() {
     let home = directory();
     let dev = Dev::start(home.path(), 1);
     let said = |line: &str, code| dev.kv(&line.split(' ').collect::<Vec<_>>()).expect(code).stderr;

@@ -29,7 +29,7 @@ fn renew(machines: &ThreeMachines, home: &Path, more: &[&str]) -> Vec<u64> {
     NODES.iter().map(|name| renewed(&machines.out().join(name))).collect()
 }
 
-/// The dates as the nodes tell them, in the order of their names.
+/// The expiry dates that the nodes report, ordered by node name.
 fn told(machines: &ThreeMachines) -> Vec<Option<u64>> {
     let status: Run = machines.kv(&["status", "--json"]);
     let document: Value = serde_json::from_slice(&status.stdout).unwrap_or_default();
@@ -42,7 +42,7 @@ fn all_use(machines: &ThreeMachines, expected: &[u64]) {
     until("every node uses its new certificate", || (told(machines) == expected).then_some(()));
 }
 
-/// A figure of a node, as its diagnosis tells it.
+/// A node's metric from `kv diag`.
 pub(crate) fn figure(diagnosis: &Value, node: &str, series: &str) -> Option<f64> {
     let text = diagnosis["nodes"][node]["metrics"].as_str()?;
     text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
@@ -66,7 +66,7 @@ fn certificates_are_renewed_under_load_and_nothing_fails() {
     machines.kv(&["put", "renewed", "again and again"]).expect(0);
     let done = AtomicBool::new(false);
     let short_lived = std::thread::scope(|scope| {
-        // Connections that live through it, and one that begins anew for every request.
+        // The load uses both long-lived connections and a new connection per request.
         let benches = scope.spawn(|| {
             let mut runs = 0;
             while !done.load(Ordering::Relaxed) {

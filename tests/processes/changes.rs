@@ -1,6 +1,6 @@
-//! A cluster that grows, shrinks and replaces machines by the operator's commands, on good days and on bad ones.
+//! Membership changes through `kv cluster`: growing, shrinking and replacing nodes, with and without failures.
 //!
-//! A change is held in its first phase by pausing the moves of a new node.
+//! Tests hold a change in its copying phase by pausing rebalancing on a new node.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,7 +61,7 @@ impl Application {
         Application { runtime, client }
     }
 
-    /// Goes on writing, and reads what it wrote earlier, while `operate` runs. No request may fail. Gives the number of keys.
+    /// Keeps writing and reading back while `operate` runs. No request may fail. Returns the number of keys.
     fn works_during(&self, operate: impl FnOnce()) -> usize {
         struct Stops<'a>(&'a AtomicBool);
         impl Drop for Stops<'_> {
@@ -98,9 +98,9 @@ impl Application {
         assert_eq!(values, [key(number).as_bytes()]);
     }
 
-    /// Every key is there. All its owners hold it, and no other member of the layout does: in so small a cluster each is a fallback.
+    /// Checks that every key is on all its owners and on no other member. In a cluster this small, all other members are fallbacks.
     ///
-    /// The nodes' counts of keys cannot tell, because they include what was given up until compaction has removed it.
+    /// The nodes' key counts cannot show this, because they include dropped keys until compaction.
     fn finds_all_on_their_owners(&self, site: &Site, keys: usize) {
         let members = partitions(&status(site)).len();
         let bucket = self.client.bucket("default").expect("a name");
@@ -170,7 +170,7 @@ fn three_nodes_become_five_and_then_four_and_a_dead_one_is_replaced_while_no_req
             "{five:?}"
         );
 
-        // Nobody has waited for n6, which is a door.
+        // The change did not wait for n6, which is a gateway node.
         site.has_one_epoch();
         site.kill("n2");
         site.kv(&["cluster", "join", "n6", "--yes", "--timeout", "2s"]).expect(UNAVAILABLE);
@@ -233,7 +233,7 @@ fn nothing_moves_without_consent_and_of_two_operators_one_wins_and_can_cancel() 
 }
 
 #[test]
-fn a_move_goes_on_when_disks_are_wiped_in_its_middle() {
+fn rebalancing_continues_when_disks_are_wiped_midway() {
     let home = directory();
     let mut site = Site::start(home.path(), 52);
     let application = Application::start(&site);
@@ -278,7 +278,7 @@ fn a_change_whose_new_node_dies_waits_and_can_be_taken_back() {
 }
 
 #[test]
-fn the_last_node_of_three_goes_on_anew_and_a_lost_one_that_returns_is_refused() {
+fn the_last_node_of_three_recovers_by_force_and_a_lost_one_that_returns_is_refused() {
     let home = directory();
     let mut site = Site::start(home.path(), 54);
     let application = Application::start(&site);

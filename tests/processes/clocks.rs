@@ -1,4 +1,4 @@
-//! One node whose clock is wrong: nobody's values suffer, and the node is named.
+//! Clock skew: one node's wrong clock does not affect expiry, and `kv status` reports that node.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +8,7 @@ use crate::dev::directory;
 use crate::three_machines::ThreeMachines;
 use crate::until::until;
 
-/// Another time for a whole process, loaded before the system's library: the program under test knows nothing of it.
+/// A preloaded library that shifts the clock of a whole process, without support from the program under test.
 const SHIFTED: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -32,7 +32,7 @@ fn shifted_clock(home: &Path, seconds: i64) -> PathBuf {
 }
 
 #[test]
-fn values_live_as_long_as_was_said_although_one_clock_is_an_hour_off_and_its_node_is_named() {
+fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
     let home = directory();
     let mut machines = ThreeMachines::start(home.path(), 2);
     let places = machines.places();

@@ -1,4 +1,4 @@
-//! A node in namespaces of its own, as a container or the systemd unit has it. Where the system allows none, these tests say so and end.
+//! A node in its own namespaces, as in a container or under systemd. Where namespaces are unavailable, the tests print a note and pass.
 
 use std::fs;
 use std::io::Write;

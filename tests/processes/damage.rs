@@ -1,4 +1,4 @@
-//! Real directories with damage in them: what a node does about it at its start, and what it gets back from the others.
+//! Corrupted data directories: how a node recovers at startup, and what it restores from other replicas.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,13 +54,13 @@ fn spoil(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs::write(path, bytes).expect("written");
 }
 
-/// The sum of a figure over all nodes.
+/// The sum of a metric over all nodes.
 fn figure(dev: &Dev, name: &str) -> f64 {
     let stats = dev.kv(&["stats", "--match", name, "--json"]).expect(0).json();
     find(&stats, name).and_then(|series| series["sum"].as_f64()).expect("the figure is told")
 }
 
-/// The member of this name, however deep it stands.
+/// Finds a JSON member by name at any depth.
 fn find<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     match value {
         Value::Object(members) => {
@@ -186,7 +186,7 @@ fn bug_38_a_byte_that_flips_on_one_of_three_disks_costs_nothing() {
         let read = dev.kv(&["get", &key(number), "-r", "3"]);
         assert!([Some(0), Some(3)].contains(&read.code), "{read:?}");
     }
-    // A get has its coordinator alone read the record.
+    // Only the coordinator of a get reads the record.
     until("every owner has read it", || {
         let repaired = dev.kv(&["repair", "key", &key(0)]).code == Some(0);
         (repaired && figure(&dev, "kvorum_records_damaged_total") >= 1.0).then_some(())

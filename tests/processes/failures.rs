@@ -1,4 +1,4 @@
-//! Nodes die by SIGKILL: the cluster goes on, and who returns has all that it acknowledged.
+//! Nodes killed with SIGKILL: the cluster keeps serving, and a restarted node has every write that it acknowledged.
 
 use kvorum_protocol::{Actor, Dot, Session};
 use kvorum_ring::KeyHash;
@@ -55,7 +55,7 @@ fn a_restarted_node_has_everything_it_acknowledged() {
     let again = Dev::reopen(home.path(), Some(&dev.node_names()[0]));
     dev.kill_node(1);
     dev.kill_node(2);
-    // Nobody is left whom it could ask.
+    // No other replica is left to read from.
     for number in 0..40 {
         let read = again.kv(&["get", &key(number), "-r", "1"]).expect(0);
         assert_eq!(read.text(), format!("value {number}"));
@@ -101,7 +101,7 @@ fn a_node_whose_data_are_gone_comes_back_and_hides_nothing() {
         let read = again.kv(&["get", &key(number)]).expect(0);
         assert_eq!(read.text(), format!("value {number}"), "asked at the node that lost its copy");
     }
-    // What it does not hold is no knowledge: with one more owner away it does not say "not found".
+    // A missing record on the wiped node proves nothing, so with another owner down the read must not report "not found".
     dev.kill_node(1);
     let unsure = again.kv(&["get", "never written", "--timeout", "2s"]);
     assert!(unsure.code == Some(3) || unsure.stderr.contains("might have it"), "{unsure:?}");
@@ -118,7 +118,7 @@ fn a_node_whose_data_are_gone_gets_them_back_without_a_read() {
     for data in ["log", "index"] {
         std::fs::remove_dir_all(home.path().join("cluster/n1").join(data)).expect("removed");
     }
-    // What it misses while it is away counts as much.
+    // It must also receive the writes that it misses while down.
     dev.kv(&["put", &key(0), "written meanwhile"]).expect(0);
     let again = Dev::reopen(home.path(), Some(&dev.node_names()[0]));
     until("the node holds all that it lost", || {
@@ -130,7 +130,7 @@ fn a_node_whose_data_are_gone_gets_them_back_without_a_read() {
     });
     dev.kill_node(1);
     dev.kill_node(2);
-    // Nobody is left whom it could ask.
+    // No other replica is left to read from.
     for number in 0..KEYS {
         let expected = match number {
             0 => "written meanwhile".to_owned(),
@@ -141,7 +141,7 @@ fn a_node_whose_data_are_gone_gets_them_back_without_a_read() {
 }
 
 #[test]
-fn a_node_that_was_set_up_anew_is_refilled_because_the_others_remember_its_store() {
+fn a_reinstalled_node_is_rebuilt_because_the_others_remember_its_store() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     for number in 0..KEYS {
@@ -149,7 +149,7 @@ fn a_node_that_was_set_up_anew_is_refilled_because_the_others_remember_its_store
     }
     dev.kv(&["delete", &key(0), "-w", "3"]).expect(0);
     dev.kill_node(0);
-    // Only what an operator puts there is left: nothing says that there was a store.
+    // Only the provisioned files remain, so nothing shows that the node ever had a store.
     let root = home.path().join("cluster/n1");
     for data in ["log", "index"] {
         std::fs::remove_dir_all(root.join(data)).expect("removed");
@@ -183,7 +183,7 @@ fn below_quorum_a_write_says_so_and_a_read_does_not_guess() {
 
     let in_session = ["get", "b", "-r", "1", "--session", mine, "--timeout", "2s"];
     assert_eq!(dev.kv(&in_session).expect(0).text(), "1");
-    // The session has seen a later version, and whoever has that is down.
+    // The session has seen a later version, whose replicas are down.
     let mut session = Session::default();
     session.add(KeyHash::of(b"default", b"b"), &[Dot::new(Actor(7), 1)]);
     std::fs::write(&file, session.token().to_string()).expect("written");

@@ -1,11 +1,11 @@
-//! Nodes are killed by twos and threes: writes go on through those that stand in for them, and everything is handed over.
+//! Sloppy quorums and hinted handoff: fallbacks accept writes while owners are down, and deliver them afterwards.
 
 use serde_json::Value;
 
 use crate::dev::{Dev, directory};
 use crate::until::until;
 
-/// How many keys are written while nodes are down: enough that every kind of place is among them.
+/// Keys written while nodes are down: enough to cover every kind of preference list.
 const KEYS: usize = 24;
 
 fn key(number: usize) -> String {
@@ -19,7 +19,7 @@ fn held(dev: &Dev) -> u64 {
     told.json()["keys"].as_u64().expect("a number")
 }
 
-/// Waits until the nodes that are left know who is gone, so that nothing waits for those.
+/// Waits until the remaining nodes have detected the failures, so that no request waits for a dead node.
 fn await_down(dev: &Dev, down: usize) {
     until("all see who is gone", || {
         let status = dev.kv(&["status", "--json"]);
@@ -54,7 +54,7 @@ fn with_two_of_five_nodes_down_every_key_is_written_and_read_and_handed_over() {
         [Dev::reopen(home.path(), Some(&names[1])), Dev::reopen(home.path(), Some(&names[3]))];
     until("nothing is held any more", || (held(&dev) == 0).then_some(()));
     dev.kv(&["hints", "drain"]).expect(0);
-    // The others go: what the two say is what they were handed.
+    // With the others stopped, the two nodes can only answer from delivered hints.
     for position in [0, 2, 4] {
         dev.kill_node(position);
     }
@@ -78,12 +78,12 @@ fn hints_are_kept_back_while_they_are_paused() {
     dev.kill_node(2);
     await_down(&dev, 1);
     for number in 0..KEYS {
-        // The fallback is the third: at two copies its hint could still be on its way when they are counted.
+        // With w = 2, the fallback's hint could still be in flight when hints are counted.
         dev.kv(&["put", &key(number), "v", "-w", "3", "--timeout", "20s"]).expect(0);
     }
     let left = held(&dev);
     assert!(left > 0);
-    // The same pause is seen among all background work, and a node that is away says why it tells nothing.
+    // `kv tasks` shows the same pause, and an error for the node that is down.
     let told = dev.kv(&["tasks", "--json"]).expect(12).json();
     let nodes = told["nodes"].as_array().expect("a list");
     for node in nodes {

@@ -1,4 +1,4 @@
-//! Machines that come to a cluster, go from it, and come back when they should not.
+//! Nodes that join a cluster, leave it, or return after they were removed.
 
 use std::fs;
 use std::path::Path;
@@ -31,7 +31,7 @@ fn is_logged(site: &Site, name: &str, words: &str) {
     until(words, || site.log(name).contains(words).then_some(()));
 }
 
-/// The keys of a bucket, as this node lists them: a listing is coordinated by whoever is asked.
+/// Lists a bucket's keys with this node as the coordinator.
 fn listed_by(site: &Site, name: &str, bucket: &str) -> String {
     site.patiently(&["ls", "--bucket", bucket, "--endpoint", &site.endpoint(name)]).text()
 }
@@ -48,7 +48,7 @@ fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data()
     assert!(keys("n4") == keys("n1"));
     assert!(!site.kv(&["ring", "where", "greeting"]).expect(0).text().contains("n4"));
 
-    // It is known again after everybody's restart, though no settings name it; and so it is without its facts.
+    // It is still a member after a full restart, although no settings list it, and also after it loses its cluster metadata.
     for name in ["n1", "n2", "n3", "n4"] {
         site.kill(name);
     }
@@ -106,7 +106,7 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
 }
 
 #[test]
-fn a_founder_with_other_settings_stops_and_leaves_no_trace_of_them() {
+fn an_initial_member_with_other_settings_stops_and_leaves_no_trace_of_them() {
     let home = directory();
     let mut site = Site::make(home.path(), 42);
     ["n1", "n2"].into_iter().for_each(|name| site.start_node(name));
@@ -118,7 +118,7 @@ fn a_founder_with_other_settings_stops_and_leaves_no_trace_of_them() {
     site.start_node("n3");
     assert_eq!(site.ended("n3"), Some(USAGE));
     edit(&settings, "partitions = 64", "partitions = 32");
-    // A busy machine may have had it wait in vain first, and save what it had derived.
+    // On a busy machine it may have timed out first and saved the metadata derived from its settings.
     let _ = fs::remove_file(site.directory("n3").join("facts"));
     site.start_node("n3");
     site.is_healthy();
@@ -142,7 +142,7 @@ fn a_copy_of_a_joined_nodes_directory_stops_while_the_node_runs() {
     site.is_healthy();
 }
 
-/// Has a change made, and waits until it is over.
+/// Commits a change and waits for it to finish.
 #[track_caller]
 fn change(site: &Site, words: &[&str]) {
     site.kv(&[&["cluster"], words, &["--yes", "--wait", "--timeout", "60s"]].concat()).expect(0);
@@ -170,7 +170,7 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
     site.start_node("n3");
     assert_eq!(site.ended("n3"), Some(REFUSED));
     assert!(site.log("n3").contains("no member of the cluster any more"));
-    // So it is with its disk as it was, and with the directory of `kv cluster init`.
+    // It is refused both with its old disk and with the directory from `kv cluster init`.
     site.spawn("n3", &["node", "start", "cluster/disk"]);
     assert_eq!(site.ended("n3"), Some(REFUSED));
     wipe(&site.directory("disk"));
@@ -178,13 +178,13 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
     assert_eq!(site.ended("n3"), Some(REFUSED));
     assert_eq!(listed_by(&site, "n4", "default"), "kept");
 
-    // Once it knows, it needs nobody to tell it.
+    // It remembers its removal without asking another node.
     ["n1", "n2", "n4"].into_iter().for_each(|name| site.kill(name));
     let refused = site.kv(&["node", "start", "cluster/n3"]).expect(REFUSED);
     assert!(refused.stderr.contains("kv cluster invite"), "{refused:?}");
 }
 
-/// Leaves what a node had before its first start.
+/// Resets a node's directory to its state before the first start.
 fn wipe(directory: &Path) {
     for entry in fs::read_dir(directory).expect("readable").flatten() {
         if !["kvorum.toml", "certificates", "context.keys"]
@@ -198,7 +198,7 @@ fn wipe(directory: &Path) {
 }
 
 #[test]
-fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again() {
+fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     let home = directory();
     let mut site = Site::start(home.path(), 45);
     site.patiently(&["put", "greeting", "hello", "-w", "3"]);
@@ -217,7 +217,7 @@ fn a_cluster_outlives_its_founders_and_whoever_forgets_its_epoch_learns_it_again
 
     site.patiently(&["put", "greeting", "again", "-w", "3"]);
 
-    // The settings of n1 name nobody who is left. The others tell it what its disk does not.
+    // The settings of n1 list none of the remaining peers, so it must learn the epoch when they connect.
     let tear = |directory: &Path| fs::write(directory.join("epoch"), "torn").expect("written");
     let put_back = |directory: &Path| {
         fs::remove_dir_all(directory).expect("removed");

@@ -1,6 +1,6 @@
-//! Running `kv` as a user's shell would: one process, an exit code, two streams, and a limit on how long it may take.
+//! Runs `kv` as a child process with a time limit, and captures its exit code and output.
 //!
-//! Every run has an environment of its own, so that no config file or variable of the machine it runs on has a say.
+//! Each run has a clean environment, so the machine's config files and variables do not affect it.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub(crate) fn command(home: &Path) -> Command {
     command
 }
 
-/// What a run of `kv` left behind.
+/// The result of running `kv`.
 #[derive(Debug)]
 pub(crate) struct Run {
     /// What was run, for messages.
@@ -55,7 +55,7 @@ pub(crate) fn run(mut command: Command, input: &[u8]) -> Run {
     std::thread::scope(|scope| {
         scope.spawn(move || done.send(child.wait_with_output()));
         scope.spawn(move || {
-            // A child that refuses before it reads closes the pipe; its exit code says so better than we can.
+            // A child that fails early closes the pipe. Its exit code reports the failure.
             let _ = stdin.map(|mut stdin| stdin.write_all(input));
         });
         let output: Output = match finished.recv_timeout(HANGS) {
@@ -75,7 +75,7 @@ pub(crate) fn run(mut command: Command, input: &[u8]) -> Run {
 }
 
 impl Run {
-    /// The run itself if it ended with `code`; otherwise all that it said.
+    /// Asserts the exit code, and prints all output if it differs.
     #[track_caller]
     pub(crate) fn expect(self, code: i32) -> Run {
         assert!(
@@ -115,7 +115,7 @@ pub(crate) fn signal(pid: u32, name: &str) {
     sent.expect("sh runs");
 }
 
-/// Does a process with this id run? A zombie that its parent has not yet buried does not.
+/// Whether the process is running. A zombie is not.
 pub(crate) fn is_running(pid: u32) -> bool {
     // The first thread is a zombie already while another one still waits for the disk, and keeps files, locks and ports.
     if std::fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {

@@ -19,7 +19,7 @@ const MIB: usize = 1024 * 1024;
 /// Bytes of one part.
 const PART: usize = 64 * MIB;
 
-/// So many MiB, no two of which are the same.
+/// This many MiB, no two of which are the same.
 fn large(mib: usize) -> Vec<u8> {
     let mut bytes = random_bytes(7, MIB).repeat(mib);
     for (number, block) in bytes.chunks_mut(MIB).enumerate() {
@@ -63,7 +63,7 @@ fn files_pipes_and_ranges_give_back_what_was_stored_also_when_a_node_dies() {
 }
 
 #[test]
-fn a_put_that_was_killed_goes_on_when_it_is_run_again() {
+fn a_killed_put_resumes_when_it_is_run_again() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     let value = large(260);
@@ -114,8 +114,8 @@ fn an_ordered_repair_brings_back_the_files_that_a_node_has_lost() {
         let told = dev.kv(&["repair", "key", key, "--json", "--timeout", "60s"]).expect(0).json();
         told["large"][0]["lacking"].as_u64()
     };
-    // A value that is stored while a node is not reached yet is mirrored on the other two, and stays so. And the round that a node's first
-    // fragment begins may mend before anybody orders it. So each attempt has a value of its own.
+    // Each attempt uses a new value, for two reasons. A value stored before a node is reachable stays mirrored on the other two. And the
+    // maintenance round triggered by a node's first fragment may reconstruct it before the repair does.
     let mut keys = (0..100).map(|number| format!("film{number}"));
     let key = until("a value of which a node has lost its two fragments", || {
         let key = keys.next().expect("one of a hundred values is spread, and found lacking");
@@ -138,7 +138,7 @@ fn an_ordered_repair_brings_back_the_files_that_a_node_has_lost() {
 }
 
 #[test]
-fn what_an_interrupted_put_has_stored_can_be_given_up() {
+fn an_interrupted_upload_can_be_aborted() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     let mut command = dev.command(&["put", "film", "-"]);
@@ -153,7 +153,7 @@ fn what_an_interrupted_put_has_stored_can_be_given_up() {
     dev.kv(&["get", "film"]).expect(1);
     dev.kv(&["uploads", "abort", "other"]).expect(1);
     dev.kv(&["uploads", "abort", "film", &id]).expect(0);
-    // A listing is one owner's word, and that owner may be the third.
+    // A listing reads one replica, which may be behind.
     until("it is listed no more", || open().is_none().then_some(()));
     drop(stdin);
     assert_ne!(child.wait().expect("it ends").code(), Some(0), "its upload is gone");
@@ -161,7 +161,7 @@ fn what_an_interrupted_put_has_stored_can_be_given_up() {
 }
 
 #[test]
-fn the_status_tells_for_whom_the_space_of_an_aborted_upload_waits() {
+fn the_status_names_the_node_that_blocks_fragment_gc() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     let mut command = dev.command(&["put", "film", "-"]);
@@ -174,7 +174,7 @@ fn the_status_tells_for_whom_the_space_of_an_aborted_upload_waits() {
     child.kill().and_then(|()| child.wait()).expect("it ends");
     dev.kv(&["uploads", "abort", "film"]).expect(0);
     let names = dev.node_names();
-    // Nodes look after their fragments when they start.
+    // Nodes check their fragments at startup.
     dev.stop();
     let dev = Dev::reopen(home.path(), Some(&names[0]));
     let task = until("a task waits", || {

@@ -1,4 +1,4 @@
-//! Clusters begin, end and begin again without leaving anything behind.
+//! Starting, stopping and reopening local clusters leaves no processes or files behind.
 
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -67,7 +67,7 @@ fn a_temporary_cluster_whose_parent_was_killed_leaves_nothing_behind() {
     let home = directory();
     let (dev, temporary) = temporary_cluster(home.path(), "3");
     let entries = || std::fs::read_dir(&temporary).expect("readable").count();
-    // A node that was killed before does not keep the others from it.
+    // A node that was killed earlier does not prevent the cleanup.
     dev.kill_node(1);
     assert_eq!(entries(), 1);
     dev.kill();

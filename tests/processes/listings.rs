@@ -1,4 +1,4 @@
-//! What `kv stat` and `kv ls` tell about values, and listings like folders.
+//! Metadata in `kv stat` and `kv ls`, and listings with a delimiter.
 
 use serde_json::json;
 

@@ -1,8 +1,8 @@
-//! Real processes: what a user would do, done by a test, with real sockets, real files and real SIGKILLs.
+//! End-to-end tests with real processes, sockets, files and signals.
 //!
-//! Everything runs through the `kv` binary; nothing here calls the code behind it. Clusters take free ports and live in
-//! temporary directories; a test that fails leaves no process behind, because nodes end with their parent. Nothing
-//! waits for a time to pass: every wait is for a condition, with a deadline.
+//! Every node is a process of the `kv` binary. Most tests also use `kv` as the client; some use the workspace's libraries directly, for
+//! example to generate load or build frames. Clusters use free ports and temporary directories, and their nodes stop when a test ends or
+//! fails. Tests wait for conditions with a deadline instead of sleeping; load tests run for a fixed time.
 
 // Tests watch real processes by real clocks, from threads; the bans are for code that must replay.
 #![allow(clippy::disallowed_methods)]

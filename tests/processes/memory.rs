@@ -1,4 +1,4 @@
-//! A node whose index has used up its memory: it takes no new key, says so, and does everything else.
+//! A node whose index has reached its memory limit refuses new keys, reports that, and serves all other requests.
 
 use std::fs;
 

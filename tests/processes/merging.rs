@@ -1,4 +1,4 @@
-//! Buckets that merge by themselves, as a user meets them.
+//! CRDT and last-write-wins buckets through the command line.
 
 use serde_json::json;
 

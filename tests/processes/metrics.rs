@@ -1,5 +1,4 @@
-//! The admin port as a scraper meets it: every line of what it tells is Prometheus' text, the figures move by what was done,
-//! and beyond loopback nobody gets anything without a certificate.
+//! The admin port: it serves valid Prometheus text, the metrics reflect the requests made, and access beyond loopback needs a certificate.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -19,7 +18,7 @@ use crate::values::random_bytes;
 /// Values by series, a series being a name with its labels as they stand.
 pub(crate) type Series = BTreeMap<String, f64>;
 
-/// What is announced of a family.
+/// The declaration of a metric family.
 struct Family<'a> {
     name: &'a str,
     kind: &'a str,
@@ -67,7 +66,7 @@ fn parse(text: &str) -> Series {
     series
 }
 
-/// The name of a series whose labels, if there are any, are written as they have to be.
+/// Checks the syntax of a series' labels, and returns its name.
 fn checked_name(named: &str) -> &str {
     let is_word = |word: &str| {
         let is_sign = |sign: char| sign.is_ascii_alphanumeric() || sign == '_';
@@ -127,7 +126,7 @@ pub(crate) fn connect(port: u16) -> TcpStream {
     stream
 }
 
-/// The figures of all nodes together.
+/// The metrics of all nodes together.
 pub(crate) fn figures(ports: &[u16]) -> Series {
     let mut all = Series::new();
     for port in ports {
@@ -143,7 +142,7 @@ pub(crate) fn figures(ports: &[u16]) -> Series {
 }
 
 #[test]
-fn the_figures_of_a_node_can_be_scraped_and_move_by_what_was_done() {
+fn metrics_can_be_scraped_and_reflect_the_requests() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     let ports = dev.admin_ports();
@@ -221,7 +220,7 @@ fn tls(authority: &Path, identity: Option<&Path>) -> Arc<rustls::ClientConfig> {
 }
 
 #[test]
-fn beyond_loopback_figures_are_for_those_with_a_certificate_of_the_cluster() {
+fn beyond_loopback_metrics_need_a_certificate_of_the_cluster() {
     let home = directory();
     let mut draws = random_bytes(u64::from(std::process::id()) + 2, 4_096).into_iter();
     let base = free_base(&mut draws);
@@ -238,7 +237,7 @@ fn beyond_loopback_figures_are_for_those_with_a_certificate_of_the_cluster() {
     let (loopback, everywhere) =
         (format!("admin = \"127.0.0.1:{admin}\""), format!("admin = \"0.0.0.0:{admin}\""));
     assert!(text.contains(&loopback), "{text}");
-    // Where it listens stands first; the members' list names the address for others.
+    // The first occurrence is the listen address. The later one is in the member list.
     std::fs::write(&settings, text.replacen(&loopback, &everywhere, 1)).expect("written");
     let _node = start(home.path(), &out.join("n1"));
     until("the node answers", || {
@@ -258,7 +257,7 @@ fn beyond_loopback_figures_are_for_those_with_a_certificate_of_the_cluster() {
     let ask = |tls, path: &str| ask_as(&name, tls, path);
     let (ours, other) = (out.join("client"), home.path().join("other/client"));
 
-    // One certificate for figures alone, and one name for all nodes.
+    // One certificate for metrics alone, and one name for all nodes.
     let scraper = out.join("prometheus");
     let mut create = kv::command(home.path());
     create.args(["cert", "create", "--for", "metrics", "--ca"]).arg(out.join("authority"));

@@ -1,8 +1,7 @@
-//! When a client begins its next operation: at once, or when the clock says so.
+//! Closed-loop and open-loop pacing of client operations.
 //!
-//! In an open loop each operation is due at a moment that depends on nothing else, and its latency counts from that moment,
-//! also when it had to wait for a client to be free: otherwise a slow node would slow its own questions down, and the p99
-//! of a bad time would tell of those who were asked only.
+//! In an open loop, each operation has a fixed due time and its latency counts from then, including any wait for a free client. This avoids
+//! coordinated omission, where a slow node reduces its own load and the p99 hides the stall.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,9 +17,9 @@ const EVERYBODY: usize = 1 << 20;
 
 /// Gives turns to the clients of a group.
 pub(crate) enum Pace {
-    /// The next operation begins when one has ended, until then.
+    /// Each operation starts when the previous one ends.
     Closed { end: Instant },
-    /// So many a second, all in all so many.
+    /// `rate` operations per second, `last` in total.
     Open { begin: Instant, rate: f64, last: u64, begun: AtomicU64, due: Arc<Semaphore> },
 }
 
@@ -52,7 +51,7 @@ impl Pace {
     }
 }
 
-/// Gives what is due, and at the end a turn to everybody who waits.
+/// Releases operations as they become due, and wakes all waiting clients at the end.
 fn tick(begin: Instant, rate: f64, last: u64, due: &Semaphore) {
     let mut given = 0;
     while given < last {

@@ -1,4 +1,4 @@
-//! Repair by order, with real nodes: one loses its disk, one is down, and the command says what is true.
+//! `kv repair` on real nodes, after a lost disk and while a node is down.
 
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ fn owner<'a>(told: &'a Value, name: &str) -> &'a Value {
     owners.iter().find(|owner| owner["name"] == name).expect("this owner")
 }
 
-/// Waits until so many nodes are up, and everybody who is knows who is and who is not.
+/// Waits until `up` nodes are up and agree on which nodes are down.
 fn await_up(dev: &Dev, up: usize) {
     until("all that are up agree about who is", || {
         let status = dev.kv(&["status", "--json"]).json();
@@ -45,7 +45,7 @@ fn a_node_that_lost_its_disk_holds_everything_after_a_repair_and_a_dead_one_is_n
         std::fs::remove_dir_all(home.path().join("cluster/n1").join(data)).expect("removed");
     }
     await_up(&dev, 2);
-    // Nobody can vouch for who is down.
+    // A replica that is down cannot be confirmed.
     let told = dev.kv(&["repair", "key", &key(1), "--json"]).expect(14).json();
     assert_eq!(told["agreed"], false);
     assert_eq!(owner(&told, &names[0])["cause"], "unreachable");
@@ -61,7 +61,7 @@ fn a_node_that_lost_its_disk_holds_everything_after_a_repair_and_a_dead_one_is_n
     assert_eq!(told["compared"].as_u64(), Some(KEYS as u64), "every key, at all of its owners");
     let told = again.kv(&["repair", "key", &key(1), "--json"]).expect(0).json();
     assert_eq!((&told["agreed"], &told["after"]["values"]), (&Value::Bool(true), &1.into()));
-    // Nobody is left whom it could ask.
+    // No other replica is left to read from.
     dev.kill_node(1);
     dev.kill_node(2);
     for number in 0..KEYS {

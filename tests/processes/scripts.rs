@@ -77,7 +77,7 @@ fn the_operation_id_of_a_put_makes_its_retry_harmless() {
 }
 
 #[test]
-fn several_keys_are_told_in_their_order_and_one_that_is_missing_keeps_no_other() {
+fn several_keys_are_printed_in_order_even_if_one_is_missing() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["put", "host", "db1"]).expect(0);

@@ -1,4 +1,4 @@
-//! Concurrent writes are kept side by side until somebody who has seen them all writes again.
+//! Concurrent writes are kept as siblings until a write's context covers them all.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Signals: a node and a development cluster end in good order or not at all.
+//! Signals either shut a node or `kv dev` down gracefully, or are ignored.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use crate::kv;
 use crate::until::until;
 
 #[test]
-fn a_node_outlives_the_signals_that_do_not_mean_its_end_and_ends_in_good_order_by_the_others() {
+fn a_node_stops_gracefully_on_termination_signals_and_survives_the_others() {
     let home = directory();
     let dev = Dev::start(home.path(), 4);
     let pids = dev.node_pids();
@@ -32,7 +32,7 @@ fn a_node_outlives_the_signals_that_do_not_mean_its_end_and_ends_in_good_order_b
     dev.stop();
 }
 
-/// SIGHUP, or another end in good order where these tests run under `nohup`, whose children ignore it.
+/// SIGHUP, or another termination signal if the tests run under `nohup`, whose children ignore SIGHUP.
 fn hang_up() -> &'static str {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -40,7 +40,7 @@ fn hang_up() -> &'static str {
     if ignored.is_some_and(|set| set & 1 == 1) { "TERM" } else { "HUP" }
 }
 
-/// As when its terminal is closed: nothing that it says can be written any more.
+/// Simulates a closed terminal, where all output fails.
 #[test]
 fn a_development_cluster_that_hangs_up_ends_with_its_nodes() {
     let home = directory();

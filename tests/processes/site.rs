@@ -1,4 +1,4 @@
-//! A cluster whose machines come and go: nodes by name, each with its directory and its log, made as an operator makes them.
+//! A test cluster with changing membership, set up with an operator's commands. Each named node has a directory and a log.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use crate::three_machines::free_base;
 use crate::until::until;
 use crate::values::random_bytes;
 
-/// See the module's page. Its processes end with it.
+/// Dropping it stops its processes.
 pub(crate) struct Site {
     home: PathBuf,
     draws: std::vec::IntoIter<u8>,
@@ -33,7 +33,7 @@ impl Drop for Site {
 }
 
 impl Site {
-    /// The directories of `n1` to `n3`, none of them started. Tests beside each other take different seeds for their ports.
+    /// Creates the directories of `n1` to `n3` without starting them. Parallel tests need different seeds for their ports.
     pub(crate) fn make(home: &Path, seed: u64) -> Site {
         let draws = random_bytes(u64::from(std::process::id()) << 8 | seed, 4096).into_iter();
         let (bases, running) = (BTreeMap::new(), BTreeMap::new());
@@ -47,7 +47,7 @@ impl Site {
         site
     }
 
-    /// The same, once all three run and see each other.
+    /// Creates and starts the three nodes, and waits until they see each other.
     pub(crate) fn start(home: &Path, seed: u64) -> Site {
         let mut site = Site::make(home, seed);
         ["n1", "n2", "n3"].into_iter().for_each(|name| site.start_node(name));
@@ -94,7 +94,8 @@ impl Site {
         });
     }
 
-    /// Waits until all nodes that run have one epoch: the next command asks any of them. A node tells its duty only within its epoch.
+    /// Waits until all running nodes are in the same epoch, because the next command may ask any of them. A node reports migration progress
+    /// only within its epoch.
     pub(crate) fn has_one_epoch(&self) {
         until("all nodes have the same epoch", || {
             let status = self.patiently(&["cluster", "status", "--json"]).json();

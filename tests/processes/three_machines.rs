@@ -1,4 +1,4 @@
-//! The README's walk over three machines, on one: certificates, directories, TLS, no plaintext port.
+//! A three-machine deployment on one host: certificates, node directories, TLS and no plaintext port.
 
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ impl Drop for Node {
     }
 }
 
-/// A base with three free ports, below those that the system lends to outgoing connections.
+/// The first of three free ports below the ephemeral range.
 pub(crate) fn free_base(draws: &mut impl Iterator<Item = u8>) -> u16 {
     until("three free ports in a row", || {
         let draw = u16::from_le_bytes([draws.next()?, draws.next()?]);
@@ -55,7 +55,7 @@ pub(crate) fn start(home: &Path, directory: &Path) -> Node {
     start_as(home, directory, |_| ())
 }
 
-/// The node's process is started as `change` makes it.
+/// Starts a node after `change` has adjusted its command.
 fn start_as(home: &Path, directory: &Path, change: impl FnOnce(&mut Command)) -> Node {
     let mut command = kv::command(home);
     change(&mut command);
@@ -123,7 +123,7 @@ pub(crate) struct ThreeMachines {
 }
 
 impl ThreeMachines {
-    /// Runs once all see each other. Tests beside each other take different seeds for their ports.
+    /// Starts the nodes and waits until they see each other. Parallel tests need different seeds for their ports.
     pub(crate) fn start(home: &Path, seed: u64) -> ThreeMachines {
         let out = home.join("cluster");
         let mut init = kv::command(home);
@@ -154,19 +154,19 @@ impl ThreeMachines {
         kv::run(command, b"")
     }
 
-    /// Stops a node in good order and starts it again.
+    /// Restarts a node gracefully.
     pub(crate) fn restart(&mut self, node: usize) {
         self.restart_as(node, |_| ());
     }
 
-    /// The same, and its new process is started as `change` makes it.
+    /// Restarts a node after `change` has adjusted its command.
     pub(crate) fn restart_as(&mut self, node: usize, change: impl FnOnce(&mut Command)) {
         self.stop(node);
         let name = format!("n{}", node + 1);
         self.nodes[node] = start_as(&self.home, &self.out.join(name), change);
     }
 
-    /// Stops a node in good order, if it runs.
+    /// Stops a node gracefully, if it is running.
     pub(crate) fn stop(&mut self, node: usize) {
         let process = &mut self.nodes[node].0;
         if process.try_wait().expect("a child").is_none() {
@@ -204,7 +204,7 @@ fn three_nodes_made_by_cluster_init_serve_clients_with_certificates_alone() {
     kv(&["put", "greeting", "hello"]).expect(0);
     assert_eq!(kv(&["get", "greeting"]).expect(0).text(), "hello");
 
-    // Every `kv` has said goodbye, also over QUIC, where a node would keep its place for half a minute otherwise.
+    // Every `kv` has closed its connections. Otherwise a node would keep a QUIC connection for half a minute.
     until("only the one who asks is there", || {
         let diagnosis = kv(&["diag"]).expect(0).text();
         let clients =

@@ -1,4 +1,4 @@
-//! What one cluster holds, another holds after an export and an import, however often it is imported.
+//! `kv export` and `kv import` reproduce a cluster's data, however often the import is repeated.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::dev::{Dev, directory};
 use crate::merging::await_bucket;
 use crate::values::random_bytes;
 
-/// Far behind any test, in milliseconds since 1970.
+/// A time in the far future, in milliseconds since 1970.
 const LATER: u64 = 4_000_000_000_000;
 
 fn base64(bytes: &[u8]) -> String {
@@ -97,7 +97,7 @@ fn a_second_export_is_identical_however_often_the_first_was_imported() {
     assert_eq!(import(&target, &file)["written"], 0);
     assert_eq!(target.kv(&["counter", "get", "k", "-b", "n"]).expect(0).text(), "-2");
 
-    // What came since stays, and what was deleted comes back.
+    // Later writes are kept, and deleted values are restored.
     target.kv(&["counter", "add", "k", "-b", "n"]).expect(0);
     target.kv(&["put", "k", "newer", "-b", "l"]).expect(0);
     target.kv(&["delete", "k", "-b", "s"]).expect(0);
@@ -145,7 +145,7 @@ fn an_import_overwrites_nothing_unseen_and_a_prefix_is_deleted_only_on_purpose()
     assert_eq!(import(&dev, &table)["written"], 3);
     expect(&[("a/1", &["one"]), ("a/2", &["two;\r\nlines"]), ("b", &["three"])]);
 
-    // Replaced since: it does not come back. Another value stands beside it, until it is to take its place.
+    // A value that was replaced does not return. A different value becomes a sibling, unless the import replaces.
     dev.kv(&["put", "b", "four"]).expect(0);
     assert_eq!(import(&dev, &table)["written"], 0);
     write("key\tvalue\nb\tfive\n");
@@ -192,7 +192,7 @@ fn stat(dev: &Dev, key: &str) -> Vec<Value> {
 }
 
 #[test]
-fn large_values_are_carried_with_their_siblings_and_all_that_is_known() {
+fn large_values_are_copied_with_their_siblings_and_metadata() {
     let (home, other) = (directory(), directory());
     let (source, target) = (Dev::start(home.path(), 1), Dev::start(other.path(), 1));
     let films = [random_bytes(1, 2 << 20), random_bytes(2, (4 << 20) + 1)];

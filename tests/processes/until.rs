@@ -1,13 +1,13 @@
-//! Awaiting a condition, which is all the waiting that these tests do.
+//! Waits for a condition with a deadline.
 
 use std::time::{Duration, Instant};
 
-/// After so long something hangs. No test says how quick anything has to be: a busy machine takes minutes for what takes moments.
+/// The deadline only detects hangs. It is long, because a busy machine can be very slow.
 pub(crate) const HANGS: Duration = Duration::from_secs(600);
 
-/// Asks again and again until `condition` gives something; fails, saying `what` never came, when it hangs.
+/// Polls `condition` until it returns a value. Panics at the deadline with `what` in the message.
 ///
-/// Between two questions other threads get the processor; most conditions run a process and take milliseconds anyway.
+/// It only yields between polls, because most conditions run a process and take milliseconds anyway.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + HANGS;

@@ -55,7 +55,7 @@ fn a_put_replaces_a_delete_removes_and_a_listing_is_in_order() {
     for key in ["fruit/apple", "fruit/zucchini", "stone/basalt"] {
         dev.kv(&["put", key, "x"]).expect(0);
     }
-    // A listing is one owner's word, and the write may be on its way to that owner.
+    // A listing reads one replica, which may not have the write yet.
     let listing_of = |count: usize| {
         until(&format!("{count} keys are listed"), || {
             let listed = dev.kv(&["ls", "fruit/"]).expect(0).text();
@@ -75,7 +75,7 @@ fn a_put_replaces_a_delete_removes_and_a_listing_is_in_order() {
     dev.stop();
 }
 
-/// What no argument can hold, too: the second word of a key is a flag that says so.
+/// Includes keys with zero bytes, which are printed with `--base64-key`.
 #[test]
 fn a_shell_takes_back_every_key_that_is_listed_and_every_cursor() {
     let home = directory();
@@ -132,7 +132,7 @@ fn buckets_are_apart_and_must_exist() {
 }
 
 #[test]
-fn a_delete_is_seen_to_wait_for_its_reclaim_which_can_be_paused() {
+fn a_tombstone_is_listed_and_its_gc_can_be_paused() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["put", "a", "1"]).expect(0);
@@ -152,7 +152,7 @@ fn a_delete_is_seen_to_wait_for_its_reclaim_which_can_be_paused() {
 }
 
 #[test]
-fn a_value_lives_as_long_as_it_was_told_or_as_its_bucket_says() {
+fn a_value_expires_by_its_own_ttl_or_that_of_its_bucket() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["bucket", "create", "brief", "--ttl", "1s"]).expect(0);

@@ -1,4 +1,4 @@
-//! `kv stats` and `kv top` on a real cluster: what a script reads, what a person sees, and a terminal left as it was.
+//! `kv stats` and `kv top` on a real cluster: JSON output, text output, and restoring the terminal.
 
 use std::io::{BufRead, BufReader};
 
@@ -87,7 +87,7 @@ mod on_a_terminal {
     use crate::kv;
     use crate::until::until;
 
-    /// `kv top` on a terminal between two looks at the terminal's settings.
+    /// Runs `kv top` on a terminal, and prints the terminal's settings before and after.
     fn start(dev: &Dev) -> Child {
         let top = format!("exec {} top --interval 200ms", kv::binary().display());
         let shell = format!(
@@ -117,7 +117,7 @@ mod on_a_terminal {
         });
     }
 
-    /// All that was said by an end that came about so; the terminal must be as it was.
+    /// Stops `kv top` with `end`, and checks that the terminal is restored.
     fn ended(end: impl FnOnce(&mut Child, &str)) {
         let home = directory();
         let dev = Dev::start(home.path(), 1);

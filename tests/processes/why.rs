@@ -1,5 +1,4 @@
-//! Why a key holds what it holds, asked of three real nodes while one of them is away and after; and siblings found, shown and
-//! resolved.
+//! `kv key why` during and after a node's outage, and `kv conflicts` on siblings.
 
 use serde_json::Value;
 
@@ -47,7 +46,7 @@ fn an_owner_that_was_killed_is_named_with_the_reason_until_it_has_what_it_missed
     });
     dev.kv(&["put", "cart", "eggs", "--timeout", "20s"]).expect(0);
 
-    // Alone it holds what it held, and nobody tells it of more: exchanges need the others to be seen again.
+    // Started alone, it still has its old record, because anti-entropy needs the other nodes.
     let again = Dev::reopen(home.path(), Some(&names[2]));
     let behind = until("it is seen again, with or without what it missed", || {
         let (code, told) = why(&dev, "cart");
@@ -95,7 +94,7 @@ fn siblings_are_listed_shown_and_resolved_and_nothing_is_chosen_unasked() {
         keys.iter().map(|one| one["key"].as_str().expect("text").to_owned()).collect()
     };
     let all = ["a", "b", "c", "d"];
-    // A page is one owner's word, and the write may be on its way to that owner.
+    // A listing reads one replica, which may not have the write yet.
     for key in all {
         until("all owners agree on siblings", || (why(&dev, key).0 == Some(4)).then_some(()));
     }
@@ -122,7 +121,7 @@ fn siblings_are_listed_shown_and_resolved_and_nothing_is_chosen_unasked() {
     dev.kv_with_input(&["conflicts", "resolve", "c", "--stdin"], b"both").expect(0);
     assert_eq!(dev.kv(&["get", "c"]).expect(0).text(), "both");
 
-    // What comes between showing and resolving stays.
+    // A write between showing and resolving survives.
     let context = dev.kv(&["conflicts", "show", "d", "--json"]).expect(0).json()["context"].clone();
     dev.kv(&["put", "d", "bread", "--sibling"]).expect(0);
     let context = context.as_str().expect("a context");

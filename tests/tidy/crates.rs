@@ -1,14 +1,13 @@
-//! The rules about crates: who may depend on whom, what stays out of pure crates, and where planted bugs may be armed.
+//! Rules for crates: allowed dependencies, dependencies banned from pure crates, and where planted bugs may be enabled.
 //!
-//! Cargo refuses circular crates by itself; which edges the design allows it cannot know. A new edge is a decision that somebody writes down
-//! here and in `docs/architecture.md`.
+//! Cargo only rejects cycles. A new dependency between crates is a design decision, recorded here and in `docs/architecture.md`.
 
 use toml::{Table, Value};
 
 const EVERYTHING: &[&str] =
     &["ring", "protocol", "gossip", "antientropy", "store", "client", "node", "simulations"];
 
-/// The crates by their folders, leaves first: what each may name among the others, and whether it is pure, that is touches nothing outside.
+/// Each crate's folder, its allowed workspace dependencies, and whether it is pure (does no I/O). Leaves come first.
 const GRAPH: &[(&str, &[&str], bool)] = &[
     ("ring", &[], true),
     ("protocol", &["ring"], true),

@@ -1,4 +1,4 @@
-//! The rules about one file at a time: words that may not stand in some place, names that say nothing, and a first line that does.
+//! Rules for single files: banned words and imports, vague names, module style, module headers and machine-specific paths.
 
 use crate::source::Source;
 
@@ -90,9 +90,9 @@ const BANS: &[Ban] = &[
     },
 ];
 
-/// Words that say nothing about a thing.
+/// Words too vague for a type's name.
 const EMPTY_WORDS: &[&str] = &["Manager", "Helper", "Helpers", "Service", "Data", "Info", "Inner"];
-/// Files and modules that attract whatever has no place.
+/// Names of catch-all modules.
 const EMPTY_MODULES: &[&str] = &["common", "util", "utils", "misc", "helper", "helpers", "types"];
 /// Directories at the root of every system, and two that examples may name.
 const PLACES_EVERYWHERE: &[&str] = &[
@@ -152,7 +152,7 @@ impl Ban {
     }
 }
 
-/// Does `word` stand in `line`, and not as a part of a longer one?
+/// Whether `line` contains `word` as a whole word.
 fn has_word(line: &str, word: &str) -> bool {
     let is_of_word = |letter: char| letter.is_alphanumeric() || letter == '_';
     line.match_indices(word).any(|(at, _)| {

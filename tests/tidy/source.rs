@@ -1,4 +1,4 @@
-//! The repository's files as the rules read them: as they are, and without comments and strings, which may talk about code.
+//! Loads the repository's files for the rules, both verbatim and with comments and strings removed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,9 +14,9 @@ pub(crate) struct Source {
     pub(crate) path: String,
     /// The file as it is.
     pub(crate) text: String,
-    /// Of Rust files the code that is compiled without tests, line by line.
+    /// For Rust files, the code outside tests.
     pub(crate) production: String,
-    /// Of Rust files the code of tests.
+    /// For Rust files, the test code.
     pub(crate) tests: String,
 }
 
@@ -73,7 +73,7 @@ fn walk() -> Vec<Source> {
     sources
 }
 
-/// `text` without comments and without what stands between quotes. Lines stay.
+/// Removes comments and string literals, and keeps the line breaks.
 fn code_of(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;

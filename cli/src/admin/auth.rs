@@ -14,7 +14,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 
-/// The verbs of `kv auth`. They need the operator's certificate, or a cluster of `kv dev`.
+/// The subcommands of `kv auth`. They need the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum AuthVerb {
     /// Create an access token and print it once
@@ -75,7 +75,6 @@ Examples:
   kv auth revoke 0123456789abcdef
 ";
 
-/// Runs one of the verbs.
 pub(crate) async fn run(verb: AuthVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         AuthVerb::Create { name, grants, expires, in_flight, rate, connection } => {

@@ -15,7 +15,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 
-/// The verbs of `kv bucket`.
+/// The subcommands of `kv bucket`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum BucketVerb {
     /// Create a bucket
@@ -84,7 +84,6 @@ Examples:
   kv bucket ls --json
 ";
 
-/// The rules by their names.
 fn rule_parser() -> impl TypedValueParser<Value = MergeRule> {
     PossibleValuesParser::new(MergeRule::ALL.map(MergeRule::name)).map(|name| {
         let named = |rule: &MergeRule| rule.name() == name;
@@ -114,7 +113,6 @@ pub(crate) struct SettingsArguments {
     pub(crate) connection: ConnectionArguments,
 }
 
-/// Runs one of the bucket verbs.
 pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         BucketVerb::Create { settings, rule, n } => create(&settings, rule, n, output).await,
@@ -208,7 +206,7 @@ fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
     }
 }
 
-/// Refuses to wait for more nodes than keep a key.
+/// Rejects a quorum above the replication factor.
 fn check_quorums(n: u8, options: &SettingsArguments) -> Outcome<()> {
     for (name, quorum) in [('r', options.r), ('w', options.w)] {
         if let Some(quorum) = quorum.filter(|quorum| *quorum > n) {
@@ -219,7 +217,7 @@ fn check_quorums(n: u8, options: &SettingsArguments) -> Outcome<()> {
     Ok(())
 }
 
-/// What may surprise about a new bucket with another n than the usual one, in a cluster in which so many members hold data.
+/// Notes on a new bucket with a non-default replication factor. `members` counts the nodes that store data.
 fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
     let Some(n) = settings.n().filter(|_| settings.n() != BucketSettings::default().n()) else {
         return Vec::new();
@@ -237,7 +235,7 @@ fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
     remarks
 }
 
-/// A warning for each quorum of a bucket that so many members cannot meet.
+/// A warning for each quorum of the bucket that exceeds `members`.
 fn unmet_quorums(Bucket { name, settings }: &Bucket, members: u8) -> Vec<String> {
     let nodes = units::plural(members.into(), "node");
     let warning = |(requests, option, quorum): (&str, char, Option<u8>)| {
@@ -326,12 +324,12 @@ fn ttl(ttl_ms: u64) -> String {
     whole.map_or_else(String::new, |(ms, unit)| format!("{}{unit}", ttl_ms / ms))
 }
 
-/// How many members hold data, as far as a bucket can make use of them.
+/// The number of members that store data, capped at 255.
 fn members(topology: &Topology) -> u8 {
     u8::try_from(topology.layout.members().len()).unwrap_or(u8::MAX)
 }
 
-/// How many nodes keep each key now: fewer than n in a cluster as small as that.
+/// The effective replication factor: less than n if the cluster has fewer nodes.
 fn owners(bucket: &Bucket, topology: &Topology) -> Option<u8> {
     Some(bucket.settings.n()?.min(members(topology)))
 }
@@ -354,7 +352,7 @@ mod tests {
     use crate::command::{Arguments, Verb};
 
     #[test]
-    fn what_is_not_named_stays_as_it_is() {
+    fn settings_without_an_option_are_unchanged() {
         let arguments =
             Arguments::try_parse_from(["kv", "bucket", "set", "shop", "-w", "3"]).expect("parses");
         let Verb::Bucket(BucketVerb::Set { settings: options, .. }) = arguments.verb else {

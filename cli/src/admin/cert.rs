@@ -27,7 +27,6 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 
-/// What a new certificate opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Purpose {
     /// An operator, with full access
@@ -38,7 +37,7 @@ pub(crate) enum Purpose {
     Authority,
 }
 
-/// The verbs of `kv cert`. They work on directories of this machine. Only `revoke` also talks to the cluster.
+/// The subcommands of `kv cert`. They work on directories of this machine. Only `revoke` also talks to the cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CertVerb {
     /// Show the subject and expiry date of certificates
@@ -106,7 +105,6 @@ Only certificates change. Copy certificates/node.pem and metrics.pem to the node
 within seconds, and its status then shows the new date.
 ";
 
-/// Runs one of the verbs.
 pub(crate) async fn run(verb: &CertVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         CertVerb::Show { directories } => show(directories, output),
@@ -122,11 +120,11 @@ pub(crate) async fn run(verb: &CertVerb, output: Output) -> Outcome<ExitCode> {
     }
 }
 
-/// Whose certificate a directory holds, and where.
+/// The subject of the certificate in a directory, and the location of its files.
 struct Owner {
-    /// What people call it.
+    /// The display name.
     who: String,
-    /// Where certificate and key are.
+    /// The directory of the certificate and its key.
     certificates: PathBuf,
     certificate: &'static str,
 }

@@ -43,11 +43,8 @@ pub(crate) const AUTHORITY_DIRECTORY: &str = "authority";
 /// The cluster to create.
 #[derive(Debug, Clone)]
 pub(crate) struct Creation {
-    /// The name.
     pub(crate) name: String,
-    /// How many partitions.
     pub(crate) partitions: u32,
-    /// Its nodes.
     pub(crate) nodes: Vec<NodeSpec>,
     /// All nodes on this machine: they listen on loopback only, and clients may use plaintext there.
     pub(crate) is_local: bool,
@@ -55,12 +52,10 @@ pub(crate) struct Creation {
     pub(crate) store: StoreConfig,
 }
 
-/// A created node.
 #[derive(Debug, Clone)]
 pub(crate) struct CreatedNode {
     /// Its name and directory.
     pub(crate) name: String,
-    /// Its id.
     pub(crate) id: NodeId,
 }
 

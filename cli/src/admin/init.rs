@@ -18,7 +18,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
 
-/// The verbs of `kv cluster`.
+/// The subcommands of `kv cluster`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterVerb {
     /// Create a cluster: certificates, and one directory to copy to each node's machine
@@ -64,17 +64,16 @@ pub(crate) struct NodeSpec {
     pub(crate) host: String,
     /// The first of its three ports.
     pub(crate) port_base: u16,
-    /// Its failure zone.
     pub(crate) zone: Zone,
     /// Its share, relative to the others.
     pub(crate) weight: Weight,
 }
 
-/// Ports that a node takes, one after the other: peers, clients, admin.
+/// The number of consecutive ports that a node uses: peers, clients, admin.
 const PORTS: u16 = 3;
 
 impl NodeSpec {
-    /// The host as it stands in front of a port or a path.
+    /// The host, in brackets if it is an IPv6 address.
     pub(crate) fn bracketed_host(&self) -> String {
         if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() }
     }
@@ -161,7 +160,7 @@ impl FromStr for NodeSpec {
     }
 }
 
-/// Makes the directories and prints the way to a running cluster.
+/// Creates the directories and prints the next steps.
 pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> {
     let creation = Creation {
         name: options.name.clone(),
@@ -196,7 +195,7 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
 /// Where a node's directory goes on its machine.
 const HOME: &str = "/var/lib/kvorum";
 
-/// The commands from the directories to the first value. All of them can be pasted into a shell.
+/// Instructions for starting the cluster and storing a first value. Every command can be pasted into a shell.
 fn walk(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> String {
     let at = |name: &str| quoted(out.join(name).as_os_str().as_encoded_bytes());
     let nodes = &options.nodes;
@@ -247,7 +246,7 @@ fn walk(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> St
     text
 }
 
-/// A directory of its own for each node of a machine.
+/// The node's directory on its machine. It includes the node's name if several nodes share the machine.
 fn home(node: &NodeSpec, nodes: &[NodeSpec]) -> String {
     match nodes.iter().filter(|other| other.host.eq_ignore_ascii_case(&node.host)).count() {
         1 => HOME.to_owned(),
@@ -255,7 +254,7 @@ fn home(node: &NodeSpec, nodes: &[NodeSpec]) -> String {
     }
 }
 
-/// From the client's files to the first value, by the config that `kv` finds by itself unless there is one already.
+/// The commands that set up a client and store a value. `config` is the default config path, or `None` if a file already exists there.
 fn first_steps(client: &Path, config: Option<&Path>) -> String {
     let (copying, option) = match config.and_then(Path::parent) {
         Some(home) => {
@@ -345,7 +344,7 @@ mod tests {
         }
     }
 
-    /// Runs all commands of a text in a shell where `scp` and `kv` only note what they are asked; gives the notes.
+    /// Runs the commands of a text in a shell with stubs for `scp` and `kv`, and returns the calls that the stubs logged.
     fn pasted(text: &str, place: &Path) -> Vec<String> {
         let (bin, notes) = (place.join("bin"), place.join("notes"));
         fs::create_dir_all(&bin).expect("created");

@@ -1,7 +1,7 @@
-//! `kv cluster invite NAME`: certifies a new node, and writes what its machine needs for `kv node join`.
+//! `kv cluster invite NAME`: issues a certificate for a new node, and writes the invitation for `kv node join`.
 //!
-//! The cluster is asked for its members under a certificate that is made for the moment. So an authority that is not this cluster's
-//! shows here, and not on the new machine.
+//! The member list is fetched with a temporary certificate from the same authority. A wrong authority is therefore detected here, not later
+//! on the new machine.
 
 use std::fs::{File, Permissions};
 use std::os::fd::AsFd;
@@ -103,7 +103,7 @@ fn requested_key(path: &Path) -> Outcome<PublicKey> {
     })
 }
 
-/// The cluster as it is now, if a node of this name fits in.
+/// The current cluster configuration. Fails if a member already has this name.
 fn cluster(topology: &Topology, name: &str) -> Outcome<ClusterConfig> {
     if topology.nodes.iter().any(|node| node.name == name) {
         let message = format!("the cluster already has a node called {name}");
@@ -156,12 +156,12 @@ fn hand_out(invitation: &Invitation, out: Option<&Path>, output: Output) -> Outc
     Ok(())
 }
 
-/// A file that a shell has made for standard output is readable by everybody, as a rule.
+/// Restricts the permissions of redirected standard output, because a shell usually creates world-readable files.
 fn keep_output_private() {
     if let Ok(file) = std::io::stdout().as_fd().try_clone_to_owned().map(File::from)
         && file.metadata().is_ok_and(|metadata| metadata.is_file())
     {
-        // Somebody else's file is that one's business.
+        // Fails if another user owns the file.
         let _ = file.set_permissions(Permissions::from_mode(0o600));
     }
 }

@@ -1,4 +1,4 @@
-//! `kv node start DIR`: runs the node of a directory.
+//! `kv node`: runs a node from its directory, and sets up its logging. [`join`] creates the directory of an invited node.
 
 mod join;
 pub(crate) mod temporary;
@@ -30,7 +30,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome, without_context_keys};
 use crate::terminal::output::Output;
 
-/// The verbs of `kv node`.
+/// The subcommands of `kv node`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum NodeVerb {
     /// Run a node from its directory until SIGTERM or Ctrl-C
@@ -44,7 +44,6 @@ pub(crate) enum NodeVerb {
     Request(RequestArguments),
 }
 
-/// Runs one of the verbs.
 pub(crate) fn run_verb(verb: &NodeVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         NodeVerb::Start(options) => run_node(options, output),
@@ -98,7 +97,6 @@ pub(crate) struct BugArguments {
 }
 
 impl BugArguments {
-    /// The bug's name.
     pub(crate) fn name(&self) -> Option<String> {
         #[cfg(feature = "planted")]
         return self.planted.clone();
@@ -159,7 +157,7 @@ pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<Exit
     Ok(ExitCode::Success)
 }
 
-/// The settings of the directory, with what the options say about them.
+/// Loads the directory's settings and applies the command-line overrides.
 fn settings(options: &StartArguments, output: Output) -> Outcome<Config> {
     let config = Config::load(&options.dir);
     let mut config = config.map_err(|error| {
@@ -186,7 +184,7 @@ fn settings(options: &StartArguments, output: Output) -> Outcome<Config> {
     Ok(config)
 }
 
-/// The temporary directory that a child of `kv dev` lives in, if it does.
+/// The temporary directory of a node started by `kv dev`, if it has one.
 #[derive(Clone)]
 struct Home(Arc<Mutex<Lodging>>);
 
@@ -201,7 +199,7 @@ impl Home {
         Home(Arc::new(Mutex::new(Lodging { occupant, is_orphaned: false })))
     }
 
-    /// The parent has ended, which would have removed the directory.
+    /// Records that the parent process has exited, so the nodes must remove the directory themselves.
     fn orphan(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_orphaned = true;
     }
@@ -218,7 +216,7 @@ impl Home {
 
 /// Completes when standard input ends. A thread reads it, because that blocks. The thread also kills a node that does not stop in time.
 ///
-/// Until then `kv chaos` may send handicaps there, one on each line.
+/// Until then `kv chaos` may send faults to inject there, one on each line.
 fn parent_gone(home: Home) -> Outcome<impl Future<Output = ()>> {
     let (gone, wait) = oneshot::channel::<()>();
     let watch = move || {
@@ -272,7 +270,7 @@ fn explain(error: &RunError) -> Failure {
     }
 }
 
-/// Begins to log. Once in a process.
+/// Sets up logging. Call it once per process.
 ///
 /// # Errors
 /// Usage when the level is neither a level nor a filter.
@@ -320,7 +318,7 @@ impl Visit for Line {
     }
 }
 
-/// Errors of all modules are logged, whichever modules the filter names, unless it sets a level for all: the last one counts.
+/// Builds the log filter. Modules that it does not name still log errors, unless it sets a global level.
 fn filter(level: &str) -> Outcome<EnvFilter> {
     EnvFilter::try_new(format!("error,{level}")).map_err(|error| {
         Failure::usage(format!("log level {level:?} is neither a level nor a filter: {error}"))
@@ -397,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_told_whatever_a_filter_names_and_only_off_is_silence() {
+    fn errors_are_logged_unless_the_level_is_off() {
         let told = |level| filter(level).expect("a filter").to_string();
         assert!(told("qiunn=off").split(',').any(|part| part == "error"));
         assert_eq!([told("info"), told("off")], ["info", "off"]);

@@ -1,4 +1,8 @@
-//! The verbs of `kv cluster` that change its members: their arguments, and what they share. The work is done in the files below.
+//! Membership changes and rebalancing: `kv cluster join`, `leave`, `replace`, `weight`, `zone`, `plan`, `commit`, `cancel`, `lost` and
+//! `status`.
+//!
+//! The client plans the new layout; the nodes agree on it and move the data. [`plan`] and [`loss`] are pure functions of a [`Survey`] of
+//! the cluster. The other modules print their results, ask for confirmation and send the change.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::str::FromStr;
@@ -27,13 +31,13 @@ mod lost;
 mod plan;
 pub(crate) mod status;
 
-/// The pause between two looks at a cluster that is waited for.
+/// The polling interval while waiting for the cluster.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
-/// After so many times `--timeout` a refusal stands, however new it is.
+/// The limit on retrying refusals, as a multiple of `--timeout`.
 const TIMEOUTS_IN_ALL: u32 = 12;
 
-/// The verbs. All need the operator's certificate, or a cluster of `kv dev`.
+/// The commands. All need the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ChangeVerb {
     /// Show the members, the progress of rebalancing, and which nodes it waits for
@@ -202,7 +206,7 @@ Examples:
 A lost node can never rejoin. Its partitions lack one replica until you replace or remove it.
 ";
 
-/// Where new nodes stand, and how much they carry.
+/// The zone and weight of new nodes.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PlaceArguments {
     /// The new node's zone [default: from its invitation]
@@ -248,7 +252,7 @@ impl From<WishArguments> for Wishes {
     }
 }
 
-/// Options of every verb that changes something.
+/// Options of every command that changes something.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsentArguments {
     /// Do not ask for confirmation; required when there is no terminal
@@ -284,7 +288,6 @@ fn plan_id(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Runs a verb.
 pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
     let none = Wishes::default;
     let (mut lost, mut plan) = (Vec::new(), None);
@@ -324,7 +327,7 @@ pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
     commit::run(&Operator::new(consent, output).await?, &wishes, &lost, plan.as_deref()).await
 }
 
-/// Whether a refusal may come from a node that has not heard yet what the surveyed one has: that a node has come, or died.
+/// Whether a refusal may only mean that the node has not yet learned of a join or a failure that the survey showed.
 fn lags(error: &OperationError) -> bool {
     let ErrorKind::Answered { error: RequestError::ChangeRefused { reason }, .. } = &error.kind
     else {
@@ -338,7 +341,7 @@ fn lags(error: &OperationError) -> bool {
     )
 }
 
-/// Whoever runs a verb: the connection, the terminal, and what was agreed to beforehand.
+/// The context of a command: connection, confirmation options and output.
 struct Operator {
     client: Client,
     consent: ConsentArguments,
@@ -350,8 +353,8 @@ impl Operator {
         Ok(Operator { client: connect(&consent.connection, output).await?, consent, output })
     }
 
-    /// Surveys the cluster and judges it. Commands are pasted faster than news of a node that has started or died spreads, so a refusal
-    /// that may pass stands only when it has lasted.
+    /// Surveys the cluster and evaluates `judge` on the result. A pasted command can arrive before gossip has spread a join or a failure,
+    /// so a refusal that may be transient is retried for a while.
     async fn judge<T>(
         &self,
         judge: impl Fn(&Survey) -> Result<T, Refusal>,
@@ -383,7 +386,7 @@ impl Operator {
         }
     }
 
-    /// Prints lines for people.
+    /// Prints lines, unless the output is JSON.
     fn say(&self, lines: impl IntoIterator<Item = String>) -> Outcome<()> {
         let lines = lines.into_iter().filter(|_| !self.output.is_json());
         lines.into_iter().try_for_each(|line| self.output.line(&line))
@@ -392,7 +395,7 @@ impl Operator {
     /// Asks on a terminal, unless `--yes` was given.
     ///
     /// # Errors
-    /// The answer is no, or nobody can be asked. With `--json` the `document` is printed then.
+    /// The answer is no, or there is no terminal. With `--json` the `document` is printed then.
     fn confirm(&self, question: &str, document: &Value) -> Outcome<()> {
         if self.consent.yes {
             return Ok(());
@@ -416,7 +419,7 @@ impl Operator {
         }
     }
 
-    /// Has the cluster agree on a step. `doing` completes "cannot ..".
+    /// Proposes a step and waits for the cluster to agree on it. `doing` completes "cannot ..".
     async fn take(&self, doing: &str, step: ChangeStep) -> Outcome<()> {
         let end = Instant::now() + self.consent.connection.timeout;
         let error = loop {
@@ -438,7 +441,7 @@ impl Operator {
         })
     }
 
-    /// Ends a verb: waits if that was asked for, and prints the document.
+    /// Waits for the change if `--wait` was given, and prints the JSON document.
     async fn end(&self, mut document: Value, is_committed: bool) -> Outcome<ExitCode> {
         document["committed"] = is_committed.into();
         if self.consent.wait {
@@ -457,7 +460,7 @@ impl Operator {
         Ok(ExitCode::Success)
     }
 
-    /// Says that something is under way now, and how to watch it.
+    /// Reports that a change has started, and how to follow it.
     fn say_begun(&self, what: &str) -> Outcome<()> {
         let watch =
             if self.consent.wait { "" } else { "; kv cluster status --wait shows the progress" };

@@ -1,10 +1,10 @@
-//! Helps people find a verb: the groups of `kv --help`, and advice for verbs that other systems have.
+//! Groups the commands in `kv --help`, and suggests equivalents for commands from other systems.
 
 use std::fmt::Write;
 
 use clap::Command;
 
-/// The headings of `kv --help`, each with its verbs.
+/// The headings of `kv --help`, each with its commands.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["demo", "dev"]),
     (
@@ -29,7 +29,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("This program", &["completions", "version"]),
 ];
 
-/// Words that are no verb here, and what to use instead.
+/// Commands that `kv` does not have, and what to use instead.
 const ADVICE: [(&[&str], &str); 8] = [
     (&["help"], "kv --help lists the commands, and kv COMMAND --help explains one."),
     (
@@ -53,7 +53,7 @@ const ADVICE: [(&[&str], &str); 8] = [
     ),
 ];
 
-/// The command with its verbs listed under headings. clap itself has only one heading for them.
+/// The command with its commands listed under headings. clap itself has only one heading for them.
 ///
 /// Programs that read help texts take the lines from "Commands:" to the next empty line, so the groups have none between them.
 pub(super) fn grouped(command: Command) -> Command {
@@ -71,7 +71,7 @@ pub(super) fn grouped(command: Command) -> Command {
     command.help_template(template)
 }
 
-/// The advice for a command line whose verb is unknown.
+/// The advice for a command line whose command is unknown.
 pub(super) fn advice(arguments: &[String]) -> Option<&'static str> {
     let words = || arguments.iter().filter(|word| !word.starts_with('-'));
     let begins = |tried: &&str| {

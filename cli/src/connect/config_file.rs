@@ -1,7 +1,7 @@
 //! The client's config file: the cluster's nodes and the client's credentials.
 //!
 //! `kv cluster init` writes one into the client directory, next to the certificates it names; copied to
-//! `~/.config/kvorum/`, it makes every verb work without options.
+//! `~/.config/kvorum/`, it makes every command work without options.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::terminal::failure::{Failure, Outcome};
 pub(crate) use crate::terminal::files::read_text;
 
-/// The file's name.
 pub(crate) const CLIENT_CONFIG_FILE: &str = "config.toml";
 
 /// The file's content. Paths are relative to the file's directory.
@@ -43,7 +42,7 @@ pub(crate) struct ConfigText {
 }
 
 impl ConfigText {
-    /// The file's text, each key with what it means.
+    /// The file's text, with a comment that explains each key.
     pub(crate) fn render(&self) -> Outcome<String> {
         let body = toml::to_string(self).map_err(|error| {
             Failure::usage(format!("cannot write the client's config: {error}"))
@@ -70,9 +69,7 @@ const HEADER: &str = "\
 /// The parsed and checked file.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientConfig {
-    /// The file's path.
     pub(crate) path: PathBuf,
-    /// The cluster's name.
     pub(crate) cluster: Option<String>,
     /// Nodes to ask first.
     pub(crate) endpoints: Vec<Endpoint>,
@@ -193,7 +190,7 @@ fn named(config: &Path, key: &str, file: &Path) -> Outcome<Vec<u8>> {
     Ok(text.into_bytes())
 }
 
-/// What is wrong with the file, and the number of the line. The line itself may hold a secret.
+/// Reports a syntax error with its line number. The line is not quoted, because it may contain a secret.
 fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> Failure {
     let before = error.span().and_then(|span| text.get(..span.start));
     let line = before.map_or(1, |before| before.matches('\n').count() + 1);

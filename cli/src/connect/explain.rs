@@ -1,6 +1,6 @@
 //! Turns errors of the client library into failures: an exit code, a sentence and advice. Advice is often a command, quoted for a shell.
 //!
-//! Also asks several nodes at once, and says which did not answer.
+//! Also queries several nodes concurrently, and reports which did not answer.
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -69,7 +69,7 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
         }
         ExitCode::Unknown => format!("{doing}: {error}"),
         ExitCode::Unavailable => format!("cannot {doing}: {error}{unchanged}"),
-        // The client library's own words are for programs.
+        // The client library's message is written for programmers.
         _ if is_large(error) => format!("cannot {doing}: it holds a value above 1 MiB"),
         _ => format!("cannot {doing}: {error}"),
     };
@@ -131,7 +131,7 @@ pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) ->
     }
 }
 
-/// Whether a key could not be read because it holds a large value, which the command has no use for.
+/// Whether a read failed because the value is large and the command does not support that.
 fn is_large(error: &OperationError) -> bool {
     matches!(&error.kind, ErrorKind::Answered { error: RequestError::LargeValue, .. })
 }
@@ -229,9 +229,7 @@ fn retry_command(arguments: impl Iterator<Item = OsString>, operation: Operation
 
 /// A node and its answer.
 pub(crate) struct Told<T> {
-    /// Its name.
     pub(crate) name: String,
-    /// Its id.
     pub(crate) id: NodeId,
     /// The answer, or why there is none.
     pub(crate) answer: Result<T, OperationError>,
@@ -276,7 +274,7 @@ where
     together(asking).await
 }
 
-/// The exit code by whether all nodes answered. `doing` completes "cannot ..".
+/// The exit code for a query to several nodes. `doing` completes "cannot ..".
 ///
 /// # Errors
 /// No node answered: the failure of the first one.
@@ -383,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_argument_can_hold_is_told_in_base64() {
+    fn a_key_with_a_zero_byte_is_printed_in_base64() {
         let key = |bytes: &'static [u8]| Key::new(bytes).expect("a key");
         let (default, shop) = ("default".parse().expect("a name"), "shop".parse().expect("a name"));
         assert_eq!(key_argument(&key(b"a\0b")), "YQBi --base64-key");

@@ -1,7 +1,7 @@
-//! The members that `kv` has seen, saved beside the config file, so that the file outlives the nodes that it lists.
+//! Caches the cluster's members beside the config file, so that the config keeps working after all nodes that it lists are replaced.
 //!
-//! They are only places to try: each must show a certificate of the config's authority for its id. They count while the config lists the same
-//! endpoints as when they were saved, so a config that is pointed at another cluster starts afresh. A file that cannot be read or written is
+//! Cached members are not trusted: each must present a certificate for its id from the config's authority. The cache is valid only while
+//! the config lists the same endpoints, so pointing the config at another cluster discards it. An unreadable or unwritable cache is
 //! ignored.
 
 use std::fs::{self, Permissions};
@@ -62,7 +62,7 @@ impl MembersFile {
         !self.members.is_empty()
     }
 
-    /// The configured and the saved endpoints in the order to try them. Nodes that were no members at the last look come last.
+    /// The configured and cached endpoints, in the order to try them. Former members come last.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         let is_member = |endpoint: &Endpoint| {
             endpoint.node.is_none()
@@ -78,8 +78,8 @@ impl MembersFile {
         endpoints
     }
 
-    /// Saves the members that a node has named. Unless it was found by the config file, it may be of another cluster: then the saved members
-    /// stay, and come first.
+    /// Saves the members that a node reported. A node that was not found through the config file may belong to another cluster, so in that
+    /// case the cached members are kept and come first.
     ///
     /// # Errors
     /// The file cannot be written.

@@ -1,6 +1,6 @@
-//! `kv diag`: what a bug report needs, in one text or one JSON document, without secrets.
+//! `kv diag`: collects diagnostics for a bug report, as text or JSON.
 //!
-//! It has no values, keys of users, private keys or context keys. It has addresses and names of nodes, which are needed to understand it.
+//! The report contains no values, user keys, private keys or context keys. It does contain node names and addresses.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -56,7 +56,7 @@ pub(crate) async fn run(options: &DiagArguments, output: Output) -> Outcome<Exit
 
 type Report = Vec<(&'static str, Value)>;
 
-/// What this process knows without the cluster.
+/// The sections that need no connection.
 fn local(options: &DiagArguments) -> Report {
     let version = serde_json::to_value(Version::of_this_binary()).unwrap_or_default();
     let connection = match find(&options.connection, &Environment::read()) {
@@ -72,7 +72,7 @@ fn local(options: &DiagArguments) -> Report {
     vec![("version", version), ("connection", connection)]
 }
 
-/// What the cluster and each of its nodes say.
+/// Adds the sections on the cluster and on each node.
 async fn cluster(options: &DiagArguments, output: Output, report: &mut Report) -> Outcome<()> {
     let client = connect(&options.connection, output).await?;
     let topology = client.topology();

@@ -1,4 +1,4 @@
-//! `kv hints ls|drain|pause|resume`: the hints that nodes hold for owners that were down.
+//! `kv hints ls|drain|pause|resume`: shows and controls hinted handoff.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Align, Output, Step, Table, units};
 
-/// The verbs of `kv hints`. They need the operator's certificate, or a cluster of `kv dev`.
+/// The subcommands of `kv hints`. They need the operator's certificate, or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum HintsVerb {
     /// Show the hints that each node stores for owners that were down
@@ -68,12 +68,11 @@ Examples:
   kv hints resume --node n3
 ";
 
-/// The pause between two questions about what is left.
+/// The polling interval while draining.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 type Told = explain::Told<HintsDone>;
 
-/// Runs one of the verbs.
 pub(crate) async fn run(verb: HintsVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         HintsVerb::Ls(options) => tell(&options, None, output).await,

@@ -1,4 +1,4 @@
-//! `kv repair key|partition|node|ls`: repairs differences between the owners, and reports which owners are left out.
+//! `kv repair key|partition|node|ls`: synchronises replicas on demand, and reports those that could not be repaired.
 //!
 //! A partition is repaired in steps, each coordinated by one of its owners: see [`Walk`]. [`Sums`] adds up the results.
 
@@ -22,7 +22,7 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
 use crate::terminal::signals::Signals;
 
-/// The verbs of `kv repair`. A key needs the right to write, the others the operator's certificate or a cluster of `kv dev`.
+/// The subcommands of `kv repair`. A key needs the right to write, the others the operator's certificate or a cluster of `kv dev`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum RepairVerb {
     /// Synchronise the replicas of a key, and show what each one stored
@@ -131,7 +131,6 @@ was found, but a node has not answered or is still checking.
 /// Parts of a partition's progress bar.
 const PARTS: u64 = 1_000;
 
-/// Runs one of the verbs.
 pub(crate) async fn run(verb: RepairVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         RepairVerb::Key { key, connection } => repair_key(&key, &connection, output).await,
@@ -202,7 +201,7 @@ async fn repair_key(
     Ok(code)
 }
 
-/// The same where the key has large values. What cannot be read is lost only if every node has looked for it.
+/// The exit code of `kv repair key`. An unreadable large value counts as lost only if every node answered.
 fn code_of_key(all_agree: bool, values: &[RepairedValue]) -> ExitCode {
     let unreadable = || values.iter().filter(|value| value.unreadable > 0);
     match unreadable().any(|value| value.silent.is_empty()) {
@@ -211,7 +210,7 @@ fn code_of_key(all_agree: bool, values: &[RepairedValue]) -> ExitCode {
     }
 }
 
-/// What a large value lacked, and what becomes of it.
+/// Describes the state of a large value's fragments.
 fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> String {
     let RepairedValue { parts, lacking, unreadable, silent, .. } = value;
     let of_parts = |some: u32| format!("{some} of {}", units::plural((*parts).into(), "part"));
@@ -249,7 +248,7 @@ fn values_json(values: &[RepairedValue], topology: &Topology) -> Vec<Value> {
     values.iter().map(value).collect()
 }
 
-/// Why an owner was left out, for people.
+/// Describes why an owner was skipped.
 fn not_repaired(cause: OwnerCause) -> String {
     match cause {
         OwnerCause::Unreachable => "is down: not repaired there".to_owned(),
@@ -325,7 +324,7 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
     report((&sums, None), &topology, walk.rest().map(command), output)
 }
 
-/// How far a partition is that is repaired from this hash on: its hashes are those that begin with its number.
+/// The progress bar's position for a repair that has reached `from`. A partition covers the hashes that begin with its number.
 fn parts_done(topology: &Topology, partition: PartitionId, from: KeyHash) -> u64 {
     let width = u128::MAX / u128::from(topology.layout.partitions().get());
     let into = from.0.saturating_sub(u128::from(partition.0) * width);
@@ -397,7 +396,7 @@ fn named(topology: &Topology, name: &str) -> Outcome<NodeId> {
     found.ok_or_else(|| Failure::usage(format!("no node of this cluster is called {name}")))
 }
 
-/// The partitions that a node owns, ascending by number, from one of them on.
+/// The partitions that a node owns, in ascending order, starting at `from`.
 fn places_of(topology: &Topology, node: NodeId, from: Option<PartitionId>) -> Vec<Place> {
     let layout = &topology.layout;
     let of_class = |class: kvorum_ring::ReplicationClass| {
@@ -447,10 +446,9 @@ fn verdict(sums: &Sums, agree: bool, style: Style) -> String {
     }
 }
 
-/// After so many steps in a row without progress a partition is given up: its owners are overloaded.
+/// A partition is abandoned after this many consecutive steps without progress: its owners are overloaded.
 const STEPS_IN_VAIN: u32 = 5;
 
-/// Which partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Place {
     pub(super) class: ClassId,
@@ -488,15 +486,15 @@ impl<'a> Walk<'a> {
         self.rest.filter(|_| self.in_vain < STEPS_IN_VAIN)
     }
 
-    /// Where the part begins that has not been looked at.
+    /// The start of the hash range that has not been compared yet.
     pub(super) fn rest(&self) -> Option<KeyHash> {
         self.rest
     }
 
-    /// Has one step coordinated by the first owner that can.
+    /// Runs one step, trying each owner as coordinator in turn.
     ///
     /// # Errors
-    /// Why the last owner could not.
+    /// The last owner's error, if all fail.
     pub(super) async fn step(&mut self) -> Result<RepairDone, OperationError> {
         let from = self.rest.unwrap_or(KeyHash(0));
         let mut leaders = self.leaders.clone().into_iter();
@@ -525,11 +523,11 @@ impl<'a> Walk<'a> {
 struct Owner {
     given: u64,
     bytes: u64,
-    /// Why it was left out somewhere, first.
+    /// The first reason for which it was skipped.
     cause: Option<OwnerCause>,
-    /// Partitions in which it was.
+    /// The number of partitions in which it was skipped.
     left_out: u64,
-    /// It was in the partition at hand.
+    /// Whether it was skipped in the current partition.
     is_left_out: bool,
 }
 
@@ -545,7 +543,6 @@ struct Sums {
 }
 
 impl Sums {
-    /// Adds a step.
     pub(super) fn add(&mut self, done: &RepairDone) {
         self.compared += done.compared;
         self.differing += done.differing;
@@ -577,7 +574,7 @@ impl Sums {
         }
     }
 
-    /// Whether everything that was looked at is the same at all of its owners.
+    /// Whether all compared keys are identical on all their replicas.
     pub(super) fn all_agree(&self) -> bool {
         self.left == 0
             && self.failures.is_empty()
@@ -598,7 +595,7 @@ impl Sums {
         )
     }
 
-    /// Why they do not.
+    /// Why the replicas are not known to agree.
     pub(super) fn why(&self) -> String {
         let left_out = self.owners.values().filter(|owner| owner.cause.is_some()).count() as u64;
         match (left_out, self.left, self.failures.len()) {
@@ -634,7 +631,7 @@ impl Sums {
         table
     }
 
-    /// The same for programs.
+    /// The document of `--json`.
     pub(super) fn json(&self, topology: &Topology, agree: bool, go_on: Option<&str>) -> Value {
         let owner = |(node, owner): (&NodeId, &Owner)| {
             json!({
@@ -662,7 +659,7 @@ mod tests {
     use crate::terminal::exit_code::ExitCode;
 
     #[test]
-    fn a_hash_is_what_a_broken_off_repair_prints() {
+    fn the_hash_printed_by_an_interrupted_repair_parses() {
         assert_eq!(hash(&format!("{:032x}", 0xabc)), Ok(KeyHash(0xabc)));
         for wrong in ["", "abc", "+0000000000000000000000000000abc", &"0".repeat(33)] {
             assert!(hash(wrong).is_err(), "{wrong}");

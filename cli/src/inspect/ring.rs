@@ -29,7 +29,7 @@ Examples:
   kv ring where cart/17 --bucket shop --json
 ";
 
-/// The verbs of `kv ring`.
+/// The subcommands of `kv ring`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum RingVerb {
     /// Show how many partitions each node owns, and how balanced the ring is
@@ -51,7 +51,7 @@ pub(crate) enum RingVerb {
 /// The width of the longest bar.
 const BAR_WIDTH: usize = 30;
 
-/// Who owns how much of one replication class.
+/// The distribution of one replication class over the nodes.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Ownership {
     class: u8,
@@ -72,7 +72,7 @@ struct Share {
     owned: u32,
     /// Partitions whose preference list it leads.
     first: u32,
-    /// Copies that it holds, as a part of all copies.
+    /// Its fraction of all replicas.
     part: f64,
 }
 

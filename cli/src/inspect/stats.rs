@@ -1,4 +1,4 @@
-//! `kv stats`: the figures of each node and of all together, once or repeatedly.
+//! `kv stats`: shows the metrics of each node and their totals, once or repeatedly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,14 +66,14 @@ pub(super) struct Row {
     pub(super) figures: Result<NodeFigures, Silence>,
 }
 
-/// What a node that answers tells.
+/// The metrics of a node that answered.
 pub(super) struct NodeFigures {
     pub(super) version: String,
     pub(super) uptime: Duration,
     pub(super) figures: Figures,
 }
 
-/// The figures between two samples.
+/// The metrics between two samples.
 pub(super) struct Stats {
     pub(super) rows: Vec<Row>,
     /// All nodes that answered, together.
@@ -119,7 +119,7 @@ impl Stats {
     }
 }
 
-/// Prints the figures, once or until a signal comes.
+/// Prints the metrics, once or until a signal comes.
 pub(crate) async fn run(options: &StatsArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let only = options.node.as_deref().map(|node| named(&client.topology(), node)).transpose()?;
@@ -170,7 +170,7 @@ fn say(
     if options.watch.is_some() { output.line("") } else { Ok(()) }
 }
 
-/// The node that is called so.
+/// The node with this name or id.
 fn named(topology: &Topology, wanted: &str) -> Outcome<NodeId> {
     let called = |name: &str, id: NodeId| name == wanted || id.to_string() == wanted;
     let found = topology.nodes.iter().find(|node| called(&node.name, node.id));
@@ -183,7 +183,7 @@ fn named(topology: &Topology, wanted: &str) -> Outcome<NodeId> {
 
 #[cfg(test)]
 pub(super) mod samples {
-    //! Figures for tests of those who show them.
+    //! Sample metrics for the tests of `kv stats` and `kv top`.
 
     use std::time::Instant;
 
@@ -215,7 +215,6 @@ pub(super) fn head(cluster: &str, stats: &Stats, style: Style) -> String {
     format!("cluster {}  {answers}; rates and percentiles over {time}", style.name(cluster))
 }
 
-/// All tables.
 pub(super) fn tables(stats: &Stats, style: Style) -> Vec<Table> {
     let mut tables = vec![operations(&stats.all, style)];
     if !stats.all.quorums.is_empty() {
@@ -306,7 +305,7 @@ fn quorums(all: &Figures, style: Style) -> Table {
     table
 }
 
-/// A table with a row for each node and, of several, one for all.
+/// A table with one row per node, and a row of totals if there are several nodes.
 fn by_node(
     stats: &Stats,
     style: Style,
@@ -486,7 +485,7 @@ fn network(stats: &Stats, style: Style) -> Table {
     })
 }
 
-/// One series: its value at each node that tells it, and what it gained in a second.
+/// One series: its value on each node that reports it, and its rate.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Series {
     nodes: BTreeMap<String, f64>,
@@ -539,7 +538,7 @@ fn series_json(all: &AllSeries) -> Value {
     Value::Object(series.collect())
 }
 
-/// A number with as many digits behind the point as it needs, three at most.
+/// Formats a number with up to three decimals.
 fn number(value: f64) -> String {
     let text = format!("{value:.3}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
@@ -565,10 +564,9 @@ fn series_table(all: &AllSeries, stats: &Stats, style: Style) -> Table {
     table
 }
 
-/// The version of the form.
+/// The version of the JSON format.
 const FORMAT: u32 = 1;
 
-/// The whole document.
 pub(crate) fn document(cluster: &str, stats: &Stats) -> Value {
     let nodes: Vec<Value> = stats.rows.iter().map(node).collect();
     json!({ "format": FORMAT, "cluster": cluster, "nodes": nodes, "all": stats.all })
@@ -596,7 +594,7 @@ mod tests {
     use crate::terminal::output::Style;
 
     #[test]
-    fn looking_is_not_so_frequent_that_it_is_a_load() {
+    fn the_sampling_interval_has_a_minimum() {
         assert_eq!(interval("200ms"), Ok(Duration::from_millis(200)));
         assert!(interval("199ms").is_err() && interval("2").is_err());
     }

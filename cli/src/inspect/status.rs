@@ -78,7 +78,7 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
     })
 }
 
-/// What large values survive. Nothing is said while a node runs a release that places them by other rules.
+/// The fault tolerance of large values. Empty while a node runs a release that places fragments by other rules.
 fn survival(topology: &Topology, health: &Health) -> Vec<Survival> {
     let mut answers = health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
     let is_lost =
@@ -133,8 +133,7 @@ fn troubles(health: &Health) -> String {
     having.iter().map(|(title, names)| format!("; {title}: {}", names.join(", "))).collect()
 }
 
-/// The number of keys as a text. `indexed` are in the index. Of the `backlog`, which the index has not taken in, some are new keys and some are
-/// new versions, which only the index can tell apart.
+/// A row for each node. `indexed` and `backlog` are not added up, because only the index can tell new keys from new versions of old ones.
 fn table(health: &Health, style: Style, now_ms: u64) -> Table {
     let mut table = Table::new(&[
         ("node", Align::Left),
@@ -178,7 +177,7 @@ fn table(health: &Health, style: Style, now_ms: u64) -> Table {
     table
 }
 
-/// `index memory: n1 61 MiB of 1.8 GiB, n2 60 MiB (no limit)`, of the nodes that tell it.
+/// `index memory: n1 61 MiB of 1.8 GiB, n2 60 MiB (no limit)`, for the nodes that report it.
 fn index_memory(health: &Health) -> Option<String> {
     let told = health.nodes.iter().filter_map(|node| {
         let figures = &node.status.as_ref().ok()?.node;
@@ -196,7 +195,7 @@ fn index_memory(health: &Health) -> Option<String> {
 /// Before a certificate expires there are this many days of warning.
 const WARNED_DAYS: u64 = 30;
 
-/// That a node's certificate expires soon, or has expired; 0 stands for a date that is not known.
+/// A warning if a node's certificate expires soon or has expired. An expiry of 0 means unknown.
 fn certificate_remark(expires_at_ms: u64, now_ms: u64) -> Option<String> {
     const DAY_MS: u64 = 24 * 3_600 * 1_000;
     let left_ms = expires_at_ms.saturating_sub(now_ms);
@@ -248,7 +247,7 @@ fn task_remark(task: &TaskStatus) -> String {
     }
 }
 
-/// That a node cannot be asked because it refuses our certificate.
+/// A remark if the node rejected this client's certificate.
 fn certificate_fault(cause: &ConnectError) -> Option<String> {
     match cause {
         ConnectError::OwnCertificate { fault } => {

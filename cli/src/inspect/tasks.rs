@@ -23,7 +23,6 @@ pub(crate) struct TasksArguments {
     pub(crate) which: NodeArguments,
 }
 
-/// What else `kv tasks` does.
 #[derive(Debug, Clone, Subcommand)]
 enum TasksVerb {
     /// List each node's background tasks (the default)
@@ -89,7 +88,6 @@ Examples:
   kv tasks resume hints --node n3
 ";
 
-/// Shows, stops or resumes.
 pub(crate) async fn run(arguments: TasksArguments, output: Output) -> Outcome<ExitCode> {
     let of =
         |KindArguments { kinds, which }, paused| (which, TasksAsk { kinds, paused: Some(paused) });

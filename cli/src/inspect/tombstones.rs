@@ -1,7 +1,7 @@
-//! `kv tombstones`: the tombstones that wait for reclaim, and why they wait. Each node is asked about its own.
+//! `kv tombstones`: lists tombstones and what blocks their garbage collection.
 //!
-//! All owners of a partition hold its tombstones, and one of them leads the reclaim. The others only name the leader, so the row of a partition is
-//! the answer of the leader, or the most detailed one.
+//! Every replica of a partition stores its tombstones, and one of them coordinates tombstone GC. The others only report who that is, so a
+//! partition's row shows the coordinator's reply if there is one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,14 +39,13 @@ confirm that, so a node that is down blocks its partitions. In a healthy cluster
 Exit 0: every node answered, 12: some did not.
 ";
 
-/// A node and what it said.
+/// A node and its reply.
 struct Told {
     name: String,
     id: NodeId,
     tombstones: Result<TombstonesDone, OperationError>,
 }
 
-/// Runs the verb.
 pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let topology = client.topology();
@@ -92,7 +91,7 @@ fn name_of(topology: &Topology, node: NodeId) -> String {
     known.map_or_else(|| node.to_string(), |known| known.name.clone())
 }
 
-/// The state of a partition's reclaim in words, and whether something blocks it.
+/// Describes a partition's GC state, and returns whether it is blocked.
 fn describe(state: &ReclaimState, name: impl Fn(NodeId) -> String) -> (String, bool) {
     match state {
         ReclaimState::Found => ("waiting for the next GC round".to_owned(), false),
@@ -181,7 +180,7 @@ fn told_json(told: &Told, topology: &Topology) -> Value {
     json!({ "name": told.name, "id": told.id.to_string(), "error": error, "tombstones": tombstones })
 }
 
-/// The node that blocks a partition's reclaim.
+/// The node that blocks a partition's tombstone GC.
 fn held_up_by(state: &ReclaimState) -> Option<NodeId> {
     match state {
         ReclaimState::Away { node }

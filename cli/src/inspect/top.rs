@@ -1,7 +1,7 @@
 //! `kv top`: the cluster at a glance, redrawn in place.
 //!
-//! Samples of the nodes' figures go into a [`view`], which [`frame`] draws as lines; both are pure. This file has the rest: the terminal, a task
-//! that samples the figures, and the loop. Without a terminal one plain frame is printed.
+//! Samples of the nodes' metrics go into a [`view`], which [`frame`] draws as lines; both are pure. This file has the rest: the terminal, a
+//! task that samples the metrics, and the loop. Without a terminal one plain frame is printed.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
@@ -116,7 +116,7 @@ pub(crate) async fn run(options: &TopArguments, output: Output) -> Outcome<ExitC
     }
 }
 
-/// Samples the figures until the receiver is dropped.
+/// Samples the metrics until the receiver is dropped.
 async fn look(
     client: Client,
     interval: Duration,
@@ -155,9 +155,9 @@ async fn once(
     Ok(code)
 }
 
-/// Another screen, without a cursor.
+/// Switches to the alternate screen and hides the cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-/// The screen as it was, with its cursor.
+/// Restores the screen and the cursor.
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
 /// Keys read at once: more than are typed between two frames.
@@ -166,7 +166,7 @@ const TYPED_BYTES: usize = 64;
 /// Reads that wait to be handled. Further keys stay in the terminal.
 const WAITING_READS: usize = 4;
 
-/// Size of a terminal that does not tell it.
+/// The size assumed for a terminal that reports none.
 const USUAL: Size = Size { columns: 80, rows: 24 };
 
 /// The terminal, until it is dropped.
@@ -205,10 +205,10 @@ impl Drop for Screen {
 }
 
 impl Screen {
-    /// Takes the terminal.
+    /// Switches the terminal to the alternate screen and to unbuffered input.
     ///
     /// # Errors
-    /// A failure when it cannot be written to or its resizing not be watched.
+    /// The terminal cannot be written to, or its size cannot be watched.
     pub(super) fn enter(output: Output) -> Outcome<Screen> {
         let resizes = signal(SignalKind::window_change()).map_err(|error| {
             Failure::unavailable(format!("cannot watch the terminal's size: {error}"))
@@ -235,7 +235,6 @@ impl Screen {
         Ok(screen)
     }
 
-    /// How much room there is now.
     pub(super) fn size(&self) -> Size {
         match tcgetwinsize(io::stdout()) {
             Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
@@ -263,7 +262,7 @@ impl Screen {
         self.output.raw(text.as_bytes())
     }
 
-    /// Waits until the screen has another size or keys were pressed; gives the bytes of these.
+    /// Waits for a resize or for key presses, and returns the typed bytes.
     pub(super) async fn changed(&mut self) -> Vec<u8> {
         tokio::select! {
             _ = self.resizes.recv() => Vec::new(),
@@ -291,7 +290,7 @@ fn read_keys() -> mpsc::Receiver<Vec<u8>> {
     keys
 }
 
-/// Waits for keys; where there are none, for ever.
+/// Waits for key presses. Never completes if there is no keyboard input.
 async fn typed(keys: Option<&mut mpsc::Receiver<Vec<u8>>>) -> Vec<u8> {
     if let Some(keys) = keys
         && let Some(typed) = keys.recv().await

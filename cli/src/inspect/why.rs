@@ -1,7 +1,7 @@
-//! `kv key why`: what each owner of a key holds, who is behind, and why.
+//! `kv key why`: shows what each replica of a key stores, which replicas are behind, and why.
 //!
-//! One node collects what all owners and fallbacks know. `kvorum_protocol::explain` draws the conclusions, and this module prints them as
-//! sentences, tables or JSON.
+//! One node collects a report from every owner and fallback. `kvorum_protocol::explain` analyses the reports, and this module prints the
+//! findings as sentences, tables or JSON.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ and store the same single version, 1: no node has the key, 4: the owners agree o
 each other or a difference is unexplained, 12: an owner did not answer or its state is unknown, 16: an owner is behind.
 ";
 
-/// The verbs of `kv key`. They need the right to read the bucket.
+/// The subcommands of `kv key`. They need the right to read the bucket.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum KeyVerb {
     /// Show what each replica of a key stores, which replicas are behind, and why
@@ -48,7 +48,7 @@ pub(crate) enum KeyVerb {
 
 mod document;
 
-/// A key and all that is known of it.
+/// A key, its replica reports and their analysis.
 struct Told<'a> {
     key: &'a KeyArguments,
     topology: &'a Topology,
@@ -71,14 +71,14 @@ impl Told<'_> {
         }
     }
 
-    /// The wall clock of a node so many milliseconds before it testified.
+    /// A node's wall-clock time `ago_ms` before it made its report.
     fn wall_ms(&self, node: NodeId, ago_ms: u64) -> Option<u64> {
         let told = self.done.testimonies.iter().find(|told| told.node == node)?;
         Some(told.now_ms.saturating_sub(ago_ms))
     }
 }
 
-/// Asks for the testimony of all nodes, and prints the conclusions.
+/// Fetches the replica reports and prints the findings.
 pub(crate) async fn run(
     key: &KeyArguments,
     connection: &ConnectionArguments,
@@ -477,7 +477,7 @@ fn place(record: &KeptRecord) -> String {
     parts.join(", ")
 }
 
-/// What happened, by the wall clock of each node, in that order.
+/// The events of all nodes, sorted by their wall-clock times.
 fn events(told: &Told<'_>) -> Vec<(u64, NodeId, String)> {
     let of_node = |testimony: &Testimony| -> Vec<(u64, NodeId, String)> {
         let events = testimony.events.iter();

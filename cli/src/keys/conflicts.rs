@@ -52,7 +52,7 @@ The new value replaces only the current siblings, or those of --context. A concu
 Exit 0: resolved, or there was nothing to resolve; 1: the key has no value, 4: no such sibling, or the newest is unknown.
 ";
 
-/// The verbs of `kv conflicts`. Reading needs the right to read the bucket, resolving the right to write it.
+/// The subcommands of `kv conflicts`. Reading needs the right to read the bucket, resolving the right to write it.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ConflictsVerb {
     /// List the keys that hold siblings
@@ -117,14 +117,13 @@ pub(crate) struct ResolveArguments {
     pub(crate) write: WriteArguments,
 }
 
-/// By what the siblings are replaced.
+/// The value that replaces the siblings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resolution {
     /// The one with this dot or number.
     Pick(String),
     /// The one that was written last.
     Newest,
-    /// A value.
     Value(Source),
 }
 
@@ -141,7 +140,6 @@ impl ResolveArguments {
     }
 }
 
-/// Runs one of the verbs.
 pub(crate) async fn run(verb: ConflictsVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         ConflictsVerb::Ls(options) => list(&options, output).await,
@@ -150,7 +148,7 @@ pub(crate) async fn run(verb: ConflictsVerb, output: Output) -> Outcome<ExitCode
     }
 }
 
-/// The conflicts that were found, and what the list lacks.
+/// The conflicts found, and whether the list is incomplete.
 #[derive(Default)]
 struct Found {
     keys: Vec<(BucketName, ListItem)>,
@@ -172,7 +170,7 @@ async fn list(options: &ConflictsArguments, output: Output) -> Outcome<ExitCode>
     Ok(if found.uncovered > 0 { ExitCode::SomeSilent } else { ExitCode::Success })
 }
 
-/// The buckets in which versions can stand side by side, as far as the caller may know of them.
+/// The buckets with the rule `siblings` that the caller may see.
 async fn keeping_siblings(client: &Client) -> Outcome<Vec<BucketName>> {
     let told = client.list_buckets().await;
     let told = told.map_err(|error| explain::read("list buckets", &error, &client.topology()))?;
@@ -252,7 +250,7 @@ fn conflict_json((bucket, item): &(BucketName, ListItem)) -> Value {
     document
 }
 
-/// A key's siblings, and what is known of how they came to be.
+/// A key's siblings and their history.
 struct Shown {
     pub(super) read: Reply<GetDone>,
     /// `None` when no node answered.
@@ -260,7 +258,7 @@ struct Shown {
 }
 
 impl Shown {
-    /// What is known of one of the values.
+    /// The history of one sibling.
     pub(super) fn of(&self, value: &GetValue) -> Option<&Sibling> {
         let siblings = &self.explanation.as_ref()?.siblings.0;
         siblings.iter().find(|sibling| sibling.version.dot == value.dot)
@@ -283,7 +281,6 @@ async fn look(client: &Client, key: &KeyArguments, access: Access) -> Outcome<Sh
     Ok(Shown { read, explanation: why.ok().map(|why| explain(&why.answer)) })
 }
 
-/// Shows them.
 pub(super) async fn show(
     key: &KeyArguments,
     connection: &ConnectionArguments,
@@ -333,7 +330,7 @@ pub(super) async fn show(
     Ok(ExitCode::Success)
 }
 
-/// When a sibling was written, by whom, and what it said that it replaces.
+/// A sibling's write time, writer and write mode.
 fn wrote(client: &Client, sibling: Option<&Sibling>) -> (String, String, String) {
     let unknown = || "unknown".to_owned();
     let written = sibling.and_then(|sibling| sibling.written_at_ms);
@@ -369,7 +366,6 @@ fn sibling_json(client: &Client, shown: &Shown, value: &GetValue) -> Value {
     document
 }
 
-/// Resolves.
 async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode> {
     let resolution = options.resolution();
     let given = match &resolution {
@@ -440,7 +436,7 @@ fn picked<'a>(values: &'a [GetValue], pick: &str) -> Outcome<&'a GetValue> {
     })
 }
 
-/// The sibling that was written last, if that is known of all.
+/// The most recent sibling. Fails unless all write times are known.
 fn newest(shown: &Shown) -> Outcome<&GetValue> {
     let written = |value: &GetValue| shown.of(value).and_then(|sibling| sibling.written_at_ms);
     if let Some(unknown) = shown.read.values.iter().find(|value| written(value).is_none()) {
@@ -474,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn siblings_are_resolved_by_one_thing_that_has_to_be_said() {
+    fn resolve_needs_exactly_one_choice_of_value() {
         assert_eq!(resolution(&["--pick", "2"]), Some(Resolution::Pick("2".to_owned())));
         assert_eq!(resolution(&["--newest"]), Some(Resolution::Newest));
         assert_eq!(resolution(&["--stdin"]), Some(Resolution::Value(Source::Stdin)));

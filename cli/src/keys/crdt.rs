@@ -1,6 +1,6 @@
-//! `kv counter`, `kv set`, `kv register`, `kv map`: values whose concurrent changes are joined.
+//! `kv counter`, `kv set`, `kv register` and `kv map`: CRDTs, whose concurrent updates merge automatically.
 //!
-//! Standard output has what a script needs: a number, elements, a value.
+//! Standard output carries only the result, so that scripts can use it.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -31,20 +31,13 @@ pub(crate) struct KeyReadArguments {
     pub(crate) read: ReadArguments,
 }
 
-/// A request of any of these verbs.
+/// A request of any of these commands.
 #[derive(Debug, Clone)]
 pub(crate) enum Merged {
     /// Print a value from a bucket with this merge rule.
     Read(MergeRule, KeyReadArguments),
     /// Change a value.
-    Update {
-        /// The value's key.
-        key: KeyArguments,
-        /// The change.
-        change: Operation,
-        /// The options of the write.
-        write: WriteArguments,
-    },
+    Update { key: KeyArguments, change: Operation, write: WriteArguments },
 }
 
 const COUNTER_GET_EXAMPLES: &str = "\
@@ -60,7 +53,7 @@ Examples:
   kv counter add visits 5 --bucket counters --operation 000102030405060708090a0b0c0d0e0f --retry
 ";
 
-/// The verbs of `kv counter`.
+/// The subcommands of `kv counter`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CounterVerb {
     /// Print a counter
@@ -80,7 +73,6 @@ pub(crate) enum CounterVerb {
 }
 
 impl CounterVerb {
-    /// The request of this verb.
     pub(crate) fn resolve(self) -> Merged {
         match self {
             CounterVerb::Get(read) => Merged::Read(MergeRule::Counter, read),
@@ -107,7 +99,7 @@ Examples:
   kv set remove tags offer --bucket sets            a concurrent add wins
 ";
 
-/// The verbs of `kv set`.
+/// The subcommands of `kv set`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SetVerb {
     /// Print the elements of a set
@@ -134,7 +126,6 @@ pub(crate) struct ElementArguments {
 }
 
 impl SetVerb {
-    /// The request of this verb.
     pub(crate) fn resolve(self) -> Merged {
         let (arguments, adds) = match self {
             SetVerb::Get(read) => return Merged::Read(MergeRule::Set, read),
@@ -161,7 +152,7 @@ Examples:
   kv register set motto always-writable --bucket registers
 ";
 
-/// The verbs of `kv register`.
+/// The subcommands of `kv register`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum RegisterVerb {
     /// Write a register's value to standard output, byte for byte
@@ -181,7 +172,6 @@ pub(crate) enum RegisterVerb {
 }
 
 impl RegisterVerb {
-    /// The request of this verb.
     pub(crate) fn resolve(self) -> Merged {
         match self {
             RegisterVerb::Get(read) => Merged::Read(MergeRule::Register, read),
@@ -225,7 +215,7 @@ Examples:
   kv map clear ada mail phone --bucket users        a concurrent change survives
 ";
 
-/// The verbs of `kv map`.
+/// The subcommands of `kv map`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum MapVerb {
     /// Print the fields of a map
@@ -294,7 +284,6 @@ pub(crate) struct FieldElementArguments {
 }
 
 impl MapVerb {
-    /// The request of this verb.
     pub(crate) fn resolve(self) -> Merged {
         match self {
             MapVerb::Get(read) => Merged::Read(MergeRule::Map, read),
@@ -339,7 +328,6 @@ fn bytes_of(words: Vec<OsString>) -> Vec<Bytes> {
     words.into_iter().map(|word| word.into_vec().into()).collect()
 }
 
-/// Carries out a request.
 pub(crate) async fn run(merged: Merged, output: Output) -> Outcome<ExitCode> {
     match merged {
         Merged::Read(rule, options) => read(rule, &options, output).await,

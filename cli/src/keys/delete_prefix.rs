@@ -15,7 +15,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
 
-/// After so many failures the other keys are left.
+/// The command stops after this many failures.
 const FAULTS: usize = 10;
 
 /// Counts the keys, asks, and deletes those that were counted.
@@ -98,7 +98,7 @@ fn confirm(what: &str) -> Outcome<bool> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// What became of the keys.
+/// The results of the deletes.
 struct Deleted {
     deleted: u64,
     /// Deleted by somebody else since they were counted, or expired.

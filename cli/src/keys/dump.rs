@@ -1,9 +1,10 @@
-//! Copies keys and values between clusters as text, for `kv export` and `kv import`.
+//! `kv export` and `kv import`: copy keys and values between clusters as text.
 //!
-//! An export is lines of JSON ([`line`]) in a fixed order, so that equal clusters have equal exports: buckets by name, keys in order, siblings by
-//! their bytes. An import decodes its [`input`], splits it into [`lines`], reads these as an export ([`source`]) or a [`table`], and groups them by
-//! key ([`keys`]). It then writes the [`missing`] values, or makes the key [`equal`] to the file. Both can be repeated.
-//! A large value is known by its [`fingerprint`], and its bytes pass through in [`pieces`].
+//! An export is JSON Lines ([`mod@line`]) in a fixed order, so equal clusters have equal exports: buckets by name, keys in order, siblings
+//! by their bytes. A large value is identified by its [`fingerprint`] and streamed in [`pieces`].
+//!
+//! An import decodes its [`input`], splits it into [`lines`], parses them as an export ([`source`]) or a [`table`], and groups them by key
+//! ([`keys`]). It then adds the [`missing`] values, or makes the key [`equal`] to the file. Both are idempotent.
 
 mod csv;
 pub(crate) mod equal;

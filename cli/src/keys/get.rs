@@ -1,7 +1,7 @@
-//! `kv get`: writes the value of a key, byte for byte and of any size, or a line for each of several keys.
+//! `kv get`: writes a value of any size byte for byte, or one line per key for several keys.
 //!
-//! `kv` never chooses among siblings: standard output stays empty, standard error lists them, and the exit code says so. With `--json` standard
-//! output has all that was read, whatever the exit code: a write needs the context to replace exactly that.
+//! `kv` never chooses among siblings: it leaves standard output empty, lists them on standard error and exits with 4. With `--json`,
+//! standard output has the whole result whatever the exit code, because a later write needs the context.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -63,9 +63,9 @@ pub(crate) struct GetArguments {
 /// A part of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ByteRange {
-    /// The first byte, and the last one if it is not that of the value.
+    /// An inclusive range. Without `last`, it extends to the end of the value.
     Span { first: u64, last: Option<u64> },
-    /// So many bytes at the end.
+    /// This many bytes at the end.
     Suffix(u64),
 }
 
@@ -229,7 +229,7 @@ pub(super) fn worse(one: ExitCode, other: ExitCode) -> ExitCode {
     if rank(other) > rank(one) { other } else { one }
 }
 
-/// Brings the bytes of a value to where they are wanted.
+/// Writes a value to standard output or to a file.
 struct Delivery<'a> {
     client: &'a Client,
     bucket: &'a Bucket,
@@ -252,7 +252,7 @@ impl Delivery<'_> {
                 ByteRange::Suffix(count) => open.range(value.size().saturating_sub(count)..),
             };
             let reader = open.send().await.map_err(|error| self.failed(&error))?;
-            // A value that has replaced it meanwhile may end elsewhere.
+            // If the value was replaced meanwhile, its size and thus the start of the suffix may have changed.
             if matches!(range, ByteRange::Span { .. }) || reader.value().size() == value.size() {
                 return Ok(reader);
             }
@@ -278,7 +278,7 @@ impl Delivery<'_> {
         Ok(())
     }
 
-    /// Goes on with what an interrupted command has written.
+    /// Writes the value to a file, resuming an interrupted download.
     async fn to_file(&self, value: &GetValue, path: &Path) -> Outcome<()> {
         let unwritable = |error: io::Error| Failure::file("write", path, &error);
         let mut partial = Partial::open(path).map_err(unwritable)?;
@@ -289,7 +289,7 @@ impl Delivery<'_> {
             if reader.value().dot == value.dot {
                 break reader;
             }
-            // Another value has taken its place meanwhile.
+            // The value was replaced meanwhile.
             value = reader.value().clone();
         };
         let mut flow = Flow::new(self.output, "Reading", Some(value.size()));
@@ -394,7 +394,7 @@ impl Found<'_> {
         }
     }
 
-    /// The failure when a value has no place in a line.
+    /// The failure for a large value in a get of several keys.
     fn too_large(&self, selection: Selection) -> Option<Failure> {
         let Chosen::One(value) = choose(&self.read.values, selection) else { return None };
         value.large.as_ref()?;
@@ -506,7 +506,7 @@ fn beginning(value: &[u8]) -> String {
     shown
 }
 
-/// A value: as base64, and as text when it is text. A large one has no place in a document: both are null.
+/// A value as base64, and as text if it is UTF-8. Both are null for a large value.
 pub(super) fn value_json(value: &GetValue) -> Value {
     let bytes = Some(&value.value).filter(|_| value.large.is_none());
     let mut document = json!({

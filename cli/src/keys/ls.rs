@@ -66,7 +66,6 @@ pub(crate) struct ListArguments {
 }
 
 impl ListArguments {
-    /// What the keys begin with: any bytes.
     pub(crate) fn prefix(&self) -> Bytes {
         self.prefix.clone().into_vec().into()
     }
@@ -80,7 +79,6 @@ impl ListArguments {
     }
 }
 
-/// Lists the keys.
 pub(crate) async fn run(options: &ListArguments, output: Output) -> Outcome<ExitCode> {
     let after = options.after()?;
     let client = connect(&options.connection, output).await?;
@@ -109,10 +107,10 @@ struct Listed {
 }
 
 impl Listed {
-    /// Adds a page with what was read about its keys. One that is gone by now is left out.
+    /// Adds a page with the metadata of its keys. Keys that were deleted meanwhile are skipped.
     ///
     /// # Errors
-    /// A key could not be read, and no `partial` listing will do. Nothing was added.
+    /// A key could not be read and `partial` is not set. Nothing was added.
     fn add_long(
         &mut self,
         page: &ListDone,
@@ -144,7 +142,7 @@ impl Listed {
     }
 }
 
-/// Reads what is known about the values of listed keys.
+/// Reads the metadata of the listed keys.
 async fn stat(
     bucket: &Bucket,
     items: &[ListItem],
@@ -152,7 +150,7 @@ async fn stat(
 ) -> Result<Vec<GetOutcome>, OperationError> {
     let (mut reads, mut replies) = (UnderWay::new(), Vec::new());
     for item in items {
-        // A batch takes keys of any merge rule. Each has its own, because values that merge themselves come whole.
+        // A batch request works with any merge rule. Each key gets its own, because CRDT values are returned in full.
         let read =
             bucket.stat_batch(vec![item.key.clone()]).deadline(deadline(&options.connection));
         let read = if options.quorum { read.strict() } else { read };
@@ -220,7 +218,7 @@ async fn list(
     Ok(())
 }
 
-/// Prints remarks on what the list lacks.
+/// Prints the buffered output, and warns if the list is incomplete.
 fn end(options: &ListArguments, listed: Listed, output: Output) -> Outcome<()> {
     let Listed { documents, prefixes, known, after, uncovered, .. } = listed;
     if output.is_json() {
@@ -269,7 +267,7 @@ fn print(page: &ListDone, output: Output) -> Outcome<()> {
     output.line(&lines.collect::<Vec<String>>().join("\n"))
 }
 
-/// A key and what is known of it, as JSON.
+/// A listed key as JSON.
 pub(super) fn item_json(item: &ListItem) -> Value {
     let mut document = key_json(&item.key);
     merge(&mut document, json!({ "siblings": item.siblings, "bytes": item.value_bytes }));

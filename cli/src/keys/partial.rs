@@ -1,4 +1,4 @@
-//! A file that is written beside its place, and takes it when it is whole. What an interrupted command has written is found again.
+//! Resumable downloads: data goes to a temporary file beside the target, which it replaces once complete.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
@@ -11,13 +11,13 @@ use rustix::fs::OFlags;
 
 use crate::terminal::files::{Target, beside, is_forbidden, replace};
 
-/// The file under way.
+/// An incomplete download.
 pub(crate) struct Partial {
     file: File,
     written: u64,
-    /// Where it belongs. Nothing for a device or pipe, which is written as it is.
+    /// The target; `None` for a device or pipe, which is written directly.
     path: Option<PathBuf>,
-    /// Where it is. Nothing for a temporary file without a name.
+    /// The temporary file; `None` if it has no name.
     part: Option<PathBuf>,
 }
 
@@ -46,7 +46,7 @@ impl Partial {
         Ok(Partial { file, written: 0, path: Some(path), part })
     }
 
-    /// Keeps the parts of a value that are there already, and says how many bytes these have.
+    /// Keeps the leading parts that match the value's hashes, and returns their length.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -82,15 +82,11 @@ impl Partial {
         Ok(ContentHash::of_part(&hashes) == part.hash)
     }
 
-    /// How many bytes are there.
     pub(crate) fn written(&self) -> u64 {
         self.written
     }
 
-    /// Writes what comes next.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Appends to the file.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self.path {
             Some(_) => self.file.write_all_at(bytes, self.written)?,
@@ -100,10 +96,7 @@ impl Partial {
         Ok(())
     }
 
-    /// It is whole: puts it into its place.
-    ///
-    /// # Errors
-    /// It cannot be written or moved.
+    /// Moves the complete file to its target.
     pub(crate) fn end(mut self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let is_renamed = replace(&self.file, self.part.as_deref(), path)?;
@@ -122,7 +115,7 @@ impl Drop for Partial {
     }
 }
 
-/// Opens or creates the file under way, for this command alone. A link in its place is refused: the file is given away at the end.
+/// Opens or creates the temporary file and locks it. A symbolic link is refused, because the file's owner is changed at the end.
 fn lock(part: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false);
@@ -133,7 +126,7 @@ fn lock(part: &Path) -> io::Result<File> {
             TryLockError::WouldBlock => io::Error::other("another command is writing it"),
             TryLockError::Error(error) => error,
         })?;
-        // The other command may have moved it into its place a moment ago.
+        // Another command may have renamed the file just before it was locked here.
         let inode = file.metadata()?.ino();
         if fs::metadata(part).is_ok_and(|there| there.ino() == inode) {
             return Ok(file);
@@ -166,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_file_goes_on_behind_the_parts_that_are_right() {
+    fn an_interrupted_download_resumes_after_the_verified_parts() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("film");
         fs::write(&path, "old").expect("written");
@@ -191,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_a_part_whose_manifest_names_no_way_to_cut_it() {
+    fn a_part_with_an_invalid_coding_is_not_kept() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut partial = Partial::open(&directory.path().join("film")).expect("opened");
         for piece_bytes in [0, u32::MAX] {

@@ -70,7 +70,7 @@ pub(crate) struct PutArguments {
     write: WriteArguments,
 }
 
-/// What is said about the value.
+/// The value's metadata.
 #[derive(Debug, Clone, Args)]
 struct AboutArguments {
     /// The media type, such as image/png; kv stat shows it
@@ -87,10 +87,7 @@ fn tag(text: &str) -> Result<(String, String), &'static str> {
 }
 
 impl AboutArguments {
-    /// The same for the request.
-    ///
-    /// # Errors
-    /// No value can be described like that.
+    /// Validates the metadata and converts it for the request.
     fn about(&self) -> Outcome<About> {
         let AboutArguments { content_type, tags } = self.clone();
         let mut names = BTreeSet::new();
@@ -113,7 +110,6 @@ pub(crate) enum Source {
     Argument(OsString),
     /// Standard input, to its end.
     Stdin,
-    /// A file.
     File(PathBuf),
 }
 
@@ -124,14 +120,12 @@ pub(crate) enum Replacing {
     Latest,
     /// What was read together with this context.
     Context(Context),
-    /// Nothing.
     Nothing,
     /// What a read just before the write returns.
     WhatIsRead,
 }
 
 impl PutArguments {
-    /// Where the value comes from.
     pub(crate) fn source(&self) -> Source {
         match (&self.file, &self.value) {
             (Some(file), _) => Source::of_file(file),
@@ -151,7 +145,6 @@ impl PutArguments {
     }
 }
 
-/// Stores the value.
 pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitCode> {
     let about = options.about.about()?;
     let source = options.source();
@@ -289,7 +282,7 @@ impl Source {
     }
 }
 
-/// A put of any size that goes on with an interrupted one, and shows how far it is. `bytes` is its length, if that is known.
+/// A put of any size that resumes an interrupted upload and shows progress. `bytes` is the value's length, if known.
 pub(super) fn store(
     bucket: &Bucket,
     key: &Key,

@@ -1,4 +1,4 @@
-//! `kv stat`: what is known about the values of keys, without reading them.
+//! `kv stat`: shows the metadata of values without reading their bytes.
 
 use clap::Args;
 use kvorum_protocol::message::{GetOutcome, GetValue, MergedDone};
@@ -34,7 +34,6 @@ pub(crate) struct StatArguments {
 /// Keys that are asked for at once.
 const AT_ONCE: usize = 256;
 
-/// Prints what is known.
 pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<ExitCode> {
     let mut session = SessionFile::open(&options.read.session)?;
     let client = connect(&options.read.connection, output).await?;
@@ -62,7 +61,7 @@ pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<Exit
     Ok(code)
 }
 
-/// What is known about the values of some keys.
+/// The metadata of some keys' values.
 #[derive(Default)]
 pub(super) struct Known {
     /// A line for each value.
@@ -72,7 +71,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// Adds what a read told of a key; says so if that was nothing.
+    /// Adds the result of a read. Returns a failure if the read failed or found no value.
     fn add(&mut self, key: &Key, outcome: &GetOutcome) -> Option<Failure> {
         let (values, complete) = match self.add_values(key, outcome) {
             Ok(told) => told,
@@ -92,10 +91,10 @@ impl Known {
         self.rows.push(vec![key_text(name)]);
     }
 
-    /// Adds a line for each value that a read told of. Returns the same as JSON, and whether the read was complete.
+    /// Adds a row for each value. Returns the values as JSON, and whether the read was complete.
     ///
     /// # Errors
-    /// That of the read.
+    /// The read failed.
     pub(super) fn add_values(
         &mut self,
         key: &Key,
@@ -164,7 +163,7 @@ fn known_json(value: &GetValue) -> Value {
     document
 }
 
-/// What is known about a value, as JSON.
+/// A value's metadata as JSON.
 pub(super) fn about_json(about: &About) -> Value {
     let description = about.description.as_deref().cloned().unwrap_or_default();
     let tags = description.tags.into_iter().map(|tag| (tag.name, Value::String(tag.value)));

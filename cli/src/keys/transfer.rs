@@ -42,7 +42,7 @@ pub(crate) fn failed(doing: &str, error: &OperationError, client: &Client) -> Fa
     explain::operation(doing, error, &client.topology())
 }
 
-/// Pages of a listing from a quorum. One owner alone may be behind, and its keys would pass for all.
+/// Pages of a quorum listing. A single replica may be behind and would silently omit keys.
 pub(crate) struct Pages {
     bucket: Bucket,
     prefix: Bytes,
@@ -68,7 +68,7 @@ impl Pages {
     /// The next page; `None` after the last one. A page may be empty.
     ///
     /// # Errors
-    /// Why the keys cannot be listed, all of them.
+    /// The listing failed or would be incomplete.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListItem>>, OperationError> {
         let Some(asked) = self.next.take() else { return Ok(None) };
         let page = asked.await.expect("a listing does not panic")?;
@@ -94,7 +94,6 @@ pub(crate) struct UnderWay<T> {
 }
 
 impl<T: Send + 'static> UnderWay<T> {
-    /// Nothing yet.
     pub(crate) fn new() -> UnderWay<T> {
         UnderWay { tasks: VecDeque::new(), bytes: 0 }
     }
@@ -132,7 +131,7 @@ impl<T> Drop for UnderWay<T> {
     }
 }
 
-/// The progress of a verb over many keys.
+/// The progress of a command over many keys.
 pub(crate) struct Course {
     step: Step,
     begun: Instant,
@@ -144,7 +143,6 @@ pub(crate) struct Course {
 }
 
 impl Course {
-    /// Begins with `total` keys.
     pub(crate) fn begin(output: Output, title: &str, total: Option<u64>) -> Course {
         let step = Step::measured(output, title, total.unwrap_or(0));
         Course { step, begun: Instant::now(), total, done: 0, carried: 0 }
@@ -153,14 +151,14 @@ impl Course {
     /// One more key is done.
     pub(crate) fn advance(&mut self) {
         self.done += 1;
-        // To compose the text for each key would take longer than the keys.
+        // Formatting the text for every key would cost more than processing the key.
         if self.done.is_multiple_of(64) {
             let said = said(self.done, self.total, self.begun.elapsed());
             self.step.reach_saying(self.done, said);
         }
     }
 
-    /// More bytes of a large value are done, whose key alone may take hours.
+    /// Counts bytes of a large value, because a single key may take hours.
     pub(crate) fn carry(&mut self, bytes: usize) {
         self.carried += bytes as u64;
         let bytes = bytes_said(self.carried, self.carried, None, self.begun.elapsed());
@@ -180,7 +178,7 @@ pub(crate) struct Flow {
     title: &'static str,
     /// Bytes of the value, if that is known.
     total: Option<u64>,
-    /// Since the first of them moved, and how many were there before.
+    /// The bar, its start time, and the bytes that were already done at that time.
     begun: Option<(Step, Instant, u64)>,
 }
 
@@ -190,7 +188,7 @@ impl Flow {
         Flow { output, title, total, begun: None }
     }
 
-    /// So many bytes are there in total.
+    /// Sets the total number of bytes done.
     pub(crate) fn reach(&mut self, bytes: u64) {
         let (step, begun, before) = self.begun.get_or_insert_with(|| {
             let step = Step::measured(self.output, self.title, self.total.unwrap_or(0));
@@ -201,7 +199,7 @@ impl Flow {
     }
 }
 
-/// `moved` are the bytes that took this time.
+/// `moved` counts the bytes transferred during `elapsed`.
 fn bytes_said(bytes: u64, moved: u64, total: Option<u64>, elapsed: Duration) -> String {
     let (done, rate) = (units::bytes(bytes), units::bytes(rate(moved, elapsed)));
     match total.filter(|total| *total >= bytes) {

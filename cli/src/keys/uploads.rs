@@ -1,4 +1,4 @@
-//! `kv uploads ls|abort`: large values whose `kv put` was interrupted, or is under way.
+//! `kv uploads ls|abort`: lists and aborts unfinished uploads of large values.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -37,7 +37,7 @@ Examples:
 Exit 0: the stored parts are being deleted, 1: there is no such upload.
 ";
 
-/// The verbs of `kv uploads`. They need the rights to read and write the bucket.
+/// The subcommands of `kv uploads`. They need the rights to read and write the bucket.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum UploadsVerb {
     /// List open uploads
@@ -82,7 +82,6 @@ fn upload(text: &str) -> Result<Actor, &'static str> {
     id.map(Actor).ok_or("an id has 16 hex digits, as kv uploads ls prints it")
 }
 
-/// Runs one of the verbs.
 pub(crate) async fn run(verb: UploadsVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         UploadsVerb::Ls(options) => list(&options, output).await,
@@ -93,7 +92,7 @@ pub(crate) async fn run(verb: UploadsVerb, output: Output) -> Outcome<ExitCode> 
 /// Uploads whose parts are asked for at once.
 const AT_ONCE: usize = 16;
 
-/// The uploads that were found, and what the list lacks.
+/// The uploads found, and whether the list is incomplete.
 #[derive(Default)]
 struct Found {
     uploads: Vec<(OpenUpload, Option<UploadedParts>)>,
@@ -129,12 +128,12 @@ async fn list(options: &UploadsArguments, output: Output) -> Outcome<ExitCode> {
     Ok(if found.uncovered > 0 { ExitCode::SomeSilent } else { ExitCode::Success })
 }
 
-/// An upload with its parts, if a node tells them. It may have ended a moment ago.
+/// Fetches an upload's parts. They are `None` if the request fails, for example because the upload has just finished.
 async fn parts(bucket: Bucket, open: OpenUpload) -> (OpenUpload, Option<UploadedParts>) {
     let told = bucket.uploaded_parts(open.key.to_bytes(), open.upload).await;
     let mut parts = told.ok().map(|told| told.answer);
     if let Some(UploadedParts { parts }) = &mut parts {
-        // One that was sent twice is there twice.
+        // A part that was sent twice is listed twice.
         parts.dedup_by_key(|part| part.number);
     }
     (open, parts)

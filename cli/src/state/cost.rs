@@ -1,7 +1,7 @@
-//! What a change costs: what each node holds before and after it, the bytes that move, the time, and the fewest copies on the way.
+//! Estimates the cost of rebalancing: each node's data before and after, the bytes moved, the duration, and the lowest replica count.
 //!
-//! Nodes tell their totals, not each partition's. Keys are hashed, so all partitions are taken to hold the same. That is close for many
-//! small values. It is rough for a few large ones, and where buckets with different numbers of copies differ much in size.
+//! Nodes report only totals. Keys are hashed, so all partitions are assumed to be equally large. This is accurate for many small values. It
+//! is rough for a few large ones, or if buckets with different replication factors differ much in size.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use serde::Serialize;
 
 use crate::state::survey::{Load, Survey};
 
-/// Records that a node takes or hands over in a second, as a refill does beside clients that use 40 % of the cluster.
+/// Records per second that a node receives or hands over: the rate of a rebuild while clients use 40 % of the cluster's capacity.
 pub(crate) const RECORDS_PER_S: u64 = 2_500;
 
-/// Bytes of large records and of fragments that a node takes or hands over in a second, as when it mends large values.
+/// Bytes per second of large records and fragments that a node receives or hands over: the rate of fragment reconstruction.
 pub(crate) const BYTES_PER_S: u64 = 40 << 20;
 
-/// What a change takes without any data: three epochs are agreed on.
+/// The duration of a change without data, which is the time to agree on three epochs.
 const AGREEING: Duration = Duration::from_secs(5);
 
 /// The cost of a change.
@@ -35,7 +35,7 @@ pub(crate) struct Cost {
     pub(crate) copies: Vec<Copies>,
 }
 
-/// A figure before and after the change.
+/// A quantity before and after the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Both {
     pub(crate) before: u64,
@@ -48,11 +48,11 @@ pub(crate) struct NodeCost {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) is_lost: bool,
-    /// Those that it owns for buckets with three copies.
+    /// The partitions that it owns in the default replication class.
     pub(crate) partitions: Both,
     pub(crate) record_bytes: Both,
     pub(crate) fragment_bytes: Both,
-    /// What it is sent, records and fragments.
+    /// The bytes of records and fragments that it receives.
     pub(crate) incoming_bytes: u64,
     pub(crate) free_bytes: Option<u64>,
 }
@@ -60,11 +60,11 @@ pub(crate) struct NodeCost {
 /// The copies of the partitions of one class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Copies {
-    /// What the class asks for.
+    /// The replication factor.
     pub(crate) n: u8,
-    /// The fewest that a partition has at any time. Old copies go only when the new ones are there.
+    /// The lowest replica count of any partition during the change. Old replicas are dropped only after the new ones are complete.
     pub(crate) lowest: usize,
-    /// What each has at the end.
+    /// The replica count afterwards.
     pub(crate) after: usize,
 }
 
@@ -96,8 +96,8 @@ impl Shares {
         shares
     }
 
-    /// Owners and fallbacks share the fragments of a partition evenly, or zone by zone. One or two nodes hold four of six each, enough to read
-    /// them alone.
+    /// Owners and fallbacks share the fragments of a partition evenly, or zone by zone. One or two nodes hold four of six each, enough to
+    /// read them alone.
     fn of_fragments(before: &Layout, after: &Layout) -> Shares {
         let mut shares = Shares::default();
         let [old, new] = [before, after].map(|it| Policy::new(it, |_| false, DEFAULT_REPLICAS));
@@ -131,7 +131,7 @@ impl Shares {
         }
     }
 
-    /// What each node holds, gains and drops of a figure, by the mean of the nodes that have all their data.
+    /// How much of a quantity each node stores, gains and drops. Gains are estimated from the mean of the nodes that have all their data.
     fn flows(&self, survey: &Survey, figure: fn(&Load) -> u64) -> BTreeMap<NodeId, Flow> {
         let whole =
             self.0.iter().filter(|(_, share)| share.held > 0.0).filter_map(|(node, share)| {
@@ -165,7 +165,7 @@ impl Flow {
 }
 
 impl Cost {
-    /// The cost of going from the layout in force to `target`.
+    /// The cost of going from the current layout to `target`.
     pub(crate) fn of(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) -> Cost {
         let layout = &survey.cluster.layout;
         let shares = Shares::of_records(layout, target);
@@ -192,7 +192,7 @@ impl Cost {
         };
         let mut nodes: Vec<NodeCost> = ids.into_iter().map(node).collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
-        // Nodes work side by side, and the three steps follow each other: copying, handing over, fragments.
+        // Nodes work in parallel, and the three phases are sequential: copying, handing over, moving fragments.
         let seconds = |flows: &BTreeMap<NodeId, Flow>, figure: fn(&Flow) -> u64, per_s: u64| {
             flows.values().map(figure).max().unwrap_or(0) / per_s
         };
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_heir_of_a_lost_node_gets_what_that_held_and_until_then_a_copy_is_missing() {
+    fn a_replacement_gets_the_lost_nodes_data_and_a_replica_is_missing_until_then() {
         let mut survey = survey(3, 1);
         survey.loads.remove(&NodeId(2));
         let cost = Cost::of(&survey, &layout_of(&survey, &[1, 3, 4]), |node| node == NodeId(2));

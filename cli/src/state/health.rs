@@ -1,7 +1,7 @@
-//! The health of a cluster: the figures of every node, and the quorum of every partition.
+//! Assesses a cluster's health: the status of every node and the quorum of every partition.
 //!
-//! A partition has its quorum when one of its owners reaches enough of the others, whether or not this client reaches them. A node that answers
-//! its peers but not this client is up, and is named. While a change copies, a partition needs its quorum in both layouts.
+//! A partition has a quorum if one of its owners reaches enough of the others, whether or not this client reaches them. A node that answers
+//! its peers but not this client counts as up, and is reported. While rebalancing copies data, a partition needs a quorum in both layouts.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ const HANDED_OVER_MS: u64 = 10_000;
 /// From this share of its limit on, the memory of an index is low.
 const MEMORY_LOW_PERCENT: u128 = 90;
 
-/// How long a node that has just given the topology may take to say who its peers are.
+/// The timeout for fetching the peer list from the node that has just supplied the topology.
 const LOST_WITHIN: Duration = Duration::from_secs(1);
 
 /// The answers of all nodes, and what follows from them.
@@ -41,24 +41,19 @@ const LOST_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) struct Health {
     /// By node, in the order of their names.
     pub(crate) nodes: Vec<NodeHealth>,
-    /// The partitions.
     pub(crate) partitions: Partitions,
-    /// The roles of the members, and the change under way; `None` when they are not told, as to holders of tokens.
+    /// The members' roles and any change in progress; `None` if unavailable, as it is to clients with a token.
     pub(crate) progress: Option<Progress>,
 }
 
-/// One node.
 #[derive(Debug)]
 pub(crate) struct NodeHealth {
-    /// The node.
     pub(crate) id: NodeId,
-    /// Its name.
     pub(crate) name: String,
-    /// Its own figures, or why there are none.
+    /// The status that it reported, or the error.
     pub(crate) status: Result<StatusDone, OperationError>,
     /// The names of the nodes that believe it down.
     pub(crate) doubted_by: Vec<String>,
-    /// Its troubles.
     pub(crate) troubles: Vec<Trouble>,
 }
 
@@ -79,7 +74,7 @@ pub(crate) struct Partitions {
 type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
-    /// Judges every partition by which of its owners reach each other, in the class in which it is worst off.
+    /// Classifies every partition by the connectivity of its owners, taking the worst of its replication classes.
     fn judge(layout: &Layout, target: Option<&Layout>, sights: &Sights) -> Partitions {
         let mut judged = Partitions::default();
         for partition in layout.partitions().partitions() {
@@ -116,7 +111,7 @@ impl Partitions {
     }
 }
 
-/// Which nodes reach each other, by those that answered.
+/// Which nodes reach each other, according to those that answered.
 #[derive(Debug, Default)]
 struct Sights {
     /// Nodes that take writes: they answer this client or a peer, and their disk is not full.
@@ -188,7 +183,6 @@ impl Health {
         Health::judge(&topology, cluster, &lost, answers)
     }
 
-    /// Judges the answers.
     fn judge(
         topology: &Topology,
         cluster: Option<Cluster>,
@@ -272,7 +266,7 @@ pub(crate) async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
     if down.is_empty() {
         return down;
     }
-    // Who does not answer at once is asked again with all others.
+    // If the node is slow, assume that no node is lost, so that all are queried.
     let Ok(Ok(status)) = timeout(LOST_WITHIN, client.status_of(topology.told_by)).await else {
         return Vec::new();
     };
@@ -291,7 +285,7 @@ fn seen_by(node: NodeId, answers: &Answers) -> (Vec<NodeId>, Vec<NodeId>) {
     (ids(reached), ids(doubted))
 }
 
-/// Records that a node lacks because another one could not deliver its hints: the most that one of them holds.
+/// The largest number of overdue hints that any one peer stores for this node.
 fn held_for(node: NodeId, answers: &Answers) -> u64 {
     let told = answers.iter().filter_map(|(observer, status)| {
         others(*observer, status.as_ref().ok()?).find(|peer| peer.node == node)
@@ -300,10 +294,10 @@ fn held_for(node: NodeId, answers: &Answers) -> u64 {
     late.map(|peer| peer.hinted_keys).max().unwrap_or(0)
 }
 
-/// The nodes that may lack what was written while they were down, and with which others they have yet to exchange.
+/// The nodes that may have missed writes, each with the peers with which anti-entropy is still pending.
 ///
-/// Of two that have not compared, the one whose peer alone held something is behind. Where both did, it is the one that has to
-/// compare with more others, because it was away from them all; else the one that started last.
+/// If only one node of a pair may lack data, that one is behind. If both may, it is the one with more pending pairs, because it was
+/// probably cut off from all of them. On a tie it is the one that started last.
 fn behind(answers: &Answers) -> BTreeMap<NodeId, Vec<NodeId>> {
     let open = open_pairs(answers);
     let weight = |node: NodeId| {
@@ -323,7 +317,7 @@ fn behind(answers: &Answers) -> BTreeMap<NodeId, Vec<NodeId>> {
     behind
 }
 
-/// Two nodes that were disconnected, and have not completed an exchange since.
+/// Two nodes that were disconnected and have not completed an anti-entropy round since.
 struct OpenPair {
     one: NodeId,
     other: NodeId,
@@ -351,65 +345,38 @@ fn open_pairs(answers: &Answers) -> Vec<OpenPair> {
     open
 }
 
-/// A trouble of a node, as `kv status` names it. All of them but a wrong clock degrade the cluster. Names of nodes are sorted.
+/// A problem that `kv status` reports for a node. All except clock skew degrade the cluster. Node names are sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     /// It answers neither this client nor any node.
-    Down {
-        /// The nodes that say so.
-        seen_by: Vec<String>,
-    },
-    /// It was named lost, and its partitions have no other owner in its place yet.
+    Down { seen_by: Vec<String> },
+    /// It was declared lost and has not been replaced yet.
     Lost,
     /// It answers other nodes, but not this client.
-    NoAnswer {
-        /// Those.
-        reached_by: Vec<String>,
-    },
+    NoAnswer { reached_by: Vec<String> },
     /// It answers this client, but not these nodes.
-    CutOff {
-        /// Those.
-        from: Vec<String>,
-    },
-    /// Its log is damaged, and it gets everything again from the other owners.
+    CutOff { from: Vec<String> },
+    /// It lost records and is being rebuilt from the other replicas.
     Refilling,
     /// It may lack what was written while it was down.
     CatchingUp {
-        /// The nodes with which it has yet to complete an exchange.
+        /// The peers with which anti-entropy is pending.
         with: Vec<String>,
     },
     /// Others cannot deliver their hints for it.
-    NotHandedOver {
-        /// How many.
-        keys: u64,
-    },
+    NotHandedOver { keys: u64 },
     /// It has started, and may lack fragments of large values.
     MayLackFragments,
     /// It has yet to check the redundancy of large values.
-    CheckingValues {
-        /// How many.
-        values: u64,
-    },
+    CheckingValues { values: u64 },
     /// It knows of large values that are below full redundancy.
-    ValuesAtRisk {
-        /// How many.
-        values: u64,
-    },
+    ValuesAtRisk { values: u64 },
     /// It knows of large values that are lost.
-    ValuesLost {
-        /// How many.
-        values: u64,
-    },
+    ValuesLost { values: u64 },
     /// Its disk has no room for writes.
-    DiskFull {
-        /// What is left.
-        free_bytes: u64,
-    },
-    /// Its disk will soon have none.
-    DiskLow {
-        /// What is left.
-        free_bytes: u64,
-    },
+    DiskFull { free_bytes: u64 },
+    /// Its disk is nearly full.
+    DiskLow { free_bytes: u64 },
     /// Its disk does not accept fragments of large values.
     DiskFault(DiskFault),
     /// Others refuse its certificate, for this reason.
@@ -418,26 +385,17 @@ pub(crate) enum Trouble {
     CertificateFiles(String),
     /// Its index has no memory for new keys.
     MemoryFull,
-    /// Its index will soon have none.
-    MemoryLow {
-        /// What is left.
-        free_bytes: u64,
-    },
+    /// Its index is near its memory limit.
+    MemoryLow { free_bytes: u64 },
     /// Its clock is ahead of the one that most nodes share.
-    ClockAhead {
-        /// By so much.
-        ms: u64,
-    },
+    ClockAhead { ms: u64 },
     /// Its clock is behind the one that most nodes share.
-    ClockBehind {
-        /// By so much.
-        ms: u64,
-    },
+    ClockBehind { ms: u64 },
 }
 
 impl Trouble {
-    /// All troubles of a node. `reached_by` and `doubted_by` say who sees it up and who down; it has yet to compare what it holds
-    /// `with` others, and one of them holds so many `keys` for it.
+    /// All problems of a node. `reached_by` and `doubted_by` are the peers that see it up and down. `with` lists the peers with pending
+    /// anti-entropy, and `keys` counts its overdue hints.
     pub(crate) fn of(
         status: &Result<StatusDone, OperationError>,
         (reached_by, doubted_by): (&[String], &[String]),
@@ -490,7 +448,7 @@ impl Trouble {
         .collect()
     }
 
-    /// That this client has refused the node's certificate.
+    /// The problem to report if this client rejected the node's certificate.
     fn of_handshake(error: &OperationError) -> Option<Trouble> {
         let ErrorKind::NoNode(causes) = &error.kind else { return None };
         causes.iter().find_map(|(_, cause)| match cause {
@@ -501,7 +459,7 @@ impl Trouble {
         })
     }
 
-    /// A node that has started lacks nothing if no node `has_fragments`.
+    /// A starting node can lack fragments only if the cluster `has_fragments`.
     fn of_large_values(large: LargeValueStatus, has_fragments: bool) -> Vec<Trouble> {
         let some = |values: u64| Some(values).filter(|values| *values > 0);
         let troubles = [
@@ -683,7 +641,7 @@ pub(crate) mod tests {
         peers.iter_mut().find(|peer| peer.node == NodeId(node)).expect("a peer")
     }
 
-    /// The figures of a node that lacks nothing.
+    /// The status of a healthy node.
     pub(crate) fn node_status(id: u128, name: &str) -> NodeStatus {
         NodeStatus {
             node: NodeId(id),
@@ -787,7 +745,7 @@ pub(crate) mod tests {
     #[test]
     fn a_node_that_came_back_is_named_until_it_was_compared_with_the_others() {
         let mut answers = whole();
-        // All nodes hold something, and of two nodes only the one with the lower id knows whether they completed an exchange.
+        // All nodes have data. In each pair, only the node with the lower id knows whether anti-entropy has completed.
         for (one, other) in [(1, 2), (1, 3), (2, 3)] {
             peer(&mut answers, one, other).may_lack = true;
             peer(&mut answers, other, one).may_lack = true;
@@ -834,7 +792,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_cannot_be_handed_over_is_lacking_and_what_is_on_its_way_is_not() {
+    fn only_overdue_hints_are_reported() {
         let mut answers = whole();
         let held = peer(&mut answers, 1, 3);
         (held.hinted_keys, held.hinted_ms) = (7, 900);

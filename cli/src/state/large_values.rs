@@ -1,4 +1,4 @@
-//! What is said about large values as a whole: their space, how many are at risk or lost, and which failures they survive.
+//! Cluster-wide statistics on large values: their disk usage, how many are at risk or lost, and which failures they survive.
 
 use kvorum_node::bulk::{Policy, Tolerance};
 use kvorum_protocol::limits::{LARGE_VALUE_COPIES, PIECE_BYTES};
@@ -21,7 +21,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     pub(crate) fn of(nodes: &[LargeValueStatus]) -> Totals {
-        // The node that counts a value may not have looked at it yet.
+        // The node responsible for counting a value may not have checked it yet.
         let values = |count: fn(&LargeValueStatus) -> ValueCount| {
             let counted = nodes.iter().map(|node| count(node).counted).sum();
             nodes.iter().map(|node| count(node).known).fold(counted, u64::max)
@@ -64,7 +64,7 @@ pub(crate) struct Survival {
 }
 
 impl Survival {
-    /// One for each number of copies that a layout has and that takes large values.
+    /// One entry for each of the layout's replication factors that supports large values.
     pub(crate) fn of(layout: &Layout, is_gone: impl Fn(NodeId) -> bool) -> Vec<Survival> {
         let copies = layout.classes().map(|class| class.n()).filter(|n| *n >= LARGE_VALUE_COPIES);
         let survival = |n| {
@@ -98,7 +98,7 @@ impl Survival {
     }
 }
 
-/// Preference lists that are looked at for the space. They differ only in which of several equal nodes and zones they name.
+/// The number of preference lists sampled for the storage overhead. The lists differ only in their choice among equivalent nodes and zones.
 const ROWS_SAMPLED: usize = 64;
 
 #[cfg(test)]

@@ -138,13 +138,13 @@ fn quoted(text: &str) -> Option<(String, usize)> {
     None
 }
 
-/// The section of a diagnosis that holds the figures.
+/// The section of a diagnosis that holds the metrics.
 const SECTION: &str = "metrics";
 
 /// Why there are no metrics of a node.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Silence {
-    /// It cannot be reached at this place, for this reason.
+    /// It is unreachable at this endpoint.
     #[error("does not answer: {0}: {1}")]
     Unreachable(Endpoint, ConnectError),
     /// The request failed, or was refused.
@@ -178,11 +178,8 @@ impl Silence {
 /// One node's answer.
 #[derive(Debug, Clone)]
 pub(crate) struct Told {
-    /// The node.
     pub(crate) node: NodeId,
-    /// Its name.
     pub(crate) name: String,
-    /// Its figures.
     pub(crate) metrics: Result<Metrics, Silence>,
 }
 
@@ -196,12 +193,12 @@ pub(crate) struct Moment {
 }
 
 impl Moment {
-    /// Asks all nodes, or one, and waits for each at most as long as the client's deadline and `patience` allow.
+    /// Queries all nodes, or one. Each query is bounded by the client's deadline and by `patience`.
     pub(crate) async fn ask(client: &Client, only: Option<NodeId>, patience: Duration) -> Moment {
         Moment::ask_those(client, |node| only.is_none_or(|only| only == node), patience).await
     }
 
-    /// The same without nodes that were named lost, unless that one is asked for.
+    /// Like [`Moment::ask`], but skips lost nodes unless `only` names one.
     pub(crate) async fn ask_present(
         client: &Client,
         only: Option<NodeId>,
@@ -250,7 +247,7 @@ async fn ask_one(client: &Client, node: NodeId) -> Result<Metrics, Silence> {
 
 #[cfg(test)]
 impl Moment {
-    /// Nodes n1, n2, .. that tell these figures or do not answer.
+    /// Nodes n1, n2, .. with these metrics; `None` is a node that does not answer.
     pub(crate) fn sample<const N: usize>(at: Instant, nodes: [Option<Metrics>; N]) -> Moment {
         let told = |(position, metrics): (usize, Option<Metrics>)| Told {
             node: NodeId(position as u128 + 1),
@@ -318,7 +315,7 @@ impl<'a> Interval<'a> {
         self.pairs.iter().map(|pair| pair.seconds).fold(0.0, f64::max)
     }
 
-    /// The increase of counters a second.
+    /// The increase of a counter per second.
     pub(crate) fn rate(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
         let known = self.pairs.iter().filter(|pair| pair.seconds > 0.0);
         known.map(|pair| pair.gained(name, labels) / pair.seconds).sum()
@@ -330,7 +327,7 @@ impl<'a> Interval<'a> {
         told.reduce(|sum, value| sum + value)
     }
 
-    /// The largest of the values of the nodes now, where a node's value is the largest of its samples.
+    /// The largest current sample on any node.
     pub(crate) fn largest(&self, name: &str) -> Option<f64> {
         let told = self.pairs.iter().filter_map(|pair| pair.after.largest(name));
         told.reduce(f64::max)
@@ -398,8 +395,8 @@ impl Buckets {
         self.bounds.last().map_or(0.0, |(_, count)| *count)
     }
 
-    /// The duration in seconds of this percentile (0 to 1), interpolated within its bucket; `None` when nothing was counted. Durations above the
-    /// last finite bound are given as that bound.
+    /// The duration in seconds of this percentile (0 to 1), interpolated within its bucket; `None` when nothing was counted. Durations
+    /// above the last finite bound are given as that bound.
     pub(crate) fn percentile(&self, share: f64) -> Option<f64> {
         let wanted = self.count() * share;
         if self.count() <= 0.0 {

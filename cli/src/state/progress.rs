@@ -1,4 +1,4 @@
-//! How far a change is: what each node is to the cluster and has still to do, who is waited for, and whether all is over.
+//! The progress of rebalancing: each node's role and remaining work, which nodes the change waits for, and whether it has finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::state::cost::{Both, owned};
 use crate::state::survey::is_gone;
 use crate::terminal::output::units;
 
-/// What a member is to the cluster.
+/// A member's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Owner,
@@ -19,9 +19,9 @@ pub(crate) enum Role {
     Joining,
     /// It will own nothing, or still holds what it owned.
     Leaving,
-    /// It owns nothing, and passes the requests of clients on.
+    /// It owns no partitions, and forwards client requests.
     Door,
-    /// It was named lost, and a layout still has it.
+    /// It was declared lost, but is still in a layout.
     Lost,
     /// It has left or was lost, and nothing is expected of it.
     Removed,
@@ -41,7 +41,7 @@ impl Role {
         }
     }
 
-    /// Its stable name.
+    /// The stable name in JSON.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Role::Owner => "owner",
@@ -54,7 +54,7 @@ impl Role {
     }
 }
 
-/// What a node says of its moves among its background work.
+/// The state of a node's rebalancing task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Moves {
     pub(crate) is_paused: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Moves {
 pub(crate) enum Wait {
     Down,
     Paused,
-    /// It has not said how far it is.
+    /// It has not reported its progress.
     Silent,
     Records,
     Fragments,
@@ -85,18 +85,17 @@ impl Wait {
     }
 }
 
-/// One member.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeProgress {
     pub(crate) member: ClusterMember,
     pub(crate) role: Role,
-    /// Before and after the change; the same at rest.
+    /// Before and after the change; equal if there is none.
     pub(crate) partitions: Both,
     pub(crate) wait: Option<Wait>,
     pub(crate) left: Option<Duration>,
 }
 
-/// A cluster, and how far its change is.
+/// A cluster and the progress of its change.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
     pub(crate) cluster: Cluster,
@@ -118,12 +117,12 @@ impl Progress {
                 (Role::of(&cluster, member), moves.get(&member.id).copied().unwrap_or_default());
             let wait = match (cluster.phase, role) {
                 (_, Role::Lost | Role::Removed) => None,
-                // The new nodes of a cancelled change are doors that still have to hand back.
+                // After a cancelled change, its new nodes are gateway nodes that must still hand data back.
                 (_, Role::Door) if !cluster.places(member.id) => None,
                 (ChangePhase::Resting, Role::Leaving) => {
                     wait_for_fragments(member).or(Some(Wait::Fragments))
                 }
-                // A node that is away may have fragments to hand over only where there are some, and the members have changed.
+                // A node that is down can have fragments to move only if large values exist and the membership has ever changed.
                 (ChangePhase::Resting, _)
                     if !member.up && (cluster.epoch == 0 || !has_large_values) =>
                 {
@@ -144,7 +143,7 @@ impl Progress {
         Progress { cluster, nodes }
     }
 
-    /// Whether nothing is left to move, and nobody to leave.
+    /// Whether all data has moved and all leaving nodes have left.
     pub(crate) fn is_settled(&self) -> bool {
         self.cluster.phase == ChangePhase::Resting
             && self.nodes.iter().all(|node| node.wait.is_none())
@@ -177,7 +176,7 @@ impl Progress {
         }
     }
 
-    /// A line for other verbs to say that a change is under way.
+    /// A line for other commands to say that a change is under way.
     pub(crate) fn notice(&self) -> Option<String> {
         let what = match self.cluster.phase {
             _ if self.phase() == "at_rest" => return None,
@@ -189,7 +188,6 @@ impl Progress {
         Some(format!("{what}; kv cluster status shows the progress"))
     }
 
-    /// What a node is to the cluster.
     pub(crate) fn role(&self, node: NodeId) -> Option<Role> {
         self.nodes.iter().find(|known| known.member.id == node).map(|known| known.role)
     }
@@ -221,7 +219,7 @@ impl Progress {
         if all > 0.0 { done / all } else { 0.0 }
     }
 
-    /// What holds the change up or is amiss, each with what to do about it.
+    /// Problems that block the change or reduce redundancy, each with its remedy.
     pub(crate) fn advice(&self) -> Vec<String> {
         let copying = self.cluster.phase == ChangePhase::Copying;
         let of_node = |node: &NodeProgress| {
@@ -372,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_down_at_rest_is_waited_for_only_where_it_may_have_fragments_to_move() {
+    fn in_a_stable_cluster_a_down_node_is_awaited_only_if_it_may_have_fragments_to_move() {
         let mut survey = survey(3, 0);
         (member(&mut survey, 2).up, member(&mut survey, 2).duty) = (false, None);
         assert!(progress(&survey).is_settled());

@@ -1,4 +1,4 @@
-//! Why a change is not begun, and what the operator can do about it. Nothing was changed by any of these.
+//! The reasons for refusing a membership change, with advice for the operator. A refusal leaves the cluster unchanged.
 
 use kvorum_protocol::BucketName;
 use kvorum_ring::{LayoutError, NodeId};
@@ -55,7 +55,7 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
-    /// How many times `--timeout` it may last only because news of a node that has just started or died is still on its way.
+    /// How long to retry, as a multiple of `--timeout`, in case gossip has not yet spread a join or a failure.
     pub(crate) fn timeouts_to_pass(&self) -> u32 {
         match self {
             Refusal::Reached { .. } => 6,
@@ -138,7 +138,7 @@ impl Refusal {
     }
 }
 
-/// What a new lineage means.
+/// Explains the risk of a forced recovery.
 pub(crate) const ANEW: &str = "the remaining nodes continue without a majority, as a new generation. The lost nodes must \
     stay off: if they are only disconnected, they continue as a second cluster, whose writes are never merged back.";
 

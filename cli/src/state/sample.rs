@@ -10,12 +10,12 @@ use crate::state::survey::{Load, Survey};
 
 pub(crate) const GIB: u64 = 1 << 30;
 
-/// A cluster at rest. Each owner holds a million records of 40 GiB; the doors come after them.
+/// A stable cluster. Each owner stores a million records, 40 GiB in total. The gateway nodes are numbered after the owners.
 pub(crate) fn survey(owners: u128, doors: u128) -> Survey {
     with_zones(owners, doors, &["default"])
 }
 
-/// The same with owners that stand in these zones by turns.
+/// Like [`survey`], with the owners assigned to these zones round-robin.
 pub(crate) fn with_zones(owners: u128, doors: u128, zones: &[&str]) -> Survey {
     let placed = (1..=owners).zip(zones.iter().cycle());
     let placed = placed.map(|(id, zone)| Member {

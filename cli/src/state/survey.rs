@@ -1,4 +1,4 @@
-//! What a plan is made from: the members and the layout as the cluster has agreed on them, and what each node holds.
+//! A snapshot of the cluster for planning: the agreed members and layout, and each node's data volume.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::state::metrics::{Metrics, Moment};
 use crate::state::refusal::Refusal;
 use crate::terminal::failure::Outcome;
 
-/// How long a node may take to tell its figures. One that has died is silent for all of it.
+/// The timeout for a node's status. A dead node delays the survey by this long.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// After so long a view that runs on shows a node that has come, and no longer one that has gone.
+/// How often long-running commands refresh the member list.
 const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 
 /// A cluster at one moment.
@@ -28,7 +28,7 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 pub(crate) struct Survey {
     pub(crate) cluster: Cluster,
     pub(crate) buckets: BTreeMap<BucketName, BucketSettings>,
-    /// Of the nodes that answer us.
+    /// Only the nodes that answered.
     pub(crate) loads: BTreeMap<NodeId, Load>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Load {
     /// Of large values.
     pub(crate) fragments: u64,
     pub(crate) fragment_bytes: u64,
-    /// `None` when its system does not say; 0 when it refuses writes.
+    /// `None` if unknown; 0 if the node refuses writes.
     pub(crate) free_bytes: Option<u64>,
     /// It has lost records and does not have them back yet.
     pub(crate) is_refilling: bool,
@@ -70,10 +70,10 @@ impl Load {
 }
 
 impl Survey {
-    /// Asks one node for the members, and each of them for its figures.
+    /// Asks one node for the members, and each of them for its metrics.
     ///
     /// # Errors
-    /// No node tells the members.
+    /// No node reports the members.
     pub(crate) async fn ask(client: &Client) -> Outcome<Survey> {
         let cluster = members(client).await?;
         let present = cluster.members.iter().filter(|member| !is_gone(member));
@@ -88,10 +88,11 @@ impl Survey {
         Ok(Survey { loads: loads.collect(), buckets: client.topology().buckets.clone(), cluster })
     }
 
-    /// The member with this name or id. Where several have the name, those that `is_likely` come first, and those that are gone last.
+    /// Finds a member by name or id. If several share the name, prefers those for which `is_likely` holds, and then those that are not
+    /// gone.
     ///
     /// # Errors
-    /// None has it, or several that are as likely.
+    /// The name is unknown or ambiguous.
     pub(crate) fn named(
         &self,
         name: &str,
@@ -112,12 +113,12 @@ impl Survey {
         }
     }
 
-    /// Whether a node is a member of the layout in force. It may be lost.
+    /// Whether a node is a member of the current layout. It may be lost.
     pub(crate) fn is_placed(&self, node: NodeId) -> bool {
         self.cluster.layout.member(node).is_some()
     }
 
-    /// Whether a node was named lost, or has left.
+    /// Whether a node was declared lost, or has left.
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
         self.cluster.member(node).is_some_and(is_gone)
     }
@@ -136,7 +137,7 @@ impl Survey {
     }
 }
 
-/// Whether a member was named lost, or has left.
+/// Whether a member was declared lost, or has left.
 pub(crate) fn is_gone(member: &ClusterMember) -> bool {
     member.state == MemberState::Gone
 }
@@ -144,10 +145,10 @@ pub(crate) fn is_gone(member: &ClusterMember) -> bool {
 /// The members and the layout. Afterwards the client knows the address of every member.
 ///
 /// # Errors
-/// No node tells them.
+/// No node reports them.
 pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
     let mut cluster = client.cluster().await;
-    // In the middle of an upgrade only some nodes can tell. Each request begins with the next one.
+    // During an upgrade only some nodes support the request. Each attempt starts with the next node.
     for _ in 1..client.topology().nodes.len() {
         if let Err(OperationError {
             kind: ErrorKind::Answered { error: RequestError::OldNode { .. }, .. },
@@ -168,12 +169,12 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
     Ok(cluster)
 }
 
-/// The same for a verb that does without them: holders of tokens are not told, and old releases do not tell.
+/// Like [`members`], for commands that work without the list. Clients with a token do not get it, and old releases do not provide it.
 pub(crate) async fn members_if_told(client: &Client) -> Option<Cluster> {
     timeout(PATIENCE, client.cluster()).await.ok()?.ok()
 }
 
-/// Keeps the topology of a verb that runs on up to date: requests for one node alone never fetch it.
+/// Refreshes the topology in the background for a long-running command, because requests to a specific node never do.
 pub(crate) fn follow_members(client: &Client) {
     let client = client.clone();
     tokio::spawn(async move {

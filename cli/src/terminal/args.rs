@@ -1,4 +1,4 @@
-//! Arguments that several verbs share.
+//! Arguments that several commands share.
 //!
 //! Single values are parsed into rich types: keys, endpoints, durations.
 
@@ -16,7 +16,7 @@ use kvorum_protocol::{BucketName, Context, Key, OperationId};
 use crate::terminal::encoding::{from_base64, quoted};
 use crate::terminal::failure::{Failure, Outcome};
 
-/// The bucket of a verb that names none.
+/// The bucket used without `--bucket`.
 pub(crate) const DEFAULT_BUCKET: &str = "default";
 
 /// A key and its bucket.
@@ -175,7 +175,7 @@ pub(crate) struct WriteArguments {
     pub(crate) connection: ConnectionArguments,
 }
 
-/// Options of every verb that talks to a cluster.
+/// Options of every command that talks to a cluster.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectionArguments {
@@ -196,7 +196,7 @@ pub(crate) struct ConnectionArguments {
     pub(crate) timeout: Duration,
 }
 
-/// The way of large values.
+/// How large values are transferred.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RouteArguments {
     /// Transfer a large value through one node, not directly to or from the nodes with its fragments; a put then sends a third less
@@ -214,7 +214,7 @@ pub(crate) struct NodeArguments {
     pub(crate) connection: ConnectionArguments,
 }
 
-/// Options of every verb that reads or writes one key.
+/// Options of every command that reads or writes one key.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Session")]
 pub(crate) struct SessionArguments {
@@ -312,7 +312,7 @@ mod tests {
         }
     }
 
-    /// A line of help whose command was not kept in step with the arguments is worse than none.
+    /// Keeps the examples in step with the arguments.
     #[test]
     fn every_example_of_the_help_parses() {
         let mut verbs = Vec::new();

@@ -1,4 +1,5 @@
-//! Keys and values as text. They may be any bytes: commands print them quoted for a shell, `--json` as base64 (RFC 4648, section 4, with padding).
+//! Keys and values as text. They may be any bytes: commands print them quoted for a shell, `--json` as base64 (RFC 4648, section 4, with
+//! padding).
 
 use std::borrow::Cow;
 
@@ -26,7 +27,7 @@ pub(crate) fn key_text(key: &Key) -> String {
     bytes_text(key.as_bytes())
 }
 
-/// The same of an element or a field.
+/// Like [`key_text`], for a set element or a map field.
 pub(crate) fn bytes_text(bytes: &[u8]) -> String {
     printable(bytes).map_or_else(|| escaped(bytes), str::to_owned)
 }

@@ -1,42 +1,42 @@
-//! What `kv` tells the shell: one enum, one meaning for each number, the same for every verb.
+//! The exit codes of `kv`. Each number means the same for every command.
 //!
-//! A script decides by this number alone: 3 means that nothing was applied and the command may simply be run again,
-//! 6 means that something may have been applied, and that only a retry under the printed operation id is safe.
-//! The numbers are promised: a new meaning takes a new number, and none is ever reused.
+//! Scripts can rely on the number alone. After 3, nothing was applied and the command can be repeated. After 6, something may have been
+//! applied, and only a retry with the printed operation id is safe. The numbers are stable and are never reused.
 
 /// The exit code of a `kv` process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum ExitCode {
-    /// Done, and everything asked for is true.
+    /// The command succeeded.
     Success = 0,
     /// The key or the bucket does not exist.
     NotFound = 1,
-    /// The arguments or a file named by them make no sense; nothing was sent.
+    /// The arguments or a file named by them are invalid; nothing was sent.
     Usage = 2,
     /// No node, or too few nodes, could be reached. Nothing was applied.
     Unavailable = 3,
     /// Siblings where one value was asked for, or a context that does not fit.
     Conflict = 4,
-    /// The cluster understood and said no, or one side does not accept the other's certificate. Nothing was applied.
+    /// The cluster rejected the request, or one side does not accept the other's certificate. Nothing was applied.
     Refused = 5,
     /// The outcome is unknown, or the write was applied on fewer nodes than asked. The operation id is printed.
     Unknown = 6,
     /// Bytes that do not verify, or an acknowledged write that cannot be found.
     Damaged = 7,
-    /// `--session`: what the session has seen cannot be shown now.
+    /// `--session`: no reachable replica is as recent as the session.
     SessionUnmet = 8,
     /// `kv status`: every partition has its quorum, but an owner is missing or a node is in trouble.
     Degraded = 10,
     /// `kv status`: for some partition no owner reaches a majority of the owners.
     BelowQuorum = 11,
-    /// `kv stats`, `kv top --once`, `kv hints`, `kv tombstones`, `kv key why`, `kv conflicts`: some node did not answer. What the others said is printed.
+    /// `kv stats`, `kv top --once`, `kv hints`, `kv tombstones`, `kv key why`, `kv conflicts`: some node did not answer. What the others
+    /// said is printed.
     SomeSilent = 12,
-    /// `kv bench overload`: the nodes did not come through it as they should.
+    /// `kv bench overload`: a criterion failed, or the run is inconclusive.
     OverloadFailed = 13,
-    /// `kv repair`: some owner is not known to hold what the others hold, or a large value cannot be read before other nodes are back.
+    /// `kv repair`: not all replicas are confirmed to agree, or a large value is unreadable until other nodes are back.
     NotRepaired = 14,
-    /// `kv key why`: some owner lacks something that others hold.
+    /// `kv key why`: a replica is behind.
     OwnersDiffer = 16,
     /// `kv sim`, `kv chaos`: a node, or the simulator, panicked.
     SimulationCrash = 20,
@@ -48,7 +48,7 @@ pub(crate) enum ExitCode {
     SimulationNotDeterministic = 23,
     /// `kv sim swarm`: no property was violated, and a rare state was missed by so many seeds that the swarm proves little.
     SimulationMissed = 24,
-    /// `kv sim run`, `kv chaos run`: no property was violated, and a figure is not what the scenario expects.
+    /// `kv sim run`, `kv chaos run`: no property was violated, and a result is not what the scenario expects.
     ExpectationUnmet = 25,
 }
 

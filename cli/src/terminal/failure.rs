@@ -1,4 +1,4 @@
-//! Failures of verbs: an exit code, what happened, and advice. They are made only here, from the typed errors of the other crates.
+//! The error type of all commands: an exit code, a message and advice. Secrets are removed from its texts.
 
 use std::fmt;
 use std::io;
@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::terminal::exit_code::ExitCode;
 
-/// Why a verb did not succeed.
+/// Why a command did not succeed.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Failure {
     code: ExitCode,
@@ -70,17 +70,14 @@ impl Failure {
         self
     }
 
-    /// The code that the shell will see.
     pub(crate) fn code(&self) -> ExitCode {
         self.code
     }
 
-    /// What happened.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    /// The lines of advice.
     pub(crate) fn advice(&self) -> &[String] {
         &self.advice
     }

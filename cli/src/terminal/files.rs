@@ -69,19 +69,19 @@ pub(crate) fn write_text(path: &Path, text: &str) -> Outcome<()> {
     written.map_err(|error| Failure::file("write", path, &error))
 }
 
-/// What a path names that is to be written.
+/// The destination of a write.
 pub(crate) enum Target {
-    /// A device, a pipe or a descriptor of this process, open. It is written as it is.
+    /// An open device, pipe or descriptor of this process, which is written directly.
     Stream(File),
-    /// A file that may be there, with links resolved. Another one can take its place.
+    /// The path of a regular file, with links resolved. The file need not exist, and can be replaced.
     File(PathBuf),
 }
 
 impl Target {
-    /// Looks what is there.
+    /// Resolves a path for writing.
     ///
     /// # Errors
-    /// It is write-protected, or it is no file and cannot be opened.
+    /// The file is write-protected, or it is not a regular file and cannot be opened.
     pub(crate) fn of(path: &Path) -> io::Result<Target> {
         if is_standard(path) {
             return duplicate(io::stdout().as_fd()).map(Target::Stream);
@@ -140,11 +140,12 @@ pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }
 
-/// Puts a finished file, which is at `from` if it has a name, in the place of `path`. It is renamed, unless the old file has hard links, must
-/// stay with another user, or is a mount point: then the old file is overwritten. Returns whether it was renamed.
+/// Replaces `path` with a finished file, whose name is `from` if it has one. Returns whether it was renamed.
+///
+/// The old file is overwritten in place instead if it has hard links, is a mount point, or has an owner that cannot be preserved.
 ///
 /// # Errors
-/// It cannot be written or moved.
+/// The file cannot be written or moved.
 pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::Result<bool> {
     let old = fs::metadata(path).ok();
     if let Some(from) = from
@@ -165,7 +166,7 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
 /// Gives a new file the owner, the group and the permissions of the one that it replaces.
 ///
 /// # Errors
-/// This user may not give files away.
+/// This user may not change a file's owner.
 pub(crate) fn inherit(file: &File, old: &Metadata) -> io::Result<()> {
     let new = file.metadata()?;
     if (new.uid(), new.gid()) != (old.uid(), old.gid()) {

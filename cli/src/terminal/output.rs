@@ -1,8 +1,7 @@
-//! Output: results go to standard output, remarks to standard error.
+//! Prints results to standard output and remarks to standard error.
 //!
-//! With `--json`, standard output is exactly one JSON document (or a line for each event of a verb that runs on), and errors are JSON on standard
-//! error. Without it, tables and sentences. A verb that prints raw bytes
-//! (`kv get`) writes them and nothing else.
+//! With `--json`, standard output is exactly one JSON document, or one line per event for a long-running command, and errors are JSON on
+//! standard error. A command that prints raw bytes (`kv get`) writes nothing else to standard output.
 //!
 //! All other output is escaped here, so text from files, tags and nodes cannot control the terminal.
 
@@ -72,7 +71,7 @@ impl Output {
         self.stderr_is_terminal && self.format == Format::Text
     }
 
-    /// The same output for a verb that writes bytes to standard output. On a terminal they would run into a bar, so there is none.
+    /// The output for a command that writes raw bytes. If they go to a terminal, the progress bar is disabled so that the two do not mix.
     pub(crate) fn beside_bytes(self) -> Output {
         let stderr_is_terminal = self.stderr_is_terminal && !self.stdout_is_terminal;
         Output { stderr_is_terminal, ..self }
@@ -233,7 +232,7 @@ impl Style {
         self.wrap("2", text)
     }
 
-    /// For what is well.
+    /// For success.
     pub(crate) fn good(self, text: &str) -> String {
         self.wrap("32", text)
     }
@@ -281,7 +280,6 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// A table with these columns.
     pub(crate) fn new(columns: &[(&str, Align)]) -> Table {
         Table {
             columns: columns.iter().map(|(name, align)| ((*name).to_owned(), *align)).collect(),

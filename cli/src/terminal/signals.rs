@@ -56,7 +56,7 @@ impl Signals {
     }
 }
 
-/// Whether a process ignores a signal, by its `/proc/PID/status`. Where there is none, it does not.
+/// Whether `/proc/PID/status` says that the process ignores a signal. False if the status is empty.
 fn is_ignored(status: &str, kind: SignalKind) -> bool {
     let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
@@ -70,7 +70,7 @@ mod tests {
     use super::is_ignored;
 
     #[test]
-    fn what_nohup_has_us_ignore_is_known() {
+    fn a_signal_ignored_by_nohup_is_detected() {
         let status = |mask: &str| format!("Name:\tkv\nSigBlk:\tffffffff\nSigIgn:\t{mask}\n");
         let ignored = |mask| is_ignored(&status(mask), SignalKind::hangup());
         assert!(ignored("0000000000001001"), "SIGHUP and SIGPIPE");

@@ -1,4 +1,4 @@
-//! One attack: a way to misbehave at one port of one node.
+//! The individual attacks, each against one port of one test node.
 
 use std::io;
 use std::sync::Arc;
@@ -26,36 +26,34 @@ use crate::hostile::workload::{BUCKET, VICTIM};
 const SLOW_BYTES: usize = 40;
 const SLOW_EVERY: Duration = Duration::from_millis(100);
 
-/// Nobody who has not greeted is borne for ever: five seconds, and as much longer as a busy machine takes.
+/// A node closes a connection without a greeting after five seconds. The rest is slack for a busy machine.
 const UNGREETED: Duration = Duration::from_secs(300);
 
-/// What attackers have.
+/// The attackers' shared resources.
 pub(super) struct Arms {
     pub(super) doors: Arc<Doors>,
     pub(super) impostors: Arc<Impostors>,
     pub(super) recording: Recording,
-    /// Tokens of the node alone: one may read, one is revoked.
+    /// Tokens for the single-node cluster: one read-only, one revoked.
     pub(super) reads: AccessToken,
     pub(super) revoked: AccessToken,
 }
 
-/// An attack.
 pub(super) struct Attack {
     pub(super) arms: Arc<Arms>,
     pub(super) draws: StdRng,
-    /// What nodes said no to, or left unheard.
+    /// Requests that nodes refused or ignored.
     pub(super) refusals: u64,
 }
 
-/// What an attack found, when it was cut off: that is how most of them end.
+/// The result of an attack. Most end with an error, because the node closes the connection.
 pub(super) type Cut = io::Result<()>;
 
 impl Attack {
-    /// Attacks in this way, at a port and a node that are drawn. A failure to connect, a reset, an end: all of it is what a
-    /// node may do to an attacker.
+    /// Runs an attack of this kind against a random port and node. The node may refuse, reset or close the connection.
     ///
     /// # Panics
-    /// When a node carried something out.
+    /// If the node executes a request.
     pub(super) async fn carry_out(&mut self, kind: usize) -> Cut {
         let described = &KINDS[kind];
         let port = described.ports[self.draws.random_range(0..described.ports.len())];
@@ -125,7 +123,7 @@ impl Attack {
         Ok(())
     }
 
-    /// Nothing to show, a guessed token, or a revoked one, with a certificate or without: a token alone decides.
+    /// No credentials, a guessed token or a revoked one. A token takes precedence over a certificate.
     async fn wrong_tokens(&mut self, port: Port, node: usize) -> Cut {
         let shown = if self.draws.random() { Shown::Certificate } else { Shown::Nothing };
         let hello = match self.draws.random_range(0..3) {
@@ -145,7 +143,7 @@ impl Attack {
         answers.stream.write_all(&frames::latest(2, BUCKET, VICTIM)).await?;
         match answers.refused().await? {
             RequestError::Forbidden { .. } => self.refusals += 1,
-            // The door sends away before it looks at rights.
+            // Admission control runs before the rights check.
             RequestError::Overloaded { .. } => {}
             error => panic!("{error}"),
         }
@@ -203,7 +201,7 @@ impl Attack {
         until_the_end(&mut answers.stream, PATIENCE).await
     }
 
-    /// Asks and asks, and reads nothing.
+    /// Sends requests without reading the replies.
     async fn never_read(&mut self, port: Port, node: usize) -> Cut {
         let mut answers = self.welcomed(port, node).await?;
         let questions: Vec<u8> = (0..100).flat_map(|id| frames::get(id, BUCKET, VICTIM)).collect();
@@ -296,7 +294,7 @@ impl Answers {
         Ok(answer.expect("a node's answers can be read").1)
     }
 
-    /// The next answer, which must be an error of one who did nothing.
+    /// The next reply, which must be an error that guarantees that nothing was applied.
     async fn refused(&mut self) -> io::Result<RequestError> {
         match self.response().await? {
             Response::Error { error } => {

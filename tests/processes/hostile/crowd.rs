@@ -1,6 +1,6 @@
-//! Thousands of connections at once that have said hello and want nothing.
+//! Thousands of idle connections that have completed the greeting.
 //!
-//! They come from many addresses: one gets no more than half of a node's places.
+//! They use many source addresses, because one address gets at most half of a node's connection slots.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -22,7 +22,7 @@ const SOURCES: usize = 16;
 pub(super) struct Crowd(Vec<TcpStream>);
 
 impl Crowd {
-    /// Opens so many. The first that does not get in is the last one.
+    /// Opens up to `size` connections, and stops at the first failure.
     pub(super) async fn gather(doors: &Arc<Doors>, size: usize) -> Crowd {
         let mut crowd = Vec::new();
         for number in 0..size {
@@ -37,7 +37,7 @@ impl Crowd {
         Crowd(crowd)
     }
 
-    /// How many there were, and how many of them no node has closed until now.
+    /// Returns the number of connections opened, and the number still open.
     pub(super) fn disperse(self) -> (usize, usize) {
         let is_open = |stream: &&TcpStream| {
             let read = stream.try_read(&mut [0]);

@@ -1,4 +1,4 @@
-//! The ports under attack, and ways through them. Attackers come from 127.0.0.2, everybody else from 127.0.0.1.
+//! The test nodes' ports, and how to connect to them. Attackers use 127.0.0.2 and normal clients use 127.0.0.1.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -50,12 +50,12 @@ struct Place {
     base: u16,
 }
 
-/// Who an attacker says to be in the handshake.
+/// The credentials that an attacker presents in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Shown {
     /// A client of the cluster: its certificate may have been stolen.
     Certificate,
-    /// Nobody: only a token could help.
+    /// No certificate.
     Nothing,
 }
 
@@ -67,11 +67,11 @@ pub(super) struct Doors {
     /// TLS for clients over TCP.
     alone: Place,
     alone_keys: Keys,
-    /// Opened by the first who needs it, on the attackers' own runtime.
+    /// Opened on first use, on the attackers' runtime.
     udp: OnceLock<quinn::Endpoint>,
 }
 
-/// What attackers have of a cluster. Configurations are kept: whoever gets a ticket would use it next time.
+/// The attackers' credentials for a cluster. TLS configurations are reused, so that any session ticket would be used.
 struct Keys {
     /// The authority, a client's certificate and its key, as PEM.
     stolen: [Vec<u8>; 3],
@@ -95,8 +95,7 @@ impl Keys {
     }
 }
 
-/// A client's side of TLS: the authorities that it trusts, its certificate and key, and what it speaks. It is early if it
-/// can be.
+/// A client TLS configuration with these authorities, identity and protocol. Early data is enabled.
 pub(super) fn tls(
     authorities: &[&[u8]],
     certificate: Option<(&[u8], &[u8])>,

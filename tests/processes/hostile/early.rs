@@ -1,10 +1,8 @@
-//! Puts in early data: what a client says before the handshake has ended, and what anybody can send again.
+//! Checks that nodes reject puts in TLS early data (0-RTT), which can be replayed.
 //!
-//! No node gives a ticket, so an honest client has nothing to be early with. The attacker makes a ticket himself: an
-//! impostor with a node's name, under an authority of its own that the attacker's client trusts as well, takes early data of
-//! everybody. With its ticket the client then goes to the node, and puts before anything was agreed on. The node knows no
-//! such session; what matters is that it does not take what came with it. That the client really is early is seen at the
-//! impostor, who takes it.
+//! Nodes issue no session tickets, so a normal client cannot send early data. The test gets a ticket from an impostor: a server with the
+//! node's name, under a separate authority that the test client also trusts. The client then sends the real node a put as early data with
+//! that ticket, and the node must not execute it. The impostor does accept early data, which proves that the client sends it.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -26,11 +24,9 @@ use crate::hostile::workload::BUCKET;
 /// What became of early data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Early {
-    /// There was no ticket to be early with.
+    /// The client had no ticket.
     NotSent,
-    /// It was not taken.
     Refused,
-    /// It was.
     Taken,
 }
 
@@ -39,14 +35,14 @@ pub(super) struct Impostors {
     doors: Arc<Doors>,
     tls: Impostor,
     quic: Impostor,
-    /// Where the latter is.
+    /// The QUIC impostor's endpoint.
     endpoint: quinn::Endpoint,
 }
 
 /// Someone with a node's name and a certificate of an authority of its own.
 struct Impostor {
     server: Arc<rustls::ServerConfig>,
-    /// Of whoever trusts that authority beside the cluster's.
+    /// A client configuration that trusts both this authority and the cluster's.
     client: Arc<rustls::ClientConfig>,
     name: String,
 }
@@ -87,7 +83,7 @@ impl Impostor {
                 while connection.is_handshaking() {
                     connection.complete_io(&mut stream)?;
                 }
-                // Behind the ticket.
+                // This byte follows the ticket.
                 connection.writer().write_all(b".")?;
                 connection.complete_io(&mut stream).map(drop)
             });
@@ -97,7 +93,7 @@ impl Impostor {
         })
     }
 
-    /// A handshake that a put goes ahead of. With `waits_for_ticket` a byte is awaited that comes behind a ticket.
+    /// Sends a put as early data. With `waits_for_ticket`, waits for the byte that follows the ticket.
     fn put_early_over_tls(
         &self,
         mut stream: TcpStream,
@@ -129,7 +125,7 @@ impl Impostor {
         })
     }
 
-    /// A connection over QUIC that a put goes ahead of. With `waits_for_ticket` a stream is awaited that comes behind one.
+    /// Sends a put as early data over QUIC. With `waits_for_ticket`, waits for the stream that follows the ticket.
     async fn put_early_over_quic(
         &self,
         doors: &Doors,
@@ -161,10 +157,10 @@ impl Impostor {
 }
 
 impl Impostors {
-    /// Sets them up, and shows that what they are told early they take.
+    /// Starts the impostors and checks that they accept early data.
     ///
     /// # Panics
-    /// When they do not: then the attack would show nothing.
+    /// If they do not, because the test would then prove nothing.
     pub(super) async fn set_up(doors: Arc<Doors>) -> Arc<Impostors> {
         let (tls, quic) = (Impostor::of(&doors, Port::Tls), Impostor::of(&doors, Port::Quic));
         let crypto = QuicServerConfig::try_from(quic.server.clone()).expect("TLS 1.3");
@@ -190,7 +186,7 @@ impl Impostors {
         spawn_blocking(move || impostors.tls.be_early_over_tls()).await.expect("no panic")
     }
 
-    /// Gets a ticket and is early at the node with it.
+    /// Gets a ticket and uses it to send early data to the node.
     pub(super) async fn put_early(self: &Arc<Impostors>, port: Port) -> io::Result<Early> {
         self.be_early_at_the_impostor(port).await?;
         let address = self.doors.address(port, 0);
@@ -211,7 +207,7 @@ fn early_put() -> Vec<u8> {
     [frames::hello(), put].concat()
 }
 
-/// Sends everybody something behind a ticket.
+/// Sends each client a byte after its ticket.
 async fn welcome_everybody(endpoint: quinn::Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         tokio::spawn(async move {

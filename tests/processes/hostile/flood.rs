@@ -1,4 +1,4 @@
-//! All attackers together: attacks that begin at a fixed rate, and a crowd that stands by.
+//! Runs the attacks at a fixed rate, alongside the idle connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ pub(super) struct Flood {
     pub(super) rate: u64,
     /// Connections of the crowd.
     pub(super) crowd: usize,
-    /// Tokens of the node alone.
+    /// Tokens for the single-node cluster.
     pub(super) reads: AccessToken,
     pub(super) revoked: AccessToken,
 }
@@ -88,7 +88,7 @@ fn count(tallies: &mut Tallies, ended: Result<(usize, u64, bool), tokio::task::J
     tallies.count(kind, refusals, is_cut_off);
 }
 
-/// The most clients at once that the three nodes together say to have, asked again and again until told to stop.
+/// Polls the three nodes until stopped, and returns their highest total of client connections.
 pub(super) async fn clients_of(doors: &Doors, done: Arc<AtomicBool>) -> usize {
     let (mut most, mut pace) = (0, interval(Duration::from_millis(500)));
     while !done.load(Ordering::Relaxed) {
@@ -104,7 +104,7 @@ pub(super) async fn clients_of(doors: &Doors, done: Arc<AtomicBool>) -> usize {
 
 async fn clients_of_one(doors: &Doors, node: usize) -> Option<usize> {
     let mut address = doors.address(Port::Plain, node);
-    // The admin port stands behind the one for clients.
+    // The admin port follows the client port.
     address.set_port(address.port() + 1);
     let mut stream = connect(std::net::Ipv4Addr::LOCALHOST, address).await.ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").await.ok()?;

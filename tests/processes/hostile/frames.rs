@@ -1,4 +1,4 @@
-//! Frames that lie, and frames that are right but must be refused.
+//! Malformed frames, and well-formed frames that must be refused.
 
 use bytes::Bytes;
 use kvorum_protocol::codec::Tagged;
@@ -74,7 +74,7 @@ pub(super) fn get(request_id: u64, bucket: &str, key: &[u8]) -> Vec<u8> {
     frame(request_id, &Request::Get(Get::new(bucket, key, options)))
 }
 
-/// Bytes behind a greeting that no node should carry out.
+/// Invalid bytes to send after the greeting.
 pub(super) fn nonsense(draws: &mut StdRng) -> Vec<u8> {
     let size = 1 << draws.random_range(0..17);
     let nowhere = frame(9, &Request::Put(put_request(NOWHERE, b"key", size, Replaces::Latest)));
@@ -90,7 +90,7 @@ pub(super) fn nonsense(draws: &mut StdRng) -> Vec<u8> {
     }
 }
 
-/// The beginning of something that says to be longer than memory.
+/// A header that declares a length larger than memory.
 fn lying_length(draws: &mut StdRng) -> Vec<u8> {
     let tag: u8 = [0xc6, 0xc9, 0xdb, 0xdd, 0xdf, 0xcf, 0xd3][draws.random_range(0..7)];
     [&[tag][..], &u64::MAX.to_be_bytes(), &random(draws, 32)].concat()

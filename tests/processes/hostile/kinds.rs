@@ -1,4 +1,4 @@
-//! The ways to misbehave, how often each is tried, and what became of it.
+//! The kinds of attack, their frequencies and their results.
 
 use std::fmt;
 
@@ -31,11 +31,11 @@ pub(super) enum Kind {
 pub(super) struct Description {
     pub(super) kind: Kind,
     pub(super) what: &'static str,
-    /// Of a hundred attacks.
+    /// The percentage of all attacks.
     pub(super) share: usize,
     /// Where it can be tried.
     pub(super) ports: &'static [Port],
-    /// Whether nodes have to say no to it in so many words at least once, or leave it unheard.
+    /// Whether nodes must explicitly refuse or ignore it at least once.
     pub(super) meets_refusals: bool,
 }
 
@@ -100,7 +100,7 @@ pub(super) struct Tally {
     pub(super) made: u64,
     /// Of these, cut off by the node or given up.
     pub(super) cut_off: u64,
-    /// What nodes said no to, or left unheard: several for one attack.
+    /// Requests that nodes refused or ignored. One attack can send several.
     pub(super) refusals: u64,
 }
 
@@ -122,7 +122,7 @@ impl Tallies {
         self.0.iter().map(|tally| tally.made).sum()
     }
 
-    /// Kinds that showed nothing: not tried, or never refused though that is their point.
+    /// Kinds that proved nothing: never tried, or never refused although they should be.
     pub(super) fn shown_nothing(&self) -> Vec<Kind> {
         let pairs = KINDS.iter().zip(&self.0);
         let nothing = pairs.filter(|(described, tally)| {

@@ -1,19 +1,17 @@
-//! Hostile clients beside a normal workload: nobody else notices.
+//! Hostile clients must not disturb a normal workload.
 //!
-//! Normal clients write and read at 40 % of what they could, by the clock ([`crate::pace`]); first alone, then beside attackers,
-//! then alone again. The attackers go for every port at once: plaintext TCP, TLS over TCP, QUIC, and the port of the peers.
-//! What they do, and how often, stands in [`kinds`]; a crowd of thousands of connections stands by. They are paced too,
-//! and the report says what they cost: two processors that are simply used up would show nothing about the nodes.
+//! Normal clients run an open loop at 40 % of saturation ([`crate::pace`]): alone, then under attack, then alone again. The attackers use
+//! all ports at once: plaintext TCP, TLS, QUIC and the peer port. [`kinds`] lists the attacks, and thousands of idle connections stay open.
+//! Attacks are rate-limited and their CPU time is reported, because merely saturating the machine would show nothing about the nodes.
 //!
-//! What must hold: every operation of the normal clients succeeds, no node ends, nothing was written that they did not
-//! write, what the clusters know of themselves is what it was, and no node takes more memory than it may.
+//! Every normal operation must succeed, no node may exit or exceed its memory limit, and the attackers must change neither data nor
+//! metadata.
 //!
-//! Here it takes seconds, and nobody judges how long anything took. `KVORUM_HOSTILE_SECONDS=600 cargo test --release -p
-//! kvorum-cli --test processes hostile -- --nocapture` runs it for ten minutes with 10,000 connections, and fails when the
-//! p99 beside attackers is more than twice the one before. `KVORUM_HOSTILE_SEED` repeats the draws of a run,
-//! `KVORUM_HOSTILE_RATE` is how many attacks begin in a second.
+//! By default the test takes seconds and ignores latency. `KVORUM_HOSTILE_SECONDS=600 cargo test --release -p kvorum-cli --test processes
+//! hostile -- --nocapture` runs for ten minutes with 10,000 connections, and fails if the p99 more than doubles under attack.
+//! `KVORUM_HOSTILE_SEED` sets the seed, and `KVORUM_HOSTILE_RATE` the attacks per second.
 //!
-//! This one looks behind the binary: hostile frames are made with the protocol's own writer, and cut and bent then.
+//! Hostile frames are built with the protocol's encoder and then truncated or corrupted.
 
 mod attacks;
 mod crowd;
@@ -43,10 +41,10 @@ use crate::hostile::workload::{Load, Workload};
 use crate::kv;
 use crate::three_machines::Alone;
 
-/// How long the attack takes when nobody says.
+/// The default duration of the attack.
 const TIME: Duration = Duration::from_secs(6);
 
-/// From here on a run is long: the crowd is as large as it gets, and the p99 is judged.
+/// Runs of at least this length use the most idle connections and check the p99.
 const LONG: Duration = Duration::from_secs(60);
 
 /// The longest that is measured without attackers.
@@ -156,7 +154,7 @@ fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-/// A token of the node alone that may read, and one that was revoked.
+/// A read-only token and a revoked one for the single-node cluster.
 fn tokens(alone: &Alone) -> [AccessToken; 2] {
     let tokens = [("reader", "default:read"), ("revoked", "*:read,write,admin")];
     let tokens = tokens.map(|(name, grant)| {
@@ -167,7 +165,7 @@ fn tokens(alone: &Alone) -> [AccessToken; 2] {
     tokens
 }
 
-/// What both clusters know of themselves: buckets, tokens, members and layout.
+/// The metadata of both clusters: buckets, tokens, members and layout.
 fn facts(dev: &Dev, alone: &Alone) -> Vec<String> {
     let questions =
         [["bucket", "ls", "--json"], ["auth", "ls", "--json"], ["ring", "show", "--json"]];

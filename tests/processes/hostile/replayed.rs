@@ -1,7 +1,6 @@
-//! A client's connection as somebody on the way has seen it, said again byte by byte.
+//! Replays a recorded TLS connection byte for byte.
 //!
-//! What was put over the connection has been replaced since. If the node took the bytes for a client's, the old value would
-//! be back.
+//! The value that it wrote has since been replaced. If the node accepted the replay, the old value would reappear.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -40,7 +39,7 @@ impl Recording {
         Recording(said)
     }
 
-    /// Says it all again on a new connection.
+    /// Sends the recording on a new connection.
     pub(super) async fn replay(&self, doors: &Doors) -> io::Result<()> {
         let mut stream = doors.tcp(Port::Tls, 0).await?;
         stream.write_all(&self.0).await?;

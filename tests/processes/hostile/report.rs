@@ -1,4 +1,4 @@
-//! What a run showed: a table, and a verdict.
+//! The results of a run: a table and a verdict.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::hostile::kinds::Tallies;
 use crate::hostile::workload::{GROUPS, Measured};
 
-/// How much longer the slowest hundredth of normal operations may take beside attackers than without.
+/// The factor by which the p99 of normal operations may grow under attack.
 pub(super) const P99_RATIO_MAX: f64 = 2.0;
 
 /// One phase of the normal clients.
@@ -15,7 +15,6 @@ pub(super) struct Phase {
     pub(super) groups: [Measured; 2],
     /// Processor time of all nodes.
     pub(super) nodes_cpu: Duration,
-    /// How long it took.
     pub(super) time: Duration,
 }
 
@@ -37,11 +36,9 @@ pub(super) struct Attackers {
 pub(super) struct Memory {
     /// Until the attack.
     pub(super) before: u64,
-    /// In all.
     pub(super) in_all: u64,
 }
 
-/// All of it.
 pub(super) struct Report {
     pub(super) saturation: Phase,
     pub(super) before: Phase,

@@ -18,8 +18,7 @@ pub(super) const BUCKET: &str = "default";
 /// A key that hostile clients aim at.
 pub(super) const VICTIM: &[u8] = b"worker-0-key-0";
 
-/// Names of the two groups of clients, and how many are in each: of the three nodes in the clear, and of the one alone
-/// over TLS.
+/// The name and size of each client group: plaintext to the three-node cluster, and TLS to the single node.
 pub(super) const GROUPS: [(&str, usize); 2] =
     [("three nodes, plaintext", 48), ("one node, TLS", 16)];
 
@@ -120,8 +119,7 @@ impl Workload {
         Measured { took, time: begun.elapsed() }
     }
 
-    /// Reads all there is through fresh connections: the keys are those that the workers wrote, and `others` of the node
-    /// alone, and so are the values.
+    /// Checks over fresh connections that the clusters contain only the workers' keys and values, plus `others` on the single node.
     pub(super) async fn check_that_nothing_else_was_written(
         &self,
         doors: &Doors,

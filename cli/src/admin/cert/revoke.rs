@@ -1,6 +1,7 @@
-//! `kv cert revoke`: adds a certificate to the authority's revocation list, gives the list to the cluster, and reports which nodes enforce it.
+//! `kv cert revoke`: adds a certificate to the authority's revocation list, gives the list to the cluster, and reports which nodes enforce
+//! it.
 //!
-//! The list is written first, so the command also works where the authority is kept offline. It then takes in the revocations that the nodes
+//! The list is written first, so the command also works where the authority is kept offline. It then merges the revocations that the nodes
 //! know, because this copy of the authority's directory may be out of date.
 
 use std::collections::BTreeMap;

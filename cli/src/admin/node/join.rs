@@ -1,6 +1,6 @@
-//! `kv node join` and `kv node request`: the directory of a node that comes to a cluster which runs already.
+//! `kv node join` and `kv node request`: create the directory of a node that joins a running cluster.
 //!
-//! Both only write files. It is the first start that asks a member to be let in, so a service can do that as well as a terminal.
+//! This step only writes files. The node sends its join request at its first start, so a service manager can also perform the join.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
@@ -111,7 +111,7 @@ pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode>
     Ok(ExitCode::Success)
 }
 
-/// Makes the key, unless it is there, and prints its public half.
+/// Generates the key pair unless it exists, and prints the public key.
 pub(crate) fn request(options: &RequestArguments, output: Output) -> Outcome<ExitCode> {
     let public = provision::request(&options.dir).map_err(not_written)?;
     match output.is_json() {

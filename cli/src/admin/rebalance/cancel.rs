@@ -1,4 +1,4 @@
-//! `kv cluster cancel`: goes back to the layout in force, while the next one is still being copied.
+//! `kv cluster cancel`: returns to the current layout while data is still being copied for the next one.
 
 use kvorum_protocol::message::{ChangePhase, ChangeStep};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `kv cluster plan`, and the verbs that commit one: prints a plan, asks, and has the cluster move to exactly that layout.
+//! `kv cluster plan` and the commands that commit a plan: print it, ask for confirmation, and move the cluster to exactly that layout.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(super) async fn show(operator: &Operator, wishes: &Wishes) -> Outcome<ExitCo
     operator.end(document(&survey, &planned), false).await
 }
 
-/// What a command comes to.
+/// The action that a command requires.
 enum Judged {
     Doors(BTreeSet<NodeId>),
     Change(Option<Loss>, Option<Box<Plan>>),
@@ -43,7 +43,7 @@ fn judge(survey: &Survey, wishes: &Wishes, lost: &[String]) -> Result<Judged, Re
     Ok(Judged::Change(loss, plan(survey, wishes, &nodes)?.map(Box::new)))
 }
 
-/// Plans, asks and commits. `lost` are named lost first. `id` is that of the plan which the operator has seen and agreed to.
+/// Plans, confirms and commits. The `lost` nodes are declared lost first. `id` identifies a plan that the operator has already approved.
 pub(super) async fn run(
     operator: &Operator,
     wishes: &Wishes,
@@ -100,7 +100,7 @@ async fn nothing_to_change(operator: &Operator, survey: &Survey) -> Outcome<Exit
     operator.end(json!({ "plan": id_of(target), "changes": false }), false).await
 }
 
-/// Doors hold nothing, so they go without a new layout.
+/// Gateway nodes store no data, so removing them needs no new layout.
 async fn remove_doors(
     operator: &Operator,
     survey: &Survey,
@@ -119,7 +119,7 @@ async fn remove_doors(
     operator.end(document, true).await
 }
 
-/// The wishes as options of `kv cluster plan` and `commit`. Names of nodes need no quotes.
+/// The changes as options of `kv cluster plan` and `commit`. Node names need no quoting.
 fn options(wishes: &Wishes) -> String {
     let mut text = String::new();
     text.extend(wishes.join.iter().map(|node| format!(" --join {node}")));

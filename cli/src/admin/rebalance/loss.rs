@@ -1,7 +1,7 @@
-//! What it means to give nodes up for lost: whether the others can agree on it, and which data may be gone with them.
+//! Assesses the loss of nodes: whether the remaining nodes can agree on it, and which data may be gone.
 //!
-//! A write is acknowledged by w owners, so it can be gone where w owners or more are lost. In practice the other owners have it within
-//! milliseconds, unless they were down. A large value may be gone when more is lost than it tolerates.
+//! A write is acknowledged by w replicas, so it may be gone if w or more are lost. In practice the other replicas receive it within
+//! milliseconds, unless they were down. A large value may be gone if the loss exceeds what its erasure coding tolerates.
 
 use std::collections::BTreeSet;
 
@@ -17,15 +17,15 @@ use crate::state::survey::Survey;
 /// The loss of some nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Loss {
-    /// Those that were not named lost before.
+    /// The nodes that are newly declared lost.
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// The buckets of which something may be gone.
+    /// The buckets that may have lost data.
     pub(crate) buckets: Vec<Missing>,
     /// Partitions whose parts of large values may be unreadable; 0 when no large value is known.
     pub(crate) large_value_partitions: usize,
 }
 
-/// What may be gone of one bucket.
+/// The possible data loss in one bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Missing {
     pub(crate) bucket: BucketName,
@@ -37,10 +37,10 @@ pub(crate) struct Missing {
 }
 
 impl Loss {
-    /// Judges the loss of the nodes with these names. `anew`: the others shall go on without a majority.
+    /// Assesses the loss of the named nodes. With `anew` (forced recovery), the others continue without a majority.
     ///
     /// # Errors
-    /// One of them is not lost, or the others cannot agree.
+    /// One of the nodes is still reachable, or the others cannot agree.
     pub(crate) fn of(survey: &Survey, names: &[String], anew: bool) -> Result<Loss, Refusal> {
         let mut nodes = BTreeSet::new();
         for name in names {
@@ -58,7 +58,7 @@ impl Loss {
         if !nodes.is_empty() {
             check_voters(survey, &nodes, anew)?;
         }
-        // A node that is being refilled may have forgotten what it had acknowledged.
+        // A node that is being rebuilt may lack writes that it acknowledged.
         let is_refilling = |node| survey.loads.get(&node).is_some_and(|load| load.is_refilling);
         let is_gone = |node: NodeId| nodes.contains(&node) || survey.is_gone(node);
         let is_lost = |node: NodeId| is_gone(node) || (is_refilling(node) && !nodes.is_empty());
@@ -82,7 +82,7 @@ impl Loss {
     }
 }
 
-/// A majority of the layout's members agrees on a loss. A new lineage needs all who are left.
+/// Checks that enough nodes are up to agree on the loss: a majority of the layout's members, or all remaining ones for a forced recovery.
 fn check_voters(survey: &Survey, lost: &BTreeSet<NodeId>, anew: bool) -> Result<(), Refusal> {
     let members = survey.cluster.layout.members().iter().map(|member| member.id);
     let voters: Vec<NodeId> = members.filter(|node| !survey.is_gone(*node)).collect();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_takes_nothing_with_it_unless_it_alone_acknowledged() {
+    fn losing_one_node_loses_data_only_with_w_1() {
         let mut survey = without(3, &[2]);
         let found = loss(&survey, &["n2"], false).expect("a majority");
         assert_eq!((found.buckets.len(), found.large_value_partitions), (0, 0));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_being_refilled_does_not_count_as_one_that_is_left() {
+    fn a_node_being_rebuilt_does_not_count_as_a_surviving_replica() {
         let mut survey = without(3, &[2]);
         survey.loads.get_mut(&NodeId(3)).expect("a load").is_refilling = true;
         let found = loss(&survey, &["n2"], false).expect("a majority");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_all_who_are_left_begin_anew_and_hear_what_may_be_gone() {
+    fn forced_recovery_needs_all_remaining_nodes_and_reports_possible_loss() {
         let survey = without(5, &[1, 2, 3]);
         let all = ["n1", "n2", "n3"];
         assert!(matches!(

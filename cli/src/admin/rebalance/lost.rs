@@ -1,4 +1,4 @@
-//! `kv cluster lost`: says what may be gone with some nodes, asks, and has the others give them up.
+//! `kv cluster lost`: reports which data may be gone, asks for confirmation, and declares the nodes permanently lost.
 
 use kvorum_protocol::message::ChangeStep;
 use serde_json::{Value, json};
@@ -42,7 +42,7 @@ pub(super) async fn run(operator: &Operator, names: &[String], anew: bool) -> Ou
     operator.end(document, true).await
 }
 
-/// What may be gone.
+/// Describes the possible data loss.
 pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     let names = survey.names(loss.nodes.iter().copied()).join(", ");
     let all = units::plural(survey.cluster.layout.partitions().get().into(), "partition");

@@ -1,7 +1,7 @@
-//! From what the operator wishes to the next layout, or to the reason why the change could not end.
+//! Computes the next layout from the requested changes, or the reason why rebalancing could not finish.
 //!
-//! The same wishes give the same layout until the cluster agrees on another one, so the layout's hash serves as the plan's id. Lost members
-//! are in no plan. A wish that is met already changes nothing, so a command can be repeated when its outcome is unknown.
+//! The same request yields the same layout until the cluster agrees on another one, so the layout's hash is the plan's id. Plans omit lost
+//! members. A request that is already satisfied changes nothing, so a command with an unknown outcome can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
 use crate::terminal::output::units;
 
-/// What shall change. Nodes are given by name or id.
+/// The changes that the operator asks for. Nodes are given by name or id.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Wishes {
     pub(crate) join: Vec<String>,
@@ -25,7 +25,7 @@ pub(crate) struct Wishes {
     pub(crate) zones: Vec<(String, Zone)>,
 }
 
-/// A change that can end.
+/// A feasible layout change.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) target: Layout,
@@ -39,10 +39,11 @@ pub(crate) fn id_of(target: &Layout) -> String {
     target.name().hash[..4].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Plans a change; `None` when the layout, or the one that is being moved to, meets the wishes. `lost` are named lost before it begins.
+/// Plans a change. Returns `None` if the current or pending layout already satisfies the request. The `lost` nodes are treated as already
+/// declared lost.
 ///
 /// # Errors
-/// The wishes make no sense, or the change could not end.
+/// The request is invalid, or the change could not finish.
 pub(crate) fn plan(
     survey: &Survey,
     wishes: &Wishes,
@@ -77,7 +78,7 @@ pub(crate) fn plan(
     Ok(Some(Plan { warnings: warnings(survey, &target, &cost), target, cost }))
 }
 
-/// The nodes that shall leave, if all of them are doors and nothing else is wished.
+/// The leaving nodes, if the request only removes gateway nodes.
 pub(crate) fn doors_that_leave(survey: &Survey, wishes: &Wishes) -> Option<BTreeSet<NodeId>> {
     let Wishes { join, leave, replace, weights, zones } = wishes;
     let others = join.len() + replace.len() + weights.len() + zones.len();
@@ -89,13 +90,13 @@ pub(crate) fn doors_that_leave(survey: &Survey, wishes: &Wishes) -> Option<BTree
     leave.iter().map(door).collect::<Option<_>>().filter(|_| others == 0 && !leave.is_empty())
 }
 
-/// The members of the next layout, while the wishes are gone through.
+/// The members of the next layout while the changes are applied.
 struct Draft<'a> {
     survey: &'a Survey,
     members: BTreeMap<NodeId, Member>,
-    /// The layout that the next one stays close to: heirs stand in the places of those whom they replace.
+    /// The layout from which data movement is minimised. Replacement nodes already occupy the positions of the nodes they replace.
     previous: Layout,
-    /// Nodes that come or go.
+    /// Nodes that join or leave.
     named: BTreeSet<NodeId>,
 }
 
@@ -137,7 +138,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// The heir has the zone and the weight of the old node, unless its invitation named others.
+    /// The new node inherits the old one's zone and weight, unless its invitation sets them.
     fn replace(&mut self, old: &str, new: &str) -> Result<(), Refusal> {
         let (old, new) = (self.goes(old)?, self.comes(new)?);
         let former = match (self.previous.member(old.id), self.members.contains_key(&new.id)) {
@@ -209,7 +210,7 @@ fn invited(member: &ClusterMember) -> Member {
     Member { id: member.id, zone, weight: Weight::new(member.weight).unwrap_or_default() }
 }
 
-/// Everybody whom the change would wait for is there, and nobody leaves while large values may be below full redundancy.
+/// Checks that every node that the change needs is up, and that no node leaves while large values may be below full redundancy.
 fn check_nodes(
     survey: &Survey,
     target: &Layout,
@@ -244,10 +245,10 @@ fn check_nodes(
     those(&has_work, |names| Refusal::FragmentsLack { names })
 }
 
-/// No bucket is left with fewer nodes than it asks for.
+/// Checks that every bucket keeps enough nodes for its n, r and w.
 ///
-/// Three copies are the default and no wish, and clusters of one and two nodes live with fewer. Where the nodes are lost already, a
-/// refusal would bring no copy back.
+/// The default n of 3 is exempt, because clusters of one or two nodes are supported. Nor is n checked if only lost nodes are removed:
+/// refusing would not restore a replica.
 fn check_buckets(
     survey: &Survey,
     target: &Layout,
@@ -268,7 +269,7 @@ fn check_buckets(
     Ok(())
 }
 
-/// A node gets all that is new to it before it drops anything. A tenth more is for its index and for what is written meanwhile.
+/// Checks free disk space. A node receives all new data before it drops any, and needs 10 % more for its index and for concurrent writes.
 fn check_room(cost: &Cost) -> Result<(), Refusal> {
     for node in &cost.nodes {
         let needed_bytes = node.incoming_bytes + node.incoming_bytes / 10;
@@ -302,7 +303,7 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
     warnings
 }
 
-/// Nothing for a cluster that has never named a zone.
+/// Empty for a cluster that does not use zones.
 fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
     let zones = |layout: &Layout| -> BTreeSet<Zone> {
         layout.members().iter().map(|member| member.zone.clone()).collect()
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn an_heir_has_the_zone_of_the_old_node_unless_another_was_named() {
+    fn a_replacement_inherits_the_zone_unless_it_has_its_own() {
         let mut survey = with_zones(3, 1, &["a", "b", "c"]);
         let zone = |survey: &Survey, wishes: &Wishes| {
             planned(survey, wishes).target.member(NodeId(4)).expect("a member").zone.to_string()
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_committed_can_be_wished_again_and_anything_else_has_to_wait() {
+    fn a_committed_change_can_be_repeated_and_others_must_wait() {
         let mut survey = survey(3, 2);
         let is_met =
             |survey: &Survey, wishes| matches!(plan(survey, &wishes, &BTreeSet::new()), Ok(None));
@@ -425,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn wishes_that_make_no_sense_are_refused() {
+    fn invalid_changes_are_refused() {
         let mut survey = survey(3, 2);
         let name = |name: &str| name.to_owned();
         assert_eq!(refused(&survey, &join(&["n9"])), Refusal::Unknown { name: name("n9") });
@@ -451,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_down_holds_up_every_change_until_it_is_named_lost() {
+    fn a_member_that_is_down_blocks_changes_until_it_is_declared_lost() {
         let mut survey = survey(3, 2);
         survey.loads.remove(&NodeId(5));
         planned(&survey, &join(&["n4"]));
@@ -510,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_that_cannot_be_kept_apart_are_said() {
+    fn too_few_zones_cause_a_warning() {
         assert!(planned(&survey(4, 0), &leave(&["n3"])).warnings.is_empty());
         let survey = with_zones(4, 1, &["a", "b", "c"]);
         assert!(planned(&survey, &leave(&["n1"])).warnings.is_empty());

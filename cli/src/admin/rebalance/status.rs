@@ -1,4 +1,4 @@
-//! `kv cluster status [--wait]`: the members, how far a change is, whom it waits for, and where clients find the cluster.
+//! `kv cluster status [--wait]`: shows the members, the progress of rebalancing, the nodes it waits for, and the client endpoints.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,13 +20,13 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
 
-/// How long a node may take to tell its time left, which can be done without.
+/// The timeout for a node's estimate of its remaining time, which is optional.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// How often progress is printed where there is no terminal.
 const SAID_EVERY: Duration = Duration::from_secs(30);
 
-/// Looks become rarer up to this pause, because each has every node asked.
+/// Polling backs off to this interval, because each poll queries every node.
 const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(2);
 
 /// The steps of the bar.
@@ -52,7 +52,7 @@ async fn look(client: &Client) -> Outcome<Progress> {
     Ok(Progress::of(cluster, &moves))
 }
 
-/// What the nodes that have work say of it.
+/// The state of the rebalancing tasks on the nodes that still have data to move.
 async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
     let working = cluster.members.iter().filter(|member| {
         let has_fragments = |left: kvorum_protocol::message::FragmentsLeft| left.to_move > 0;
@@ -80,10 +80,10 @@ async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
     together(asking).await.into_iter().flatten().collect()
 }
 
-/// Follows a change to its end, through whichever node answers.
+/// Polls any reachable node until the change has finished.
 ///
 /// # Errors
-/// The first look fails, or a later one is refused. An outage is waited out.
+/// The first poll fails, or a later one is refused. Later outages are retried.
 pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
     let mut progress = look(client).await?;
     let mut watch = Watch {
@@ -144,7 +144,7 @@ impl Watch {
         self.headline = headline;
     }
 
-    /// Says what was not said the last time.
+    /// Prints the advice that is new since the last call.
     fn advise(&mut self, advice: Vec<String>) {
         for line in
             advice.iter().filter(|line| !self.advice.contains(line) && !self.output.is_json())
@@ -186,7 +186,7 @@ pub(super) fn lines(
     lines
 }
 
-/// A remark if the configured endpoints name nodes that go or have gone.
+/// A warning if the configured endpoints include leaving, lost or removed nodes.
 fn stale_endpoints(progress: &Progress, connection: &ConnectionArguments) -> Option<String> {
     let found = find(connection, &Environment::read())
         .ok()

@@ -21,10 +21,10 @@ use crate::terminal::output::{Align, Output, Step, Style, Table, units};
 /// How long a repair waits for the next part to be reconstructed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The pause between two looks at the values that lacked fragments.
+/// The polling interval for values with missing fragments.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Keys whose large values are not whole, each with whether one is lost.
+/// Keys whose large values lack fragments, each with whether a value is lost.
 #[derive(Default)]
 pub(super) struct Damaged(BTreeMap<(BucketName, Key), bool>);
 
@@ -128,11 +128,11 @@ pub(super) struct Check {
     failure: Option<String>,
 }
 
-/// A key whose values lack fragments that can be reconstructed now, and how many parts do.
+/// A key with fragments that can be reconstructed now, and the number of affected parts.
 type Lacking = (BucketName, Key, u32);
 
 impl Check {
-    /// Has every large value repaired, and waits while missing fragments come back.
+    /// Repairs every large value, and waits for missing fragments to be reconstructed.
     pub(super) async fn run(&mut self, client: &Client, output: Output) {
         self.failure = Some("it was interrupted".to_owned());
         let step = Step::measured(output, "check large values", 1);

@@ -8,14 +8,13 @@ use crate::inspect::top::view::{History, REMEMBERED, View};
 use crate::state::metrics::figures::{ADMIN, Figures};
 use crate::terminal::output::{Align, Style, Table, clip, units, visible_width};
 
-/// Room on the screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Size {
     pub(super) columns: usize,
     pub(super) rows: usize,
 }
 
-/// Room for this many nodes comes first.
+/// Space for this many nodes is reserved before other sections are shown.
 const FEW_NODES: usize = 5;
 
 /// Kinds of operations that are shown: the busiest.
@@ -96,9 +95,9 @@ fn percent(cores: f64) -> String {
     format!("{:.0} %", cores * 100.0)
 }
 
-/// The history: a line for each of three figures, the newest at the right.
+/// The history: a line for each of three metrics, the newest at the right.
 fn past(view: &View, stats: &Stats, size: Size, style: Style) -> Vec<String> {
-    /// Label, value and the most of it, with what stands between.
+    /// The width of the label, the value, the maximum and the gaps between them.
     const AROUND: usize = 10 + 2 + 8 + 2 + 2 + 14;
     let width = size.columns.saturating_sub(AROUND).clamp(1, REMEMBERED);
     let line = |label: &str, value: String, history: &History, most: String| {
@@ -120,7 +119,7 @@ fn past(view: &View, stats: &Stats, size: Size, style: Style) -> Vec<String> {
     ]
 }
 
-/// The newest `width` values as bars from nothing to the most of them, blanks before the first.
+/// The newest `width` values as bars scaled to their maximum, aligned to the right.
 fn sparkline(history: &History, width: usize) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let most = history.newest(width).fold(0.0, f64::max);
@@ -197,7 +196,7 @@ const fn column(
     Column { name, width, dispensable, cell }
 }
 
-/// Between the name and the sparkline, which goes first.
+/// The columns between the node's name and its sparkline.
 const COLUMNS: [Column; 15] = [
     column("ops/s", 7, 0, |figures| rate(figures.requests.per_second)),
     column("p50 ms", 6, 10, |figures| or_dash(figures.requests.p50_ms)),
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_tells_rates_a_silent_node_and_the_sum() {
+    fn a_frame_shows_rates_a_silent_node_and_the_sum() {
         let lines = lines(&view::<3>(1), 80, 24);
         let line = |begin: &str| lines.iter().find(|line| line.starts_with(begin)).expect(begin);
         assert_eq!(line("kv top"), "kv top  cluster c  2 of 3 nodes answer  every 1.0 s");
@@ -370,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn before_the_second_look_and_while_paused_the_frame_says_so() {
+    fn the_frame_shows_when_it_is_waiting_or_paused() {
         let begun = View::new("c", Duration::from_secs(1), Sort::Name);
         assert_eq!(lines(&begun, 80, 24)[1], "waiting for metrics");
         let mut view = view::<3>(1);

@@ -1,4 +1,4 @@
-//! The state of `kv top`: the last two samples of the figures, a minute of history, and the user's choices. Pure.
+//! The state of `kv top`: the last two samples of the metrics, a minute of history, and the user's choices. Pure.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +11,7 @@ use crate::state::metrics::Moment;
 /// Samples in the history.
 pub(super) const REMEMBERED: usize = 60;
 
-/// A key with a function.
+/// A keyboard command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key {
     Quit,
@@ -21,7 +21,8 @@ pub(super) enum Key {
 }
 
 impl Key {
-    /// The keys in one read from the terminal. Escape sequences (arrows, function keys) are skipped, so that their letters do not count as keys.
+    /// The keys in one read from the terminal. Escape sequences (arrows, function keys) are skipped, so that their letters do not count as
+    /// keys.
     pub(super) fn typed(bytes: &[u8]) -> Vec<Key> {
         const INTERRUPT: u8 = 3;
         let plain = bytes.split(|byte| *byte == 0x1b).next().unwrap_or_default();
@@ -59,7 +60,7 @@ impl History {
     }
 }
 
-/// What went by, of all nodes together.
+/// The recent history of the cluster's totals.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Past {
     pub(super) rate: History,
@@ -77,7 +78,7 @@ pub(super) struct View {
     pub(super) reversed: bool,
     pub(super) paused: bool,
     pub(crate) past: Past,
-    /// What is shown; none before the second look.
+    /// The displayed metrics; `None` before the second sample.
     pub(super) stats: Option<Stats>,
     last: Option<Moment>,
 }
@@ -106,7 +107,6 @@ impl View {
         self.last = Some(moment);
     }
 
-    /// Handles a key.
     pub(super) fn press(&mut self, key: Key) {
         match key {
             Key::Pause => self.paused = !self.paused,

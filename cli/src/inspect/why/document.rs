@@ -1,4 +1,4 @@
-//! The JSON document of `kv key why`. Ages are in milliseconds before the testimony of each node, whose wall clock is `now_ms`.
+//! The JSON document of `kv key why`. Ages are milliseconds before each node's report (`testimonies`), whose wall-clock time is `now_ms`.
 
 use kvorum_protocol::explain::{
     Behind, Finding, Forgotten, Lack, Mending, Outage, Reason, Sibling, Verdict, WaitsFor,
@@ -13,7 +13,6 @@ use super::Told;
 use crate::inspect::why;
 use crate::terminal::encoding::key_text;
 
-/// The document.
 pub(super) fn of(told: &Told<'_>) -> Value {
     let nodes =
         |nodes: &[NodeId]| -> Vec<Value> { nodes.iter().map(|node| named(told, *node)).collect() };

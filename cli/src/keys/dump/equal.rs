@@ -1,8 +1,8 @@
 //! Makes a key hold exactly the values of an import: `--existing replace`.
 //!
-//! The key is read from a quorum and compared. Plain values are put with the context of that read, under random operation ids, so that the key
-//! cannot take them for retries of an earlier import. A CRDT state or a stamped value is joined if that yields it. Otherwise the key is deleted
-//! first, and is briefly absent. Another read confirms the result.
+//! The key is read from a quorum and compared. Plain values are put with the context of that read, under random operation ids, so that the
+//! key cannot take them for retries of an earlier import. A CRDT state or a stamped value is joined if that yields it. Otherwise the key is
+//! deleted first, and is briefly absent. Another read confirms the result.
 
 use kvorum_client::{Bucket, OperationError, PutError};
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
@@ -28,7 +28,8 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl Replacement<'_> {
-    /// Replaces the key's values. `incoming` has the bytes of each large one at its place. Returns `None` if other writes keep interfering.
+    /// Replaces the key's values. `incoming` has the bytes of each large one at the same index. Returns `None` if other writes keep
+    /// interfering.
     ///
     /// # Errors
     /// The key cannot be read or written.
@@ -39,7 +40,7 @@ impl Replacement<'_> {
     ) -> Result<Option<Done>, PutError> {
         let merged = merged(self.manner.settings.rule, wanted);
         let wanted = merged.as_ref().map_or(wanted, std::slice::from_ref);
-        // Pieces come only once.
+        // Streamed pieces cannot be read twice.
         let attempts = if incoming.iter().any(Option::is_some) { 1 } else { ATTEMPTS };
         for attempt in 0..=attempts {
             let found = self.manner.read(self.bucket, self.key).await?;
@@ -96,7 +97,8 @@ impl Replacement<'_> {
         Ok(())
     }
 
-    /// Writes a state or a stamped value. After a failed attempt it always deletes first: an expired value is not read, but its stamp still wins.
+    /// Writes a state or a stamped value. After a failed attempt it always deletes first: an expired value is not read, but its stamp still
+    /// wins.
     async fn restore(
         &mut self,
         found: &GetDone,
@@ -108,7 +110,7 @@ impl Replacement<'_> {
             MergeRule::LossyLww => missing::has_seen(rule, &there.value, &held.stored),
             _ => joined(&there.value, held).is_none_or(|joined| joined != held.stored),
         });
-        // The cluster refuses a state beyond the limit, and the key must not be gone by then.
+        // The cluster rejects an oversized state, so the key must not be deleted for it.
         let fits = !rule.is_mergeable() || held.stored.len() <= INLINE_VALUE_BYTES;
         let context = found.context.clone().filter(|context| !context.is_empty());
         if let Some(context) = context.filter(|_| fits && (is_in_the_way || has_failed)) {

@@ -1,7 +1,7 @@
-//! `kv export`: prints keys with all their siblings, as lines of JSON.
+//! `kv export`: writes keys with all their siblings as JSON Lines.
 //!
-//! A value that cannot be read is left out and named, and the export goes on. No line of it may stay in the output, or the import would
-//! fail. A file is truncated to where the key began. A stream cannot be, so there each large value is read once before it is written.
+//! An unreadable value is reported and skipped. None of its lines may remain in the output, or the import would fail. A file is therefore
+//! truncated to where the key began. A stream cannot be truncated, so each large value is read once in advance to verify it.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -60,7 +60,6 @@ impl ExportArguments {
         self.file.clone().filter(|path| path.as_os_str() != "-")
     }
 
-    /// What the keys begin with.
     pub(crate) fn prefix(&self) -> Bytes {
         self.prefix.clone().into_vec().into()
     }
@@ -69,7 +68,6 @@ impl ExportArguments {
 /// Lines that wait for a slow reader.
 const LINES_WAITING: usize = 64;
 
-/// Writes the keys.
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let buckets = chosen(&client, &options.buckets).await?;
@@ -92,7 +90,7 @@ pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     };
     let written = export.write(&buckets, options).await;
     let Export { sink, values, keys, course, left_out, code, .. } = export;
-    // The writer reports why it does not take lines any more.
+    // If the writer thread failed, its error takes precedence.
     let unwritable = |error: io::Error| match &file {
         Some(path) => Failure::file("write", path, &error),
         None => error.into(),
@@ -158,7 +156,6 @@ async fn count(client: &Client, buckets: &[Bucket], options: &ExportArguments) -
     Ok(keys)
 }
 
-/// An export under way.
 struct Export {
     client: Client,
     sink: Sink,
@@ -221,7 +218,7 @@ impl Export {
     /// Writes the lines of a key. One that was deleted since it was listed, or has expired, has none.
     async fn write_key(&mut self, described: &Bucket, (key, mut values): Read) -> Outcome<()> {
         let bucket = self.client.bucket_named(described.name.clone());
-        // The keys before it may have taken long, and the bytes of a value do not outlast it.
+        // Read it again: earlier keys may have taken long, and the fragments of a value that was replaced meanwhile may be gone.
         if values.iter().flatten().any(|value| value.large.is_some()) {
             values = self.read(described, key.clone()).await.1;
         }
@@ -244,7 +241,7 @@ impl Export {
                 Err(failure) => self.leave_out(described, &key, &failure),
             }
         }
-        // Their dots differ from cluster to cluster.
+        // Sort by content, because dots differ between clusters.
         siblings.sort_by(|one, other| one.0.cmp(&other.0));
         let start = self.sink.position;
         while let Some((place, failure)) = self.write_siblings(described, &key, &siblings).await? {
@@ -473,7 +470,7 @@ impl Destination {
         let older =
             (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
         if let Some(older) = &older {
-            // Only root may give a file away.
+            // Only root may change a file's owner.
             let _ = inherit(file.as_file(), &fs::metadata(&path)?);
             file.as_file().sync_all()?;
             fs::rename(&path, older)?;

@@ -1,13 +1,13 @@
-//! Tells values apart without their bytes at hand.
+//! Identifies a value by its length and hash, so that values can be compared without their bytes.
 //!
-//! The hash is built like those of a manifest: of the hashes of the parts, which are of the hashes of their pieces. So a large value need not be read for
-//! it, unless its writer has cut it in another way than ours do.
+//! The hash is a tree, as in a manifest: pieces are hashed, then parts, then the whole. A large value's fingerprint therefore follows from
+//! its manifest, unless its writer used other piece or part sizes.
 
 use kvorum_client::{Bucket, OperationError};
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{ContentHash, Key, Manifest};
 
-/// The cut that is hashed. Exports hold such hashes, so it stays when clients come to cut differently.
+/// The piece and part sizes for hashing. Exports contain these hashes, so the sizes must stay fixed even if clients change theirs.
 const PIECE_BYTES: u32 = 4 * 1024 * 1024;
 const PART_PIECES: u32 = 16;
 
@@ -19,17 +19,16 @@ pub(crate) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Of these bytes.
     pub(crate) fn of(bytes: &[u8]) -> Fingerprint {
         let mut hasher = Hasher::default();
         hasher.add(bytes);
         hasher.end()
     }
 
-    /// Of a value that a get of the key has returned.
+    /// The fingerprint of a value that a get returned.
     ///
     /// # Errors
-    /// It had to be read, and could not.
+    /// The value had to be read, and the read failed.
     pub(crate) async fn of_value(
         bucket: &Bucket,
         key: &Key,
@@ -62,16 +61,15 @@ impl Fingerprint {
     }
 }
 
-/// Makes the fingerprint of bytes that come bit by bit.
+/// Computes a fingerprint incrementally.
 #[derive(Default)]
 pub(crate) struct Hasher {
-    /// The piece under way, and the hashes of those before it.
+    /// The current piece, and the hashes of the earlier ones.
     piece: Vec<u8>,
     pieces: Vec<ContentHash>,
 }
 
 impl Hasher {
-    /// Takes the next bytes.
     pub(crate) fn add(&mut self, mut bytes: &[u8]) {
         while let Some((first, rest)) =
             bytes.split_at_checked(PIECE_BYTES as usize - self.piece.len())
@@ -84,12 +82,10 @@ impl Hasher {
         self.piece.extend_from_slice(bytes);
     }
 
-    /// How many it has taken.
     pub(crate) fn bytes(&self) -> u64 {
         self.pieces.len() as u64 * u64::from(PIECE_BYTES) + self.piece.len() as u64
     }
 
-    /// The fingerprint of all of them.
     pub(crate) fn end(mut self) -> Fingerprint {
         let bytes = self.bytes();
         if !self.piece.is_empty() {
@@ -122,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_tells_what_the_bytes_would_or_nothing() {
+    fn a_fingerprint_from_a_manifest_equals_that_of_the_bytes() {
         let part = PART_BYTES as usize;
         let value = b"seven b".repeat(part / 7 + 1);
         for length in [1, part - 1, part, part + 1] {

@@ -1,7 +1,7 @@
 //! `kv import`: writes the keys of an export or a table to a cluster.
 //!
-//! A file is read twice, so that nothing is written when a line is wrong. Standard input can be read only once: the lines before a wrong one are then
-//! imported. An import can always be repeated.
+//! A file is read twice, so that nothing is written when a line is wrong. Standard input can be read only once: the lines before a wrong
+//! one are then imported. An import can always be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -90,7 +90,6 @@ impl ImportArguments {
         self.file.clone().filter(|path| path.as_os_str() != "-")
     }
 
-    /// What the keys begin with.
     pub(crate) fn prefix(&self) -> Bytes {
         self.prefix.clone().into_vec().into()
     }
@@ -136,7 +135,6 @@ const KEYS_WAITING: usize = 16;
 /// The most keys that may fail before the import ends.
 const FAULTS: usize = 10;
 
-/// Imports the file.
 pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<ExitCode> {
     let path = options.file();
     let name = path
@@ -261,7 +259,6 @@ fn table_bucket<'a>(
     }
 }
 
-/// An import under way.
 struct Import {
     client: Client,
     buckets: BTreeMap<BucketName, Manner>,
@@ -270,7 +267,7 @@ struct Import {
     tally: Tally,
 }
 
-/// What became of a key; `None` if its values have expired.
+/// The result for a key; `None` if its values have expired.
 type Ended = Result<Option<Done>, Failure>;
 
 impl Import {
@@ -375,14 +372,14 @@ impl Import {
     }
 }
 
-/// Bytes of memory that it takes to write a value, about.
+/// The approximate memory needed to write a value, in bytes.
 fn memory(held: &Held) -> u64 {
     held.large.map_or(held.stored.len() as u64, |large| {
         large.bytes.clamp(PIECE_BYTES.into(), PART_BYTES.into())
     })
 }
 
-/// What became of the keys.
+/// The results of an import.
 #[derive(Debug, Default)]
 struct Tally {
     written: u64,
@@ -394,7 +391,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Prints what was imported, and why not all of it.
+    /// Prints the counts, and the reason if the import is incomplete.
     fn told(
         self,
         wrong: Option<Wrong>,

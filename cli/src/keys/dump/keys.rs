@@ -39,7 +39,7 @@ pub(crate) struct Keys {
     existing: Existing,
     /// Absent if repeated keys have been ruled out.
     seen: Option<Seen>,
-    /// Read, and behind the key that was given last.
+    /// The lookahead item after the key that was returned last.
     next: Option<Result<Item, Wrong>>,
     /// The last key is not to be imported, nor are its pieces.
     skips: bool,
@@ -71,7 +71,7 @@ impl Keys {
         }
     }
 
-    /// The same, for a file that has passed [`Keys::check`].
+    /// Turns off duplicate detection, for a file that has passed [`Keys::check`].
     pub(crate) fn checked(self) -> Keys {
         Keys { seen: None, ..self }
     }

@@ -34,7 +34,7 @@ use crate::terminal::output::units;
 /// The format in the first line.
 pub(crate) const FORMAT: &str = "kvorum-export";
 
-/// The version of the format. Files of later versions are refused. Version 2 tells about values, and has large ones.
+/// The format version. Newer files are refused. Version 2 has metadata and large values.
 const VERSION: u32 = 2;
 
 /// Bytes of a large value in one line. Dozens of lines wait in memory.
@@ -139,7 +139,7 @@ struct Signature {
     version: Option<Value>,
 }
 
-/// What stands for a large value in its line.
+/// The placeholder for a large value in its line.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Large {
@@ -165,20 +165,20 @@ impl Large {
 /// One value of a key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Held {
-    /// The stored bytes: of a client, with a stamp, or a state.
+    /// The stored bytes: a plain value, a timestamped value or a CRDT state.
     pub(crate) stored: Bytes,
-    /// Of a large value, whose bytes come in pieces. `stored` is empty then.
+    /// Set for a large value, whose bytes follow in pieces. `stored` is then empty.
     pub(crate) large: Option<Fingerprint>,
-    /// Wall-clock time in milliseconds since 1970 from which on it reads as deleted.
+    /// The expiry time, in milliseconds since 1970.
     pub(crate) expires_at_ms: Option<u64>,
-    /// Whether it is the bytes of a client, without the stamp that the bucket may store.
+    /// Whether `stored` is a plain value, without the timestamp that the bucket may add.
     pub(crate) plain: bool,
-    /// What is known about it.
+    /// The value's metadata.
     pub(crate) about: About,
 }
 
 impl Held {
-    /// The bytes of a client, of which nothing more is known.
+    /// A plain value without metadata.
     pub(crate) fn plain(bytes: impl Into<Bytes>) -> Held {
         Held {
             stored: bytes.into(),
@@ -220,7 +220,7 @@ pub(crate) fn head(buckets: &[Bucket]) -> String {
     text(&Head { format: FORMAT.to_owned(), version: VERSION, ends: true, buckets })
 }
 
-/// The buckets of a first line, and whether there is a last one.
+/// Parses the first line. Returns the buckets, and whether the export must have an end line.
 ///
 /// # Errors
 /// What is wrong with it.
@@ -406,7 +406,7 @@ pub(crate) fn key(bytes: Vec<u8>) -> Result<Key, String> {
     })
 }
 
-/// What a line tells about its value.
+/// Validates a line's metadata.
 fn about(
     written_ms: Option<u64>,
     content_type: Option<String>,

@@ -1,9 +1,9 @@
 //! Adds the missing values of an import to a key, and removes none.
 //!
-//! The key is read first, and only missing values are written. States are joined, and in `lossy-lww` buckets the latest stamp wins; both are
-//! decided by the node, so concurrent writes are safe. In buckets with siblings a missing value becomes a sibling, under an operation id made from
-//! key and value. So two concurrent imports write it once, and a value that was replaced since an earlier import does not return: the key
-//! remembers the id. After a delete the values are written under other ids.
+//! The key is read first, and only missing values are written. States are joined, and in `lossy-lww` buckets the latest stamp wins; both
+//! are decided by the node, so concurrent writes are safe. In buckets with siblings a missing value becomes a sibling, under an operation
+//! id made from key and value. So two concurrent imports write it once, and a value that was replaced since an earlier import does not
+//! return: the key remembers the id. After a delete the values are written under other ids.
 
 use std::time::Duration;
 
@@ -40,14 +40,14 @@ pub(crate) enum Done {
     Unchanged,
     /// Missing values were written.
     Written,
-    /// It has other values, which were to stay.
+    /// It has different values, which were kept.
     Kept,
 }
 
 /// How keys are written.
 #[derive(Debug, Clone)]
 pub(crate) struct Manner {
-    /// Of the bucket in the cluster.
+    /// The bucket's settings in the cluster.
     pub(crate) settings: BucketSettings,
     /// The R of a read that meets every acknowledged write.
     pub(crate) read_quorum: u8,
@@ -58,7 +58,7 @@ pub(crate) struct Manner {
 }
 
 impl Manner {
-    /// Reads a key. A stale answer is harmless only if values are merely added. `keep` makes do with the bucket's R while owners are down.
+    /// Reads a key. A stale answer is harmless only if values are merely added. `keep` falls back to the bucket's R while owners are down.
     pub(super) async fn read(&self, bucket: &Bucket, key: &Key) -> Result<GetDone, OperationError> {
         let request = || bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
         if self.existing != Existing::Beside {
@@ -118,13 +118,13 @@ impl Manner {
     }
 }
 
-/// Whether a value expired on its way.
+/// Whether the value expired before it reached the node.
 pub(crate) fn has_expired(error: &OperationError) -> bool {
     let expired = RequestError::InvalidArgument { argument: ArgumentKind::Expired };
     matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
 }
 
-/// Adds these values to a key. `incoming` has the bytes of each large one at its place.
+/// Adds these values to a key. `incoming` has the bytes of each large one at the same index.
 ///
 /// # Errors
 /// Some of them may be missing.
@@ -143,7 +143,7 @@ pub(crate) async fn make_hold(
         found.context.as_ref().filter(|context| found.values.is_empty() && !context.is_empty());
     let write = Write { bucket, key, manner, found: &found, salt: &[] };
     let Some(context) = deleted else { return write.missing(wanted, incoming).await };
-    // Pieces come once, so there is no trying whether the key remembers the ids.
+    // Streamed pieces cannot be read twice, so use fresh operation ids at once.
     if incoming.iter().any(Option::is_some) {
         return Write { salt: context, ..write }.missing(wanted, incoming).await;
     }
@@ -186,7 +186,7 @@ pub(super) fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
     joined.and_then(Result::ok).is_some_and(|joined| joined.encode() == *there)
 }
 
-/// A write of clients' own values.
+/// A write of plain values.
 struct Write<'a> {
     bucket: &'a Bucket,
     key: &'a Key,
@@ -215,7 +215,7 @@ impl Write<'_> {
         let context = self.found.context.as_ref().filter(|_| self.found.values.is_empty());
         let mut done = Done::Unchanged;
         for place in missing {
-            // Pieces of the values before it have to be passed over.
+            // Dropping the readers of earlier values skips their pieces.
             incoming[..place].fill_with(|| None);
             let (held, pieces) = (&wanted[place], incoming[place].take());
             let content = |held: &Held| Held {
@@ -249,7 +249,7 @@ fn operation(bucket: &Bucket, key: &Key, held: &Held, twins: usize, salt: &[u8])
     OperationId(KeyHash::of(b"import", &text).0)
 }
 
-/// What makes two values the same. When they were written does not.
+/// The properties by which values are compared. The write time is not among them.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Content {
     pub(super) bytes: Fingerprint,
@@ -289,8 +289,8 @@ struct Compared {
     others: bool,
 }
 
-/// Matches each value from the file with a present one that has the same bytes, lasts as long, and is described alike if the file describes it. With
-/// `any_expiry` one that the file gives no expiry may have any.
+/// Matches each value in the file with a stored one that has the same bytes, expires no earlier, and has the same metadata if the file
+/// gives any. With `any_expiry`, a value without an expiry in the file matches any expiry.
 fn compare(mut there: Vec<Content>, wanted: &[Held], any_expiry: bool) -> Compared {
     let will_do = |there: &Content, wanted: &Content| {
         let lasts = match (there.expires_at_ms, wanted.expires_at_ms) {
@@ -302,7 +302,7 @@ fn compare(mut there: Vec<Content>, wanted: &[Held], any_expiry: bool) -> Compar
         there.bytes == wanted.bytes && lasts && is_described
     };
     let mut missing: Vec<(usize, Content)> = wanted.iter().map(Content::of).enumerate().collect();
-    // Equal ones first, or one that will do could be taken from its equal.
+    // Exact matches go first, so that a looser match cannot take their stored value.
     for exactly in [true, false] {
         missing.retain(|(_, wanted)| {
             let is_it = |there| if exactly { there == wanted } else { will_do(there, wanted) };

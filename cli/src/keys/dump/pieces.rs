@@ -1,7 +1,7 @@
-//! The bytes of large values on their way from the lines of an import to their uploads.
+//! Streams the bytes of large values from the lines of an import to their uploads.
 //!
-//! The last piece of a value is handed on only if the whole is what its line has announced, and an upload that lacks a piece fails. So no key comes to
-//! show a part of a value, or a damaged one.
+//! A value's last piece is passed on only if the length and hash match those in the value's line, and an upload without all its pieces
+//! fails. A truncated or damaged value therefore never becomes visible.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,12 +22,11 @@ const PIECES_WAITING: usize = 4;
 pub(crate) struct Announced {
     /// Each with the number of its line.
     values: VecDeque<(u64, Fingerprint)>,
-    /// Of the first one.
+    /// Hashes the first value in the queue.
     hasher: Hasher,
 }
 
 impl Announced {
-    /// One more, at this line.
     pub(crate) fn add(&mut self, line: u64, value: Fingerprint) {
         self.values.push_back((line, value));
     }
@@ -35,7 +34,7 @@ impl Announced {
     /// Takes the next piece.
     ///
     /// # Errors
-    /// It belongs to no value, or ends another one than was announced.
+    /// It belongs to no value, or completes a value with the wrong length or hash.
     pub(crate) fn take(&mut self, piece: &[u8]) -> Result<(), String> {
         let (line, value) = *self.values.front().ok_or("a piece that belongs to no value")?;
         self.hasher.add(piece);
@@ -50,7 +49,7 @@ impl Announced {
         Ok(())
     }
 
-    /// No more of their pieces come.
+    /// Checks that all pieces have arrived.
     ///
     /// # Errors
     /// Some are missing.
@@ -62,26 +61,26 @@ impl Announced {
     }
 }
 
-/// Hands pieces to the values that they belong to. When it is dropped, those fail that lack some.
+/// Routes pieces to their uploads. Dropping it fails the incomplete ones.
 #[derive(Default)]
 pub(crate) struct Feed {
-    /// Each with the bytes that it lacks.
+    /// Each upload with the number of bytes that it still needs.
     values: VecDeque<(u64, mpsc::Sender<Bytes>)>,
 }
 
 impl Feed {
-    /// One more value, of at least one byte. It has to be read or dropped before the next one gets anything.
+    /// Adds a non-empty value. Its reader must be consumed or dropped before the next value receives data.
     pub(crate) fn open(&mut self, bytes: u64) -> Incoming {
         let (sender, pieces) = mpsc::channel(PIECES_WAITING);
         self.values.push_back((bytes, sender));
         Incoming { pieces, piece: Bytes::new(), left: bytes }
     }
 
-    /// Hands on a piece that [`Announced`] has taken.
+    /// Passes on a piece that [`Announced`] has accepted.
     pub(crate) async fn give(&mut self, piece: Bytes) {
         let (left, sender) = self.values.front_mut().expect("it was announced");
         *left -= piece.len() as u64;
-        // Nobody reads a value that is there already.
+        // The reader is dropped if the cluster already has the value.
         let _ = sender.send(piece).await;
         if *left == 0 {
             self.values.pop_front();
@@ -89,7 +88,7 @@ impl Feed {
     }
 }
 
-/// The bytes of one value, as they come.
+/// A reader for one value's bytes.
 pub(crate) struct Incoming {
     pieces: mpsc::Receiver<Bytes>,
     piece: Bytes,

@@ -24,7 +24,6 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// No keys yet.
     pub(crate) fn new() -> Seen {
         Seen { memory: BTreeMap::new(), memory_keys: KEYS_IN_MEMORY, tables: Vec::new(), room: 0 }
     }

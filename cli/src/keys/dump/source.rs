@@ -1,6 +1,6 @@
 //! Reads an import: an export, or a [table](super::table). The first character tells them apart.
 //!
-//! Every byte is read once, and a fault is reported once: what merely follows from it is not reported.
+//! Every byte is read once, and each error is reported once, without follow-up errors.
 
 use std::io::BufRead;
 
@@ -70,7 +70,6 @@ impl<R: BufRead> Source<R> {
         }
     }
 
-    /// Whether it is a table.
     pub(crate) fn is_table(&self) -> bool {
         matches!(self, Source::Table(_))
     }
@@ -277,7 +276,7 @@ pub(super) mod tests {
         r#"{"format":"kvorum-export","version":1,"buckets":[{"name":"b","rule":"siblings"}]}"#;
 
     #[test]
-    fn an_export_may_be_laid_out_anew_and_a_wrong_line_is_named() {
+    fn an_export_may_be_reformatted_and_a_wrong_line_is_reported() {
         let text = format!(
             " {HEAD}\r\n\r\n{{\"key\":\"a\",\"value\":\"1\\n2\"}}\r\n{{\n  \"key_base64\": \"/w==\",\n  \"value\": \"\"\n}}\n{{\"key\":\"a\"}}\n{{\"kee\":1}}\n{{\"key\":\"z\",\"value\":\"3\"}}"
         );

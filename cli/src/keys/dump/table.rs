@@ -128,7 +128,7 @@ impl Header {
     }
 }
 
-/// What a file is whose first row is no header, if that can be told.
+/// An error message for a file that is recognisably not a table.
 fn other_format(row: &[u8]) -> Option<&'static str> {
     let is_control = |byte: &u8| matches!(byte, 0..=8 | 14..=26);
     match row.trim_ascii() {
@@ -266,7 +266,7 @@ impl<R: BufRead> Table<R> {
         Ok(Some(Entry { line, bucket: self.bucket.clone(), key, held: Held::plain(value) }))
     }
 
-    /// The text of a cell. Blanks around it are layout if the header has blanks after its separators, too.
+    /// The text of a cell. By default, surrounding blanks are trimmed if the header also has blanks after its separators.
     fn text(&mut self, line: u64, cell: &Cell) -> String {
         if self.blanks.is_none() && cell.is_padded() {
             let Header { text, separator, .. } = &self.header;

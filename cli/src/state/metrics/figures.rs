@@ -1,8 +1,8 @@
-//! The figures that `kv stats` and `kv top` show, of one node or of all together, in readable units.
+//! The summary metrics that `kv stats` and `kv top` show, for one node or for the cluster.
 //!
-//! The names of the fields are those of `kv stats --json`; `node/METRICS.md` explains them, and a test holds that table
-//! against this file. A rate is over the time between two looks, and so are percentiles; `total` counts from the start of the
-//! process. `None` stands for what nobody tells, or for a percentile of nothing.
+//! The field names are those of `kv stats --json`. `node/METRICS.md` explains them, and a test checks that it lists them all. Rates and
+//! percentiles cover the time between two samples; `total` counts from process start. `None` means that no node reports the metric, or that
+//! a percentile has no samples.
 
 use std::collections::BTreeMap;
 
@@ -106,7 +106,6 @@ pub(crate) struct Network {
     pub(crate) pending_bytes: u64,
 }
 
-/// All figures.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Figures {
     pub(crate) interval_seconds: f64,
@@ -153,7 +152,7 @@ fn counts(
 }
 
 impl Figures {
-    /// The figures between two samples, and the state at the second one.
+    /// The metrics between two samples, and the state at the second one.
     pub(crate) fn of(interval: &Interval<'_>) -> Figures {
         let operations = operations(interval);
         Figures {
@@ -172,7 +171,7 @@ impl Figures {
         }
     }
 
-    /// Records that shared a sync in the time.
+    /// The mean number of records per group commit.
     pub(crate) fn records_per_commit(&self) -> Option<f64> {
         let commits = self.syncs.get("commit").map_or(0.0, |syncs| syncs.per_second);
         (commits > 0.0).then(|| self.store.records.per_second / commits)
@@ -290,7 +289,7 @@ fn network(interval: &Interval<'_>) -> Network {
 
 #[cfg(test)]
 pub(crate) mod samples {
-    //! Figures for tests of those who show them.
+    //! Sample metrics for tests.
 
     use crate::state::metrics::Metrics;
 
