@@ -368,7 +368,7 @@ fn work(stats: &Stats, style: Style) -> Table {
         "clients",
         "in flight",
         "for peers",
-        "passed on/s",
+        "forwarded/s",
         "refused/s",
     ];
     by_node(stats, style, "requests", &columns, |figures| {

@@ -8,6 +8,7 @@ use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
 use serde_json::{Value, json};
 
 use crate::connect::connect;
+use crate::inspect::tasks;
 use crate::state::health::{Health, NodeHealth, Trouble};
 use crate::state::large_values::{Survival, Totals};
 use crate::state::progress::{Progress, Role};
@@ -170,7 +171,7 @@ fn table(health: &Health, style: Style, now_ms: u64) -> Table {
         let role = role(health, node)
             .filter(|role| matches!(role, Role::Joining | Role::Leaving | Role::Door));
         let mut remarks = remarks(node, now_ms);
-        remarks.extend(role.map(|role| role.name().to_owned()));
+        remarks.extend(role.map(|role| role.label().to_owned()));
         row.push(remarks.join(", "));
         table.row(row);
     }
@@ -237,10 +238,14 @@ fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
 }
 
 fn task_remark(task: &TaskStatus) -> String {
-    let (name, done, total) = (&task.name, units::count(task.done), units::count(task.total));
+    // Nodes send the names that JSON uses: a kind, or a phrase that ends with a peer's name.
+    let phrase = task.name.replace("exchange of partitions ", "anti-entropy ");
+    let phrase = phrase.replace("refill from ", "rebuild from ");
+    let name = TaskKind::named(&task.name).map(tasks::label).unwrap_or(&phrase);
+    let (done, total) = (units::count(task.done), units::count(task.total));
     match &task.waits_for {
         _ if task.paused => format!("{name} paused"),
-        Some(node) if name == TaskKind::Collections.name() => {
+        Some(node) if task.name == TaskKind::Collections.name() => {
             format!("fragment GC of {} waits for {node}", units::plural(task.total, "large value"))
         }
         _ => format!("{name}: {done} of {total}"),

@@ -50,10 +50,25 @@ struct KindArguments {
     pub(crate) which: NodeArguments,
 }
 
+/// The name of a kind in text output and help. JSON and metrics use [`TaskKind::name`].
+pub(super) fn label(kind: TaskKind) -> &'static str {
+    match kind {
+        TaskKind::Exchanges => "anti-entropy",
+        TaskKind::Reclaims => "tombstone-gc",
+        TaskKind::Refills => "node-rebuilds",
+        TaskKind::Healings => "corruption-repair",
+        TaskKind::Rebuilds => "index-rebuilds",
+        TaskKind::Collections => "fragment-gc",
+        TaskKind::Mendings => "reconstruction",
+        TaskKind::Moves => "rebalancing",
+        _ => kind.name(),
+    }
+}
+
 fn kind(name: &str) -> Result<TaskKind, String> {
     let kinds = || TaskKind::ALL.into_iter().filter(|kind| kind.can_wait());
-    let known = || kinds().map(TaskKind::name).collect::<Vec<_>>().join(", ");
-    match TaskKind::named(name) {
+    let known = || kinds().map(label).collect::<Vec<_>>().join(", ");
+    match TaskKind::ALL.into_iter().find(|kind| name == label(*kind) || name == kind.name()) {
         Some(kind) if kind.can_wait() => Ok(kind),
         Some(_) => Err(format!(
             "an index rebuild cannot be paused, because the node serves no requests until it ends; choose from {}",
@@ -165,7 +180,8 @@ fn cells(task: &Task) -> [String; 6] {
     let rate = if is_at_work { format!("{per_s}/s") } else { none() };
     let left = task.left_ms.filter(|_| is_at_work).map(Duration::from_millis);
     let left = left.map_or_else(none, units::duration);
-    [task.kind.name().to_owned(), with, state(task.state).to_owned(), done, rate, left]
+    let state = if task.state == TaskState::Yielding { "throttled" } else { state(task.state) };
+    [label(task.kind).to_owned(), with, state.to_owned(), done, rate, left]
 }
 
 fn state(state: TaskState) -> &'static str {
@@ -198,12 +214,13 @@ fn told_json(told: &Told<TasksDone>) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args, Command};
     use kvorum_client::{ErrorKind, OperationError};
     use kvorum_protocol::OperationId;
     use kvorum_protocol::message::{Task, TaskKind, TaskState, TasksDone};
     use kvorum_ring::NodeId;
 
-    use super::table;
+    use super::{KindArguments, kind, label, table};
     use crate::connect::explain::Told;
     use crate::terminal::output::Style;
 
@@ -244,10 +261,24 @@ mod tests {
             assert!(words.join(" ").contains(text), "{text}: {lines:?}");
         };
         says(1, "n1 hints n3 running 1,000 of 4,000 1,500/s 90.0 s");
-        says(2, "n1 exchanges n2 yielding 100 of 400 partitions 1,500/s");
+        says(2, "n1 anti-entropy n2 throttled 100 of 400 partitions 1,500/s");
         says(3, "n1 repairs - paused - - -");
-        says(4, "n1 refills n3 waiting 1,024 of 4,096 partitions - -");
+        says(4, "n1 node-rebuilds n3 waiting 1,024 of 4,096 partitions - -");
         says(5, "n1 scrubs - running 1.0 MiB of 4.0 MiB 1.5 KiB/s");
         says(6, "cannot be reached");
+    }
+
+    #[test]
+    fn a_kind_is_accepted_by_both_names_and_the_help_shows_its_label() {
+        let command = KindArguments::augment_args(Command::new("pause"));
+        let kinds = command.get_positionals().next().expect("an argument");
+        let help = kinds.get_help().expect("help").to_string();
+        for task in TaskKind::ALL {
+            for name in [label(task), task.name()] {
+                assert_eq!(kind(name).ok(), task.can_wait().then_some(task), "{name}");
+            }
+            assert_eq!(help.contains(label(task)), task.can_wait(), "{task:?}: {help}");
+        }
+        assert!(kind("nonsense").is_err_and(|error| error.contains("anti-entropy")));
     }
 }

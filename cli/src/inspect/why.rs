@@ -510,6 +510,7 @@ pub(super) fn way(way: Way) -> &'static str {
 }
 
 fn happened(told: &Told<'_>, what: &Happened) -> String {
+    let way = |on| if on == Way::Exchange { "anti-entropy" } else { way(on) };
     let siblings = |live: u32| match live {
         0 => ", no live value".to_owned(),
         1 => String::new(),

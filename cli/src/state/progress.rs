@@ -41,6 +41,11 @@ impl Role {
         }
     }
 
+    /// The name in text output.
+    pub(crate) fn label(self) -> &'static str {
+        if self == Role::Door { "gateway" } else { self.name() }
+    }
+
     /// The stable name in JSON.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -168,7 +173,7 @@ impl Progress {
     pub(crate) fn headline(&self) -> String {
         let (before, after) = self.cluster.course();
         let (before, after) = (before.name().version, after.name().version);
-        let phase = self.phase().replace('_', " ");
+        let phase = self.phase().replace("at_rest", "stable").replace('_', " ");
         match self.cluster.phase {
             ChangePhase::Resting => format!("layout {after}: {phase}"),
             _ if after < before => format!("back to layout {after}: {phase}"),

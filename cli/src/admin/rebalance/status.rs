@@ -226,7 +226,7 @@ fn table(progress: &Progress, style: Style) -> Table {
         let (zone, weight) = place(progress, node);
         table.row(vec![
             style.name(&node.member.name),
-            node.role.name().to_owned(),
+            node.role.label().to_owned(),
             match node.member.up {
                 _ if is_gone(&node.member) => style.dim("-"),
                 true => style.good("up"),
