@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 use crate::command::Arguments;
 use crate::connect::config_file::ClientConfig;
 use crate::keys::dump::fingerprint::Fingerprint;
-use crate::keys::dump::line::{self, Held, Said};
+use crate::keys::dump::line::{self, Body, Held};
 use crate::keys::dump::source::{Item, Source};
 use crate::keys::dump::table::TableOptions;
 use crate::state::metrics::{Interval, Metrics};
@@ -142,7 +142,7 @@ fn fuzz_exports() {
                 continue;
             }
             let again = line::holds(bucket, &entry.key, &entry.held, shows).expect("exported");
-            let said = Said::Holds(entry.bucket, entry.key, entry.held);
+            let said = Body::Holds(entry.bucket, entry.key, entry.held);
             assert_eq!(line::read(&again, &buckets, shows), Ok(said));
         }
         Some(())

@@ -18,14 +18,14 @@ pub(crate) fn wait(verb: impl Future<Output = Outcome<ExitCode>>) -> Outcome<Exi
         Failure::unavailable(format!("cannot start the async runtime: {error}"))
     })?;
     let ended = runtime.block_on(verb);
-    runtime.block_on(say_goodbye());
+    runtime.block_on(close_connections());
     // Does not wait for threads that block, such as a resolver's.
     runtime.shutdown_background();
     ended
 }
 
 /// Lets the tasks of QUIC connections tell the nodes that these are closed. Otherwise the nodes would keep them until a timeout.
-async fn say_goodbye() {
+async fn close_connections() {
     // Three turns are needed: the connection's tasks end, the connection notices it, and the packet is sent.
     for _ in 0..8 {
         tokio::task::yield_now().await;

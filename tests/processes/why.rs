@@ -16,7 +16,7 @@ fn finding<'a>(told: &'a Value, kind: &str) -> Option<&'a Value> {
 }
 
 /// Two siblings under `key`.
-fn quarrel(dev: &Dev, key: &str) {
+fn make_siblings(dev: &Dev, key: &str) {
     dev.kv(&["put", key, "milk"]).expect(0);
     dev.kv(&["put", key, "eggs", "--sibling"]).expect(0);
 }
@@ -83,7 +83,7 @@ fn siblings_are_listed_shown_and_resolved_and_nothing_is_chosen_unasked() {
     let dev = Dev::start(home.path(), 3);
     dev.kv(&["put", "calm", "v"]).expect(0);
     for key in ["a", "b", "c", "d"] {
-        quarrel(&dev, key);
+        make_siblings(&dev, key);
     }
     bucket(&dev, "counts", "counter");
     dev.kv(&["counter", "add", "hits", "1", "--bucket", "counts"]).expect(0);

@@ -187,7 +187,7 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
         let out = std::path::absolute(&options.out)
             .map_err(|error| Failure::file("find", &options.out, &error))?;
         let config = Environment::read().default_config().filter(|config| !config.exists());
-        output.line(&walk(options, &out, config.as_deref()))?;
+        output.line(&instructions(options, &out, config.as_deref()))?;
     }
     Ok(ExitCode::Success)
 }
@@ -196,7 +196,7 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
 const HOME: &str = "/var/lib/kvorum";
 
 /// Instructions for starting the cluster and storing a first value. Every command can be pasted into a shell.
-fn walk(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> String {
+fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> String {
     let at = |name: &str| quoted(out.join(name).as_os_str().as_encoded_bytes());
     let nodes = &options.nodes;
     let mut text =
@@ -279,7 +279,7 @@ mod tests {
     use std::path::Path;
     use std::process::Command;
 
-    use super::{InitArguments, NodeSpec, walk};
+    use super::{InitArguments, NodeSpec, instructions};
 
     #[test]
     fn a_node_has_a_name_an_address_and_perhaps_a_zone_and_a_weight() {
@@ -376,7 +376,7 @@ mod tests {
         fs::write(out.join("client/config.toml"), "here").expect("written");
         let config = place.path().join("home of mine/kvorum/config.toml");
         let nodes = ["n1=[fd00::1]:7400", "n2=host-b:7400", "n3=host-b:7410", "n4=127.0.0.1:7420"];
-        let text = walk(&options(&nodes), &out, Some(&config));
+        let text = instructions(&options(&nodes), &out, Some(&config));
         let notes = pasted(&text, place.path());
         let out = out.display();
         for expected in [
@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn the_config_of_another_cluster_is_left_alone() {
         let place = tempfile::tempdir().expect("a temporary directory");
-        let text = walk(&options(&["n1=host-a:7400"]), place.path(), None);
+        let text = instructions(&options(&["n1=host-a:7400"]), place.path(), None);
         let notes = pasted(&text, place.path());
         let config = place.path().join("client/config.toml");
         let expected = format!("kv|get|greeting|--config|{}", config.display());

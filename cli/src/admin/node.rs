@@ -128,7 +128,7 @@ pub(crate) enum LogFormat {
 }
 
 /// How long a node may take to stop after its parent has ended. All acknowledged writes are on disk already.
-const STOP_PATIENCE: Duration = Duration::from_secs(8);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs the node until it is told to stop.
 pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<ExitCode> {
@@ -186,9 +186,9 @@ fn settings(options: &StartArguments, output: Output) -> Outcome<Config> {
 
 /// The temporary directory of a node started by `kv dev`, if it has one.
 #[derive(Clone)]
-struct Home(Arc<Mutex<Lodging>>);
+struct Home(Arc<Mutex<HomeState>>);
 
-struct Lodging {
+struct HomeState {
     occupant: Option<Occupant>,
     is_orphaned: bool,
 }
@@ -196,7 +196,7 @@ struct Lodging {
 impl Home {
     fn of(directory: Option<&Path>) -> Home {
         let occupant = directory.and_then(Occupant::enter);
-        Home(Arc::new(Mutex::new(Lodging { occupant, is_orphaned: false })))
+        Home(Arc::new(Mutex::new(HomeState { occupant, is_orphaned: false })))
     }
 
     /// Records that the parent process has exited, so the nodes must remove the directory themselves.
@@ -225,7 +225,7 @@ fn parent_gone(home: Home) -> Outcome<impl Future<Output = ()>> {
         home.orphan();
         // The node may have ended already.
         let _ = gone.send(());
-        thread::sleep(STOP_PATIENCE);
+        thread::sleep(STOP_TIMEOUT);
         home.leave_if_orphaned();
         std::process::exit(i32::from(ExitCode::Unavailable.number()));
     };
@@ -285,15 +285,15 @@ pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
     // Warnings are kept for `kv diag` even if the level excludes them from the log.
     let begun = registry()
         .with(lines.with_filter(filter))
-        .with(RemembersTrouble.with_filter(LevelFilter::WARN))
+        .with(RecentWarnings.with_filter(LevelFilter::WARN))
         .try_init();
     begun.map_err(|error| Failure::usage(format!("cannot set up logging: {error}")))
 }
 
 /// Remembers warnings and errors for `kv diag`.
-struct RemembersTrouble;
+struct RecentWarnings;
 
-impl<S: Subscriber> Layer<S> for RemembersTrouble {
+impl<S: Subscriber> Layer<S> for RecentWarnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = *event.metadata().level();
         let since_1970 =

@@ -15,7 +15,7 @@ use kvorum_ring::{Weight, Zone};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::admin::rebalance::plan::Wishes;
+use crate::admin::rebalance::plan::Changes;
 use crate::connect::{connect, explain};
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
@@ -32,7 +32,7 @@ mod plan;
 pub(crate) mod status;
 
 /// The polling interval while waiting for the cluster.
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The limit on retrying refusals, as a multiple of `--timeout`.
 const TIMEOUTS_IN_ALL: u32 = 12;
@@ -109,7 +109,7 @@ pub(crate) enum ChangeVerb {
     #[command(after_help = PLAN_EXAMPLES)]
     Plan {
         #[command(flatten)]
-        wishes: WishArguments,
+        changes: ChangeArguments,
         #[command(flatten)]
         connection: ConnectionArguments,
     },
@@ -117,7 +117,7 @@ pub(crate) enum ChangeVerb {
     #[command(after_help = COMMIT_EXAMPLES)]
     Commit {
         #[command(flatten)]
-        wishes: WishArguments,
+        changes: ChangeArguments,
         /// Commit without confirmation, but only if the plan still has this id
         #[arg(long, value_name = "ID", value_parser = plan_id)]
         plan: Option<String>,
@@ -218,17 +218,17 @@ pub(crate) struct PlaceArguments {
 }
 
 impl PlaceArguments {
-    fn of(&self, nodes: &[String]) -> Wishes {
+    fn of(&self, nodes: &[String]) -> Changes {
         let zones = nodes.iter().filter_map(|node| Some((node.clone(), self.zone.clone()?)));
         let weights = nodes.iter().filter_map(|node| Some((node.clone(), self.weight?)));
-        Wishes { zones: zones.collect(), weights: weights.collect(), ..Wishes::default() }
+        Changes { zones: zones.collect(), weights: weights.collect(), ..Changes::default() }
     }
 }
 
 /// Several changes. Each option may be given several times.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Changes")]
-pub(crate) struct WishArguments {
+pub(crate) struct ChangeArguments {
     /// Assign partitions to a new node
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     join: Vec<String>,
@@ -246,9 +246,9 @@ pub(crate) struct WishArguments {
     zone: Vec<(String, Zone)>,
 }
 
-impl From<WishArguments> for Wishes {
-    fn from(WishArguments { join, leave, replace, weight, zone }: WishArguments) -> Wishes {
-        Wishes { join, leave, replace, weights: weight, zones: zone }
+impl From<ChangeArguments> for Changes {
+    fn from(ChangeArguments { join, leave, replace, weight, zone }: ChangeArguments) -> Changes {
+        Changes { join, leave, replace, weights: weight, zones: zone }
     }
 }
 
@@ -289,15 +289,15 @@ fn plan_id(text: &str) -> Result<String, &'static str> {
 }
 
 pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
-    let none = Wishes::default;
+    let none = Changes::default;
     let (mut lost, mut plan) = (Vec::new(), None);
-    let (wishes, consent) = match verb {
+    let (changes, consent) = match verb {
         ChangeVerb::Status { wait, connection } => {
             return status::run(wait, &connection, output).await;
         }
-        ChangeVerb::Plan { wishes, connection } => {
+        ChangeVerb::Plan { changes, connection } => {
             let consent = ConsentArguments { yes: false, wait: false, connection };
-            return commit::show(&Operator::new(consent, output).await?, &wishes.into()).await;
+            return commit::show(&Operator::new(consent, output).await?, &changes.into()).await;
         }
         ChangeVerb::Cancel { consent } => {
             return cancel::run(&Operator::new(consent, output).await?).await;
@@ -306,25 +306,25 @@ pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
             return lost::run(&Operator::new(consent, output).await?, &nodes, anew).await;
         }
         ChangeVerb::Join { nodes, place, consent } => {
-            (Wishes { join: nodes.clone(), ..place.of(&nodes) }, consent)
+            (Changes { join: nodes.clone(), ..place.of(&nodes) }, consent)
         }
-        ChangeVerb::Leave { nodes, consent } => (Wishes { leave: nodes, ..none() }, consent),
+        ChangeVerb::Leave { nodes, consent } => (Changes { leave: nodes, ..none() }, consent),
         ChangeVerb::Replace { old, new, lost: is_lost, place, consent } => {
             lost.extend(is_lost.then(|| old.clone()));
-            (Wishes { replace: vec![(old, new.clone())], ..place.of(&[new]) }, consent)
+            (Changes { replace: vec![(old, new.clone())], ..place.of(&[new]) }, consent)
         }
         ChangeVerb::Weight { node, weight, consent } => {
-            (Wishes { weights: vec![(node, weight)], ..none() }, consent)
+            (Changes { weights: vec![(node, weight)], ..none() }, consent)
         }
         ChangeVerb::Zone { node, zone, consent } => {
-            (Wishes { zones: vec![(node, zone)], ..none() }, consent)
+            (Changes { zones: vec![(node, zone)], ..none() }, consent)
         }
-        ChangeVerb::Commit { wishes, plan: id, consent } => {
+        ChangeVerb::Commit { changes, plan: id, consent } => {
             plan = id;
-            (wishes.into(), consent)
+            (changes.into(), consent)
         }
     };
-    commit::run(&Operator::new(consent, output).await?, &wishes, &lost, plan.as_deref()).await
+    commit::run(&Operator::new(consent, output).await?, &changes, &lost, plan.as_deref()).await
 }
 
 /// Whether a refusal may only mean that the node has not yet learned of a join or a failure that the survey showed.
@@ -382,7 +382,7 @@ impl Operator {
                 self.output.remark(&self.output.remark_style().dim(&remark));
             }
             last = Some((refusal, since));
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -425,7 +425,7 @@ impl Operator {
         let error = loop {
             match self.client.change(step.clone()).await {
                 Ok(_) => return Ok(()),
-                Err(error) if lags(&error) && Instant::now() < end => sleep(LOOK_EVERY).await,
+                Err(error) if lags(&error) && Instant::now() < end => sleep(POLL_INTERVAL).await,
                 Err(error) => break error,
             }
         };

@@ -228,7 +228,7 @@ fn retry_command(arguments: impl Iterator<Item = OsString>, operation: Operation
 }
 
 /// A node and its answer.
-pub(crate) struct Told<T> {
+pub(crate) struct NodeReply<T> {
     pub(crate) name: String,
     pub(crate) id: NodeId,
     /// The answer, or why there is none.
@@ -262,14 +262,14 @@ pub(crate) async fn wanted(client: &Client, node: Option<&str>) -> Outcome<Vec<(
 pub(crate) async fn ask_each<T, F>(
     nodes: &[(NodeId, String)],
     ask: impl Fn(NodeId) -> F,
-) -> Vec<Told<T>>
+) -> Vec<NodeReply<T>>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, OperationError>> + Send + 'static,
 {
     let asking = nodes.iter().cloned().map(|(id, name)| {
         let answer = ask(id);
-        async move { Told { name, id, answer: answer.await } }
+        async move { NodeReply { name, id, answer: answer.await } }
     });
     together(asking).await
 }
@@ -278,7 +278,11 @@ where
 ///
 /// # Errors
 /// No node answered: the failure of the first one.
-pub(crate) fn heard<T>(told: &[Told<T>], doing: &str, topology: &Topology) -> Outcome<ExitCode> {
+pub(crate) fn code_of_replies<T>(
+    told: &[NodeReply<T>],
+    doing: &str,
+    topology: &Topology,
+) -> Outcome<ExitCode> {
     let silent = || told.iter().filter_map(|told| told.answer.as_ref().err());
     match silent().next() {
         None => Ok(ExitCode::Success),

@@ -9,7 +9,7 @@ use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::connect::explain::{ask_each, heard, wanted};
+use crate::connect::explain::{ask_each, code_of_replies, wanted};
 use crate::connect::{connect, explain};
 use crate::terminal::args::{NodeArguments, duration};
 use crate::terminal::exit_code::ExitCode;
@@ -71,7 +71,7 @@ Examples:
 /// The polling interval while draining.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-type Told = explain::Told<HintsDone>;
+type NodeReply = explain::NodeReply<HintsDone>;
 
 pub(crate) async fn run(verb: HintsVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
@@ -82,7 +82,7 @@ pub(crate) async fn run(verb: HintsVerb, output: Output) -> Outcome<ExitCode> {
     }
 }
 
-async fn ask(client: &Client, nodes: &[(NodeId, String)], paused: Option<bool>) -> Vec<Told> {
+async fn ask(client: &Client, nodes: &[(NodeId, String)], paused: Option<bool>) -> Vec<NodeReply> {
     ask_each(nodes, |node| {
         let client = client.clone();
         async move { client.hints_of(node, paused).await }
@@ -94,7 +94,7 @@ async fn tell(options: &NodeArguments, paused: Option<bool>, output: Output) -> 
     let client = connect(&options.connection, output).await?;
     let nodes = wanted(&client, options.node.as_deref()).await?;
     let told = ask(&client, &nodes, paused).await;
-    let code = heard(&told, "ask for hints", &client.topology())?;
+    let code = code_of_replies(&told, "ask for hints", &client.topology())?;
     print(&told, output)?;
     Ok(code)
 }
@@ -128,17 +128,17 @@ async fn drain(options: &NodeArguments, wait: Duration, output: Output) -> Outco
     Ok(ExitCode::Unavailable)
 }
 
-fn keys(told: &[Told]) -> u64 {
+fn keys(told: &[NodeReply]) -> u64 {
     told.iter().filter_map(|told| told.answer.as_ref().ok()).map(|hints| hints.keys).sum()
 }
 
-fn is_drained(told: &[Told]) -> bool {
+fn is_drained(told: &[NodeReply]) -> bool {
     told.iter().all(|told| told.answer.as_ref().is_ok_and(|hints| hints.keys == 0))
 }
 
-fn print(told: &[Told], output: Output) -> Outcome<()> {
+fn print(told: &[NodeReply], output: Output) -> Outcome<()> {
     if output.is_json() {
-        let nodes: Vec<Value> = told.iter().map(told_json).collect();
+        let nodes: Vec<Value> = told.iter().map(reply_json).collect();
         return output.json(&json!({ "keys": keys(told), "nodes": nodes }));
     }
     let style = output.style();
@@ -150,7 +150,7 @@ fn print(told: &[Told], output: Output) -> Outcome<()> {
         ("oldest", Align::Right),
         ("remarks", Align::Left),
     ]);
-    for Told { name, answer: hints, .. } in told {
+    for NodeReply { name, answer: hints, .. } in told {
         let mut row = |target: &str, cells: [String; 3], remarks: String| {
             let [keys, bearing, oldest] = cells;
             table.row(vec![style.name(name), target.to_owned(), keys, bearing, oldest, remarks]);
@@ -190,7 +190,7 @@ fn print(told: &[Told], output: Output) -> Outcome<()> {
     output.table(&table)
 }
 
-fn told_json(told: &Told) -> Value {
+fn reply_json(told: &NodeReply) -> Value {
     let hints = told.answer.as_ref().ok().map(|hints| {
         let targets: Vec<Value> = hints
             .targets

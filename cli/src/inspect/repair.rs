@@ -447,7 +447,7 @@ fn verdict(sums: &Sums, agree: bool, style: Style) -> String {
 }
 
 /// A partition is abandoned after this many consecutive steps without progress: its owners are overloaded.
-const STEPS_IN_VAIN: u32 = 5;
+const STALLED_STEPS_MAX: u32 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Place {
@@ -462,7 +462,7 @@ struct Walk<'a> {
     /// Owners in the order in which they are asked to lead.
     leaders: Vec<NodeId>,
     rest: Option<KeyHash>,
-    in_vain: u32,
+    stalled: u32,
 }
 
 impl<'a> Walk<'a> {
@@ -478,12 +478,12 @@ impl<'a> Walk<'a> {
         let is_up = |node: &NodeId| topology.node(*node).is_some_and(|known| known.up);
         let mut leaders = owners.to_vec();
         leaders.sort_by_key(|node| (!is_up(node), Some(*node) == last));
-        Walk { client, place, leaders, rest: Some(from), in_vain: 0 }
+        Walk { client, place, leaders, rest: Some(from), stalled: 0 }
     }
 
     /// The hash at which the next step begins; `None` when there is none, or when it would fail.
     pub(super) fn next(&self) -> Option<KeyHash> {
-        self.rest.filter(|_| self.in_vain < STEPS_IN_VAIN)
+        self.rest.filter(|_| self.stalled < STALLED_STEPS_MAX)
     }
 
     /// The start of the hash range that has not been compared yet.
@@ -503,7 +503,7 @@ impl<'a> Walk<'a> {
             let Place { class, partition } = self.place;
             match self.client.repair_step(leader, class, partition, from).await {
                 Ok(done) => {
-                    self.in_vain = if done.next == Some(from) { self.in_vain + 1 } else { 0 };
+                    self.stalled = if done.next == Some(from) { self.stalled + 1 } else { 0 };
                     self.rest = done.next;
                     return Ok(done);
                 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::connect::connect;
 use crate::state::progress::{Progress, Role};
-use crate::state::survey::{is_gone, members_if_told};
+use crate::state::survey::{is_gone, members_if_available};
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
@@ -85,13 +85,13 @@ pub(crate) async fn show(connection: &ConnectionArguments, output: Output) -> Ou
         layout.classes().map(|class| ownership(&topology, class)).collect();
     let name = layout.name();
     let progress =
-        members_if_told(&client).await.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
+        members_if_available(&client).await.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
     let names = |role| progress.as_ref().map(|progress| progress.names(role));
     if output.is_json() {
         output.json(&serde_json::json!({
             "cluster": topology.cluster, "layout": name.to_string(),
             "partitions": layout.partitions().get(), "classes": classes,
-            "change": progress.as_ref().map(Progress::phase), "doors": names(Role::Door), "lost": names(Role::Lost),
+            "change": progress.as_ref().map(Progress::phase), "doors": names(Role::Gateway), "lost": names(Role::Lost),
         }))?;
         return Ok(ExitCode::Success);
     }
@@ -114,7 +114,7 @@ pub(crate) async fn show(connection: &ConnectionArguments, output: Output) -> Ou
             class.balance,
         ))?;
     }
-    for (role, title) in [(Role::Door, "without partitions"), (Role::Lost, "lost")] {
+    for (role, title) in [(Role::Gateway, "without partitions"), (Role::Lost, "lost")] {
         if let Some(names) = names(role).filter(|names| !names.is_empty()) {
             output.line(&format!("{title}: {}", names.join(", ")))?;
         }
@@ -225,7 +225,7 @@ pub(crate) async fn locate(
     let Some(place) = topology.place_of(&key.bucket, &key.key) else {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {}", key.bucket)));
     };
-    let cluster = members_if_told(&client).await;
+    let cluster = members_if_available(&client).await;
     let is_lost = |node: NodeId| {
         cluster.as_ref().and_then(|cluster| cluster.member(node)).is_some_and(is_gone)
     };

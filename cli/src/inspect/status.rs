@@ -169,7 +169,7 @@ fn table(health: &Health, style: Style, now_ms: u64) -> Table {
             }
         }
         let role = role(health, node)
-            .filter(|role| matches!(role, Role::Joining | Role::Leaving | Role::Door));
+            .filter(|role| matches!(role, Role::Joining | Role::Leaving | Role::Gateway));
         let mut remarks = remarks(node, now_ms);
         remarks.extend(role.map(|role| role.label().to_owned()));
         row.push(remarks.join(", "));

@@ -7,7 +7,7 @@ use kvorum_protocol::message::{Task, TaskKind, TaskState, TasksAsk, TasksDone};
 use serde_json::{Value, json};
 
 use crate::connect::connect;
-use crate::connect::explain::{Told, ask_each, heard, wanted, why_silent};
+use crate::connect::explain::{NodeReply, ask_each, code_of_replies, wanted, why_silent};
 use crate::terminal::args::NodeArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -124,9 +124,9 @@ async fn tell(which: &NodeArguments, ask: &TasksAsk, output: Output) -> Outcome<
         async move { client.tasks_of(node, ask).await }
     })
     .await;
-    let code = heard(&told, "ask for background tasks", &client.topology())?;
+    let code = code_of_replies(&told, "ask for background tasks", &client.topology())?;
     if output.is_json() {
-        let nodes: Vec<Value> = told.iter().map(told_json).collect();
+        let nodes: Vec<Value> = told.iter().map(reply_json).collect();
         output.json(&json!({ "nodes": nodes }))?;
     } else {
         output.table(&table(&told, output.style()))?;
@@ -134,7 +134,7 @@ async fn tell(which: &NodeArguments, ask: &TasksAsk, output: Output) -> Outcome<
     Ok(code)
 }
 
-fn table(told: &[Told<TasksDone>], style: Style) -> Table {
+fn table(told: &[NodeReply<TasksDone>], style: Style) -> Table {
     let mut table = Table::new(&[
         ("node", Align::Left),
         ("task", Align::Left),
@@ -144,7 +144,7 @@ fn table(told: &[Told<TasksDone>], style: Style) -> Table {
         ("rate", Align::Right),
         ("left", Align::Right),
     ]);
-    for Told { name, answer, .. } in told {
+    for NodeReply { name, answer, .. } in told {
         let mut row = |cells: [String; 6]| {
             table.row([style.name(name)].into_iter().chain(cells).collect());
         };
@@ -195,7 +195,7 @@ fn state(state: TaskState) -> &'static str {
     }
 }
 
-fn told_json(told: &Told<TasksDone>) -> Value {
+fn reply_json(told: &NodeReply<TasksDone>) -> Value {
     let task = |task: &Task| {
         json!({
             "task": task.kind.name(), "with": task.peer.map(|peer| peer.to_string()), "with_name": task.peer_name,
@@ -221,7 +221,7 @@ mod tests {
     use kvorum_ring::NodeId;
 
     use super::{KindArguments, kind, label, table};
-    use crate::connect::explain::Told;
+    use crate::connect::explain::NodeReply;
     use crate::terminal::output::Style;
 
     #[test]
@@ -252,8 +252,8 @@ mod tests {
             kind: ErrorKind::NoNode(Vec::new()),
         };
         let told = [
-            Told { name: "n1".to_owned(), id: NodeId(1), answer: Ok(done) },
-            Told { name: "n2".to_owned(), id: NodeId(2), answer: Err(error) },
+            NodeReply { name: "n1".to_owned(), id: NodeId(1), answer: Ok(done) },
+            NodeReply { name: "n2".to_owned(), id: NodeId(2), answer: Err(error) },
         ];
         let lines = table(&told, Style::plain()).lines(Style::plain());
         let says = |line: usize, text: &str| {

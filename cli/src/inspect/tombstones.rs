@@ -13,7 +13,7 @@ use kvorum_ring::{ClassId, NodeId, PartitionId};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
-use crate::state::survey::members_if_told;
+use crate::state::survey::members_if_available;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -40,7 +40,7 @@ Exit 0: every node answered, 12: some did not.
 ";
 
 /// A node and its reply.
-struct Told {
+struct NodeReply {
     name: String,
     id: NodeId,
     tombstones: Result<TombstonesDone, OperationError>,
@@ -51,16 +51,16 @@ pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
     let topology = client.topology();
     let mut told = Vec::new();
     for (id, name) in explain::wanted(&client, options.node.as_deref()).await? {
-        told.push(Told { name, id, tombstones: client.tombstones_of(id).await });
+        told.push(NodeReply { name, id, tombstones: client.tombstones_of(id).await });
     }
-    if let Some(Told { tombstones: Err(error), .. }) = told.first()
+    if let Some(NodeReply { tombstones: Err(error), .. }) = told.first()
         && told.iter().all(|told| told.tombstones.is_err())
     {
         return Err(explain::read("ask for tombstones", error, &topology));
     }
     print(&told, &topology, output)?;
     if !output.is_json()
-        && members_if_told(&client)
+        && members_if_available(&client)
             .await
             .is_some_and(|cluster| cluster.phase != ChangePhase::Resting)
     {
@@ -73,7 +73,7 @@ pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
 }
 
 /// The most detailed answer for each partition.
-fn by_partition(told: &[Told]) -> BTreeMap<(ClassId, PartitionId), &WaitingTombstones> {
+fn by_partition(told: &[NodeReply]) -> BTreeMap<(ClassId, PartitionId), &WaitingTombstones> {
     let mut rows: BTreeMap<(ClassId, PartitionId), &WaitingTombstones> = BTreeMap::new();
     let waiting = told.iter().filter_map(|told| told.tombstones.as_ref().ok());
     for row in waiting.flat_map(|done| &done.partitions) {
@@ -121,15 +121,15 @@ fn describe(state: &ReclaimState, name: impl Fn(NodeId) -> String) -> (String, b
     }
 }
 
-fn print(told: &[Told], topology: &Topology, output: Output) -> Outcome<()> {
+fn print(told: &[NodeReply], topology: &Topology, output: Output) -> Outcome<()> {
     let rows = by_partition(told);
     let total: u64 = rows.values().map(|row| row.count).sum();
     if output.is_json() {
-        let nodes: Vec<Value> = told.iter().map(|told| told_json(told, topology)).collect();
+        let nodes: Vec<Value> = told.iter().map(|told| reply_json(told, topology)).collect();
         return output.json(&json!({ "tombstones": total, "nodes": nodes }));
     }
     let style = output.style();
-    for Told { name, .. } in told.iter().filter(|told| told.tombstones.is_err()) {
+    for NodeReply { name, .. } in told.iter().filter(|told| told.tombstones.is_err()) {
         output.line(&format!("{}: {}", style.name(name), style.bad("does not answer")))?;
     }
     if rows.is_empty() {
@@ -157,7 +157,7 @@ fn print(told: &[Told], topology: &Topology, output: Output) -> Outcome<()> {
     output.table(&table)
 }
 
-fn told_json(told: &Told, topology: &Topology) -> Value {
+fn reply_json(told: &NodeReply, topology: &Topology) -> Value {
     let error = told.tombstones.as_ref().err().map(ToString::to_string);
     let name = |node: NodeId| name_of(topology, node);
     let tombstones = told.tombstones.as_ref().ok().map(|done| {

@@ -81,7 +81,7 @@ mod view;
 const FIRST: Duration = Duration::from_millis(300);
 
 /// How long a node may take to answer. After that its row says so.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The size of a frame that no terminal limits.
 const PLAIN: Size = Size { columns: 160, rows: usize::MAX };
@@ -89,7 +89,7 @@ const PLAIN: Size = Size { columns: 160, rows: usize::MAX };
 /// Shows the cluster until the user ends it.
 pub(crate) async fn run(options: &TopArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
-    let patience = PATIENCE.min(options.connection.timeout);
+    let patience = TIMEOUT.min(options.connection.timeout);
     if options.once || output.is_json() || !io::stdout().is_terminal() {
         return once(&client, options, patience, output).await;
     }

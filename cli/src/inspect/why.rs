@@ -49,14 +49,14 @@ pub(crate) enum KeyVerb {
 mod document;
 
 /// A key, its replica reports and their analysis.
-struct Told<'a> {
+struct KeyReport<'a> {
     key: &'a KeyArguments,
     topology: &'a Topology,
     done: &'a WhyDone,
     explanation: &'a Explanation,
 }
 
-impl Told<'_> {
+impl KeyReport<'_> {
     fn name(&self, node: NodeId) -> String {
         self.topology.name_of(node)
     }
@@ -73,8 +73,8 @@ impl Told<'_> {
 
     /// A node's wall-clock time `ago_ms` before it made its report.
     fn wall_ms(&self, node: NodeId, ago_ms: u64) -> Option<u64> {
-        let told = self.done.testimonies.iter().find(|told| told.node == node)?;
-        Some(told.now_ms.saturating_sub(ago_ms))
+        let report = self.done.testimonies.iter().find(|report| report.node == node)?;
+        Some(report.now_ms.saturating_sub(ago_ms))
     }
 }
 
@@ -91,16 +91,17 @@ pub(crate) async fn run(
     let reply = reply.map_err(|error| explain::read(&doing, &error, &client.topology()))?;
     let topology = client.topology();
     let explanation = explain(&reply.answer);
-    let told = Told { key, topology: &topology, done: &reply.answer, explanation: &explanation };
+    let report =
+        KeyReport { key, topology: &topology, done: &reply.answer, explanation: &explanation };
     if output.is_json() {
-        output.json(&document::of(&told))?;
+        output.json(&document::of(&report))?;
     } else {
         let style = output.style();
-        output.line(&style.bold(&verdict(&told)))?;
-        for line in findings(&told) {
+        output.line(&style.bold(&verdict(&report)))?;
+        for line in findings(&report) {
             output.line(&format!("  {line}"))?;
         }
-        print(&told, output)?;
+        print(&report, output)?;
     }
     Ok(code(&explanation))
 }
@@ -130,33 +131,33 @@ fn code(explanation: &Explanation) -> ExitCode {
 }
 
 /// The verdict in one line, and the nodes that did not answer.
-fn verdict(told: &Told<'_>) -> String {
-    let silent: Vec<NodeId> = told.done.silent.iter().map(|silent| silent.node).collect();
+fn verdict(report: &KeyReport<'_>) -> String {
+    let silent: Vec<NodeId> = report.done.silent.iter().map(|silent| silent.node).collect();
     match silent.is_empty() {
-        true => known(told),
-        false => format!("{}; {} did not answer", known(told), told.names(&silent)),
+        true => known(report),
+        false => format!("{}; {} did not answer", known(report), report.names(&silent)),
     }
 }
 
 /// The verdict of the nodes that answered.
-fn known(told: &Told<'_>) -> String {
-    let owners = told.done.owners.len();
-    let siblings = told.explanation.siblings.0.len();
+fn known(report: &KeyReport<'_>) -> String {
+    let owners = report.done.owners.len();
+    let siblings = report.explanation.siblings.0.len();
     let what = match siblings {
         0 => "no live value".to_owned(),
         1 => "1 version".to_owned(),
         more => format!("{more} concurrent siblings"),
     };
-    match told.explanation.verdict {
+    match report.explanation.verdict {
         Verdict::Nothing => "no node has a record of this key".to_owned(),
         Verdict::Agree => format!("all {owners} owners agree: {what}"),
         Verdict::AgreeOnLive => format!(
             "all {owners} owners agree on the live values: {what}; some have not seen every replaced version"
         ),
         Verdict::AgreeAsFarAsKnown => format!("the owners whose state is known agree: {what}"),
-        Verdict::Behind { owners: 1 } if siblings == 1 => first_behind(told).unwrap_or_default(),
+        Verdict::Behind { owners: 1 } if siblings == 1 => first_behind(report).unwrap_or_default(),
         Verdict::Behind { owners: 1 } => {
-            format!("{}: {what}", first_behind(told).unwrap_or_default())
+            format!("{}: {what}", first_behind(report).unwrap_or_default())
         }
         Verdict::Behind { owners: behind } => {
             format!("{behind} of {owners} owners are behind: {what}")
@@ -165,12 +166,12 @@ fn known(told: &Told<'_>) -> String {
     }
 }
 
-fn first_behind(told: &Told<'_>) -> Option<String> {
-    let behind = told.explanation.findings.iter().find_map(|finding| match finding {
+fn first_behind(report: &KeyReport<'_>) -> Option<String> {
+    let behind = report.explanation.findings.iter().find_map(|finding| match finding {
         Finding::Behind(behind) if behind.shows => Some(behind),
         _ => None,
     })?;
-    Some(format!("{} is behind by {}", told.name(behind.node), by(behind)))
+    Some(format!("{} is behind by {}", report.name(behind.node), by(behind)))
 }
 
 fn by(behind: &Behind) -> String {
@@ -182,77 +183,79 @@ fn by(behind: &Behind) -> String {
 }
 
 /// The findings, a line each.
-fn findings(told: &Told<'_>) -> Vec<String> {
+fn findings(report: &KeyReport<'_>) -> Vec<String> {
     let mut lines = Vec::new();
-    for finding in &told.explanation.findings {
+    for finding in &report.explanation.findings {
         match finding {
-            Finding::Behind(behind) => lines.extend(behind_lines(told, behind)),
-            finding => lines.push(sentence(told, finding)),
+            Finding::Behind(behind) => lines.extend(behind_lines(report, behind)),
+            finding => lines.push(sentence(report, finding)),
         }
     }
-    if told.explanation.siblings.are_several() {
-        lines.extend(sibling_lines(told));
+    if report.explanation.siblings.are_several() {
+        lines.extend(sibling_lines(report));
     }
     lines
 }
 
-fn sentence(told: &Told<'_>, finding: &Finding) -> String {
+fn sentence(report: &KeyReport<'_>, finding: &Finding) -> String {
     match finding {
         Finding::Silent { node, cause, seen } => {
-            let seen = seen.map(|seen| format!(" ({})", outage(told, &seen))).unwrap_or_default();
-            format!("{} did not answer: {cause}{seen}", told.name(*node))
+            let seen = seen.map(|seen| format!(" ({})", outage(report, &seen))).unwrap_or_default();
+            format!("{} did not answer: {cause}{seen}", report.name(*node))
         }
         Finding::Unread { node, cause } => {
-            format!("{} could not read its record: {cause}", told.name(*node))
+            format!("{} could not read its record: {cause}", report.name(*node))
         }
         Finding::Damaged { node } => {
-            format!("{} cannot read its record; the next merge repairs it", told.name(*node))
+            format!("{} cannot read its record; the next merge repairs it", report.name(*node))
         }
         Finding::Refilling { node } => {
-            format!("{} lost records and is being rebuilt", told.name(*node))
+            format!("{} lost records and is being rebuilt", report.name(*node))
         }
         Finding::Contradiction { holder, other, dot } => format!(
             "{} holds {dot}, which {} has seen and neither holds nor replaced: please report this",
-            told.name(*holder),
-            told.name(*other),
+            report.name(*holder),
+            report.name(*other),
         ),
         Finding::OtherLayout { node } => {
-            format!("{} uses a different layout", told.name(*node))
+            format!("{} uses a different layout", report.name(*node))
         }
-        Finding::Hint(hint) => hint_line(told, hint),
+        Finding::Hint(hint) => hint_line(report, hint),
         Finding::TreesDiffer { left, right } => format!(
             "the Merkle trees of {} and {} differ near this key: the next anti-entropy round will compare them",
-            told.name(*left),
-            told.name(*right),
+            report.name(*left),
+            report.name(*right),
         ),
         Finding::Tombstone { waits_for } => {
-            let waits: Vec<String> = waits_for.iter().map(|one| waits(told, *one)).collect();
+            let waits: Vec<String> = waits_for.iter().map(|one| waits(report, *one)).collect();
             format!("it is deleted; the tombstone stays until {}", waits.join(", "))
         }
         Finding::Behind(behind) => {
-            format!("{} is behind by {}", told.name(behind.node), by(behind))
+            format!("{} is behind by {}", report.name(behind.node), by(behind))
         }
     }
 }
 
-fn waits(told: &Told<'_>, waits: WaitsFor) -> String {
+fn waits(report: &KeyReport<'_>, waits: WaitsFor) -> String {
     match waits {
-        WaitsFor::Silent(node) => format!("{} answers", told.name(node)),
-        WaitsFor::Hint(node) => format!("{} has delivered its hint", told.name(node)),
-        WaitsFor::Behind(node) => format!("{} has received it", told.name(node)),
-        WaitsFor::Refilling(node) => format!("{} is rebuilt", told.name(node)),
+        WaitsFor::Silent(node) => format!("{} answers", report.name(node)),
+        WaitsFor::Hint(node) => format!("{} has delivered its hint", report.name(node)),
+        WaitsFor::Behind(node) => format!("{} has received it", report.name(node)),
+        WaitsFor::Refilling(node) => format!("{} is rebuilt", report.name(node)),
         WaitsFor::Round => "the next round of tombstone GC".to_owned(),
     }
 }
 
-fn behind_lines(told: &Told<'_>, behind: &Behind) -> Vec<String> {
-    let name = told.name(behind.node);
+fn behind_lines(report: &KeyReport<'_>, behind: &Behind) -> Vec<String> {
+    let name = report.name(behind.node);
     let mut lines: Vec<String> = behind
         .lacks
         .iter()
-        .map(|lack| format!("{name} lacks {}: {}", event(told, lack), reason(told, lack, &name)))
+        .map(|lack| {
+            format!("{name} lacks {}: {}", event(report, lack), reason(report, lack, &name))
+        })
         .collect();
-    let mending: Vec<String> = behind.mending.iter().map(|one| mends(told, *one)).collect();
+    let mending: Vec<String> = behind.mending.iter().map(|one| remedy(report, *one)).collect();
     lines.push(match mending.is_empty() {
         true => format!("{name} will catch up through read repair or anti-entropy"),
         false => format!("{name} will catch up through {}", mending.join(", or through ")),
@@ -260,24 +263,24 @@ fn behind_lines(told: &Told<'_>, behind: &Behind) -> Vec<String> {
     lines
 }
 
-fn event(told: &Told<'_>, lack: &Lack) -> String {
+fn event(report: &KeyReport<'_>, lack: &Lack) -> String {
     let what = if lack.live { "version" } else { "event" };
-    format!("{what} {} (known to {})", lack.dot, told.names(&lack.holders))
+    format!("{what} {} (known to {})", lack.dot, report.names(&lack.holders))
 }
 
-fn reason(told: &Told<'_>, lack: &Lack, name: &str) -> String {
+fn reason(report: &KeyReport<'_>, lack: &Lack, name: &str) -> String {
     match &lack.reason {
         Reason::LeftBehind { by, cause, ago_ms, outage: seen } => {
-            let at = told.wall_ms(*by, *ago_ms).map(units::time_of_day).unwrap_or_default();
-            let seen = seen.map(|seen| format!("; {}", outage(told, &seen))).unwrap_or_default();
+            let at = report.wall_ms(*by, *ago_ms).map(units::time_of_day).unwrap_or_default();
+            let seen = seen.map(|seen| format!("; {}", outage(report, &seen))).unwrap_or_default();
             format!(
                 "{} wrote it, and at {at} finished without {name}: {cause}{seen}",
-                told.name(*by)
+                report.name(*by)
             )
         }
         Reason::UnderWay { by, left_ms } => format!(
             "{} is still writing it, for {} at most",
-            told.name(*by),
+            report.name(*by),
             units::duration(Duration::from_millis(*left_ms))
         ),
         Reason::Damaged => format!("{name}'s record was damaged, and is not repaired yet"),
@@ -288,8 +291,8 @@ fn reason(told: &Told<'_>, lack: &Lack, name: &str) -> String {
         }
         Reason::WriterUnknown { suspects } => {
             let former =
-                told.done.unchanged_ms.map(|_| "a former owner may have written it".to_owned());
-            let suspects = suspects.iter().map(|one| suspect(told, *one));
+                report.done.unchanged_ms.map(|_| "a former owner may have written it".to_owned());
+            let suspects = suspects.iter().map(|one| suspect(report, *one));
             let suspects: Vec<String> = suspects.chain(former).collect();
             format!("no node that answered has this write in its history; {}", suspects.join("; "))
         }
@@ -298,11 +301,11 @@ fn reason(told: &Told<'_>, lack: &Lack, name: &str) -> String {
     }
 }
 
-fn suspect(told: &Told<'_>, Suspect { node, why }: Suspect) -> String {
-    let name = told.name(node);
+fn suspect(report: &KeyReport<'_>, Suspect { node, why }: Suspect) -> String {
+    let name = report.name(node);
     let is = |is_writer: bool| if is_writer { "wrote it" } else { "may have written it" };
     let since = |ago_ms| {
-        told.wall_ms(node, ago_ms).map(units::time_of_day).unwrap_or_else(|| "lately".to_owned())
+        report.wall_ms(node, ago_ms).map(units::time_of_day).unwrap_or_else(|| "lately".to_owned())
     };
     match why {
         Forgotten::Silent => format!("{name} may have written it, but does not answer"),
@@ -327,9 +330,9 @@ fn just_now(lacks: bool) -> &'static str {
     if lacks { " just now, or" } else { "" }
 }
 
-fn outage(told: &Told<'_>, outage: &Outage) -> String {
+fn outage(report: &KeyReport<'_>, outage: &Outage) -> String {
     let at = |ago_ms: u64| units::time_of_day(outage.now_ms.saturating_sub(ago_ms));
-    let by = told.name(outage.by);
+    let by = report.name(outage.by);
     match (outage.fell_ms, outage.rose_ms) {
         (Some(fell), Some(rose)) if rose < fell => {
             format!("{by} saw it down from {} to {}", at(fell), at(rose))
@@ -339,22 +342,22 @@ fn outage(told: &Told<'_>, outage: &Outage) -> String {
     }
 }
 
-fn mends(told: &Told<'_>, mending: Mending) -> String {
+fn remedy(report: &KeyReport<'_>, mending: Mending) -> String {
     match mending {
-        Mending::Hint { node } => format!("the hint on {}", told.name(node)),
-        Mending::Write { by } => format!("the write in progress on {}", told.name(by)),
+        Mending::Hint { node } => format!("the hint on {}", report.name(node)),
+        Mending::Write { by } => format!("the write in progress on {}", report.name(by)),
         Mending::Exchange { with, compared_ms: None } => {
-            format!("anti-entropy with {} (no round yet)", told.name(with))
+            format!("anti-entropy with {} (no round yet)", report.name(with))
         }
         Mending::Exchange { with, compared_ms: Some(ago_ms) } => format!(
             "anti-entropy with {} (last round {} ago)",
-            told.name(with),
+            report.name(with),
             units::duration(Duration::from_millis(ago_ms))
         ),
     }
 }
 
-fn hint_line(told: &Told<'_>, hint: &Hint) -> String {
+fn hint_line(report: &KeyReport<'_>, hint: &Hint) -> String {
     let kind = if hint.spare { "best-effort" } else { "quorum" };
     let held = hint.held_ms.map(|held_ms| units::duration(Duration::from_millis(held_ms)));
     let held = held.map(|held| format!(" for {held}")).unwrap_or_default();
@@ -363,18 +366,18 @@ fn hint_line(told: &Told<'_>, hint: &Hint) -> String {
     });
     format!(
         "{} has held a hint{held} on behalf of {} ({kind}{})",
-        told.name(hint.node),
-        told.names(&hint.targets),
+        report.name(hint.node),
+        report.names(&hint.targets),
         failed.unwrap_or_default(),
     )
 }
 
-fn sibling_lines(told: &Told<'_>) -> Vec<String> {
-    let siblings = told.explanation.siblings.0.iter();
+fn sibling_lines(report: &KeyReport<'_>) -> Vec<String> {
+    let siblings = report.explanation.siblings.0.iter();
     let line = siblings.map(|sibling| {
         let wrote = match (sibling.writer, sibling.written_at_ms) {
             (Some(writer), Some(at_ms)) => {
-                format!("written by {} at {}", told.name(writer), units::time_of_day(at_ms))
+                format!("written by {} at {}", report.name(writer), units::time_of_day(at_ms))
             }
             _ => "its writer is unknown".to_owned(),
         };
@@ -390,17 +393,17 @@ fn sibling_lines(told: &Told<'_>) -> Vec<String> {
 }
 
 /// Prints the detail behind the verdict.
-fn print(told: &Told<'_>, output: Output) -> Outcome<()> {
+fn print(report: &KeyReport<'_>, output: Output) -> Outcome<()> {
     let style = output.style();
     output.line("")?;
     output.line(&format!(
         "key {} in bucket {}, partition {}",
-        style.name(&key_text(&told.key.key)),
-        style.name(&told.key.bucket.to_string()),
-        told.done.partition.0,
+        style.name(&key_text(&report.key.key)),
+        style.name(&report.key.bucket.to_string()),
+        report.done.partition.0,
     ))?;
-    output.table(&holdings(told, output))?;
-    let events = events(told);
+    output.table(&holdings(report, output))?;
+    let events = events(report);
     if !events.is_empty() {
         output.line("")?;
         let mut table = Table::new(&[
@@ -409,7 +412,7 @@ fn print(told: &Told<'_>, output: Output) -> Outcome<()> {
             ("what happened", Align::Left),
         ]);
         for (at_ms, node, what) in events {
-            let name = style.name(&told.name(node));
+            let name = style.name(&report.name(node));
             table.row(vec![style.dim(&units::time_of_day(at_ms)), name, what]);
         }
         output.table(&table)?;
@@ -417,7 +420,7 @@ fn print(told: &Told<'_>, output: Output) -> Outcome<()> {
     Ok(())
 }
 
-fn holdings(told: &Told<'_>, output: Output) -> Table {
+fn holdings(report: &KeyReport<'_>, output: Output) -> Table {
     let style = output.style();
     let mut table = Table::new(&[
         ("node", Align::Left),
@@ -428,15 +431,16 @@ fn holdings(told: &Told<'_>, output: Output) -> Table {
         ("where", Align::Left),
         ("history", Align::Right),
     ]);
-    let owners = told.done.owners.iter().map(|node| ("owner", node));
-    for (role, node) in owners.chain(told.done.fallbacks.iter().map(|node| ("fallback", node))) {
-        let name = style.name(&told.name(*node));
-        let Some(testimony) = told.done.testimonies.iter().find(|told| told.node == *node) else {
+    let owners = report.done.owners.iter().map(|node| ("owner", node));
+    for (role, node) in owners.chain(report.done.fallbacks.iter().map(|node| ("fallback", node))) {
+        let name = style.name(&report.name(*node));
+        let Some(replica) = report.done.testimonies.iter().find(|report| report.node == *node)
+        else {
             table.row(vec![name, role.to_owned(), style.bad("does not answer")]);
             continue;
         };
-        let copy = if role == "owner" { &testimony.owned } else { &testimony.hinted };
-        let remembers = units::duration(Duration::from_millis(testimony.remembers_ms));
+        let copy = if role == "owner" { &replica.owned } else { &replica.hinted };
+        let remembers = units::duration(Duration::from_millis(replica.remembers_ms));
         let [holds, bytes, sequence, place] = cells(copy);
         table.row(vec![name, role.to_owned(), holds, bytes, sequence, place, remembers]);
     }
@@ -478,16 +482,16 @@ fn place(record: &KeptRecord) -> String {
 }
 
 /// The events of all nodes, sorted by their wall-clock times.
-fn events(told: &Told<'_>) -> Vec<(u64, NodeId, String)> {
-    let of_node = |testimony: &Testimony| -> Vec<(u64, NodeId, String)> {
-        let events = testimony.events.iter();
+fn events(report: &KeyReport<'_>) -> Vec<(u64, NodeId, String)> {
+    let of_node = |replica: &Testimony| -> Vec<(u64, NodeId, String)> {
+        let events = replica.events.iter();
         let event = events.map(|event| {
-            let at_ms = testimony.now_ms.saturating_sub(event.ago_ms);
-            (at_ms, testimony.node, happened(told, &event.what))
+            let at_ms = replica.now_ms.saturating_sub(event.ago_ms);
+            (at_ms, replica.node, happened(report, &event.what))
         });
         event.collect()
     };
-    let mut events: Vec<_> = told.done.testimonies.iter().flat_map(of_node).collect();
+    let mut events: Vec<_> = report.done.testimonies.iter().flat_map(of_node).collect();
     events.sort_by_key(|(at_ms, ..)| *at_ms);
     events
 }
@@ -509,7 +513,7 @@ pub(super) fn way(way: Way) -> &'static str {
     }
 }
 
-fn happened(told: &Told<'_>, what: &Happened) -> String {
+fn happened(report: &KeyReport<'_>, what: &Happened) -> String {
     let way = |on| if on == Way::Exchange { "anti-entropy" } else { way(on) };
     let siblings = |live: u32| match live {
         0 => ", no live value".to_owned(),
@@ -528,17 +532,22 @@ fn happened(told: &Told<'_>, what: &Happened) -> String {
             format!("wrote {dot}{mode}{place}, replacing {replaced}{}", siblings(*live))
         }
         Happened::Merged { from, way: on, live } => {
-            format!("merged a record from {} by {}{}", told.name(*from), way(*on), siblings(*live))
+            format!(
+                "merged a record from {} by {}{}",
+                report.name(*from),
+                way(*on),
+                siblings(*live)
+            )
         }
         Happened::LeftBehind { node, cause, dot } => {
-            format!("finished the write of {dot} without {}: {cause}", told.name(*node))
+            format!("finished the write of {dot} without {}: {cause}", report.name(*node))
         }
         Happened::Refused { from, way: on, cause } => {
-            format!("refused a record from {} by {}: {cause}", told.name(*from), way(*on))
+            format!("refused a record from {} by {}: {cause}", report.name(*from), way(*on))
         }
-        Happened::HintDelivered { to } => format!("delivered its hint to {}", told.name(*to)),
+        Happened::HintDelivered { to } => format!("delivered its hint to {}", report.name(*to)),
         Happened::HintUndelivered { to, cause } => {
-            format!("could not deliver its hint to {}: {cause}", told.name(*to))
+            format!("could not deliver its hint to {}: {cause}", report.name(*to))
         }
         Happened::HintDropped => {
             "dropped its hint, because enough owners have the write".to_owned()

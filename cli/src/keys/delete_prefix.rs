@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::connect::{SessionFile, Write as _, connect};
 use crate::keys::delete::PrefixArguments;
-use crate::keys::transfer::{Course, Pages, UnderWay, deadline, failed};
+use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, failed};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -49,10 +49,10 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
     if !options.yes && !confirm(&what)? {
         return Err(Failure::new(ExitCode::Refused, "nothing was deleted"));
     }
-    let course = Course::begin(output, "Deleting", Some(found));
-    let deleted = delete(&client, options, keys, &mut session, course).await;
+    let progress = KeyProgress::begin(output, "Deleting", Some(found));
+    let deleted = delete(&client, options, keys, &mut session, progress).await;
     session.save()?;
-    let Deleted { deleted, gone, failures, course } = deleted;
+    let Deleted { deleted, gone, failures, progress } = deleted;
     let counts =
         json!({ "bucket": bucket.as_str(), "found": found, "deleted": deleted, "gone": gone });
     if let Some(first) = failures.first() {
@@ -68,7 +68,7 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
         let failure = failures.iter().fold(failure, |failure, one| failure.advise(one.message()));
         return Err(failure.advise("Repeat the command to delete the remaining keys."));
     }
-    course.end(&units::plural(deleted, "key"));
+    progress.end(&units::plural(deleted, "key"));
     if output.is_json() {
         output.json(&counts)?;
     }
@@ -104,7 +104,7 @@ struct Deleted {
     /// Deleted by somebody else since they were counted, or expired.
     gone: u64,
     failures: Vec<Failure>,
-    course: Course,
+    progress: KeyProgress,
 }
 
 async fn delete(
@@ -112,10 +112,10 @@ async fn delete(
     options: &PrefixArguments,
     keys: Vec<Key>,
     session: &mut SessionFile,
-    course: Course,
+    progress: KeyProgress,
 ) -> Deleted {
-    let mut done = Deleted { deleted: 0, gone: 0, failures: Vec::new(), course };
-    let mut deletes = UnderWay::new();
+    let mut done = Deleted { deleted: 0, gone: 0, failures: Vec::new(), progress };
+    let mut deletes = InFlight::new();
     for key in keys {
         let request = client.bucket_named(options.bucket.clone()).delete(key.to_bytes());
         let request = request.with(&options.write).deadline(deadline(&options.write.connection));
@@ -137,7 +137,7 @@ async fn delete(
 
 impl Deleted {
     fn note(&mut self, client: &Client, (key, ended): (Key, Result<(), OperationError>)) {
-        self.course.advance();
+        self.progress.advance();
         let nothing = RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete };
         match ended {
             Ok(()) => self.deleted += 1,

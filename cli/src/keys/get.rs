@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use crate::connect::{Access, Read, Request, SessionFile, check_rule, connect_with, explain};
 use crate::keys::partial::Partial;
 use crate::keys::stat::about_json;
-use crate::keys::transfer::Flow;
+use crate::keys::transfer::ByteProgress;
 use crate::terminal::args::{KeysArguments, ReadArguments, RouteArguments};
 use crate::terminal::encoding::{base64, key_arguments, key_json, key_text};
 use crate::terminal::exit_code::ExitCode;
@@ -263,7 +263,7 @@ impl Delivery<'_> {
     async fn to_stdout(&self, value: &GetValue, range: Option<ByteRange>) -> Outcome<()> {
         let mut reader = self.open(value, range.unwrap_or(ByteRange::ALL)).await?;
         let total = range.is_none().then(|| reader.value().size());
-        let mut flow = Flow::new(self.output.beside_bytes(), "Reading", total);
+        let mut flow = ByteProgress::new(self.output.beside_bytes(), "Reading", total);
         let (mut written, is_large) = (0, reader.value().large.is_some());
         while let Some(bytes) = reader.next().await.map_err(|error| self.failed(&error))? {
             written += bytes.len() as u64;
@@ -292,7 +292,7 @@ impl Delivery<'_> {
             // The value was replaced meanwhile.
             value = reader.value().clone();
         };
-        let mut flow = Flow::new(self.output, "Reading", Some(value.size()));
+        let mut flow = ByteProgress::new(self.output, "Reading", Some(value.size()));
         flow.reach(partial.written());
         let broken_off = |error: OperationError| {
             let failure = self.failed(&error);

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
 use crate::keys::get::merge;
-use crate::keys::stat::Known;
-use crate::keys::transfer::{UnderWay, deadline};
+use crate::keys::stat::MetadataTable;
+use crate::keys::transfer::{InFlight, deadline};
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET, key};
 use crate::terminal::encoding::{base64, key_argument, key_json, key_text};
 use crate::terminal::exit_code::ExitCode;
@@ -100,7 +100,7 @@ struct Listed {
     documents: Vec<Value>,
     prefixes: Vec<Value>,
     /// The table of `--long`, printed at the end.
-    known: Known,
+    known: MetadataTable,
     /// Where it continues; `None` after the last key.
     after: Option<Key>,
     uncovered: usize,
@@ -118,7 +118,7 @@ impl Listed {
         partial: bool,
         output: Output,
     ) -> Outcome<()> {
-        let (mut known, mut documents) = (Known::default(), Vec::new());
+        let (mut known, mut documents) = (MetadataTable::default(), Vec::new());
         let mut outcomes = outcomes.into_iter();
         for (name, item) in in_order(page) {
             let Some((item, outcome)) = item.and_then(|item| Some((item, outcomes.next()?))) else {
@@ -148,7 +148,7 @@ async fn stat(
     items: &[ListItem],
     options: &ListArguments,
 ) -> Result<Vec<GetOutcome>, OperationError> {
-    let (mut reads, mut replies) = (UnderWay::new(), Vec::new());
+    let (mut reads, mut replies) = (InFlight::new(), Vec::new());
     for item in items {
         // A batch request works with any merge rule. Each key gets its own, because CRDT values are returned in full.
         let read =

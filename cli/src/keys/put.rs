@@ -17,7 +17,7 @@ use kvorum_protocol::{About, Context, Key};
 use serde_json::{Value, json};
 
 use crate::connect::{Access, SessionFile, Write, check_rule, connect_with, explain};
-use crate::keys::transfer::Flow;
+use crate::keys::transfer::ByteProgress;
 use crate::terminal::args::{KeyArguments, ReplacesArguments, RouteArguments, WriteArguments, ttl};
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
@@ -290,11 +290,11 @@ pub(super) fn store(
     bytes: Option<u64>,
     output: Output,
 ) -> PutFromRequest {
-    let mut flow = Flow::new(output, "Comparing", bytes);
+    let mut flow = ByteProgress::new(output, "Comparing", bytes);
     bucket.put_from(key.to_bytes(), content).resume().watch(move |progress| match progress {
         Progress::Compared { bytes } => flow.reach(bytes),
         Progress::Resumed { parts } => {
-            flow = Flow::new(output, "Storing", bytes);
+            flow = ByteProgress::new(output, "Storing", bytes);
             if !output.is_json() {
                 let of = bytes.unwrap_or(0).div_ceil(PART_BYTES.into());
                 output.remark(&format!("kv: resuming: {parts} of {of} parts are already stored"));
@@ -302,7 +302,7 @@ pub(super) fn store(
         }
         Progress::Stored { bytes: stored } => {
             if stored == 0 {
-                flow = Flow::new(output, "Storing", bytes);
+                flow = ByteProgress::new(output, "Storing", bytes);
             }
             flow.reach(stored);
         }

@@ -38,7 +38,7 @@ pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<Exit
     let mut session = SessionFile::open(&options.read.session)?;
     let client = connect(&options.read.connection, output).await?;
     let bucket = client.bucket_named(options.keys.bucket.clone());
-    let (mut known, mut code) = (Known::default(), ExitCode::Success);
+    let (mut known, mut code) = (MetadataTable::default(), ExitCode::Success);
     for keys in options.keys.keys.chunks(AT_ONCE) {
         let request = bucket.stat_batch(keys.to_vec()).with(&options.read);
         let outcomes = session
@@ -63,14 +63,14 @@ pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<Exit
 
 /// The metadata of some keys' values.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct MetadataTable {
     /// A line for each value.
     pub(super) rows: Vec<Vec<String>>,
     /// A document for each key.
     documents: Vec<Value>,
 }
 
-impl Known {
+impl MetadataTable {
     /// Adds the result of a read. Returns a failure if the read failed or found no value.
     fn add(&mut self, key: &Key, outcome: &GetOutcome) -> Option<Failure> {
         let (values, complete) = match self.add_values(key, outcome) {
@@ -179,7 +179,7 @@ mod tests {
     use kvorum_protocol::message::{GetDone, GetOutcome, GetValue};
     use kvorum_protocol::{About, Actor, Description, Dot, Key};
 
-    use super::Known;
+    use super::MetadataTable;
     use crate::terminal::exit_code::ExitCode;
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
             fallbacks: 0,
             needed: 2,
         };
-        let (key, mut known) = (Key::new("k").expect("a key"), Known::default());
+        let (key, mut known) = (Key::new("k").expect("a key"), MetadataTable::default());
         assert_eq!(known.add(&key, &GetOutcome::Done(done(values))), None);
         let missing = known.add(&key, &GetOutcome::Done(done(Vec::new())));
         assert_eq!(missing.map(|failure| failure.code()), Some(ExitCode::NotFound));

@@ -17,10 +17,10 @@ use crate::terminal::failure::Failure;
 use crate::terminal::output::{Output, Step, units};
 
 /// The most keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
-const KEYS_UNDER_WAY: usize = 128;
+const KEYS_IN_FLIGHT: usize = 128;
 
 /// The most bytes of values in flight, unless one key has more.
-const BYTES_UNDER_WAY: u64 = 32 * 1024 * 1024;
+const BYTES_IN_FLIGHT: u64 = 32 * 1024 * 1024;
 
 /// The deadline for one of many keys: several times that of a single one, because it waits for those before it.
 pub(crate) fn deadline(options: &ConnectionArguments) -> Duration {
@@ -88,14 +88,14 @@ impl Drop for Pages {
 }
 
 /// Requests in flight, the oldest first.
-pub(crate) struct UnderWay<T> {
+pub(crate) struct InFlight<T> {
     tasks: VecDeque<(u64, JoinHandle<T>)>,
     bytes: u64,
 }
 
-impl<T: Send + 'static> UnderWay<T> {
-    pub(crate) fn new() -> UnderWay<T> {
-        UnderWay { tasks: VecDeque::new(), bytes: 0 }
+impl<T: Send + 'static> InFlight<T> {
+    pub(crate) fn new() -> InFlight<T> {
+        InFlight { tasks: VecDeque::new(), bytes: 0 }
     }
 
     /// Begins a request of about this size. Returns the results of the oldest ones that had to end first.
@@ -105,7 +105,7 @@ impl<T: Send + 'static> UnderWay<T> {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Vec<T> {
         let mut ended = Vec::new();
-        while self.tasks.len() >= KEYS_UNDER_WAY || self.bytes + bytes > BYTES_UNDER_WAY {
+        while self.tasks.len() >= KEYS_IN_FLIGHT || self.bytes + bytes > BYTES_IN_FLIGHT {
             match self.next().await {
                 Some(result) => ended.push(result),
                 None => break,
@@ -125,14 +125,14 @@ impl<T: Send + 'static> UnderWay<T> {
 }
 
 /// Cancels all requests.
-impl<T> Drop for UnderWay<T> {
+impl<T> Drop for InFlight<T> {
     fn drop(&mut self) {
         self.tasks.iter().for_each(|(_, task)| task.abort());
     }
 }
 
 /// The progress of a command over many keys.
-pub(crate) struct Course {
+pub(crate) struct KeyProgress {
     step: Step,
     begun: Instant,
     /// The number of keys, if it is known.
@@ -142,10 +142,10 @@ pub(crate) struct Course {
     carried: u64,
 }
 
-impl Course {
-    pub(crate) fn begin(output: Output, title: &str, total: Option<u64>) -> Course {
+impl KeyProgress {
+    pub(crate) fn begin(output: Output, title: &str, total: Option<u64>) -> KeyProgress {
         let step = Step::measured(output, title, total.unwrap_or(0));
-        Course { step, begun: Instant::now(), total, done: 0, carried: 0 }
+        KeyProgress { step, begun: Instant::now(), total, done: 0, carried: 0 }
     }
 
     /// One more key is done.
@@ -161,7 +161,7 @@ impl Course {
     /// Counts bytes of a large value, because a single key may take hours.
     pub(crate) fn carry(&mut self, bytes: usize) {
         self.carried += bytes as u64;
-        let bytes = bytes_said(self.carried, self.carried, None, self.begun.elapsed());
+        let bytes = bytes_progress(self.carried, self.carried, None, self.begun.elapsed());
         self.step.reach_saying(self.done, format!("{}, {bytes}", units::plural(self.done, "key")));
     }
 
@@ -173,7 +173,7 @@ impl Course {
 }
 
 /// The progress of one value's bytes: shown on a terminal, and gone at the end.
-pub(crate) struct Flow {
+pub(crate) struct ByteProgress {
     output: Output,
     title: &'static str,
     /// Bytes of the value, if that is known.
@@ -182,10 +182,10 @@ pub(crate) struct Flow {
     begun: Option<(Step, Instant, u64)>,
 }
 
-impl Flow {
+impl ByteProgress {
     /// Nothing is shown before bytes move.
-    pub(crate) fn new(output: Output, title: &'static str, total: Option<u64>) -> Flow {
-        Flow { output, title, total, begun: None }
+    pub(crate) fn new(output: Output, title: &'static str, total: Option<u64>) -> ByteProgress {
+        ByteProgress { output, title, total, begun: None }
     }
 
     /// Sets the total number of bytes done.
@@ -195,12 +195,12 @@ impl Flow {
             (step, Instant::now(), bytes)
         });
         let moved = bytes.saturating_sub(*before);
-        step.reach_saying(bytes, bytes_said(bytes, moved, self.total, begun.elapsed()));
+        step.reach_saying(bytes, bytes_progress(bytes, moved, self.total, begun.elapsed()));
     }
 }
 
 /// `moved` counts the bytes transferred during `elapsed`.
-fn bytes_said(bytes: u64, moved: u64, total: Option<u64>, elapsed: Duration) -> String {
+fn bytes_progress(bytes: u64, moved: u64, total: Option<u64>, elapsed: Duration) -> String {
     let (done, rate) = (units::bytes(bytes), units::bytes(rate(moved, elapsed)));
     match total.filter(|total| *total >= bytes) {
         Some(total) if moved > 0 => {
@@ -232,15 +232,15 @@ fn said(done: u64, total: Option<u64>, elapsed: Duration) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{bytes_said, said};
+    use super::{bytes_progress, said};
 
     #[test]
     fn the_rate_of_bytes_leaves_out_what_was_there_before() {
         let (mib, ten) = (1 << 20, Duration::from_secs(10));
-        let told = bytes_said(300 * mib, 100 * mib, Some(400 * mib), ten);
+        let told = bytes_progress(300 * mib, 100 * mib, Some(400 * mib), ten);
         assert_eq!(told, "300.0 MiB of 400.0 MiB, 10.0 MiB/s, 10.0 s left");
-        assert_eq!(bytes_said(mib, 0, Some(2 * mib), ten), "1.0 MiB of 2.0 MiB");
-        assert_eq!(bytes_said(20 * mib, 20 * mib, None, ten), "20.0 MiB, 2.0 MiB/s");
+        assert_eq!(bytes_progress(mib, 0, Some(2 * mib), ten), "1.0 MiB of 2.0 MiB");
+        assert_eq!(bytes_progress(20 * mib, 20 * mib, None, ten), "20.0 MiB, 2.0 MiB/s");
     }
 
     #[test]

@@ -81,7 +81,7 @@ struct Share {
 struct Shares(BTreeMap<NodeId, Share>);
 
 /// The nodes that hold a partition's data, each with its part of it.
-type Row = BTreeMap<NodeId, f64>;
+type Holders = BTreeMap<NodeId, f64>;
 
 impl Shares {
     /// Each owner holds all records of a partition.
@@ -109,17 +109,22 @@ impl Shares {
                 nodes = policy.holders(6, &nodes);
             }
             let part = if nodes.len() <= 2 { 4.0 / 6.0 } else { 1.0 / nodes.len() as f64 };
-            let mut row = Row::new();
+            let mut row = Holders::new();
             nodes.iter().for_each(|node| *row.entry(*node).or_default() += part);
             row
         });
         shares
     }
 
-    fn add(&mut self, before: &Layout, after: &Layout, row: impl Fn(&Layout, PartitionId) -> Row) {
+    fn add(
+        &mut self,
+        before: &Layout,
+        after: &Layout,
+        row: impl Fn(&Layout, PartitionId) -> Holders,
+    ) {
         for partition in before.partitions().partitions() {
             let (old, new) = (row(before, partition), row(after, partition));
-            let part = |row: &Row, node| row.get(node).copied().unwrap_or(0.0);
+            let part = |row: &Holders, node| row.get(node).copied().unwrap_or(0.0);
             for (node, held) in &old {
                 let share = self.0.entry(*node).or_default();
                 share.held += held;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::state::large_values::Totals;
 use crate::state::progress::Progress;
-use crate::state::survey::{is_gone, members_if_told};
+use crate::state::survey::{is_gone, members_if_available};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::output::units;
 
@@ -75,7 +75,7 @@ type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
     /// Classifies every partition by the connectivity of its owners, taking the worst of its replication classes.
-    fn judge(layout: &Layout, target: Option<&Layout>, sights: &Sights) -> Partitions {
+    fn judge(layout: &Layout, target: Option<&Layout>, reachability: &Reachability) -> Partitions {
         let mut judged = Partitions::default();
         for partition in layout.partitions().partitions() {
             let layouts = [layout].into_iter().chain(target);
@@ -84,7 +84,7 @@ impl Partitions {
             });
             let counts = rows.map(|row| {
                 let owners: Vec<NodeId> = row.owners().collect();
-                (sights.most_reached(&owners), owners.len())
+                (reachability.most_reached(&owners), owners.len())
             });
             let counts: Vec<(usize, usize)> = counts.collect();
             if counts.iter().all(|(reached, owners)| reached == owners) {
@@ -113,33 +113,33 @@ impl Partitions {
 
 /// Which nodes reach each other, according to those that answered.
 #[derive(Debug, Default)]
-struct Sights {
+struct Reachability {
     /// Nodes that take writes: they answer this client or a peer, and their disk is not full.
     taking: BTreeSet<NodeId>,
     /// Pairs, the lower id first, of which one does not reach the other.
     apart: BTreeSet<(NodeId, NodeId)>,
 }
 
-impl Sights {
-    fn of(answers: &Answers) -> Sights {
-        let mut sights = Sights::default();
+impl Reachability {
+    fn of(answers: &Answers) -> Reachability {
+        let mut reachability = Reachability::default();
         let mut full = BTreeSet::new();
         for (node, status) in answers {
             let Ok(status) = status else { continue };
-            sights.taking.insert(*node);
+            reachability.taking.insert(*node);
             if status.node.disk == DiskRoom::Full {
                 full.insert(*node);
             }
             for peer in others(*node, status) {
                 if peer.up {
-                    sights.taking.insert(peer.node);
+                    reachability.taking.insert(peer.node);
                 } else {
-                    sights.apart.insert(pair(*node, peer.node));
+                    reachability.apart.insert(pair(*node, peer.node));
                 }
             }
         }
-        sights.taking.retain(|node| !full.contains(node));
-        sights
+        reachability.taking.retain(|node| !full.contains(node));
+        reachability
     }
 
     /// The most owners of a partition that one of them reaches, itself included.
@@ -172,7 +172,7 @@ impl Health {
             let (client, id) = (client.clone(), node.id);
             asking.spawn(async move { (id, client.status_of(id).await) });
         }
-        let cluster = members_if_told(client).await;
+        let cluster = members_if_available(client).await;
         let mut answers = Answers::new();
         while let Some(answer) = asking.join_next().await {
             // A task that panicked is a node without an answer. The panic was printed.
@@ -202,10 +202,10 @@ impl Health {
         answers.extend(lost.iter().map(|node| (*node, Err(unasked.clone()))));
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
-        let mut sights = Sights::of(&answers);
-        sights.taking.retain(|node| !is_gone(node));
+        let mut reachability = Reachability::of(&answers);
+        reachability.taking.retain(|node| !is_gone(node));
         let partitions =
-            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &sights);
+            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &reachability);
         let names = |nodes: Vec<NodeId>| {
             let mut names: Vec<String> = nodes.iter().map(|node| topology.name_of(*node)).collect();
             names.sort();

@@ -20,7 +20,7 @@ pub(crate) enum Role {
     /// It will own nothing, or still holds what it owned.
     Leaving,
     /// It owns no partitions, and forwards client requests.
-    Door,
+    Gateway,
     /// It was declared lost, but is still in a layout.
     Lost,
     /// It has left or was lost, and nothing is expected of it.
@@ -37,13 +37,13 @@ impl Role {
             (true, true) => Role::Owner,
             (false, true) => Role::Joining,
             _ if owns || member.state == MemberState::Leaving => Role::Leaving,
-            _ => Role::Door,
+            _ => Role::Gateway,
         }
     }
 
     /// The name in text output.
     pub(crate) fn label(self) -> &'static str {
-        if self == Role::Door { "gateway" } else { self.name() }
+        if self == Role::Gateway { "gateway" } else { self.name() }
     }
 
     /// The stable name in JSON.
@@ -52,7 +52,7 @@ impl Role {
             Role::Owner => "owner",
             Role::Joining => "joining",
             Role::Leaving => "leaving",
-            Role::Door => "door",
+            Role::Gateway => "door",
             Role::Lost => "lost",
             Role::Removed => "removed",
         }
@@ -123,7 +123,7 @@ impl Progress {
             let wait = match (cluster.phase, role) {
                 (_, Role::Lost | Role::Removed) => None,
                 // After a cancelled change, its new nodes are gateway nodes that must still hand data back.
-                (_, Role::Door) if !cluster.places(member.id) => None,
+                (_, Role::Gateway) if !cluster.places(member.id) => None,
                 (ChangePhase::Resting, Role::Leaving) => {
                     wait_for_fragments(member).or(Some(Wait::Fragments))
                 }

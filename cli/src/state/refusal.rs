@@ -19,7 +19,7 @@ pub(crate) enum Refusal {
     #[error("{name} owns no partitions")]
     NotPlaced { name: String },
     #[error("{name} is a gateway node: it owns no partitions that could move")]
-    Door { name: String },
+    Gateway { name: String },
     #[error("{old} has no partitions left for {new} to take over")]
     NothingToInherit { old: String, new: String },
     #[error("{name} already owns partitions, so it cannot replace another node")]
@@ -71,7 +71,7 @@ impl Refusal {
             | Refusal::Ambiguous { .. }
             | Refusal::Twice { .. }
             | Refusal::NotPlaced { .. }
-            | Refusal::Door { .. }
+            | Refusal::Gateway { .. }
             | Refusal::NothingToInherit { .. }
             | Refusal::Placed { .. } => ExitCode::Usage,
             Refusal::Down { .. } => ExitCode::Unavailable,
@@ -88,7 +88,7 @@ impl Refusal {
             Refusal::Ambiguous { ids, .. } => {
                 ids.iter().map(|id| format!("Name it by its id: {id}")).collect()
             }
-            Refusal::Door { name } => {
+            Refusal::Gateway { name } => {
                 vec![format!("Remove it with a separate command: kv cluster leave {name}")]
             }
             Refusal::NotPlaced { name } | Refusal::NothingToInherit { new: name, .. } => {
@@ -131,7 +131,7 @@ impl Refusal {
             Refusal::NoMajority { lost, .. } => vec![
                 "If you can restart one of them, do so: then no data is lost.".to_owned(),
                 format!("Otherwise: kv cluster lost {} --force-recovery", lost.join(" ")),
-                format!("With --force-recovery {ANEW}"),
+                format!("With --force-recovery {FORCED_RECOVERY}"),
             ],
             Refusal::Twice { .. } | Refusal::NobodyLeft | Refusal::Layout(_) => Vec::new(),
         }
@@ -139,7 +139,7 @@ impl Refusal {
 }
 
 /// Explains the risk of a forced recovery.
-pub(crate) const ANEW: &str = "the remaining nodes continue without a majority, as a new generation. The lost nodes must \
+pub(crate) const FORCED_RECOVERY: &str = "the remaining nodes continue without a majority, as a new generation. The lost nodes must \
     stay off: if they are only disconnected, they continue as a second cluster, whose writes are never merged back.";
 
 impl From<Refusal> for Failure {

@@ -11,12 +11,12 @@ use crate::state::survey::{Load, Survey};
 pub(crate) const GIB: u64 = 1 << 30;
 
 /// A stable cluster. Each owner stores a million records, 40 GiB in total. The gateway nodes are numbered after the owners.
-pub(crate) fn survey(owners: u128, doors: u128) -> Survey {
-    with_zones(owners, doors, &["default"])
+pub(crate) fn survey(owners: u128, gateways: u128) -> Survey {
+    with_zones(owners, gateways, &["default"])
 }
 
 /// Like [`survey`], with the owners assigned to these zones round-robin.
-pub(crate) fn with_zones(owners: u128, doors: u128, zones: &[&str]) -> Survey {
+pub(crate) fn with_zones(owners: u128, gateways: u128, zones: &[&str]) -> Survey {
     let placed = (1..=owners).zip(zones.iter().cycle());
     let placed = placed.map(|(id, zone)| Member {
         zone: zone.parse().expect("a zone"),
@@ -55,13 +55,13 @@ pub(crate) fn with_zones(owners: u128, doors: u128, zones: &[&str]) -> Survey {
         lineage: 0,
         next_version: 2,
         phase: ChangePhase::Resting,
-        members: (1..=owners + doors).map(member).collect(),
+        members: (1..=owners + gateways).map(member).collect(),
         other: None,
         is_stuck: false,
         layout,
     };
     let buckets = [("default".parse().expect("a name"), BucketSettings::default())].into();
-    Survey { cluster, buckets, loads: (1..=owners + doors).map(load).collect() }
+    Survey { cluster, buckets, loads: (1..=owners + gateways).map(load).collect() }
 }
 
 fn input(version: u64, members: Vec<Member>) -> LayoutInput {

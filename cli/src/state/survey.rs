@@ -18,7 +18,7 @@ use crate::state::refusal::Refusal;
 use crate::terminal::failure::Outcome;
 
 /// The timeout for a node's status. A dead node delays the survey by this long.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often long-running commands refresh the member list.
 const FOLLOW_EVERY: Duration = Duration::from_secs(10);
@@ -79,10 +79,9 @@ impl Survey {
         let present = cluster.members.iter().filter(|member| !is_gone(member));
         let statuses = together(present.map(|member| {
             let (client, node) = (client.clone(), member.id);
-            async move { timeout(PATIENCE, client.status_of(node)).await.ok()?.ok() }
+            async move { timeout(TIMEOUT, client.status_of(node)).await.ok()?.ok() }
         }));
-        let (statuses, moment) =
-            tokio::join!(statuses, Moment::ask_present(client, None, PATIENCE));
+        let (statuses, moment) = tokio::join!(statuses, Moment::ask_present(client, None, TIMEOUT));
         let statuses = statuses.iter().flatten();
         let loads = statuses.map(|it| (it.node.node, Load::of(it, moment.of(it.node.node))));
         Ok(Survey { loads: loads.collect(), buckets: client.topology().buckets.clone(), cluster })
@@ -170,8 +169,8 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
 }
 
 /// Like [`members`], for commands that work without the list. Clients with a token do not get it, and old releases do not provide it.
-pub(crate) async fn members_if_told(client: &Client) -> Option<Cluster> {
-    timeout(PATIENCE, client.cluster()).await.ok()?.ok()
+pub(crate) async fn members_if_available(client: &Client) -> Option<Cluster> {
+    timeout(TIMEOUT, client.cluster()).await.ok()?.ok()
 }
 
 /// Refreshes the topology in the background for a long-running command, because requests to a specific node never do.

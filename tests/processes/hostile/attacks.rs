@@ -15,11 +15,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
 use tokio::time::{interval, timeout};
 
-use crate::hostile::doors::{Doors, HOSTILE, PATIENCE, Port, Shown, Stream};
 use crate::hostile::early::{Early, Impostors};
 use crate::hostile::frames;
 use crate::hostile::kinds::{KINDS, Kind};
 use crate::hostile::replayed::Recording;
+use crate::hostile::targets::{HOSTILE, PATIENCE, Port, Shown, Stream, Targets};
 use crate::hostile::workload::{BUCKET, VICTIM};
 
 /// Bytes of a slow frame that are sent, and the time between two bytes.
@@ -31,7 +31,7 @@ const UNGREETED: Duration = Duration::from_secs(300);
 
 /// The attackers' shared resources.
 pub(super) struct Arms {
-    pub(super) doors: Arc<Doors>,
+    pub(super) targets: Arc<Targets>,
     pub(super) impostors: Arc<Impostors>,
     pub(super) recording: Recording,
     /// Tokens for the single-node cluster: one read-only, one revoked.
@@ -57,12 +57,12 @@ impl Attack {
     pub(super) async fn carry_out(&mut self, kind: usize) -> Cut {
         let described = &KINDS[kind];
         let port = described.ports[self.draws.random_range(0..described.ports.len())];
-        let node = self.draws.random_range(0..self.arms.doors.count(port));
+        let node = self.draws.random_range(0..self.arms.targets.count(port));
         match described.kind {
             Kind::Datagrams => self.datagrams(port, node).await,
             Kind::RawBytes => self.raw_bytes(port, node).await,
             Kind::LeftHandshakes => {
-                self.arms.doors.open(port, node, Shown::Certificate).await.map(drop)
+                self.arms.targets.open(port, node, Shown::Certificate).await.map(drop)
             }
             Kind::WrongVersions => {
                 let hello = frames::hello_of_another_version(&mut self.draws);
@@ -74,7 +74,7 @@ impl Attack {
             Kind::Nonsense => self.nonsense_after_the_greeting(port, node).await,
             Kind::WrongContexts => self.wrong_contexts(port, node).await,
             Kind::Silence => {
-                let mut stream = self.arms.doors.tcp(port, node).await?;
+                let mut stream = self.arms.targets.tcp(port, node).await?;
                 until_the_end(&mut stream, UNGREETED).await
             }
             Kind::SlowGreetings => self.slow_greeting(port, node).await,
@@ -82,7 +82,7 @@ impl Attack {
             Kind::HeavyFrames => self.heavy(port, node).await,
             Kind::UnreadAnswers => self.never_read(port, node).await,
             Kind::EarlyPuts => self.early(port).await,
-            Kind::Replays => self.arms.recording.replay(&self.arms.doors).await,
+            Kind::Replays => self.arms.recording.replay(&self.arms.targets).await,
         }
     }
 
@@ -94,14 +94,14 @@ impl Attack {
             self.draws.fill(&mut packet[..]);
             // The long header of an initial packet of version 1.
             packet.splice(..packet.len().min(5), [0xc0, 0, 0, 0, 1]);
-            socket.send_to(&packet, self.arms.doors.address(port, node)).await?;
+            socket.send_to(&packet, self.arms.targets.address(port, node)).await?;
         }
         Ok(())
     }
 
     /// What is neither TLS nor a frame.
     async fn raw_bytes(&mut self, port: Port, node: usize) -> Cut {
-        let mut stream = self.arms.doors.tcp(port, node).await?;
+        let mut stream = self.arms.targets.tcp(port, node).await?;
         stream.write_all(&frames::nonsense(&mut self.draws)).await?;
         until_the_end(&mut stream, PATIENCE).await
     }
@@ -114,7 +114,7 @@ impl Attack {
         shown: Shown,
         hello: &[u8],
     ) -> Cut {
-        let mut stream = self.arms.doors.open(port, node, shown).await?;
+        let mut stream = self.arms.targets.open(port, node, shown).await?;
         stream.write_all(hello).await?;
         let answer = Answers::of(stream).next().await?;
         let greeting = read_message::<Greeting>(answer).map(|(_, greeting)| greeting);
@@ -151,7 +151,7 @@ impl Attack {
     }
 
     async fn nonsense_at_once(&mut self, port: Port, node: usize) -> Cut {
-        let mut stream = self.arms.doors.open(port, node, Shown::Certificate).await?;
+        let mut stream = self.arms.targets.open(port, node, Shown::Certificate).await?;
         stream.write_all(&frames::nonsense(&mut self.draws)).await?;
         until_the_end(&mut stream, PATIENCE).await
     }
@@ -170,7 +170,7 @@ impl Attack {
 
     /// A greeting that takes longer than a node waits, and never ends: it has to be cut off.
     async fn slow_greeting(&mut self, port: Port, node: usize) -> Cut {
-        let mut stream = self.arms.doors.open(port, node, Shown::Certificate).await?;
+        let mut stream = self.arms.targets.open(port, node, Shown::Certificate).await?;
         let hello = frames::hello_with(&frames::guessed_token(&mut self.draws));
         let mut pace = interval(SLOW_EVERY);
         for byte in &hello[..hello.len() - 1] {
@@ -257,7 +257,7 @@ impl Attack {
         shown: Shown,
         hello: &[u8],
     ) -> io::Result<Answers> {
-        let mut stream = self.arms.doors.open(port, node, shown).await?;
+        let mut stream = self.arms.targets.open(port, node, shown).await?;
         stream.write_all(hello).await?;
         let mut answers = Answers::of(stream);
         match read_message::<Greeting>(answers.next().await?) {

@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::hostile::doors::{Doors, PATIENCE, Port, connect};
 use crate::hostile::frames;
+use crate::hostile::targets::{PATIENCE, Port, Targets, connect};
 
 /// The first of the addresses that the crowd comes from, and how many there are.
 const FIRST_SOURCE: u8 = 10;
@@ -23,10 +23,10 @@ pub(super) struct Crowd(Vec<TcpStream>);
 
 impl Crowd {
     /// Opens up to `size` connections, and stops at the first failure.
-    pub(super) async fn gather(doors: &Arc<Doors>, size: usize) -> Crowd {
+    pub(super) async fn gather(targets: &Arc<Targets>, size: usize) -> Crowd {
         let mut crowd = Vec::new();
         for number in 0..size {
-            match greeted(doors, number).await {
+            match greeted(targets, number).await {
                 Ok(stream) => crowd.push(stream),
                 Err(error) => {
                     eprintln!("the crowd ends at {number}: {error}");
@@ -48,10 +48,10 @@ impl Crowd {
 }
 
 /// A connection that has been welcomed.
-async fn greeted(doors: &Doors, number: usize) -> io::Result<TcpStream> {
+async fn greeted(targets: &Targets, number: usize) -> io::Result<TcpStream> {
     let source = Ipv4Addr::new(127, 0, 0, FIRST_SOURCE + (number % SOURCES) as u8);
-    let node = number / SOURCES % doors.count(Port::Plain);
-    let mut stream = connect(source, doors.address(Port::Plain, node)).await?;
+    let node = number / SOURCES % targets.count(Port::Plain);
+    let mut stream = connect(source, targets.address(Port::Plain, node)).await?;
     stream.write_all(&frames::hello()).await?;
     let length = timeout(PATIENCE, stream.read_u32()).await?? as usize;
     assert!(length <= CLIENT_FRAME_BYTES, "a greeting, and not {length} bytes");

@@ -17,8 +17,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::hostile::doors::{Doors, HOSTILE, PATIENCE, Port, over_quic, tls};
 use crate::hostile::frames;
+use crate::hostile::targets::{HOSTILE, PATIENCE, Port, Targets, over_quic, tls};
 use crate::hostile::workload::BUCKET;
 
 /// What became of early data.
@@ -32,7 +32,7 @@ pub(super) enum Early {
 
 /// Impostors of a node that speaks TLS and of one that speaks QUIC.
 pub(super) struct Impostors {
-    doors: Arc<Doors>,
+    targets: Arc<Targets>,
     tls: Impostor,
     quic: Impostor,
     /// The QUIC impostor's endpoint.
@@ -48,10 +48,10 @@ struct Impostor {
 }
 
 impl Impostor {
-    fn of(doors: &Doors, port: Port) -> Impostor {
+    fn of(targets: &Targets, port: Port) -> Impostor {
         let now = SystemTime::now();
         let authority = ClusterAuthority::create("impostor", now).expect("an authority");
-        let node = doors.node(port, 0);
+        let node = targets.node(port, 0);
         let issued = authority.issue_node(node, now).expect("a certificate");
         let chain = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes());
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).expect("PEM");
@@ -64,7 +64,7 @@ impl Impostor {
             .expect("a certificate");
         server.alpn_protocols = vec![ALPN_CLIENT.to_vec()];
         server.max_early_data_size = u32::MAX;
-        let [cluster, client, key] = doors.stolen(port, 0);
+        let [cluster, client, key] = targets.stolen(port, 0);
         let trusted = [cluster, authority.certificate_pem().as_bytes()];
         let client = tls(&trusted, Some((client, key)), ALPN_CLIENT);
         Impostor { server: Arc::new(server), client, name: node.dns_name() }
@@ -128,11 +128,11 @@ impl Impostor {
     /// Sends a put as early data over QUIC. With `waits_for_ticket`, waits for the stream that follows the ticket.
     async fn put_early_over_quic(
         &self,
-        doors: &Doors,
+        targets: &Targets,
         address: SocketAddr,
         waits_for_ticket: bool,
     ) -> io::Result<Early> {
-        let connecting = doors.udp().connect_with(over_quic(&self.client), address, &self.name);
+        let connecting = targets.udp().connect_with(over_quic(&self.client), address, &self.name);
         let (connection, early) = match connecting.expect("an address").into_0rtt() {
             Err(connecting) => {
                 let connection = timeout(PATIENCE, connecting).await?.map_err(io::Error::other)?;
@@ -161,13 +161,13 @@ impl Impostors {
     ///
     /// # Panics
     /// If they do not, because the test would then prove nothing.
-    pub(super) async fn set_up(doors: Arc<Doors>) -> Arc<Impostors> {
-        let (tls, quic) = (Impostor::of(&doors, Port::Tls), Impostor::of(&doors, Port::Quic));
+    pub(super) async fn set_up(targets: Arc<Targets>) -> Arc<Impostors> {
+        let (tls, quic) = (Impostor::of(&targets, Port::Tls), Impostor::of(&targets, Port::Quic));
         let crypto = QuicServerConfig::try_from(quic.server.clone()).expect("TLS 1.3");
         let config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         let endpoint = quinn::Endpoint::server(config, (HOSTILE, 0).into()).expect("a UDP socket");
         tokio::spawn(welcome_everybody(endpoint.clone()));
-        let impostors = Arc::new(Impostors { doors, tls, quic, endpoint });
+        let impostors = Arc::new(Impostors { targets, tls, quic, endpoint });
         for expected in [Early::NotSent, Early::Taken] {
             for port in [Port::Tls, Port::Quic] {
                 let early = impostors.be_early_at_the_impostor(port).await.expect("a handshake");
@@ -180,7 +180,7 @@ impl Impostors {
     async fn be_early_at_the_impostor(self: &Arc<Impostors>, port: Port) -> io::Result<Early> {
         if port == Port::Quic {
             let address = self.endpoint.local_addr()?;
-            return self.quic.put_early_over_quic(&self.doors, address, true).await;
+            return self.quic.put_early_over_quic(&self.targets, address, true).await;
         }
         let impostors = self.clone();
         spawn_blocking(move || impostors.tls.be_early_over_tls()).await.expect("no panic")
@@ -189,11 +189,11 @@ impl Impostors {
     /// Gets a ticket and uses it to send early data to the node.
     pub(super) async fn put_early(self: &Arc<Impostors>, port: Port) -> io::Result<Early> {
         self.be_early_at_the_impostor(port).await?;
-        let address = self.doors.address(port, 0);
+        let address = self.targets.address(port, 0);
         if port == Port::Quic {
-            return self.quic.put_early_over_quic(&self.doors, address, false).await;
+            return self.quic.put_early_over_quic(&self.targets, address, false).await;
         }
-        let stream = self.doors.tcp(port, 0).await?.into_std()?;
+        let stream = self.targets.tcp(port, 0).await?.into_std()?;
         stream.set_nonblocking(false)?;
         let impostors = self.clone();
         let early = spawn_blocking(move || impostors.tls.put_early_over_tls(stream, false));

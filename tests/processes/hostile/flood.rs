@@ -13,17 +13,17 @@ use tokio::time::{interval, timeout};
 
 use crate::hostile::attacks::{Arms, Attack};
 use crate::hostile::crowd::Crowd;
-use crate::hostile::doors::{Doors, PATIENCE, Port, connect};
 use crate::hostile::early::Impostors;
 use crate::hostile::kinds::{Tallies, order};
 use crate::hostile::replayed::Recording;
+use crate::hostile::targets::{PATIENCE, Port, Targets, connect};
 
 /// Attacks under way at a time. Many take seconds, because that is their point.
 const UNDER_WAY: usize = 600;
 
 /// Who attacks what, and how often.
 pub(super) struct Flood {
-    pub(super) doors: Arc<Doors>,
+    pub(super) targets: Arc<Targets>,
     pub(super) seed: u64,
     /// Attacks that begin in a second.
     pub(super) rate: u64,
@@ -45,11 +45,11 @@ impl Flood {
         recording: Recording,
         done: Arc<AtomicBool>,
     ) -> (Tallies, (usize, usize)) {
-        let Flood { doors, seed, rate, crowd, reads, revoked } = self;
-        let impostors = Impostors::set_up(doors.clone()).await;
-        let arms = Arms { doors: doors.clone(), impostors, recording, reads, revoked };
+        let Flood { targets, seed, rate, crowd, reads, revoked } = self;
+        let impostors = Impostors::set_up(targets.clone()).await;
+        let arms = Arms { targets: targets.clone(), impostors, recording, reads, revoked };
         let attacks = attacks(Arc::new(arms), seed, rate, done);
-        let (tallies, crowd) = tokio::join!(attacks, Crowd::gather(&doors, crowd));
+        let (tallies, crowd) = tokio::join!(attacks, Crowd::gather(&targets, crowd));
         (tallies, crowd.disperse())
     }
 }
@@ -89,21 +89,21 @@ fn count(tallies: &mut Tallies, ended: Result<(usize, u64, bool), tokio::task::J
 }
 
 /// Polls the three nodes until stopped, and returns their highest total of client connections.
-pub(super) async fn clients_of(doors: &Doors, done: Arc<AtomicBool>) -> usize {
+pub(super) async fn clients_of(targets: &Targets, done: Arc<AtomicBool>) -> usize {
     let (mut most, mut pace) = (0, interval(Duration::from_millis(500)));
     while !done.load(Ordering::Relaxed) {
         pace.tick().await;
         let mut clients = 0;
-        for node in 0..doors.count(Port::Plain) {
-            clients += clients_of_one(doors, node).await.unwrap_or(0);
+        for node in 0..targets.count(Port::Plain) {
+            clients += clients_of_one(targets, node).await.unwrap_or(0);
         }
         most = most.max(clients);
     }
     most
 }
 
-async fn clients_of_one(doors: &Doors, node: usize) -> Option<usize> {
-    let mut address = doors.address(Port::Plain, node);
+async fn clients_of_one(targets: &Targets, node: usize) -> Option<usize> {
+    let mut address = targets.address(Port::Plain, node);
     // The admin port follows the client port.
     address.set_port(address.port() + 1);
     let mut stream = connect(std::net::Ipv4Addr::LOCALHOST, address).await.ok()?;

@@ -5,7 +5,7 @@ use std::fmt;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::hostile::doors::Port;
+use crate::hostile::targets::Port;
 
 /// A way to misbehave.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -15,13 +15,13 @@
 
 mod attacks;
 mod crowd;
-mod doors;
 mod early;
 mod flood;
 mod frames;
 mod kinds;
 mod replayed;
 mod report;
+mod targets;
 mod workload;
 
 use std::sync::Arc;
@@ -33,10 +33,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::dev::{Dev, directory};
-use crate::hostile::doors::Doors;
 use crate::hostile::flood::{Flood, clients_of};
 use crate::hostile::replayed::Recording;
 use crate::hostile::report::{Attackers, Memory, Phase, Report};
+use crate::hostile::targets::Targets;
 use crate::hostile::workload::{Load, Workload};
 use crate::kv;
 use crate::three_machines::Alone;
@@ -71,13 +71,13 @@ fn hostile_clients_hurt_nobody_else() {
 
     let home = directory();
     let (dev, alone) = (Dev::start(home.path(), 3), Alone::start(home.path()));
-    let doors = Arc::new(Doors::of(&dev, home.path(), &alone));
+    let targets = Arc::new(Targets::of(&dev, home.path(), &alone));
     let [reads, revoked] = tokens(&alone);
     let facts = facts(&dev, &alone);
     let pids: Vec<u32> = dev.node_pids().into_iter().chain([alone.pid()]).collect();
     let rate = setting("KVORUM_HOSTILE_RATE").unwrap_or(RATE);
     let crowd = if time >= LONG { 10_000 } else { 1_000 };
-    let flood = Flood { doors, seed, rate, crowd, reads, revoked };
+    let flood = Flood { targets, seed, rate, crowd, reads, revoked };
     let report = runtime().block_on(play(flood, time, &pids));
 
     for pid in &pids {
@@ -109,9 +109,9 @@ fn hostile_clients_hurt_nobody_else() {
 }
 
 async fn play(flood: Flood, time: Duration, pids: &[u32]) -> Report {
-    let doors = flood.doors.clone();
-    let workload = Workload::begin(&doors).await;
-    let recording = Recording::make(&doors).await;
+    let targets = flood.targets.clone();
+    let workload = Workload::begin(&targets).await;
+    let recording = Recording::make(&targets).await;
     let alone = time.min(ALONE_MAX);
     let phase = async |name, time, load| {
         let (begun, cpu) = (Instant::now(), cpu_of(pids));
@@ -130,7 +130,7 @@ async fn play(flood: Flood, time: Duration, pids: &[u32]) -> Report {
         let (tallies, crowd) = runtime().block_on(flood.attack(recording, until_done));
         (tallies, crowd, begun.elapsed(), cpu_of_this_thread())
     });
-    let counted = clients_of(&doors, done.clone());
+    let counted = clients_of(&targets, done.clone());
     let (beside, counted) = tokio::join!(
         async {
             let beside = phase("beside", time, paced).await;
@@ -143,7 +143,7 @@ async fn play(flood: Flood, time: Duration, pids: &[u32]) -> Report {
     let (tallies, crowd, time, cpu) = joined.expect("no attacker found what must not be");
     let after = phase("after", alone / 4, paced).await;
     let others = [(replayed::KEY, replayed::VALUE)];
-    workload.check_that_nothing_else_was_written(&doors, &others).await;
+    workload.check_that_nothing_else_was_written(&targets, &others).await;
     let pairs = memory.into_iter().zip(high_water_mib(pids));
     let memory = pairs.map(|(before, in_all)| Memory { before, in_all }).collect();
     let attackers = Attackers { tallies, time, crowd, counted, cpu };

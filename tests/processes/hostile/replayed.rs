@@ -11,8 +11,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
 
 use crate::hostile::attacks::until_the_end;
-use crate::hostile::doors::{Doors, PATIENCE, Port, Shown};
 use crate::hostile::frames;
+use crate::hostile::targets::{PATIENCE, Port, Shown, Targets};
 use crate::hostile::workload::{BUCKET, bucket, config};
 
 /// What is put over the connection, and then again.
@@ -26,13 +26,13 @@ pub(super) struct Recording(Vec<u8>);
 
 impl Recording {
     /// A client's connection with a put, which then is replaced over another one.
-    pub(super) async fn make(doors: &Arc<Doors>) -> Recording {
-        let stream = doors.tcp(Port::Tls, 0).await.expect("a connection");
+    pub(super) async fn make(targets: &Arc<Targets>) -> Recording {
+        let stream = targets.tcp(Port::Tls, 0).await.expect("a connection");
         let stream = stream.into_std().expect("a socket");
-        let doors_of_client = doors.clone();
+        let doors_of_client = targets.clone();
         let said = spawn_blocking(move || put_once(&doors_of_client, stream));
         let said = said.await.expect("no panic").expect("a put");
-        let bucket = bucket(config(doors, 1)).await;
+        let bucket = bucket(config(targets, 1)).await;
         let held = bucket.get(KEY).send().await.expect("a get").answer;
         assert_eq!(held.values.len(), 1, "what is replayed was put");
         bucket.put(KEY, VALUE).send().await.expect("a put");
@@ -40,8 +40,8 @@ impl Recording {
     }
 
     /// Sends the recording on a new connection.
-    pub(super) async fn replay(&self, doors: &Doors) -> io::Result<()> {
-        let mut stream = doors.tcp(Port::Tls, 0).await?;
+    pub(super) async fn replay(&self, targets: &Targets) -> io::Result<()> {
+        let mut stream = targets.tcp(Port::Tls, 0).await?;
         stream.write_all(&self.0).await?;
         until_the_end(&mut stream, PATIENCE).await
     }
@@ -72,11 +72,11 @@ impl Write for Listening {
 }
 
 /// Greets, puts, and returns what was sent.
-fn put_once(doors: &Doors, stream: TcpStream) -> io::Result<Vec<u8>> {
+fn put_once(targets: &Targets, stream: TcpStream) -> io::Result<Vec<u8>> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    let name = ServerName::try_from(doors.node(Port::Tls, 0).dns_name()).expect("a DNS name");
-    let tls = doors.tls(Port::Tls, 0, Shown::Certificate).clone();
+    let name = ServerName::try_from(targets.node(Port::Tls, 0).dns_name()).expect("a DNS name");
+    let tls = targets.tls(Port::Tls, 0, Shown::Certificate).clone();
     let client = rustls::ClientConnection::new(tls, name).map_err(io::Error::other)?;
     let mut tls = rustls::StreamOwned::new(client, Listening { stream, said: Vec::new() });
     for said in [frames::hello(), frames::latest(1, BUCKET, KEY)] {

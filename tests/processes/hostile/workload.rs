@@ -9,7 +9,7 @@ use kvorum_client::{Bucket, Client, Config};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::hostile::doors::Doors;
+use crate::hostile::targets::Targets;
 use crate::pace::Pace;
 
 /// The bucket that everybody uses, hostile clients too.
@@ -76,12 +76,12 @@ pub(super) enum Load {
 
 impl Workload {
     /// Connects the workers and writes every key once.
-    pub(super) async fn begin(doors: &Doors) -> Workload {
+    pub(super) async fn begin(targets: &Targets) -> Workload {
         let mut groups = [Vec::new(), Vec::new()];
         for (group, (workers, (_, count))) in groups.iter_mut().zip(GROUPS).enumerate() {
             let mut buckets = Vec::new();
             for _ in 0..CONNECTIONS {
-                buckets.push(bucket(config(doors, group)).await);
+                buckets.push(bucket(config(targets, group)).await);
             }
             for number in 0..count {
                 let bucket = buckets[number % CONNECTIONS].clone();
@@ -122,11 +122,11 @@ impl Workload {
     /// Checks over fresh connections that the clusters contain only the workers' keys and values, plus `others` on the single node.
     pub(super) async fn check_that_nothing_else_was_written(
         &self,
-        doors: &Doors,
+        targets: &Targets,
         others: &[(&[u8], &[u8])],
     ) {
         for (group, workers) in self.0.iter().enumerate() {
-            let bucket = bucket(config(doors, group)).await;
+            let bucket = bucket(config(targets, group)).await;
             let mut expected = BTreeMap::new();
             for worker in workers {
                 expected.extend(worker.lock().await.written.clone());
@@ -148,11 +148,11 @@ impl Workload {
 }
 
 /// How the clients of a group connect.
-pub(super) fn config(doors: &Doors, group: usize) -> Config {
+pub(super) fn config(targets: &Targets, group: usize) -> Config {
     if group == 0 {
-        return Config::new(doors.dev_endpoints());
+        return Config::new(targets.dev_endpoints());
     }
-    let (endpoint, identity) = doors.alone_endpoint();
+    let (endpoint, identity) = targets.alone_endpoint();
     Config::new([endpoint]).identity(identity)
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Operator, lost};
 use crate::admin::rebalance::loss::Loss;
-use crate::admin::rebalance::plan::{Plan, Wishes, doors_that_leave, id_of, plan};
+use crate::admin::rebalance::plan::{Changes, Plan, id_of, leaving_gateways, plan};
 use crate::state::cost::{BYTES_PER_S, Both, Copies, Cost, NodeCost, RECORDS_PER_S};
 use crate::state::large_values::Survival;
 use crate::state::refusal::Refusal;
@@ -19,47 +19,51 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Style, Table, units};
 
 /// Prints a plan.
-pub(super) async fn show(operator: &Operator, wishes: &Wishes) -> Outcome<ExitCode> {
-    let (survey, planned) = operator.judge(|survey| plan(survey, wishes, &BTreeSet::new())).await?;
+pub(super) async fn show(operator: &Operator, changes: &Changes) -> Outcome<ExitCode> {
+    let (survey, planned) =
+        operator.judge(|survey| plan(survey, changes, &BTreeSet::new())).await?;
     let Some(planned) = planned else { return nothing_to_change(operator, &survey).await };
     operator.say(lines(&survey, &planned, operator.output.style()))?;
-    let command = format!("kv cluster commit{} --plan {}", options(wishes), id_of(&planned.target));
+    let command =
+        format!("kv cluster commit{} --plan {}", options(changes), id_of(&planned.target));
     operator.say([format!("To commit it: {command}")])?;
     operator.end(document(&survey, &planned), false).await
 }
 
 /// The action that a command requires.
 enum Judged {
-    Doors(BTreeSet<NodeId>),
+    Gateways(BTreeSet<NodeId>),
     Change(Option<Loss>, Option<Box<Plan>>),
 }
 
-fn judge(survey: &Survey, wishes: &Wishes, lost: &[String]) -> Result<Judged, Refusal> {
-    if let Some(doors) = doors_that_leave(survey, wishes) {
-        return Ok(Judged::Doors(doors));
+fn judge(survey: &Survey, changes: &Changes, lost: &[String]) -> Result<Judged, Refusal> {
+    if let Some(gateways) = leaving_gateways(survey, changes) {
+        return Ok(Judged::Gateways(gateways));
     }
     let loss = Some(Loss::of(survey, lost, false)?).filter(|loss| !loss.nodes.is_empty());
     let nodes = loss.as_ref().map(|loss| loss.nodes.clone()).unwrap_or_default();
-    Ok(Judged::Change(loss, plan(survey, wishes, &nodes)?.map(Box::new)))
+    Ok(Judged::Change(loss, plan(survey, changes, &nodes)?.map(Box::new)))
 }
 
 /// Plans, confirms and commits. The `lost` nodes are declared lost first. `id` identifies a plan that the operator has already approved.
 pub(super) async fn run(
     operator: &Operator,
-    wishes: &Wishes,
+    changes: &Changes,
     lost: &[String],
     id: Option<&str>,
 ) -> Outcome<ExitCode> {
-    let (survey, loss, planned) = match operator.judge(|survey| judge(survey, wishes, lost)).await?
-    {
-        (survey, Judged::Doors(doors)) => return remove_doors(operator, &survey, doors).await,
-        (survey, Judged::Change(loss, planned)) => (survey, loss, planned),
-    };
+    let (survey, loss, planned) =
+        match operator.judge(|survey| judge(survey, changes, lost)).await? {
+            (survey, Judged::Gateways(gateways)) => {
+                return remove_gateways(operator, &survey, gateways).await;
+            }
+            (survey, Judged::Change(loss, planned)) => (survey, loss, planned),
+        };
     let cluster = &survey.cluster;
     let target = planned.as_ref().map_or(cluster.course().1, |planned| &planned.target);
     if let Some(id) = id.filter(|id| *id != id_of(target)) {
         let message = format!("the plan is now {}, not {id}; nothing was changed", id_of(target));
-        let advice = format!("kv cluster plan{} shows the current plan.", options(wishes));
+        let advice = format!("kv cluster plan{} shows the current plan.", options(changes));
         return Err(Failure::new(ExitCode::Refused, message).advise(advice));
     }
     let Some(planned) = planned else {
@@ -101,32 +105,32 @@ async fn nothing_to_change(operator: &Operator, survey: &Survey) -> Outcome<Exit
 }
 
 /// Gateway nodes store no data, so removing them needs no new layout.
-async fn remove_doors(
+async fn remove_gateways(
     operator: &Operator,
     survey: &Survey,
-    doors: BTreeSet<NodeId>,
+    gateways: BTreeSet<NodeId>,
 ) -> Outcome<ExitCode> {
-    let names = survey.names(doors.iter().copied());
+    let names = survey.names(gateways.iter().copied());
     let document = json!({ "changes": true, "removed": names, "committed": false });
     let names = names.join(", ");
     operator.say([format!(
         "{names}: no partitions, so nothing moves. A removed node can never rejoin."
     )])?;
     operator.confirm("Remove?", &document)?;
-    let step = ChangeStep::Lose { nodes: doors.into_iter().collect(), anew: false };
+    let step = ChangeStep::Lose { nodes: gateways.into_iter().collect(), anew: false };
     operator.take(&format!("remove {names}"), step).await?;
     operator.say([operator.output.style().good("removed")])?;
     operator.end(document, true).await
 }
 
 /// The changes as options of `kv cluster plan` and `commit`. Node names need no quoting.
-fn options(wishes: &Wishes) -> String {
+fn options(changes: &Changes) -> String {
     let mut text = String::new();
-    text.extend(wishes.join.iter().map(|node| format!(" --join {node}")));
-    text.extend(wishes.leave.iter().map(|node| format!(" --leave {node}")));
-    text.extend(wishes.replace.iter().map(|(old, new)| format!(" --replace {old}={new}")));
-    text.extend(wishes.weights.iter().map(|(node, weight)| format!(" --weight {node}={weight}")));
-    text.extend(wishes.zones.iter().map(|(node, zone)| format!(" --zone {node}={zone}")));
+    text.extend(changes.join.iter().map(|node| format!(" --join {node}")));
+    text.extend(changes.leave.iter().map(|node| format!(" --leave {node}")));
+    text.extend(changes.replace.iter().map(|(old, new)| format!(" --replace {old}={new}")));
+    text.extend(changes.weights.iter().map(|(node, weight)| format!(" --weight {node}={weight}")));
+    text.extend(changes.zones.iter().map(|(node, zone)| format!(" --zone {node}={zone}")));
     text
 }
 

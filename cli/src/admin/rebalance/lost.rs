@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::Operator;
 use crate::admin::rebalance::loss::{Loss, Missing};
-use crate::state::refusal::ANEW;
+use crate::state::refusal::FORCED_RECOVERY;
 use crate::state::survey::Survey;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -24,7 +24,7 @@ pub(super) async fn run(operator: &Operator, names: &[String], anew: bool) -> Ou
     }
     let style = operator.output.style();
     operator.say(lines(&survey, &loss, style))?;
-    operator.say(anew.then(|| format!("{} {ANEW}", style.warn("--force-recovery:"))))?;
+    operator.say(anew.then(|| format!("{} {FORCED_RECOVERY}", style.warn("--force-recovery:"))))?;
     let names = survey.names(loss.nodes.iter().copied());
     operator.confirm(&format!("Declare {} permanently lost?", names.join(", ")), &document)?;
     let step = ChangeStep::Lose { nodes: loss.nodes.iter().copied().collect(), anew };

@@ -16,7 +16,7 @@ use crate::terminal::output::units;
 
 /// The changes that the operator asks for. Nodes are given by name or id.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Wishes {
+pub(crate) struct Changes {
     pub(crate) join: Vec<String>,
     pub(crate) leave: Vec<String>,
     /// The old node and the new one.
@@ -46,12 +46,12 @@ pub(crate) fn id_of(target: &Layout) -> String {
 /// The request is invalid, or the change could not finish.
 pub(crate) fn plan(
     survey: &Survey,
-    wishes: &Wishes,
+    changes: &Changes,
     lost: &BTreeSet<NodeId>,
 ) -> Result<Option<Plan>, Refusal> {
     let cluster = &survey.cluster;
     let mut draft = Draft::of(survey, cluster.course().1, lost);
-    draft.grant(wishes)?;
+    draft.apply(changes)?;
     let members: Vec<Member> = draft.members.into_values().collect();
     if members == cluster.course().1.members() {
         return Ok(None);
@@ -79,15 +79,15 @@ pub(crate) fn plan(
 }
 
 /// The leaving nodes, if the request only removes gateway nodes.
-pub(crate) fn doors_that_leave(survey: &Survey, wishes: &Wishes) -> Option<BTreeSet<NodeId>> {
-    let Wishes { join, leave, replace, weights, zones } = wishes;
+pub(crate) fn leaving_gateways(survey: &Survey, changes: &Changes) -> Option<BTreeSet<NodeId>> {
+    let Changes { join, leave, replace, weights, zones } = changes;
     let others = join.len() + replace.len() + weights.len() + zones.len();
-    let door = |name: &String| {
+    let gateway = |name: &String| {
         let member = survey.named(name, |node| survey.is_placed(node)).ok()?;
-        let is_door = Role::of(&survey.cluster, member) == Role::Door;
-        (is_door && !survey.cluster.places(member.id)).then_some(member.id)
+        let is_gateway = Role::of(&survey.cluster, member) == Role::Gateway;
+        (is_gateway && !survey.cluster.places(member.id)).then_some(member.id)
     };
-    leave.iter().map(door).collect::<Option<_>>().filter(|_| others == 0 && !leave.is_empty())
+    leave.iter().map(gateway).collect::<Option<_>>().filter(|_| others == 0 && !leave.is_empty())
 }
 
 /// The members of the next layout while the changes are applied.
@@ -108,27 +108,27 @@ impl<'a> Draft<'a> {
         Draft { survey, members, previous: layout.clone(), named: BTreeSet::new() }
     }
 
-    fn grant(&mut self, wishes: &Wishes) -> Result<(), Refusal> {
-        for (old, new) in &wishes.replace {
+    fn apply(&mut self, changes: &Changes) -> Result<(), Refusal> {
+        for (old, new) in &changes.replace {
             self.replace(old, new)?;
         }
-        for name in &wishes.leave {
-            let leaver = self.goes(name)?;
+        for name in &changes.leave {
+            let leaver = self.leaves(name)?;
             self.members.remove(&leaver.id);
         }
-        for name in &wishes.join {
-            let joiner = self.comes(name)?;
+        for name in &changes.join {
+            let joiner = self.joins(name)?;
             self.members.entry(joiner.id).or_insert_with(|| invited(joiner));
         }
         let (mut weights, mut zones) = (BTreeMap::new(), BTreeMap::new());
-        for (name, weight) in &wishes.weights {
+        for (name, weight) in &changes.weights {
             let member = self.stays(name)?;
             member.weight = *weight;
             if weights.insert(member.id, weight).is_some_and(|earlier| earlier != weight) {
                 return Err(Refusal::Twice { name: name.clone() });
             }
         }
-        for (name, zone) in &wishes.zones {
+        for (name, zone) in &changes.zones {
             let member = self.stays(name)?;
             member.zone = zone.clone();
             if zones.insert(member.id, zone).is_some_and(|earlier| earlier != zone) {
@@ -140,7 +140,7 @@ impl<'a> Draft<'a> {
 
     /// The new node inherits the old one's zone and weight, unless its invitation sets them.
     fn replace(&mut self, old: &str, new: &str) -> Result<(), Refusal> {
-        let (old, new) = (self.goes(old)?, self.comes(new)?);
+        let (old, new) = (self.leaves(old)?, self.joins(new)?);
         let former = match (self.previous.member(old.id), self.members.contains_key(&new.id)) {
             (Some(former), false) => former.clone(),
             (None, true) => return Ok(()),
@@ -152,32 +152,32 @@ impl<'a> Draft<'a> {
                 });
             }
         };
-        let mut heir = invited(new);
-        if heir.zone == Zone::default() {
-            heir.zone = former.zone;
+        let mut replacement = invited(new);
+        if replacement.zone == Zone::default() {
+            replacement.zone = former.zone;
         }
-        if heir.weight == Weight::default() {
-            heir.weight = former.weight;
+        if replacement.weight == Weight::default() {
+            replacement.weight = former.weight;
         }
         self.members.remove(&old.id);
-        self.members.insert(new.id, heir);
+        self.members.insert(new.id, replacement);
         if let Some(previous) = self.previous.with_heir(old.id, new.id) {
             self.previous = previous;
         }
         Ok(())
     }
 
-    fn goes(&mut self, name: &str) -> Result<&'a ClusterMember, Refusal> {
+    fn leaves(&mut self, name: &str) -> Result<&'a ClusterMember, Refusal> {
         let survey = self.survey;
         let member = survey.named(name, |node| survey.is_placed(node))?;
         match Role::of(&survey.cluster, member) {
-            Role::Door if survey.cluster.places(member.id) => Err(Refusal::Busy),
-            Role::Door => Err(Refusal::Door { name: member.name.clone() }),
+            Role::Gateway if survey.cluster.places(member.id) => Err(Refusal::Busy),
+            Role::Gateway => Err(Refusal::Gateway { name: member.name.clone() }),
             _ => self.once(member),
         }
     }
 
-    fn comes(&mut self, name: &str) -> Result<&'a ClusterMember, Refusal> {
+    fn joins(&mut self, name: &str) -> Result<&'a ClusterMember, Refusal> {
         let survey = self.survey;
         let member = survey.named(name, |node| !survey.is_placed(node) && !survey.is_gone(node))?;
         match member.state {
@@ -337,29 +337,29 @@ mod tests {
     };
     use kvorum_ring::{ClassId, Layout, NodeId};
 
-    use super::{Plan, Wishes, id_of, plan};
+    use super::{Changes, Plan, id_of, plan};
     use crate::state::refusal::Refusal;
     use crate::state::sample::{GIB, member, names, survey, with_zones};
     use crate::state::survey::Survey;
 
-    fn join(nodes: &[&str]) -> Wishes {
-        Wishes { join: names(nodes), ..Wishes::default() }
+    fn join(nodes: &[&str]) -> Changes {
+        Changes { join: names(nodes), ..Changes::default() }
     }
 
-    fn leave(nodes: &[&str]) -> Wishes {
-        Wishes { leave: names(nodes), ..Wishes::default() }
+    fn leave(nodes: &[&str]) -> Changes {
+        Changes { leave: names(nodes), ..Changes::default() }
     }
 
-    fn replace(old: &str, new: &str) -> Wishes {
-        Wishes { replace: vec![(old.to_owned(), new.to_owned())], ..Wishes::default() }
+    fn replace(old: &str, new: &str) -> Changes {
+        Changes { replace: vec![(old.to_owned(), new.to_owned())], ..Changes::default() }
     }
 
-    fn planned(survey: &Survey, wishes: &Wishes) -> Plan {
-        plan(survey, wishes, &BTreeSet::new()).expect("it can end").expect("a change")
+    fn planned(survey: &Survey, changes: &Changes) -> Plan {
+        plan(survey, changes, &BTreeSet::new()).expect("it can end").expect("a change")
     }
 
-    fn refused(survey: &Survey, wishes: &Wishes) -> Refusal {
-        plan(survey, wishes, &BTreeSet::new()).expect_err("it cannot end")
+    fn refused(survey: &Survey, changes: &Changes) -> Refusal {
+        plan(survey, changes, &BTreeSet::new()).expect_err("it cannot end")
     }
 
     fn owned(layout: &Layout, node: u128) -> Vec<u32> {
@@ -371,12 +371,13 @@ mod tests {
         for nodes in 3..=12 {
             for zones in [&["default"][..], &["a", "b"], &["a", "b", "c"], &["a", "b", "c", "d"]] {
                 let survey = with_zones(nodes, 1, zones);
-                let (before, heir) = (&survey.cluster.layout, nodes + 1);
+                let (before, replacement) = (&survey.cluster.layout, nodes + 1);
                 for old in 1..=nodes {
                     let target =
-                        planned(&survey, &replace(&format!("n{old}"), &format!("n{heir}"))).target;
+                        planned(&survey, &replace(&format!("n{old}"), &format!("n{replacement}")))
+                            .target;
                     for node in 1..=nodes {
-                        let now = if node == old { heir } else { node };
+                        let now = if node == old { replacement } else { node };
                         assert_eq!(
                             owned(&target, now),
                             owned(before, node),
@@ -391,14 +392,14 @@ mod tests {
     #[test]
     fn a_replacement_inherits_the_zone_unless_it_has_its_own() {
         let mut survey = with_zones(3, 1, &["a", "b", "c"]);
-        let zone = |survey: &Survey, wishes: &Wishes| {
-            planned(survey, wishes).target.member(NodeId(4)).expect("a member").zone.to_string()
+        let zone = |survey: &Survey, changes: &Changes| {
+            planned(survey, changes).target.member(NodeId(4)).expect("a member").zone.to_string()
         };
         assert_eq!(zone(&survey, &replace("n2", "n4")), "b");
         member(&mut survey, 4).zone = "d".to_owned();
         assert_eq!(zone(&survey, &replace("n2", "n4")), "d");
         let zones = vec![("n4".to_owned(), "e".parse().expect("a zone"))];
-        assert_eq!(zone(&survey, &Wishes { zones, ..replace("n2", "n4") }), "e");
+        assert_eq!(zone(&survey, &Changes { zones, ..replace("n2", "n4") }), "e");
     }
 
     #[test]
@@ -417,8 +418,8 @@ mod tests {
     fn a_committed_change_can_be_repeated_and_others_must_wait() {
         let mut survey = survey(3, 2);
         let is_met =
-            |survey: &Survey, wishes| matches!(plan(survey, &wishes, &BTreeSet::new()), Ok(None));
-        assert!(is_met(&survey, join(&["n1"])) && is_met(&survey, Wishes::default()));
+            |survey: &Survey, changes| matches!(plan(survey, &changes, &BTreeSet::new()), Ok(None));
+        assert!(is_met(&survey, join(&["n1"])) && is_met(&survey, Changes::default()));
         survey.cluster.other = Some(planned(&survey, &replace("n1", "n4")).target);
         survey.cluster.phase = ChangePhase::Copying;
         assert!(is_met(&survey, replace("n1", "n4")) && is_met(&survey, leave(&["n1"])));
@@ -430,15 +431,15 @@ mod tests {
         let mut survey = survey(3, 2);
         let name = |name: &str| name.to_owned();
         assert_eq!(refused(&survey, &join(&["n9"])), Refusal::Unknown { name: name("n9") });
-        assert_eq!(refused(&survey, &leave(&["n4"])), Refusal::Door { name: name("n4") });
+        assert_eq!(refused(&survey, &leave(&["n4"])), Refusal::Gateway { name: name("n4") });
         assert_eq!(refused(&survey, &replace("n1", "n2")), Refusal::Placed { name: name("n2") });
         assert_eq!(refused(&survey, &replace("n1", "n1")), Refusal::Twice { name: name("n1") });
         let weights =
             [1, 2].map(|it| (name("n1"), kvorum_ring::Weight::new(it).expect("a weight")));
         let zones = ["a", "b"].map(|it| (name("n1"), it.parse().expect("a zone")));
         for twice in [
-            Wishes { weights: weights.into(), ..Wishes::default() },
-            Wishes { zones: zones.into(), ..Wishes::default() },
+            Changes { weights: weights.into(), ..Changes::default() },
+            Changes { zones: zones.into(), ..Changes::default() },
         ] {
             assert_eq!(refused(&survey, &twice), Refusal::Twice { name: name("n1") });
         }
@@ -461,7 +462,7 @@ mod tests {
         let before = plan(&survey, &replace("n2", "n4"), &[NodeId(2)].into()).expect("a plan");
         member(&mut survey, 2).state = MemberState::Gone;
         assert_eq!(before.expect("a change").target, planned(&survey, &replace("n2", "n4")).target);
-        assert_eq!(planned(&survey, &Wishes::default()).target.members().len(), 2);
+        assert_eq!(planned(&survey, &Changes::default()).target.members().len(), 2);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::LOOK_EVERY;
+use super::POLL_INTERVAL;
 use super::commit::arrow;
 use crate::connect::{Environment, Origin, connect, find, together};
 use crate::state::progress::{Moves, NodeProgress, Progress, Role, Wait};
@@ -21,13 +21,13 @@ use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
 
 /// The timeout for a node's estimate of its remaining time, which is optional.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often progress is printed where there is no terminal.
-const SAID_EVERY: Duration = Duration::from_secs(30);
+const PRINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polling backs off to this interval, because each poll queries every node.
-const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// The steps of the bar.
 const PARTS: u64 = 1_000;
@@ -66,7 +66,7 @@ async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
         let (client, node) = (client.clone(), member.id);
         async move {
             let ask = TasksAsk { kinds: Vec::new(), paused: None };
-            let tasks = timeout(PATIENCE, client.tasks_of(node, ask)).await.ok()?.ok()?.tasks;
+            let tasks = timeout(TIMEOUT, client.tasks_of(node, ask)).await.ok()?.ok()?.tasks;
             let counts =
                 |kind| kind == TaskKind::Moves || (is_resting && kind == TaskKind::Mendings);
             let tasks = || tasks.iter().filter(|task| counts(task.kind));
@@ -97,7 +97,7 @@ pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
     while !progress.is_settled() {
         watch.show(&progress);
         progress = loop {
-            sleep((begun.elapsed() / 20).clamp(LOOK_EVERY, LOOK_AT_LEAST_EVERY)).await;
+            sleep((begun.elapsed() / 20).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
             match look(client).await {
                 Ok(later) if later.cluster.epoch >= progress.cluster.epoch => break later,
                 // That node lags behind.
@@ -137,7 +137,7 @@ impl Watch {
             let step =
                 self.step.get_or_insert_with(|| Step::measured(self.output, &headline, PARTS));
             step.reach_saying((progress.part_done() * PARTS as f64) as u64, work);
-        } else if !self.output.is_json() && (is_new || self.said.elapsed() >= SAID_EVERY) {
+        } else if !self.output.is_json() && (is_new || self.said.elapsed() >= PRINT_INTERVAL) {
             self.output.remark(format!("{headline}  {work}").trim_end());
             self.said = Instant::now();
         }
@@ -159,7 +159,7 @@ impl Watch {
 /// The nodes that stay, as `--endpoint` and the config file take them.
 fn endpoints(progress: &Progress) -> Vec<String> {
     let stays =
-        |node: &&NodeProgress| matches!(node.role, Role::Owner | Role::Joining | Role::Door);
+        |node: &&NodeProgress| matches!(node.role, Role::Owner | Role::Joining | Role::Gateway);
     let members = progress.nodes.iter().filter(stays).map(|node| &node.member);
     members.map(|member| format!("{}@{}", member.id, member.client_address)).collect()
 }
@@ -191,10 +191,10 @@ fn stale_endpoints(progress: &Progress, connection: &ConnectionArguments) -> Opt
     let found = find(connection, &Environment::read())
         .ok()
         .filter(|found| found.origin != Origin::Options)?;
-    let goes = |node: &NodeId| {
+    let leaves = |node: &NodeId| {
         matches!(progress.role(*node), Some(Role::Leaving | Role::Lost | Role::Removed))
     };
-    let stale = found.named.iter().filter_map(|endpoint| endpoint.node).filter(goes);
+    let stale = found.named.iter().filter_map(|endpoint| endpoint.node).filter(leaves);
     let name = |node: NodeId| {
         let name = progress.cluster.name_of(node);
         let is_reused = progress.role(node) == Some(Role::Removed) && progress.is_in_use(&name);

@@ -19,10 +19,10 @@ use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
 
 /// How long a repair waits for the next part to be reconstructed.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The polling interval for values with missing fragments.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keys whose large values lack fragments, each with whether a value is lost.
 #[derive(Default)]
@@ -169,10 +169,10 @@ impl Check {
         }
         let parts = |lacking: &[Lacking]| lacking.iter().map(|it| u64::from(it.2)).sum::<u64>();
         let mut gained = Instant::now();
-        while !lacking.is_empty() && gained.elapsed() < PATIENCE {
+        while !lacking.is_empty() && gained.elapsed() < TIMEOUT {
             let before = parts(&lacking);
             step.reach_saying(0, format!("{} to reconstruct", units::plural(before, "part")));
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             for (bucket, key, _) in std::mem::take(&mut lacking) {
                 let known = self.damaged.0.len();
                 let still = self.repair(client, bucket, key).await?;

@@ -9,31 +9,32 @@ use kvorum_protocol::message::{
 use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 
-use super::Told;
+use super::KeyReport;
 use crate::inspect::why;
 use crate::terminal::encoding::key_text;
 
-pub(super) fn of(told: &Told<'_>) -> Value {
-    let nodes =
-        |nodes: &[NodeId]| -> Vec<Value> { nodes.iter().map(|node| named(told, *node)).collect() };
-    let silent = told.done.silent.iter().map(
-        |silent| json!({ "node": named(told, silent.node), "cause": silent.cause.to_string() }),
+pub(super) fn of(report: &KeyReport<'_>) -> Value {
+    let nodes = |nodes: &[NodeId]| -> Vec<Value> {
+        nodes.iter().map(|node| named(report, *node)).collect()
+    };
+    let silent = report.done.silent.iter().map(
+        |silent| json!({ "node": named(report, silent.node), "cause": silent.cause.to_string() }),
     );
     json!({
-        "key": key_text(&told.key.key), "bucket": told.key.bucket.to_string(),
-        "partition": told.done.partition.0,
-        "owners": nodes(&told.done.owners), "fallbacks": nodes(&told.done.fallbacks),
-        "verdict": verdict(told.explanation.verdict), "says": why::verdict(told),
-        "siblings": told.explanation.siblings.0.iter().map(|one| sibling(told, one)).collect::<Vec<_>>(),
-        "findings": told.explanation.findings.iter().map(|one| finding(told, one)).collect::<Vec<_>>(),
-        "sentences": why::findings(told),
-        "testimonies": told.done.testimonies.iter().map(|one| testimony(told, one)).collect::<Vec<_>>(),
+        "key": key_text(&report.key.key), "bucket": report.key.bucket.to_string(),
+        "partition": report.done.partition.0,
+        "owners": nodes(&report.done.owners), "fallbacks": nodes(&report.done.fallbacks),
+        "verdict": verdict(report.explanation.verdict), "says": why::verdict(report),
+        "siblings": report.explanation.siblings.0.iter().map(|one| sibling(report, one)).collect::<Vec<_>>(),
+        "findings": report.explanation.findings.iter().map(|one| finding(report, one)).collect::<Vec<_>>(),
+        "sentences": why::findings(report),
+        "testimonies": report.done.testimonies.iter().map(|one| replica(report, one)).collect::<Vec<_>>(),
         "silent": silent.collect::<Vec<_>>(),
     })
 }
 
-fn named(told: &Told<'_>, node: NodeId) -> Value {
-    json!({ "name": told.name(node), "id": node.to_string() })
+fn named(report: &KeyReport<'_>, node: NodeId) -> Value {
+    json!({ "name": report.name(node), "id": node.to_string() })
 }
 
 fn verdict(verdict: Verdict) -> &'static str {
@@ -56,23 +57,23 @@ fn mode(mode: WriteMode) -> &'static str {
     }
 }
 
-fn sibling(told: &Told<'_>, sibling: &Sibling) -> Value {
+fn sibling(report: &KeyReport<'_>, sibling: &Sibling) -> Value {
     json!({
         "dot": sibling.version.dot.to_string(), "bytes": sibling.version.bytes,
         "operation": sibling.version.operation.to_string(),
         "expires_at_ms": sibling.version.expires_at_ms,
-        "writer": sibling.writer.map(|node| named(told, node)),
+        "writer": sibling.writer.map(|node| named(report, node)),
         "written_at_ms": sibling.written_at_ms, "replaced": sibling.mode.map(mode),
-        "owners": sibling.owners.iter().map(|node| named(told, *node)).collect::<Vec<_>>(),
+        "owners": sibling.owners.iter().map(|node| named(report, *node)).collect::<Vec<_>>(),
     })
 }
 
-fn finding(told: &Told<'_>, finding: &Finding) -> Value {
-    let node = |node: &NodeId| named(told, *node);
+fn finding(report: &KeyReport<'_>, finding: &Finding) -> Value {
+    let node = |node: &NodeId| named(report, *node);
     match finding {
         Finding::Silent { node: silent, cause, seen } => json!({
             "kind": "silent", "node": node(silent), "cause": cause.to_string(),
-            "seen": seen.as_ref().map(|seen| outage(told, seen)),
+            "seen": seen.as_ref().map(|seen| outage(report, seen)),
         }),
         Finding::Unread { node: unread, cause } => {
             json!({ "kind": "unread", "node": node(unread), "cause": cause.to_string() })
@@ -81,7 +82,7 @@ fn finding(told: &Told<'_>, finding: &Finding) -> Value {
         Finding::Refilling { node: refilling } => {
             json!({ "kind": "refilling", "node": node(refilling) })
         }
-        Finding::Behind(one) => behind(told, one),
+        Finding::Behind(one) => behind(report, one),
         Finding::Contradiction { holder, other, dot } => json!({
             "kind": "contradiction", "holder": node(holder), "other": node(other),
             "dot": dot.to_string(),
@@ -100,12 +101,12 @@ fn finding(told: &Told<'_>, finding: &Finding) -> Value {
         }
         Finding::Tombstone { waits_for } => json!({
             "kind": "tombstone",
-            "waits_for": waits_for.iter().map(|one| waits(told, *one)).collect::<Vec<_>>(),
+            "waits_for": waits_for.iter().map(|one| waits(report, *one)).collect::<Vec<_>>(),
         }),
     }
 }
 
-fn waits(told: &Told<'_>, waits: WaitsFor) -> Value {
+fn waits(report: &KeyReport<'_>, waits: WaitsFor) -> Value {
     let (what, node) = match waits {
         WaitsFor::Silent(node) => ("silent", Some(node)),
         WaitsFor::Hint(node) => ("hint", Some(node)),
@@ -113,36 +114,36 @@ fn waits(told: &Told<'_>, waits: WaitsFor) -> Value {
         WaitsFor::Refilling(node) => ("refilling", Some(node)),
         WaitsFor::Round => ("round", None),
     };
-    json!({ "what": what, "node": node.map(|node| named(told, node)) })
+    json!({ "what": what, "node": node.map(|node| named(report, node)) })
 }
 
-fn outage(told: &Told<'_>, outage: &Outage) -> Value {
-    json!({ "by": named(told, outage.by), "fell_ms": outage.fell_ms, "rose_ms": outage.rose_ms })
+fn outage(report: &KeyReport<'_>, outage: &Outage) -> Value {
+    json!({ "by": named(report, outage.by), "fell_ms": outage.fell_ms, "rose_ms": outage.rose_ms })
 }
 
-fn behind(told: &Told<'_>, behind: &Behind) -> Value {
-    let mends = |mending: &Mending| match mending {
-        Mending::Hint { node } => json!({ "by": "hint", "node": named(told, *node) }),
-        Mending::Write { by } => json!({ "by": "write", "node": named(told, *by) }),
+fn behind(report: &KeyReport<'_>, behind: &Behind) -> Value {
+    let remedy = |mending: &Mending| match mending {
+        Mending::Hint { node } => json!({ "by": "hint", "node": named(report, *node) }),
+        Mending::Write { by } => json!({ "by": "write", "node": named(report, *by) }),
         Mending::Exchange { with, compared_ms } => {
-            json!({ "by": "exchange", "node": named(told, *with), "compared_ms": compared_ms })
+            json!({ "by": "exchange", "node": named(report, *with), "compared_ms": compared_ms })
         }
     };
     json!({
-        "kind": "behind", "node": named(told, behind.node), "shows": behind.shows,
-        "lacks": behind.lacks.iter().map(|one| lack(told, one)).collect::<Vec<_>>(),
-        "mending": behind.mending.iter().map(mends).collect::<Vec<_>>(),
+        "kind": "behind", "node": named(report, behind.node), "shows": behind.shows,
+        "lacks": behind.lacks.iter().map(|one| lack(report, one)).collect::<Vec<_>>(),
+        "mending": behind.mending.iter().map(remedy).collect::<Vec<_>>(),
     })
 }
 
-fn lack(told: &Told<'_>, lack: &Lack) -> Value {
+fn lack(report: &KeyReport<'_>, lack: &Lack) -> Value {
     let reason = match &lack.reason {
         Reason::LeftBehind { by, cause, ago_ms, outage: seen } => json!({
-            "kind": "left_behind", "by": named(told, *by), "cause": cause.to_string(),
-            "ago_ms": ago_ms, "outage": seen.as_ref().map(|seen| outage(told, seen)),
+            "kind": "left_behind", "by": named(report, *by), "cause": cause.to_string(),
+            "ago_ms": ago_ms, "outage": seen.as_ref().map(|seen| outage(report, seen)),
         }),
         Reason::UnderWay { by, left_ms } => {
-            json!({ "kind": "under_way", "by": named(told, *by), "left_ms": left_ms })
+            json!({ "kind": "under_way", "by": named(report, *by), "left_ms": left_ms })
         }
         Reason::Damaged => json!({ "kind": "damaged" }),
         Reason::Refilling => json!({ "kind": "refilling" }),
@@ -160,7 +161,7 @@ fn lack(told: &Told<'_>, lack: &Lack) -> Value {
                     }
                 };
                 json!({
-                    "node": named(told, suspect.node), "why": why, "ago_ms": ago_ms,
+                    "node": named(report, suspect.node), "why": why, "ago_ms": ago_ms,
                     "is_writer": is_writer, "lacks": lacks,
                 })
             });
@@ -171,29 +172,29 @@ fn lack(told: &Told<'_>, lack: &Lack) -> Value {
     };
     json!({
         "dot": lack.dot.to_string(), "live": lack.live, "ago_ms": lack.ago_ms, "reason": reason,
-        "holders": lack.holders.iter().map(|node| named(told, *node)).collect::<Vec<_>>(),
+        "holders": lack.holders.iter().map(|node| named(report, *node)).collect::<Vec<_>>(),
     })
 }
 
-fn testimony(told: &Told<'_>, testimony: &Testimony) -> Value {
+fn replica(report: &KeyReport<'_>, replica: &Testimony) -> Value {
     let peer = |sight: &PeerSight| {
         json!({
-            "node": named(told, sight.node), "up": sight.up, "fell_ms": sight.fell_ms,
+            "node": named(report, sight.node), "up": sight.up, "fell_ms": sight.fell_ms,
             "rose_ms": sight.rose_ms, "compared_ms": sight.compared_ms,
         })
     };
     json!({
-        "node": named(told, testimony.node), "now_ms": testimony.now_ms, "up_ms": testimony.up_ms,
-        "remembers_ms": testimony.remembers_ms, "refilling": testimony.refilling,
-        "layout": { "lineage": testimony.layout.lineage, "version": testimony.layout.version },
-        "owned": copy(told, &testimony.owned), "hinted": copy(told, &testimony.hinted),
-        "leaf": testimony.leaf.map(|leaf| format!("{:032x}", leaf.0)),
-        "peers": testimony.peers.iter().map(peer).collect::<Vec<_>>(),
-        "events": testimony.events.iter().map(|one| event(told, one)).collect::<Vec<_>>(),
+        "node": named(report, replica.node), "now_ms": replica.now_ms, "up_ms": replica.up_ms,
+        "remembers_ms": replica.remembers_ms, "refilling": replica.refilling,
+        "layout": { "lineage": replica.layout.lineage, "version": replica.layout.version },
+        "owned": copy(report, &replica.owned), "hinted": copy(report, &replica.hinted),
+        "leaf": replica.leaf.map(|leaf| format!("{:032x}", leaf.0)),
+        "peers": replica.peers.iter().map(peer).collect::<Vec<_>>(),
+        "events": replica.events.iter().map(|one| event(report, one)).collect::<Vec<_>>(),
     })
 }
 
-fn copy(told: &Told<'_>, copy: &KeptCopy) -> Value {
+fn copy(report: &KeyReport<'_>, copy: &KeptCopy) -> Value {
     match copy {
         KeptCopy::Absent => json!({ "kind": "absent" }),
         KeptCopy::Removed { sequence } => json!({ "kind": "removed", "sequence": sequence }),
@@ -202,7 +203,7 @@ fn copy(told: &Told<'_>, copy: &KeptCopy) -> Value {
         }
         KeptCopy::Unread { cause } => json!({ "kind": "unread", "cause": cause.to_string() }),
         KeptCopy::Other(_) => json!({ "kind": "unknown" }),
-        KeptCopy::Record(record) => record_json(told, record),
+        KeptCopy::Record(record) => record_json(report, record),
     }
 }
 
@@ -210,7 +211,7 @@ fn place(place: LogPlace) -> Value {
     json!({ "segment": place.segment, "offset": place.offset, "length": place.length })
 }
 
-fn record_json(told: &Told<'_>, record: &KeptRecord) -> Value {
+fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
     let versions = record.versions.iter().map(|version| {
         json!({
             "dot": version.dot.to_string(), "operation": version.operation.to_string(),
@@ -228,12 +229,12 @@ fn record_json(told: &Told<'_>, record: &KeptRecord) -> Value {
         "digest": format!("{:032x}", record.digest.0), "sequence": record.sequence,
         "synced": record.synced, "in_memory": record.in_memory, "indexed": record.indexed,
         "log": record.place.map(place), "actor": record.actor.map(|actor| actor.to_string()),
-        "held_for": record.held_for.iter().map(|node| named(told, *node)).collect::<Vec<_>>(),
+        "held_for": record.held_for.iter().map(|node| named(report, *node)).collect::<Vec<_>>(),
         "spare": record.spare, "held_ms": record.held_ms,
     })
 }
 
-fn event(told: &Told<'_>, event: &KeyEvent) -> Value {
+fn event(report: &KeyReport<'_>, event: &KeyEvent) -> Value {
     let mut document = match event.what {
         Happened::Minted { dot, operation, mode: how, replaced, live, within_ms, stands_in } => {
             json!({
@@ -243,21 +244,21 @@ fn event(told: &Told<'_>, event: &KeyEvent) -> Value {
             })
         }
         Happened::Merged { from, way, live } => json!({
-            "kind": "merged", "from": named(told, from), "way": why::way(way), "live": live,
+            "kind": "merged", "from": named(report, from), "way": why::way(way), "live": live,
         }),
         Happened::LeftBehind { node, cause, dot } => json!({
-            "kind": "left_behind", "node": named(told, node), "cause": cause.to_string(),
+            "kind": "left_behind", "node": named(report, node), "cause": cause.to_string(),
             "dot": dot.to_string(),
         }),
         Happened::Refused { from, way, cause } => json!({
-            "kind": "refused", "from": named(told, from), "way": why::way(way),
+            "kind": "refused", "from": named(report, from), "way": why::way(way),
             "cause": cause.to_string(),
         }),
         Happened::HintDelivered { to } => {
-            json!({ "kind": "hint_delivered", "to": named(told, to) })
+            json!({ "kind": "hint_delivered", "to": named(report, to) })
         }
         Happened::HintUndelivered { to, cause } => json!({
-            "kind": "hint_undelivered", "to": named(told, to), "cause": cause.to_string(),
+            "kind": "hint_undelivered", "to": named(report, to), "cause": cause.to_string(),
         }),
         Happened::HintDropped => json!({ "kind": "hint_dropped" }),
         Happened::FoundDamaged => json!({ "kind": "found_damaged" }),

@@ -11,7 +11,7 @@ use kvorum_protocol::message::GetDone;
 use kvorum_protocol::{Key, MergeRule};
 
 use crate::keys::dump::line::Held;
-use crate::keys::dump::missing::{self, Content, Done, Manner};
+use crate::keys::dump::missing::{self, Content, Done, WritePolicy};
 use crate::keys::dump::pieces::Incoming;
 use crate::terminal::output::units;
 
@@ -22,7 +22,7 @@ const ATTEMPTS: usize = 3;
 pub(crate) struct Replacement<'a> {
     pub(crate) bucket: &'a Bucket,
     pub(crate) key: &'a Key,
-    pub(crate) manner: &'a Manner,
+    pub(crate) policy: &'a WritePolicy,
     /// Whether the key has been changed, also if an error follows.
     pub(crate) has_written: bool,
 }
@@ -38,12 +38,12 @@ impl Replacement<'_> {
         wanted: &[Held],
         incoming: &mut [Option<Incoming>],
     ) -> Result<Option<Done>, PutError> {
-        let merged = merged(self.manner.settings.rule, wanted);
+        let merged = merged(self.policy.settings.rule, wanted);
         let wanted = merged.as_ref().map_or(wanted, std::slice::from_ref);
         // Streamed pieces cannot be read twice.
         let attempts = if incoming.iter().any(Option::is_some) { 1 } else { ATTEMPTS };
         for attempt in 0..=attempts {
-            let found = self.manner.read(self.bucket, self.key).await?;
+            let found = self.policy.read(self.bucket, self.key).await?;
             if self.is_equal(&found, wanted).await? {
                 return Ok(Some(if self.has_written { Done::Written } else { Done::Unchanged }));
             }
@@ -57,7 +57,7 @@ impl Replacement<'_> {
     }
 
     async fn is_equal(&self, found: &GetDone, wanted: &[Held]) -> Result<bool, OperationError> {
-        let Manner { settings, bucket_ttl, .. } = self.manner;
+        let WritePolicy { settings, bucket_ttl, .. } = self.policy;
         // A row of a table gets the bucket's full time to live, so it is written in any case.
         let is_renewed = *bucket_ttl && settings.ttl_ms.is_some_and(|ttl_ms| ttl_ms > 0);
         if is_renewed && !self.has_written {
@@ -88,7 +88,7 @@ impl Replacement<'_> {
     ) -> Result<(), PutError> {
         for (held, incoming) in wanted.iter().zip(incoming) {
             let (pieces, context) = (incoming.take(), found.context.as_ref());
-            match self.manner.put(self.bucket, self.key, held, pieces, context, None).await {
+            match self.policy.put(self.bucket, self.key, held, pieces, context, None).await {
                 Ok(_) => self.has_written = true,
                 Err(PutError::Operation(error)) if missing::has_expired(&error) => {}
                 Err(error) => return Err(error),
@@ -105,7 +105,7 @@ impl Replacement<'_> {
         held: &Held,
         has_failed: bool,
     ) -> Result<(), OperationError> {
-        let rule = self.manner.settings.rule;
+        let rule = self.policy.settings.rule;
         let is_in_the_way = found.values.iter().any(|there| match rule {
             MergeRule::LossyLww => missing::has_seen(rule, &there.value, &held.stored),
             _ => joined(&there.value, held).is_none_or(|joined| joined != held.stored),
@@ -115,10 +115,10 @@ impl Replacement<'_> {
         let context = found.context.clone().filter(|context| !context.is_empty());
         if let Some(context) = context.filter(|_| fits && (is_in_the_way || has_failed)) {
             let delete = self.bucket.delete(self.key.to_bytes()).context(context);
-            delete.deadline(self.manner.deadline).send().await?;
+            delete.deadline(self.policy.deadline).send().await?;
             self.has_written = true;
         }
-        self.manner.join(self.bucket, self.key, held).await?;
+        self.policy.join(self.bucket, self.key, held).await?;
         self.has_written = true;
         Ok(())
     }

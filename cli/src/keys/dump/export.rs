@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use crate::connect::{connect, explain};
 use crate::keys::dump::fingerprint::Fingerprint;
 use crate::keys::dump::line::{self, Held};
-use crate::keys::transfer::{Course, Pages, UnderWay, deadline, read_quorum};
+use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::key_text;
@@ -86,10 +86,10 @@ pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
         left_out: Vec::new(),
         code: ExitCode::Success,
         deadline: deadline(&options.connection),
-        course: Course::begin(output, "Exporting", total),
+        progress: KeyProgress::begin(output, "Exporting", total),
     };
     let written = export.write(&buckets, options).await;
-    let Export { sink, values, keys, course, left_out, code, .. } = export;
+    let Export { sink, values, keys, progress, left_out, code, .. } = export;
     // If the writer thread failed, its error takes precedence.
     let unwritable = |error: io::Error| match &file {
         Some(path) => Failure::file("write", path, &error),
@@ -99,7 +99,7 @@ pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     let destination = sink.close().map_err(unwritable)?;
     written?;
     let older = destination.persist(!left_out.is_empty()).map_err(unwritable)?;
-    course.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
+    progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if let Some(path) = file.filter(|_| output.is_json()) {
         let counts = json!({ "file": path.to_string_lossy(), "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
         output.json(&counts)?;
@@ -167,7 +167,7 @@ struct Export {
     /// The worst exit code of these.
     code: ExitCode,
     deadline: Duration,
-    course: Course,
+    progress: KeyProgress,
 }
 
 /// A key with what it holds.
@@ -185,7 +185,7 @@ impl Export {
     async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
         let bucket = self.client.bucket_named(described.name.clone());
         let mut pages = Pages::new(&bucket, prefix, self.deadline);
-        let mut reads: UnderWay<Read> = UnderWay::new();
+        let mut reads: InFlight<Read> = InFlight::new();
         loop {
             let page = pages.next().await;
             let page = page.map_err(|error| failed("list keys", &error, &self.client))?;
@@ -255,7 +255,7 @@ impl Export {
         }
         self.keys += u64::from(!siblings.is_empty());
         self.values += siblings.len() as u64;
-        self.course.advance();
+        self.progress.advance();
         Ok(())
     }
 
@@ -302,7 +302,7 @@ impl Export {
                 let Ok(bytes) = read else { return Ok(read.err().map(|failure| (place, failure))) };
                 for piece in bytes.chunks(line::PIECE_BYTES) {
                     self.sink.line(line::piece(piece)).await?;
-                    self.course.carry(piece.len());
+                    self.progress.carry(piece.len());
                 }
             }
         }

@@ -27,11 +27,11 @@ use crate::keys::dump::input;
 use crate::keys::dump::keys::{Keys, Wanted};
 use crate::keys::dump::line::Held;
 use crate::keys::dump::lines::Wrong;
-use crate::keys::dump::missing::{Done, Existing, Manner, has_expired, make_hold};
+use crate::keys::dump::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
 use crate::keys::dump::pieces::Feed;
 use crate::keys::dump::source::{Item, Source};
 use crate::keys::dump::table::{Blanks, TableOptions};
-use crate::keys::transfer::{Course, UnderWay, deadline, failed, read_quorum};
+use crate::keys::transfer::{InFlight, KeyProgress, deadline, failed, read_quorum};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;
@@ -170,19 +170,19 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     {
         takes_large_values(&buckets[0], &name, line)?;
     }
-    let manner = |bucket: &Bucket| Manner {
+    let policy = |bucket: &Bucket| WritePolicy {
         settings: bucket.settings.clone(),
         read_quorum: read_quorum(&client, &bucket.settings),
         existing: options.existing,
         bucket_ttl: keys.source.is_table(),
         deadline: deadline(&options.connection),
     };
-    let buckets = buckets.iter().map(|bucket| (bucket.name.clone(), manner(bucket))).collect();
-    let course = Course::begin(output, "Importing", checked.map(|checked| checked.keys));
-    let mut import = Import { client, buckets, course, output, tally: Tally::default() };
+    let buckets = buckets.iter().map(|bucket| (bucket.name.clone(), policy(bucket))).collect();
+    let progress = KeyProgress::begin(output, "Importing", checked.map(|checked| checked.keys));
+    let mut import = Import { client, buckets, progress, output, tally: Tally::default() };
     let wrong = import.write(keys).await;
-    let Import { course, tally, .. } = import;
-    tally.told(wrong, &name, course, output)
+    let Import { progress, tally, .. } = import;
+    tally.told(wrong, &name, progress, output)
 }
 
 /// Checks that a bucket can store the large value in this line of a table.
@@ -261,8 +261,8 @@ fn table_bucket<'a>(
 
 struct Import {
     client: Client,
-    buckets: BTreeMap<BucketName, Manner>,
-    course: Course,
+    buckets: BTreeMap<BucketName, WritePolicy>,
+    progress: KeyProgress,
     output: Output,
     tally: Tally,
 }
@@ -283,7 +283,7 @@ impl Import {
                 }
             }
         });
-        let mut writes: UnderWay<Ended> = UnderWay::new();
+        let mut writes: InFlight<Ended> = InFlight::new();
         let (mut wrong, mut feed) = (None, Feed::default());
         while let Some(next) = wanted.recv().await {
             match next {
@@ -295,7 +295,7 @@ impl Import {
                     self.tally.warnings.push(warning);
                 }
                 Ok(Item::Piece(piece)) => {
-                    self.course.carry(piece.len());
+                    self.progress.carry(piece.len());
                     feed.give(piece).await;
                 }
                 Ok(Item::Holds(wanted)) => {
@@ -317,7 +317,7 @@ impl Import {
 
     fn key(&self, wanted: Wanted, feed: &mut Feed) -> impl Future<Output = Ended> + Send + use<> {
         let client = self.client.clone();
-        let manner = self.buckets[&wanted.bucket].clone();
+        let policy = self.buckets[&wanted.bucket].clone();
         let Wanted { line, bucket, key, held } = wanted;
         let now_ms = units::now_ms();
         let (mut incoming, held): (Vec<_>, Vec<_>) = held
@@ -329,11 +329,11 @@ impl Import {
             if held.is_empty() {
                 return Ok(None);
             }
-            let (bucket, key, manner) = (&client.bucket_named(bucket), &key, &manner);
-            let mut replacement = Replacement { bucket, key, manner, has_written: false };
-            let done = match manner.existing {
+            let (bucket, key, policy) = (&client.bucket_named(bucket), &key, &policy);
+            let mut replacement = Replacement { bucket, key, policy, has_written: false };
+            let done = match policy.existing {
                 Existing::Replace => replacement.make_equal(&held, &mut incoming).await,
-                _ => make_hold(bucket, key, &held, &mut incoming, manner).await.map(Some),
+                _ => add_missing(bucket, key, &held, &mut incoming, policy).await.map(Some),
             };
             let doing = || format!("import {} (line {line})", key_text(key));
             let failure = match done {
@@ -360,7 +360,7 @@ impl Import {
     }
 
     fn note(&mut self, ended: Ended) {
-        self.course.advance();
+        self.progress.advance();
         let tally = &mut self.tally;
         match ended {
             Ok(None) => tally.expired += 1,
@@ -396,7 +396,7 @@ impl Tally {
         self,
         wrong: Option<Wrong>,
         name: &str,
-        course: Course,
+        progress: KeyProgress,
         output: Output,
     ) -> Outcome<ExitCode> {
         let Tally { written, unchanged, kept, expired, failures, warnings } = self;
@@ -414,7 +414,7 @@ impl Tally {
         let done = words.join(", ");
         let Some(first) = failures.first() else {
             let Some(wrong) = wrong else {
-                course.end(&done);
+                progress.end(&done);
                 if output.is_json() {
                     output.json(&counts)?;
                 }

@@ -197,7 +197,7 @@ impl Held {
 
 /// A parsed line.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Said {
+pub(crate) enum Body {
     /// A value of a key.
     Holds(BucketName, Key, Held),
     /// The next bytes of a large value.
@@ -322,18 +322,18 @@ pub(crate) fn end(lines: u64) -> String {
 ///
 /// # Errors
 /// What is wrong with it.
-pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said, String> {
+pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body, String> {
     let mut line: Line = serde_json::from_str(text).map_err(|error| match read_head(text) {
         Ok(_) => "a second export begins here. Import one export at a time".to_owned(),
         Err(_) => not_json(&error),
     })?;
     if let Some(lines) = line.end.take() {
         let is_alone = line == Line::default();
-        return is_alone.then_some(Said::End(lines)).ok_or("end must be alone in its line".into());
+        return is_alone.then_some(Body::End(lines)).ok_or("end must be alone in its line".into());
     }
     if let Some(piece) = line.piece.take() {
         let piece = from_base64(piece.as_bytes()).filter(|_| line == Line::default());
-        return Ok(Said::Piece(piece.ok_or("piece must be base64, and alone in its line")?.into()));
+        return Ok(Body::Piece(piece.ok_or("piece must be base64, and alone in its line")?.into()));
     }
     let name = line.bucket.as_deref();
     let bucket = match (name, buckets) {
@@ -391,7 +391,7 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Said,
             return Err(format!("lines of the {} bucket {} {members}", rule.name(), bucket.name));
         }
     };
-    Ok(Said::Holds(bucket.name.clone(), key, held))
+    Ok(Body::Holds(bucket.name.clone(), key, held))
 }
 
 /// The key of a line or row.

@@ -46,7 +46,7 @@ pub(crate) enum Done {
 
 /// How keys are written.
 #[derive(Debug, Clone)]
-pub(crate) struct Manner {
+pub(crate) struct WritePolicy {
     /// The bucket's settings in the cluster.
     pub(crate) settings: BucketSettings,
     /// The R of a read that meets every acknowledged write.
@@ -57,7 +57,7 @@ pub(crate) struct Manner {
     pub(crate) deadline: Duration,
 }
 
-impl Manner {
+impl WritePolicy {
     /// Reads a key. A stale answer is harmless only if values are merely added. `keep` falls back to the bucket's R while owners are down.
     pub(super) async fn read(&self, bucket: &Bucket, key: &Key) -> Result<GetDone, OperationError> {
         let request = || bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
@@ -128,20 +128,20 @@ pub(crate) fn has_expired(error: &OperationError) -> bool {
 ///
 /// # Errors
 /// Some of them may be missing.
-pub(crate) async fn make_hold(
+pub(crate) async fn add_missing(
     bucket: &Bucket,
     key: &Key,
     wanted: &[Held],
     incoming: &mut [Option<Incoming>],
-    manner: &Manner,
+    policy: &WritePolicy,
 ) -> Result<Done, PutError> {
-    let found = manner.read(bucket, key).await?;
+    let found = policy.read(bucket, key).await?;
     if wanted.iter().any(|held| !held.plain) {
-        return Ok(join(bucket, key, &found, wanted, manner).await?);
+        return Ok(join(bucket, key, &found, wanted, policy).await?);
     }
     let deleted =
         found.context.as_ref().filter(|context| found.values.is_empty() && !context.is_empty());
-    let write = Write { bucket, key, manner, found: &found, salt: &[] };
+    let write = Write { bucket, key, policy, found: &found, salt: &[] };
     let Some(context) = deleted else { return write.missing(wanted, incoming).await };
     // Streamed pieces cannot be read twice, so use fresh operation ids at once.
     if incoming.iter().any(Option::is_some) {
@@ -149,9 +149,9 @@ pub(crate) async fn make_hold(
     }
     let done = write.missing(wanted, incoming).await?;
     // The key was deleted. If an earlier import had written it, the key remembers the ids, and took this write for a retry.
-    let again = manner.read(bucket, key).await?;
-    let manner = &Manner { existing: Existing::Beside, ..manner.clone() };
-    Write { bucket, key, manner, found: &again, salt: context }.missing(wanted, incoming).await?;
+    let again = policy.read(bucket, key).await?;
+    let policy = &WritePolicy { existing: Existing::Beside, ..policy.clone() };
+    Write { bucket, key, policy, found: &again, salt: context }.missing(wanted, incoming).await?;
     Ok(done)
 }
 
@@ -161,15 +161,15 @@ async fn join(
     key: &Key,
     found: &GetDone,
     wanted: &[Held],
-    manner: &Manner,
+    policy: &WritePolicy,
 ) -> Result<Done, OperationError> {
     let mut done = Done::Unchanged;
     for held in wanted {
-        let knows = |value: &GetValue| has_seen(manner.settings.rule, &value.value, &held.stored);
+        let knows = |value: &GetValue| has_seen(policy.settings.rule, &value.value, &held.stored);
         if found.values.iter().any(knows) {
             continue;
         }
-        manner.join(bucket, key, held).await?;
+        policy.join(bucket, key, held).await?;
         done = Done::Written;
     }
     Ok(done)
@@ -190,7 +190,7 @@ pub(super) fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
 struct Write<'a> {
     bucket: &'a Bucket,
     key: &'a Key,
-    manner: &'a Manner,
+    policy: &'a WritePolicy,
     found: &'a GetDone,
     /// Makes the operation ids differ from those of other writes of the same values.
     salt: &'a [u8],
@@ -203,13 +203,13 @@ impl Write<'_> {
         wanted: &[Held],
         incoming: &mut [Option<Incoming>],
     ) -> Result<Done, PutError> {
-        let has_stamp = self.manner.settings.rule == MergeRule::LossyLww;
+        let has_stamp = self.policy.settings.rule == MergeRule::LossyLww;
         let mut there = Vec::new();
         for value in &self.found.values {
             there.push(Content::read(self.bucket, self.key, value, has_stamp).await?);
         }
-        let Compared { missing, others } = compare(there, wanted, self.manner.bucket_ttl);
-        if !missing.is_empty() && others && self.manner.existing == Existing::Keep {
+        let Compared { missing, others } = compare(there, wanted, self.policy.bucket_ttl);
+        if !missing.is_empty() && others && self.policy.existing == Existing::Keep {
             return Ok(Done::Kept);
         }
         let context = self.found.context.as_ref().filter(|_| self.found.values.is_empty());
@@ -224,7 +224,7 @@ impl Write<'_> {
             };
             let twins = wanted[..place].iter().filter(|other| content(other) == content(held));
             let id = Some(operation(self.bucket, self.key, held, twins.count(), self.salt));
-            let dot = self.manner.put(self.bucket, self.key, held, pieces, context, id).await?;
+            let dot = self.policy.put(self.bucket, self.key, held, pieces, context, id).await?;
             // A node that knows the id returns the earlier write, and makes no new one.
             if !self.found.values.iter().any(|value| value.dot == dot) {
                 done = Done::Written;

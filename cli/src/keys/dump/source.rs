@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, Key, MergeRule};
 
-use crate::keys::dump::line::{self, Held, Said, Shows};
+use crate::keys::dump::line::{self, Body, Held, Shows};
 use crate::keys::dump::lines::{LINE_BYTES, Lines, Wrong};
 use crate::keys::dump::pieces::Announced;
 use crate::keys::dump::table::{Table, TableOptions};
@@ -121,7 +121,7 @@ impl<R: BufRead> Export<R> {
         while let Some((line, text)) = next_object(&mut self.lines)? {
             let wrong = |cause| Wrong { line, cause };
             let item = match line::read(&text, &self.buckets, self.shows).map_err(wrong)? {
-                Said::Holds(bucket, key, held) => {
+                Body::Holds(bucket, key, held) => {
                     let this = Some((bucket.clone(), key.clone()));
                     if self.last != this {
                         self.announced.get_or_insert_default().end().map_err(wrong)?;
@@ -132,13 +132,13 @@ impl<R: BufRead> Export<R> {
                     }
                     Item::Holds(Entry { line, bucket, key, held })
                 }
-                Said::Piece(piece) => {
+                Body::Piece(piece) => {
                     self.last = None;
                     let Some(announced) = &mut self.announced else { continue };
                     announced.take(&piece).map_err(wrong)?;
                     Item::Piece(piece)
                 }
-                Said::End(count) => {
+                Body::End(count) => {
                     self.end(line, count)?;
                     break;
                 }

@@ -60,7 +60,7 @@ pub(super) enum Shown {
 }
 
 /// All that can be attacked.
-pub(super) struct Doors {
+pub(super) struct Targets {
     /// Plaintext for clients over TCP.
     dev: Vec<Place>,
     dev_keys: Keys,
@@ -130,11 +130,11 @@ pub(super) fn over_quic(tls: &Arc<rustls::ClientConfig>) -> quinn::ClientConfig 
     quinn::ClientConfig::new(Arc::new(crypto))
 }
 
-impl Doors {
-    pub(super) fn of(dev: &Dev, home: &Path, alone: &Alone) -> Doors {
+impl Targets {
+    pub(super) fn of(dev: &Dev, home: &Path, alone: &Alone) -> Targets {
         let place =
             |(node, base): (String, u16)| Place { node: node.parse().expect("an id"), base };
-        Doors {
+        Targets {
             dev: dev.places().into_iter().map(place).collect(),
             dev_keys: Keys::load(&home.join("cluster/client")),
             alone: place(alone.place()),
