@@ -10,6 +10,8 @@ use crate::terminal::output::Output;
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Version {
     version: &'static str,
+    /// Set by `build.rs`. Uncommitted changes are not detected.
+    commit: Option<&'static str>,
     protocol: u16,
     profile: &'static str,
     target: String,
@@ -20,6 +22,7 @@ impl Version {
     pub(crate) fn of_this_binary() -> Version {
         Version {
             version: env!("CARGO_PKG_VERSION"),
+            commit: option_env!("KVORUM_COMMIT").filter(|commit| !commit.is_empty()),
             protocol: kvorum_protocol::PROTOCOL_VERSION,
             profile: if cfg!(debug_assertions) { "debug" } else { "release" },
             target: format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS),
@@ -30,8 +33,12 @@ impl Version {
 
 impl std::fmt::Display for Version {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Version { version, protocol, profile, target, planted_bugs } = self;
-        write!(formatter, "kv {version} (protocol {protocol}, {target}, {profile} build)")?;
+        let Version { version, commit, protocol, profile, target, planted_bugs } = self;
+        let commit = commit.unwrap_or("unknown");
+        write!(
+            formatter,
+            "kv {version} (commit {commit}, protocol {protocol}, {target}, {profile} build)"
+        )?;
         if *planted_bugs {
             formatter.write_str(", WITH PLANTED BUGS: for kv sim and kv chaos only")?;
         }
@@ -47,4 +54,20 @@ pub(crate) fn run(output: Output) -> Outcome<ExitCode> {
         output.line(&version.to_string())?;
     }
     Ok(ExitCode::Success)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Version;
+
+    #[test]
+    fn text_and_json_show_the_commit_if_it_is_known() {
+        for (commit, text) in [(Some("0123456789ab"), "0123456789ab"), (None, "unknown")] {
+            let version = Version { version: "1.2.3", commit, ..Version::of_this_binary() };
+            assert!(version.to_string().starts_with(&format!("kv 1.2.3 (commit {text}, ")));
+            assert_eq!(json!(version).get("commit"), Some(&json!(commit)));
+        }
+    }
 }
