@@ -24,8 +24,14 @@ struct Ban {
     why: &'static str,
 }
 
-const PURE: &[&str] =
-    &["ring/src/", "protocol/src/", "gossip/src/", "antientropy/src/", "node/src/engine"];
+const PURE: &[&str] = &[
+    "ring/src/",
+    "protocol/src/",
+    "gossip/src/",
+    "antientropy/src/",
+    "node/src/engine",
+    "node/src/bulk",
+];
 
 const BANS: &[Ban] = &[
     Ban {
@@ -88,6 +94,13 @@ const BANS: &[Ban] = &[
         words: &["std::fs", "File::open", "OpenOptions", "sled::"],
         why: "only the disk files and the sled index touch the disk",
     },
+    Ban {
+        folders: &["cli/src/"],
+        except: &["cli/src/lab/", "cli/src/lab.rs", "cli/src/command.rs", "cli/src/main.rs"],
+        part: Part::Code,
+        words: &["lab", "kvorum_simulations"],
+        why: "only the command tree imports the lab: move shared code out of it",
+    },
 ];
 
 /// Words too vague for a type's name.
@@ -122,6 +135,9 @@ pub(crate) fn breaches(source: &Source) -> Vec<String> {
             found.push(format!("{}: opens without `//!` saying what it is for", source.path));
         }
         found.extend(empty_names(source));
+    }
+    if source.path.contains("/src/") && source.path.ends_with("/mod.rs") {
+        found.push(format!("{}: write `name.rs` beside `name/`, not `mod.rs`", source.path));
     }
     if !source.path.starts_with("tests/tidy") {
         found.extend(places(source));
@@ -247,5 +263,18 @@ mod tests {
         assert_eq!(breaches(&Source::new("a/src/b.rs", "//! Hm.\n")).len(), 1);
         assert_eq!(found("README.md", "cd /elsewhere/kvorum"), 1);
         assert_eq!(found("README.md", "cp -r out/n1 host:data/out/x /usr/share/x ${dir}/out/x"), 0);
+    }
+
+    #[test]
+    fn only_the_command_tree_imports_the_lab() {
+        for (file, breaches) in [("keys/put", 1), ("command", 0), ("lab/dev", 0)] {
+            assert_eq!(found(&format!("cli/src/{file}.rs"), "use crate::lab::local;"), breaches);
+        }
+    }
+
+    #[test]
+    fn mod_rs_is_refused_only_under_src() {
+        assert_eq!(found("a/src/b/mod.rs", ""), 1);
+        assert_eq!(found("a/tests/b/mod.rs", ""), 0);
     }
 }
