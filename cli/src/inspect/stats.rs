@@ -567,7 +567,7 @@ fn series_table(all: &AllSeries, stats: &Stats, style: Style) -> Table {
 /// The version of the JSON format.
 const FORMAT: u32 = 1;
 
-pub(crate) fn document(cluster: &str, stats: &Stats) -> Value {
+pub(super) fn document(cluster: &str, stats: &Stats) -> Value {
     let nodes: Vec<Value> = stats.rows.iter().map(node).collect();
     json!({ "format": FORMAT, "cluster": cluster, "nodes": nodes, "all": stats.all })
 }
