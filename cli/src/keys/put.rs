@@ -98,7 +98,7 @@ impl AboutArguments {
         let about = About::described(content_type, tags);
         match about.is_valid() {
             true => Ok(about),
-            false => Err(Failure::usage(format!("invalid metadata: {}", ArgumentKind::About))),
+            false => Err(Failure::usage(ArgumentKind::About.to_string())),
         }
     }
 }

@@ -206,7 +206,7 @@ const COLUMNS: [Column; 15] = [
         figures.resident_bytes.map_or_else(|| "-".to_owned(), units::bytes)
     }),
     column("clients", 7, 13, |figures| units::count(figures.requests.clients)),
-    column("in flight", 7, 4, |figures| units::count(figures.requests.at_work)),
+    column("in flight", 9, 4, |figures| units::count(figures.requests.at_work)),
     column("for peers", 9, 11, |figures| units::count(figures.requests.replica_at_work)),
     column("reads waiting", 13, 12, |figures| units::count(figures.store.queued_operations)),
     column("backlog", 9, 5, |figures| units::count(figures.store.index_backlog)),

@@ -333,7 +333,7 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body,
     }
     if let Some(piece) = line.piece.take() {
         let piece = from_base64(piece.as_bytes()).filter(|_| line == Line::default());
-        return Ok(Body::Piece(piece.ok_or("piece must be base64, and alone in its line")?.into()));
+        return Ok(Body::Piece(piece.ok_or("a piece is base64, and alone in its line")?.into()));
     }
     let name = line.bucket.as_deref();
     let bucket = match (name, buckets) {
@@ -415,7 +415,7 @@ fn about(
     let about = About { written_ms, ..About::described(content_type, tags) };
     match about.is_valid() {
         true => Ok(about),
-        false => Err(format!("invalid metadata: {}", ArgumentKind::About)),
+        false => Err(ArgumentKind::About.to_string()),
     }
 }
 
