@@ -1,10 +1,10 @@
-//! `kv bench` on a cluster that it starts: figures that a script can read, keys that are all there, nothing left behind.
+//! `kv bench` on temporary clusters: its JSON reports, its verification of the keys, and its cleanup.
 
 use serde_json::Value;
 
 use crate::kv::{command, run};
 
-/// The operations of a workload that have come to an end, well or not: a busy machine may well fail some.
+/// Counts a workload's finished operations. Failures count too, because a busy machine may cause some.
 fn ended(workload: &Value) -> u64 {
     let operations = workload["operations"].as_array().expect("a list");
     let of_one = |operation: &Value| {
@@ -70,7 +70,7 @@ fn an_open_loop_begins_as_many_as_are_due() {
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
     let workload = &report["workloads"][0];
     assert_eq!(workload["settings"]["rate"], 100);
-    // 150 operations at 100 a second take longer than the first look at the nodes is away.
+    // 150 operations at 100 a second last beyond the first metrics sample.
     let looks = workload["servers_over_time"].as_array().expect("a list");
     assert!(
         looks.first().is_some_and(|look| look["nodes"]["n1"]["index_backlog"].is_u64()),

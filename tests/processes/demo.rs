@@ -1,4 +1,4 @@
-//! `kv demo` on a small tree of real files: it ends by itself, with 0, and leaves nothing.
+//! `kv demo` on a small directory tree: it succeeds, stops on a signal, and cleans up.
 
 use std::io::{BufRead, BufReader};
 

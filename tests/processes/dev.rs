@@ -1,4 +1,4 @@
-//! A cluster of real processes, as `kv dev` runs it, at ports that were free a moment ago.
+//! Test fixture: a `kv dev` cluster on free ports.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ pub(crate) struct Dev {
     home: PathBuf,
 }
 
-/// The directory that a test's cluster lives in; it goes when the test ends.
+/// A temporary directory for a test's cluster.
 pub(crate) fn directory() -> TempDir {
     tempfile::Builder::new().prefix("kvorum-test-").tempdir().expect("a temporary directory")
 }
@@ -34,7 +34,7 @@ impl Dev {
         Dev::launch(home, &["--port-base", "0", "--nodes", &nodes])
     }
 
-    /// The cluster that `home` holds, once more: all of it, or one node.
+    /// Restarts the cluster in `home`, or only one of its nodes.
     pub(crate) fn reopen(home: &Path, only: Option<&str>) -> Dev {
         let only: Vec<&str> = only.into_iter().flat_map(|name| ["--only", name]).collect();
         Dev::launch(home, &only)
@@ -62,7 +62,7 @@ impl Dev {
         Dev { child, ready, remarks: Mutex::new(remarks), home: home.to_owned() }
     }
 
-    /// The next thing that `kv dev` says on standard error.
+    /// The next event that `kv dev` prints on standard error.
     pub(crate) fn next_remark(&self) -> Value {
         let remarks = self.remarks.lock().expect("no reader panicked");
         let line = remarks.recv_timeout(HANGS).expect("a line on standard error");
@@ -167,8 +167,7 @@ impl Drop for Dev {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        // A node that still writes would keep its directory from being removed. Time is short and a panic may be under
-        // way, so this gives up in silence.
+        // A running node would prevent the removal of its directory. The test may already be panicking, so give up silently.
         let deadline = Instant::now() + Duration::from_secs(5);
         let nodes = self.node_pids();
         while nodes.iter().any(|pid| kv::is_running(*pid)) && Instant::now() < deadline {
@@ -184,7 +183,7 @@ pub(crate) fn gone(pids: &[u32]) {
     });
 }
 
-/// The lines of a stream, read by a thread of their own so that nobody waits for us to read them.
+/// Reads lines on a separate thread, so that the writer does not block on a full pipe.
 fn lines(stream: impl Read + Send + 'static) -> Receiver<String> {
     let (sender, receiver) = sync_channel(1024);
     std::thread::spawn(move || {

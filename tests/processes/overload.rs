@@ -1,8 +1,7 @@
-//! `kv bench overload` on a cluster that it starts: all four phases, a verdict, and nothing lost on the way.
+//! `kv bench overload` runs all four phases, loses no write, bounds memory, and exits with the code of its verdict.
 //!
-//! Here it takes seconds on a machine that does other things besides, so what is checked is that more was asked than could be
-//! served, that nothing acknowledged was lost, that memory is bounded, and that the verdict says what the exit code says.
-//! Whether a cluster keeps its peak is a matter of minutes on a quiet machine: `kv bench overload --nodes 3 --time 5m`.
+//! The criteria that depend on timing (fast rejection, goodput and recovery) need a release build and a quiet machine. They are enforced by
+//! `.ci/nightly`, not here.
 
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::dev::{Dev, directory};
 use crate::kv::{self, Run};
 
-/// Runs `kv` in a directory in which `text` is the file `mine.toml`, and which takes its temporary files.
+/// Runs `kv` in `home`, with `text` as the file `mine.toml`. Temporary files go there too.
 fn with_scenario(home: &Path, text: &str, words: &str) -> Run {
     std::fs::write(home.join("mine.toml"), text).expect("written");
     let mut command = kv::command(home);
@@ -58,7 +58,7 @@ fn what_is_wrong_is_refused_before_anything_is_played() {
         ("nodes = 17", "chaos run mine.toml", "more than 16 nodes"),
         ("", "chaos run mine.toml --from mine.toml", "no step of mine upgrades"),
         ("", "chaos run mine.toml --endpoint 127.0.0.1:1", "unexpected argument"),
-        ("", "sim run zone-lots", "These come with kv: rolling-restart"),
+        ("", "sim run zone-lots", "Built-in scenarios: rolling-restart"),
         ("", "sim run mine.toml --html nowhere/page.html", "cannot write"),
         ("fast", "sim consistency --latency mine.toml", "line 1"),
         ("1", "sim consistency --latency mine.toml -r 4", "at most --n"),
@@ -148,7 +148,7 @@ fn elements_that_go_with_their_only_disk_are_told_as_lost_and_no_other_cluster_i
         "{answer}"
     );
     other.set_nonblocking(true).expect("a socket");
-    assert!(other.recv(&mut [0; 1]).is_err(), "the user's cluster was spoken to");
+    assert!(other.recv(&mut [0; 1]).is_err(), "the user's cluster was contacted");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The simulator at the command line: one seed is one course of events, in whatever process it runs.
+//! `kv sim`: a seed or a saved plan gives the same trace in every process.
 
 use crate::dev::directory;
 use crate::kv;

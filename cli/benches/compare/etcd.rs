@@ -1,4 +1,4 @@
-//! etcd: three members, loaded at the leader.
+//! Benchmarks a three-member etcd cluster through its leader.
 
 use std::io;
 
@@ -7,10 +7,10 @@ use crate::grpc::{Channel, field, fields};
 use crate::load::{self, Connection};
 use crate::processes::{Processes, eventually, free_ports};
 
-/// Workers that share a connection: some, as etcd's own benchmark does it, so that requests share packets.
+/// Workers share connections, as in etcd's own benchmark, so that requests share packets.
 const WORKERS_PER_CONNECTION: u32 = 8;
 
-/// Starts the three, and loads them.
+/// Starts three members and runs the workloads.
 pub(crate) async fn measure(
     works: &[&'static str],
     in_flight: u32,

@@ -1,4 +1,4 @@
-//! As much gRPC as etcd needs: one request, one answer, and the two kinds of protobuf fields that occur.
+//! A minimal gRPC client for etcd: unary calls, and protobuf's varint and length-delimited fields.
 
 use std::io;
 
@@ -21,13 +21,13 @@ impl Channel {
         stream.set_nodelay(true)?;
         let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         tokio::task::spawn_local(async move {
-            // Its end shows at every request.
+            // A connection error surfaces in every request.
             let _ = connection.await;
         });
         Ok(Channel { sender, port })
     }
 
-    /// Asks, and gives the answer's message.
+    /// Makes a unary call and returns the response message.
     pub(crate) async fn call(&mut self, method: &str, message: Vec<u8>) -> io::Result<Bytes> {
         let request = Request::post(format!("http://127.0.0.1:{}{method}", self.port))
             .header("content-type", "application/grpc")
@@ -79,7 +79,7 @@ pub(crate) struct FieldValue<'a> {
     pub(crate) number: u64,
 }
 
-/// The fields of a message up to the first one of another kind.
+/// Iterates over a message's fields, stopping at the first unsupported wire type.
 pub(crate) fn fields(message: &[u8]) -> impl Iterator<Item = (u64, FieldValue<'_>)> {
     let mut rest = message;
     std::iter::from_fn(move || {

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::processes::Processes;
 use crate::{KEYS, Row, VALUE_BYTES};
 
-/// What came of a load.
+/// The results of a workload.
 #[derive(Clone, Copy)]
 pub(crate) struct Figures {
     pub(crate) per_second: f64,
@@ -23,7 +23,7 @@ pub(crate) struct Figures {
     pub(crate) cpu_us: f64,
 }
 
-/// What a worker talks through. One request at a time.
+/// A worker's connection, with one request in flight.
 pub(crate) trait Connection: 'static {
     /// Writes a value durably, as its system does it.
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<()>;
@@ -44,7 +44,7 @@ fn name(key: u64) -> String {
     format!("bench/{key:012}")
 }
 
-/// Writes all keys, then runs each work on them.
+/// Writes all keys, then runs each workload on them.
 pub(crate) async fn measure<C: Connection>(
     system: &'static str,
     works: &[&'static str],

@@ -1,19 +1,16 @@
-//! The same work on Kvorum, etcd and Redis, one after the other in one run on this machine: `just compare`.
+//! `just compare`: runs the same workloads on Kvorum, etcd and Redis, one after the other on this machine.
 //!
-//! Absolute figures drift with the machine and with what else it does; the ratios within one run are what is worth something.
-//! Each system has three nodes here, and the load generator beside them. Keys are written once first; then 64 (and for puts
-//! also 256) workers overwrite or read keys drawn uniformly, each with one request on its way.
+//! Absolute results vary with the machine and its load, so compare only the ratios within one run. Each system has three local nodes. After
+//! loading the keys, 64 workers (for puts also 256) overwrite or read uniformly drawn keys, each with one request in flight.
 //!
-//! - **Kvorum** is `kv bench run` on three nodes of its own: N=3 W=2 R=2, an fdatasync before each acknowledgement, mutual
-//!   TLS between nodes and from the client.
-//! - **etcd** gets all requests at its leader (anywhere else costs it a hop), over plaintext HTTP/2 with eight workers to a
-//!   connection, through the same library that its Rust clients use. A put is in the write-ahead log of a majority, synced. A
-//!   get is linearizable.
-//! - **Redis** gets one plaintext connection for each worker. A put is `SET` and `WAIT 1` in one write: synced to the
-//!   append-only file here (`appendfsync always`), received by one replica. A get reads one copy.
+//! - **Kvorum** runs under `kv bench run`: N=3 W=2 R=2, an fdatasync before each acknowledgement, and mutual TLS on all connections.
+//! - **etcd** gets all requests at its leader, which saves a hop. Eight workers share a plaintext HTTP/2 connection, through the library
+//!   that its Rust clients use. A put is synced to the write-ahead log of a majority. A get is linearizable.
+//! - **Redis** gets one plaintext connection per worker. A put is `SET` and `WAIT 1` in one write: synced to the master's append-only
+//!   file (`appendfsync always`) and received by one replica. A get reads one copy.
 //!
-//! So both peers are spared the cost of TLS. `cargo bench -p kvorum-cli --bench compare -- --seconds 30` measures longer;
-//! `--json` prints one document.
+//! So etcd and Redis do not pay for TLS. `cargo bench -p kvorum-cli --bench compare -- --seconds 30` measures longer; `--json` prints one
+//! document.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads clocks and starts processes")]
 
@@ -35,9 +32,9 @@ pub(crate) const KEYS: u64 = 100_000;
 /// Bytes of a value.
 pub(crate) const VALUE_BYTES: usize = 256;
 
-/// The floor that PUT/s are held against, by requests in flight: three processes on a two-core machine like the one this was
-/// made on, which keep values in memory without versions, syncs or checks, and pass each put on to two others over one
-/// multiplexed QUIC connection a pair. Nothing that replicates over QUIC can be faster there; measured once, in November 2026.
+/// Baseline puts a second, by requests in flight: an upper bound for replication over QUIC on a two-core machine. Measured once, in
+/// November 2026, with three processes that keep values in memory without versions, syncs or checks, and forward each put to the other two
+/// over one QUIC connection per pair.
 const FLOOR: [(u32, f64); 2] = [(64, 127_870.0), (256, 253_700.0)];
 
 /// One line of the comparison.
@@ -63,7 +60,7 @@ fn settings() -> Settings {
                 settings.seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(10);
             }
             "--json" => settings.json = true,
-            // Cargo's own.
+            // Cargo passes arguments of its own.
             _ => {}
         }
     }
@@ -117,7 +114,7 @@ fn row_json(row: &Row) -> Value {
     })
 }
 
-/// What our figures are in those of the others, and in the floor.
+/// Kvorum's results relative to the other systems and to the baseline.
 fn ratios(rows: &[Row]) -> Vec<Value> {
     let mut ratios = Vec::new();
     for ours in rows.iter().filter(|row| row.system == "kvorum") {
@@ -159,7 +156,7 @@ fn print(rows: &[Row], ratios: &[Value]) {
         let (work, in_flight) = (text("work"), &ratio["in_flight"]);
         match (text("to").as_str(), ratio["cpu"].as_f64()) {
             ("floor", _) => println!(
-                "kvorum {work} at {in_flight}: {:.1} % of the floor of three QUIC nodes in memory",
+                "kvorum {work} at {in_flight}: {:.1} % of the baseline of three QUIC nodes in memory",
                 rate * 100.0
             ),
             (to, cpu) => println!(

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::load::Figures;
 use crate::{KEYS, Row, VALUE_BYTES};
 
-/// Runs the works on three nodes.
+/// Runs the workloads on three nodes.
 pub(crate) fn measure(
     works: &[&'static str],
     in_flight: u32,
@@ -39,7 +39,7 @@ fn figures(report: &Value) -> Figures {
     let operations = report["operations"].as_array().map(Vec::as_slice).unwrap_or_default();
     let number = |value: &Value| value.as_f64().unwrap_or(f64::NAN);
     let rates = operations.iter().map(|operation| number(&operation["per_second"]));
-    // Of several kinds of operations the slowest speaks for all.
+    // For a mixed workload, report the slowest kind of operation.
     let most = |name: &str| {
         let all = operations.iter().map(|operation| number(&operation["latency_ms"][name]));
         all.fold(0.0, f64::max)

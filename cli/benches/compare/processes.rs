@@ -1,4 +1,4 @@
-//! Server processes of the peers: started in a directory of their own, gone when dropped.
+//! The etcd and Redis server processes. They run in a temporary directory and are killed on drop.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 /// Clock ticks a second in /proc, the same on every Linux that we know.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// How long a server may take to begin.
+/// How long a server may take to start.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Running servers of one system.
@@ -22,13 +22,12 @@ pub(crate) struct Processes {
 }
 
 impl Processes {
-    /// None yet.
     pub(crate) fn new() -> io::Result<Processes> {
         let directory = tempfile::Builder::new().prefix("kvorum-compare-").tempdir()?;
         Ok(Processes { directory, children: Vec::new() })
     }
 
-    /// A place for a server's data.
+    /// Creates a server's data directory.
     pub(crate) fn place(&self, name: &str) -> io::Result<std::path::PathBuf> {
         let place = self.directory.path().join(name);
         fs::create_dir(&place)?;
@@ -66,14 +65,14 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // One that has ended by itself cannot be killed, and need not be.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Fails with what to do when a program is not there.
+/// Fails with installation advice if a program is missing.
 pub(crate) fn installed(program: &str) -> io::Result<()> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     let is_there = |directory: &Path| directory.join(program).is_file();

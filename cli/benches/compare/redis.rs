@@ -1,6 +1,6 @@
-//! Redis: a master with an append-only file that is synced for every write, and two replicas.
+//! Benchmarks a Redis master with two replicas and an append-only file that is synced on every write.
 //!
-//! The load speaks RESP by itself: two commands and three kinds of answers, which costs the generator less than any library.
+//! The generator speaks RESP directly, which costs less CPU time than a client library.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use crate::Row;
 use crate::load::{self, Connection};
 use crate::processes::{Processes, eventually, free_ports};
 
-/// Starts the three, and loads them.
+/// Starts three servers and runs the workloads.
 pub(crate) async fn measure(
     works: &[&'static str],
     in_flight: u32,
@@ -39,7 +39,7 @@ pub(crate) async fn measure(
     load::measure("redis", works, connections, seconds, &nodes).await
 }
 
-/// Both replicas have a write.
+/// Checks that a write reaches both replicas.
 async fn replicated(port: u16) -> io::Result<()> {
     let mut connection = Resp::connect(port).await?;
     connection.send(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nb\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n2\r\n$3\r\n100\r\n").await?;

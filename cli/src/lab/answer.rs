@@ -1,7 +1,7 @@
-//! The answer to a scenario, simulated or real: sentences for people, one document for programs, and a page.
+//! The report of a simulated or real scenario run, as text, JSON or HTML.
 //!
-//! - `sentences`: what clients saw and the cluster did. `caveats`: how far that carries over to other machines.
-//! - `story`: a violation, with its key's requests. `grids`: the tables of many seeds, and of a simulation beside real processes.
+//! - `sentences` describes the results, and `caveats` their limitations.
+//! - `story` describes a violation and the history of its key. `grids` builds the comparison tables.
 
 mod caveats;
 mod grids;
@@ -28,20 +28,19 @@ use crate::terminal::output::{Align, Output, Table, units};
 use grids::{Agreement, Grid};
 use story::Broken;
 
-/// The version of the JSON document. A name that changes its meaning makes it 2; a new one does not.
+/// The version of the JSON document. Increase it when a field changes its meaning, not when one is added.
 const FORMAT: u32 = 1;
 
-/// A scenario with the words by which a command names it.
 #[derive(Debug, Clone)]
 pub(crate) struct Named {
-    /// What people call it.
+    /// The name shown in reports.
     pub(crate) name: String,
-    /// Its name or its file, as a shell takes it.
+    /// The built-in name or the file name, quoted for a shell.
     pub(crate) argument: String,
     pub(crate) scenario: Scenario,
 }
 
-/// What a scenario was played on.
+/// Where a scenario ran.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Stage {
@@ -49,7 +48,6 @@ pub(crate) enum Stage {
     Processes,
 }
 
-/// One run.
 #[derive(Debug, Clone)]
 pub(crate) struct Run {
     pub(crate) script: Script,
@@ -62,7 +60,7 @@ impl Run {
         Run { figures: Figures::of(scenario, &script, &record), script, record }
     }
 
-    /// Plays a scenario in the simulator.
+    /// Runs a scenario in the simulator.
     pub(crate) fn simulated(
         scenario: &Scenario,
         seed: u64,
@@ -73,7 +71,7 @@ impl Run {
         Ok(Run::of(scenario, script, record))
     }
 
-    /// What is kept of it among many.
+    /// The summary that is kept when many seeds run.
     pub(crate) fn variation(&self, scenario: &Scenario) -> Variation {
         Variation {
             seed: self.script.seed,
@@ -84,7 +82,7 @@ impl Run {
         }
     }
 
-    /// By how many thousandths of its bound the figure is beyond it that is the furthest.
+    /// The largest amount by which a result exceeds its expected bound, in thousandths of that bound.
     fn excess(&self, expect: Expect) -> u64 {
         let figures = &self.figures;
         let bounded = [
@@ -101,7 +99,7 @@ impl Run {
     }
 }
 
-/// What came of one of many seeds.
+/// The result of one seed among many.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Variation {
     pub(crate) seed: u64,
@@ -113,7 +111,7 @@ pub(crate) struct Variation {
 }
 
 impl Variation {
-    /// Greater for a run that a user should rather look at.
+    /// Orders runs so that the one most worth investigating is the greatest.
     pub(crate) fn badness(&self) -> impl Ord + use<> {
         let Figures { refused, unknown, gap_us, .. } = self.figures;
         (self.violated.is_some(), !self.unmet.is_empty(), self.excess, refused + unknown, gap_us)
@@ -128,7 +126,7 @@ struct Span {
     until_us: u64,
 }
 
-/// All that is said about one scenario.
+/// The report of one scenario.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Answer {
     name: String,
@@ -141,29 +139,28 @@ pub(crate) struct Answer {
     pub(crate) figures: Figures,
     clients: Vec<String>,
     cluster: Vec<String>,
-    /// What to expect elsewhere, and what the run does not know.
     pub(crate) caveats: Vec<String>,
     violation: Option<Broken>,
-    /// The expectations that the figures do not meet.
+    /// The expectations that the run missed.
     pub(crate) unmet: Vec<String>,
-    /// The command that plays it again.
+    /// The command that repeats the run.
     pub(crate) replay: String,
-    /// With `--seeds`: all of them.
+    /// The result of each seed, with `--seeds`.
     variations: Vec<Variation>,
-    /// Of real processes: how the simulation of the same script compares.
+    /// For real processes: the comparison with a simulation of the same script.
     simulated: Vec<Agreement>,
-    /// The last two as tables.
+    /// `variations` and `simulated` as tables.
     grids: Vec<Grid>,
     moments: Vec<Moment>,
     looks: Vec<Look>,
 }
 
-/// Microseconds for people.
+/// Formats a duration.
 pub(crate) fn time(us: u64) -> String {
     units::duration(Duration::from_micros(us))
 }
 
-/// A moment of a run, for people.
+/// Formats a time since the start of the run.
 fn moment(us: u64) -> String {
     format!("{} s", (us as f64 / 1e3).round() / 1e3)
 }
@@ -194,13 +191,13 @@ impl Answer {
         }
     }
 
-    /// The same as the worst of these.
+    /// Adds the results of all seeds, of which this run is the worst.
     pub(crate) fn among(mut self, variations: Vec<Variation>) -> Answer {
         self.grids.push(grids::spread(&variations, self.seed));
         Answer { variations, ..self }
     }
 
-    /// The same beside a simulation of its script, unless one of them has not played all of it.
+    /// Adds the comparison with a simulation, unless either run left out part of the script.
     pub(crate) fn beside(mut self, Run { record, figures: simulated, .. }: &Run) -> Answer {
         if self.violation.is_some() || !record.left_out.is_empty() {
             return self;
@@ -210,7 +207,7 @@ impl Answer {
         self
     }
 
-    /// The same of a run with a planted bug, if there was one.
+    /// Adds the planted bug, if any, to the replay command.
     pub(crate) fn planted(mut self, bug: Option<&str>) -> Answer {
         self.replay.extend(bug.map(|bug| format!(" --planted {bug}")));
         self
@@ -224,7 +221,7 @@ impl Answer {
         }
     }
 
-    /// Prints it for people, unless JSON is wanted.
+    /// Prints the report as text. Does nothing with `--json`.
     pub(crate) fn say(&self, output: Output) -> Outcome<()> {
         if output.is_json() {
             return Ok(());
@@ -242,7 +239,7 @@ impl Answer {
             ("What happened", &sentences::happenings(&self.incidents)),
             ("What clients saw", &self.clients),
             ("What the cluster did", &self.cluster),
-            ("How far this holds", &self.caveats),
+            ("Limitations", &self.caveats),
         ];
         for (title, sentences) in parts.into_iter().filter(|(_, it)| !it.is_empty()) {
             lines.extend([String::new(), style.bold(title)]);
@@ -268,7 +265,6 @@ impl Answer {
         output.line(&lines.join("\n"))
     }
 
-    /// How it ended, in a word or two.
     fn verdict(&self) -> String {
         match &self.violation {
             Some(broken) => format!("violated {:?}", broken.property),
@@ -278,7 +274,7 @@ impl Answer {
     }
 }
 
-/// The incidents that began before the run ended. A change lasts until the first look that finds none under way.
+/// The incidents that began before the run ended. A layout change lasts until the first poll that finds none in progress.
 fn spans(run: &Run) -> Vec<Span> {
     let looks = &run.record.looks;
     let ended_us = run.record.violation.as_ref().map_or(u64::MAX, |it| it.at_ns / 1_000);
@@ -292,13 +288,13 @@ fn spans(run: &Run) -> Vec<Span> {
         };
         let is_left_out = run.record.left_out.iter().any(|(at_us, _)| *at_us == incident.at_us);
         let loses = matches!(incident.deed, Deed::Wipe | Deed::Change(Change { lost: true, .. }));
-        let remark = if is_left_out && loses { " (not played in full)" } else { "" };
+        let remark = if is_left_out && loses { " (partly skipped)" } else { "" };
         Span { words: format!("{}{remark}", incident.words), at_us: incident.at_us, until_us }
     });
     spans.collect()
 }
 
-/// Finds out before a run that its page could not be written. What is in the file stays.
+/// Checks before a run that its output file can be written, without changing the file.
 pub(crate) fn check_writable(path: Option<&Path>) -> Outcome<()> {
     let Some(path) = path.filter(|path| !is_standard(path)) else { return Ok(()) };
     let was_there = path.symlink_metadata().is_ok();
@@ -307,8 +303,7 @@ pub(crate) fn check_writable(path: Option<&Path>) -> Outcome<()> {
     tried.map_err(|error| Failure::file("write", path, &error))
 }
 
-/// Ends a verb whose answers were said: writes the page, and prints the document or, for several, a table. `findings` are what they mean
-/// together.
+/// Writes the HTML report, and prints the JSON document or an overview of several runs. `findings` are conclusions across the runs.
 pub(crate) fn conclude(
     (answers, findings): (&[Answer], &[String]),
     html: Option<&Path>,

@@ -1,16 +1,12 @@
-//! The load generator behind `kv bench`.
+//! `kv bench`: benchmarks an existing cluster, or a temporary one ([`site`]).
 //!
-//! A run loads keys, then runs one workload after the other on them. Each worker ([`worker`]) waits for its turn, draws an operation and a key from
-//! the [`workload`], and gives the result to the [`recorder`]. The nodes report their own processor time and syncs before and after the measured
-//! time ([`report`]). At the end all keys are read again.
+//! A run loads the [`dataset`], runs workloads on it, and reads all keys back. Each [`worker`] draws an operation and a key from the
+//! [`workload`], and passes the result to the [`recorder`]. The [`report`] adds CPU time and disk syncs from the nodes' metrics. Each
+//! subcommand has a module of its name; [`sizes`] is `kv bench run` with several data sizes.
 //!
-//! **Invariant:** every measured put replaces exactly the last known version, by its context.
+//! **Invariant:** every measured put uses a context that replaces exactly the last known version.
 //!
-//! [`overload`] offers more than the nodes can do, and judges the result. [`failover`] kills a node under load.
-//! [`large`] stores and reads large values, beside a [`plain_copy`]. [`beside`] measures what they cost small requests.
-//! [`sizes`] compares clusters that hold different numbers of keys.
-//!
-//! One thread generates all load, so that many requests share a packet. The report says when it was the bottleneck.
+//! One thread generates all load, so that many requests share a packet. The report warns if that thread was the bottleneck.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
@@ -53,7 +49,7 @@ pub(crate) mod sizes;
 pub(crate) mod worker;
 pub(crate) mod workload;
 
-/// What all workloads of a run share.
+/// The connections, keys and options shared by all workloads of a run.
 pub(crate) struct Bench {
     /// One client for each connection to a node.
     pub(crate) clients: Vec<Client>,
@@ -66,10 +62,7 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    /// A run over these connections.
-    ///
-    /// # Errors
-    /// A usage failure when the bucket cannot have this name.
+    /// Fails if the bucket name is invalid.
     pub(crate) fn new(clients: Vec<Client>, options: &RunArguments) -> Outcome<Bench> {
         let bucket = options.keys.bucket.parse::<BucketName>();
         let bucket = bucket.map_err(|error| Failure::usage(format!("--bucket: {error}")))?;
@@ -107,13 +100,13 @@ impl Bench {
         u8::try_from(place.owners.len()).ok()
     }
 
-    /// The bucket over the connection of this worker.
+    /// The bucket, on this worker's connection.
     pub(crate) fn bucket(&self, worker: usize) -> Bucket {
         self.clients[worker % self.clients.len()].bucket_named(self.bucket.clone())
     }
 }
 
-/// The kind of a failure, for counting: the name of the node's or the client's error. Cheap for the most frequent one.
+/// The error's name, under which failures are counted. Does not allocate for `Overloaded`, the most frequent one.
 pub(crate) fn kind(error: &OperationError) -> Cow<'static, str> {
     let text = match &error.kind {
         ErrorKind::Answered { error: RequestError::Overloaded { .. }, .. } => {
@@ -126,10 +119,10 @@ pub(crate) fn kind(error: &OperationError) -> Cow<'static, str> {
     name.unwrap_or("").to_owned().into()
 }
 
-/// How long operations may take after the measured time: longer than any deadline. An open loop still begins those that are due.
+/// Time allowed for operations to finish after the measurement; longer than any deadline. An open loop still starts overdue ones.
 const DRAIN: Duration = Duration::from_secs(15);
 
-/// How long a node may take to send its figures.
+/// The timeout for a node's metrics.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Runs one workload.
@@ -200,7 +193,7 @@ async fn drain(workers: &mut JoinSet<()>, work: &Work) -> u64 {
     unbegun
 }
 
-/// A phase with nothing before and nothing after it.
+/// Runs one phase from its warm-up to its end. Fails if no operation succeeds.
 pub(crate) async fn alone(
     name: &str,
     bench: &Bench,
@@ -226,7 +219,7 @@ fn own_thread(name: &str) -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// Processor seconds that this process has used.
+/// CPU seconds used by this process.
 pub(crate) fn own_cpu() -> f64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
@@ -293,20 +286,20 @@ async fn write(bench: &Bench, worker: usize, key: u64) -> Result<(), String> {
     }
 }
 
-/// The interval at which the progress bar moves.
+/// The refresh interval of the progress bar.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The movements of one second, over which the rate is taken.
+/// The displayed rate is averaged over this many refreshes.
 const SPAN: usize = 10;
 
-/// Operations a second over the last movements of the bar.
+/// A moving average of operations per second.
 #[derive(Debug, Default)]
 struct Speed {
     seen: VecDeque<(Instant, u64)>,
 }
 
 impl Speed {
-    /// `done` operations have been done by `now`.
+    /// Adds a sample of the total count, and returns the rate.
     fn at(&mut self, now: Instant, done: u64) -> u64 {
         if self.seen.len() > SPAN {
             self.seen.pop_front();
@@ -371,13 +364,13 @@ const BATCH: usize = 100;
 /// Batches in flight.
 const CHECKS_IN_FLIGHT: usize = 8;
 
-/// The most keys that are read. Of more keys a random sample is read.
+/// The maximum number of keys read back. Larger data sets are sampled at random.
 const MOST: u64 = 1_000_000;
 
 /// Attempts of a batch, and of a key in it.
 const CHECK_TRIES: u32 = 10;
 
-/// What reading all keys again found.
+/// The result of reading the keys back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub(crate) struct Check {
     /// Keys that should exist.
@@ -391,10 +384,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// The result of the run.
-    ///
-    /// # Errors
-    /// Damaged when keys are missing, a conflict when there are siblings.
+    /// Fails if keys are missing or have siblings.
     pub(crate) fn judge(&self) -> Outcome<()> {
         if self.missing > 0 {
             let missing = units::plural(self.missing, "acknowledged key");
@@ -402,15 +392,16 @@ impl Check {
         }
         if self.siblings > 0 {
             let siblings = units::plural(self.siblings, "sibling");
-            let message = format!("{siblings} left: the writes did not replace what they should");
-            let advice = "Did somebody else write keys that begin with bench/ meanwhile?";
+            let message =
+                format!("{siblings} found: some writes did not replace the previous value");
+            let advice = "Check that no other client wrote keys under bench/ during the run.";
             return Err(Failure::new(ExitCode::Conflict, message).advise(advice));
         }
         Ok(())
     }
 }
 
-/// Reads the keys.
+/// Reads the keys back, counting siblings and missing keys.
 ///
 /// # Errors
 /// Unavailable when keys cannot be read.
@@ -426,7 +417,7 @@ pub(crate) async fn check(bench: &Arc<Bench>, output: Output) -> Outcome<Check> 
         }
         drawn.into_iter().collect()
     };
-    let step = Arc::new(Step::begin(output, "reading all keys again", wanted.len() as u64));
+    let step = Arc::new(Step::begin(output, "reading the keys back", wanted.len() as u64));
     let next = Arc::new(AtomicU64::new(0));
     let wanted = Arc::new(wanted);
     let mut workers = JoinSet::new();

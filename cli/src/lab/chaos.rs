@@ -1,10 +1,10 @@
-//! Scenarios on real processes: real QUIC, real files, real signals.
+//! `kv chaos run`: runs scenarios on real processes, with real QUIC, files and signals.
 //!
-//! Three things run side by side on one thread: the `director` does what the script says to the nodes, the `load` sends its requests, and the
-//! `watch` counts copies. The `ledger` judges every answer. When the cluster is complete again, every key is read and its owners compared.
-//! Nodes speak to each other through the `relay`, and `site` makes their directories.
+//! Three tasks share one thread: the `director` injects faults, `load` sends requests, and `watch` counts replicas. The `ledger` checks
+//! every reply. Once the cluster has recovered, every key is read and its replicas are compared. Finally all nodes are killed, and each is
+//! restarted alone to check its disk. Nodes communicate through the `relay`; `site` creates their directories.
 //!
-//! All addresses come from the cluster that is made here. No setting of the user's is read.
+//! Each scenario gets a new local cluster. The user's settings are never read, so no other cluster can be affected.
 
 pub(crate) mod command;
 mod director;
@@ -37,16 +37,15 @@ use director::Director;
 use ledger::Ledger;
 use watch::Watch;
 
-/// Nodes of a run. Each is a process with a dozen threads, and the relay has a socket for each pair.
+/// Each node is a process with a dozen threads, and the relay needs a socket for each pair of nodes.
 const MAX_NODES: usize = 16;
 
-/// The bucket of the workload.
 const BUCKET: &str = "chaos";
 
-/// How often the first bucket with another n is asked for: the nodes may not know each other's releases yet.
+/// Creating a bucket with a non-default n fails until the nodes know each other's releases.
 const BUCKET_ATTEMPTS: u32 = 20;
 
-/// How scenarios are played.
+/// Options that apply to all scenarios of a command.
 #[derive(Debug, Clone)]
 pub(crate) struct Setup {
     pub(crate) seed: u64,
@@ -56,11 +55,11 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Whether a scenario can be played so.
+    /// Checks that the scenario can run with these options.
     pub(crate) fn check(&self, Named { name, scenario, .. }: &Named) -> Outcome<()> {
         if scenario.nodes.len() > MAX_NODES {
             let failure = Failure::usage(format!("{name} has more than {MAX_NODES} nodes"));
-            return Err(failure.advise("kv sim run plays it."));
+            return Err(failure.advise("Simulate it with kv sim run."));
         }
         let script = Script::of(scenario, self.seed);
         if self.from.is_some() && !script.incidents.iter().any(|it| it.deed == Deed::Upgrade) {
@@ -70,31 +69,31 @@ impl Setup {
     }
 }
 
-/// How a node stands, as far as the director has had a hand in it.
+/// The state that the director has put a node in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
     Running,
     Paused,
     Down,
-    /// It has left the cluster, or is dead for good.
+    /// The node has left the cluster or was declared lost.
     Gone,
 }
 
-/// What director, load and watch share.
+/// State shared by the director, the load and the watch.
 struct Scene {
     scenario: Scenario,
     bucket: BucketName,
-    /// When all keys were written once, and the script's time began.
+    /// Time zero of the script: the end of the initial load.
     zero: Cell<Instant>,
     ledger: RefCell<Ledger>,
     standings: RefCell<Vec<Standing>>,
-    /// How often each node's disk was emptied.
+    /// How often each node's disk was wiped.
     wipes: RefCell<Vec<u32>>,
-    /// Changes that were asked for and are not over.
+    /// Layout changes that were requested and have not finished.
     changes: Cell<usize>,
-    /// Whether the script destroys disks, so that nodes may be right to refuse a change for good.
+    /// The script destroys disks, so the nodes may be right to refuse a layout change permanently.
     destroys: bool,
-    /// What they said then.
+    /// The error message of such a refusal.
     refusal: RefCell<Option<String>>,
     violation: RefCell<Option<Violation>>,
 }
@@ -116,7 +115,7 @@ impl Scene {
         }
     }
 
-    /// The script's time.
+    /// Time since the start of the script.
     fn now_us(&self) -> u64 {
         self.zero.get().elapsed().as_micros() as u64
     }
@@ -131,7 +130,7 @@ impl Scene {
         self.violation.borrow_mut().get_or_insert(Violation { at_ns, ..violation });
     }
 
-    /// Whether the run cannot go on.
+    /// Whether the run must stop.
     fn is_broken(&self) -> bool {
         self.violation.borrow().is_some() || self.refusal.borrow().is_some()
     }
@@ -141,10 +140,10 @@ fn key(number: u16) -> Key {
     Key::new(format!("k{number}").into_bytes()).expect("the key is short and not empty")
 }
 
-/// Plays a scenario on a new cluster, and stops that, even after an error.
+/// Runs a scenario on a new cluster. Stops the cluster afterwards, even after an error.
 ///
 /// # Errors
-/// The cluster does not start, its keys cannot be loaded, or a signal has come.
+/// The cluster does not start, the keys cannot be loaded, or a signal interrupts the run.
 pub(crate) async fn play(
     named: &Named,
     setup: &Setup,
@@ -171,7 +170,7 @@ pub(crate) async fn play(
     let record = Record { violation, last_events, refusal: scene.refusal.take(), ..played? };
     stopped?;
     match record.violation.as_ref().zip(kept) {
-        None => step.end("played"),
+        None => step.end("done"),
         Some((violation, kept)) => {
             drop(step);
             let (name, property, kept) = (&named.name, violation.property, kept.display());

@@ -1,8 +1,8 @@
-//! `kv demo [PATH]`: the whole system at work, on real files, with a real crash, checked by itself.
+//! `kv demo [PATH]`: a self-checking tour of Kvorum on a local cluster.
 //!
-//! Five nodes run as real processes. A directory tree is stored, read back and compared byte for byte. Two clients write concurrently and get
-//! siblings. A node is killed during a write load, and every write is accounted for. The node returns and gets what it missed. Each stage ends with a
-//! check. A failed check gives a non-zero exit code and keeps the nodes' logs.
+//! The demo stores a directory tree and verifies it byte for byte. Two clients write concurrently and create siblings. A node is killed
+//! under write load, and every write is verified. The node restarts and catches up. If a check fails, the demo exits with a non-zero code
+//! and keeps the nodes' logs.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ use crate::terminal::signals::Signals;
 
 pub(crate) const DEMO_EXAMPLES: &str = "\
 Examples:
-  kv demo                  store a sample of this directory in five nodes, kill one, account for all
+  kv demo                  store a sample of this directory on five nodes, kill one, verify every write
   kv demo ~/photos         the same with another directory
   kv demo --json           the summary as JSON
 ";
@@ -36,10 +36,10 @@ Examples:
 /// Arguments of `kv demo`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DemoArguments {
-    /// The directory to take files from: at most 5,000 files and 64 MiB. It is only read
+    /// Directory to read sample files from (at most 5,000 files and 64 MiB); it is not modified
     #[arg(default_value = ".")]
     pub(crate) path: PathBuf,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 5, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(3..=20))]
     pub(crate) nodes: u16,
 }
@@ -64,7 +64,6 @@ struct Demo {
     output: Output,
 }
 
-/// Runs the demo and cleans up behind it.
 pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<ExitCode> {
     let begun = Instant::now();
     let mut signals = Signals::watch()?;
@@ -167,7 +166,6 @@ impl Demo {
         Ok(Demo { client, bucket, output })
     }
 
-    /// Prints a remark.
     fn say(&self, text: &str) {
         if !self.output.is_json() {
             self.output.remark(&format!("      {text}"));
@@ -175,23 +173,21 @@ impl Demo {
     }
 }
 
-/// A check that failed: the system did not keep a promise.
+/// The failure for a violated guarantee.
 fn broken(message: impl Into<String>) -> Failure {
     Failure::new(ExitCode::Damaged, message)
 }
 
-/// Bytes in some time as text: `12.0 MiB, 40.0 MiB/s`.
+/// Formats a size and a throughput: `12.0 MiB, 40.0 MiB/s`.
 fn rate(bytes: u64, time: Duration) -> String {
     let per_second = bytes as f64 / time.as_secs_f64().max(1e-6);
     format!("{}, {}/s", units::bytes(bytes), units::bytes(per_second as u64))
 }
 
-/// The result of a stage.
 #[derive(Debug)]
 pub(super) struct Files {
     /// The keys that were stored.
     pub(super) keys: Vec<Bytes>,
-    /// The report.
     report: FilesReport,
 }
 
@@ -260,7 +256,7 @@ async fn compare(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<u
             identical += 1;
         } else {
             let key = String::from_utf8_lossy(&key).into_owned();
-            different.get_or_insert_with(|| broken(format!("{key} came back with other bytes")));
+            different.get_or_insert_with(|| broken(format!("{key} differs from the stored file")));
         }
         Ok(())
     };
@@ -274,16 +270,13 @@ async fn compare(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<u
 
 const KEY: &str = "demo/cart";
 
-/// The result of a stage.
 #[derive(Debug)]
 pub(super) struct Siblings {
     /// The key that was written.
     pub(super) key: &'static str,
-    /// The report.
     report: SiblingsReport,
 }
 
-/// The values on the way.
 #[derive(Debug, Clone, Serialize)]
 struct SiblingsReport {
     /// Both values, as one read saw them.
@@ -322,7 +315,7 @@ async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
     if resolved != [merged] {
         return Err(broken(format!("a write that had read both siblings left {resolved:?}")));
     }
-    step.end("two clients, one old context: both values survive");
+    step.end("two clients wrote with the same context: both values are kept");
     demo.say(&format!("siblings: {:?} and {:?}", siblings[0], siblings[1]));
     demo.say(&format!("a write with the context of both leaves {merged:?}"));
     let report = SiblingsReport { siblings, resolved: merged.to_owned() };
@@ -353,7 +346,6 @@ struct Summary {
 }
 
 impl Summary {
-    /// Prints it.
     pub(super) fn say(&self, time: Duration, output: Output) -> Outcome<()> {
         let Summary { nodes, files, siblings, killed, account, repair } = self;
         if output.is_json() {
@@ -374,14 +366,14 @@ impl Summary {
         output
             .line("  two concurrent writes kept as two siblings, then resolved into one value")?;
         output.line(&format!(
-            "  {} under a SIGKILL of {killed}: {} acknowledged and found, {} not applied, {} uncertain, 0 lost",
+            "  {} while {killed} was killed: {} acknowledged and found, {} not applied, {} uncertain, 0 lost",
             units::plural(account.writes, "write"),
             units::count(account.acknowledged_found),
             units::count(account.not_applied()),
             units::count(account.uncertain()),
         ))?;
         output.line(&format!(
-            "  {killed} came back without {} of its {} keys, and was handed them",
+            "  {killed} restarted without {} of its {} keys, and caught up",
             units::count(repair.owns.saturating_sub(repair.held_at_return)),
             units::count(repair.owns),
         ))?;

@@ -1,7 +1,7 @@
-//! `kv dev`: a cluster of real processes on this machine, until Ctrl-C.
+//! `kv dev`: runs a local cluster of real processes until Ctrl-C.
 //!
-//! "ready" is printed once, when every node answers and sees every other. With `--json`, standard output is one line: the cluster with its endpoints.
-//! Later events go to standard error, a JSON object on each line.
+//! "ready" is printed once every node answers and sees all others. With `--json`, standard output is one line that describes the cluster.
+//! Later events go to standard error, one JSON object per line.
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -21,27 +21,27 @@ use crate::terminal::signals::Signals;
 pub(crate) const DEV_EXAMPLES: &str = "\
 Examples:
   kv dev                             five nodes at ports 7400, 7410, .. in a temporary directory
-  kv dev --nodes 3 --dir ./cluster   three nodes whose directory is kept and opened again next time
+  kv dev --nodes 3 --dir ./cluster   three nodes that keep their data between runs
   kv dev --port-base 0 --json        free ports; the endpoints as one line of JSON
-  kv dev --dir ./cluster --only n3   one node of that cluster, after it has died
+  kv dev --dir ./cluster --only n3   restart one node of that cluster
 ";
 
 /// Arguments of `kv dev`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DevArguments {
-    /// How many nodes [default: 5, or what --dir already holds]
+    /// Number of nodes [default: 5, or that of the cluster in --dir]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=50))]
     pub(crate) nodes: Option<u16>,
-    /// Where the nodes keep their data; kept, and opened again [default: a temporary directory, removed at exit]
+    /// Data directory, kept between runs [default: a temporary directory, removed at exit]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// The first port: node i takes three from this plus 10 i; 0 takes free ones [default: 7400, or what --dir holds]
+    /// First port; nodes are 10 ports apart and use three each; 0 picks free ports [default: 7400, or that of the cluster in --dir]
     #[arg(long, value_name = "PORT")]
     pub(crate) port_base: Option<u16>,
-    /// Run only this node of the cluster in --dir: how one that has died comes back
+    /// Run only this node of the cluster in --dir, for example to restart it after a crash
     #[arg(long, value_name = "NAME", requires = "dir", conflicts_with_all = ["nodes", "port_base"])]
     pub(crate) only: Option<String>,
-    /// What the nodes log into their directory: error, warn, info, debug, trace, or a filter like kvorum_node=debug
+    /// Log level of the nodes: error, warn, info, debug, trace, or a filter like kvorum_node=debug
     #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = LogConfig::parse_level)]
     pub(crate) log_level: String,
 }
@@ -79,7 +79,7 @@ fn chosen(cluster: &LocalCluster, only: Option<&str>) -> Outcome<Vec<usize>> {
         None => {
             let names: Vec<&str> = cluster.nodes().iter().map(|node| node.name.as_str()).collect();
             Err(Failure::usage(format!(
-                "no node {name} in this cluster, only {}",
+                "no node {name} in this cluster; its nodes are {}",
                 names.join(", ")
             )))
         }
@@ -169,7 +169,7 @@ fn say_stopping(output: Output) {
     if output.is_json() {
         output.remark(&json!({ "event": "stopping" }).to_string());
     } else {
-        output.remark("stopping; Ctrl-C once more kills what is left");
+        output.remark("stopping; press Ctrl-C again to kill the remaining nodes");
     }
 }
 
@@ -182,7 +182,7 @@ fn say_stopped(stopped: Stopped, output: Output) {
     if output.is_json() {
         output.remark(&json!({ "event": "killed", "why": why }).to_string());
     } else {
-        output.remark(&format!("killed what was left: {why}"));
+        output.remark(&format!("killed the remaining nodes: {why}"));
     }
 }
 
@@ -191,7 +191,7 @@ fn say_death(cluster: &LocalCluster, node: usize, status: Option<ExitStatus>, ou
     if cluster.is_gone(node) {
         return output.remark(&match output.is_json() {
             true => json!({ "event": "node_left", "node": name }).to_string(),
-            false => format!("{name} is no member of the cluster any more, and has ended"),
+            false => format!("{name} has left the cluster and stopped"),
         });
     }
     let how = status.map_or_else(|| "ended for no known reason".to_owned(), how_it_ended);

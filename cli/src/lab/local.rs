@@ -1,7 +1,7 @@
 //! Clusters of real processes on this machine, for `kv dev`, `kv demo`, `kv bench` and `kv chaos`.
 //!
-//! Each node is a process of `kv node start` with its own directory, as on its own machine, plus a plaintext client port on loopback. The cluster's
-//! directory has `cluster.toml`, a directory and a log for each node, the CA, and a client directory.
+//! Each node is a `kv node start` process with its own directory, optionally with a plaintext client port on loopback. The cluster's
+//! directory holds `cluster.toml`, a directory and a log for each node, the CA, and a client directory.
 
 pub(crate) mod process;
 
@@ -39,7 +39,7 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    /// The setting of the node.
+    /// The corresponding option of `kv node start`.
     fn node_option(self) -> Option<&'static str> {
         (self == Access::Plaintext).then_some("--plaintext-loopback")
     }
@@ -48,9 +48,7 @@ impl Access {
 /// The size of each node's store.
 #[derive(Debug, Clone)]
 pub(crate) struct Sizing {
-    /// Partitions of the cluster.
     pub(crate) partitions: u32,
-    /// The store of each node.
     pub(crate) store: StoreConfig,
 }
 
@@ -71,13 +69,11 @@ impl Sizing {
 /// How long the nodes may take to stop before they are killed: a little longer than their own limit.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The default number of nodes.
 const DEFAULT_NODES: u16 = 5;
 
-/// The default first port.
 pub(crate) const DEFAULT_PORT_BASE: u16 = 7400;
 
-/// The wanted cluster.
+/// The cluster to create or reopen.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     /// How many nodes; `None` takes what the directory holds, or the default.
@@ -86,9 +82,7 @@ pub(crate) struct Plan {
     pub(crate) directory: Option<PathBuf>,
     /// The first port, 0 for free ones; `None` takes what the directory holds, or the default.
     pub(crate) port_base: Option<u16>,
-    /// What the nodes log.
     pub(crate) log_level: String,
-    /// How clients connect.
     pub(crate) access: Access,
     /// The size of a new cluster.
     pub(crate) sizing: Sizing,
@@ -119,7 +113,7 @@ impl LocalCluster {
         LocalCluster::open_with(plan, founders)
     }
 
-    /// The same with these nodes in a new cluster.
+    /// Like [`LocalCluster::open`], with these initial members if the cluster is new.
     ///
     /// # Errors
     /// As for [`LocalCluster::open`].
@@ -156,7 +150,6 @@ impl LocalCluster {
         })
     }
 
-    /// The cluster's directory.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -166,7 +159,6 @@ impl LocalCluster {
         self.temporary.is_some()
     }
 
-    /// Its nodes, in order.
     pub(crate) fn nodes(&self) -> &[LocalNode] {
         &self.file.nodes
     }
@@ -176,7 +168,7 @@ impl LocalCluster {
         self.file.nodes.iter().position(|node| node.name == name)
     }
 
-    /// Whether a node has heard that it has left the cluster, or was named lost. It never starts again.
+    /// Whether a node knows that it has left the cluster or was declared lost. Such a node never starts again.
     pub(crate) fn is_gone(&self, node: usize) -> bool {
         self.directory.join(&self.file.nodes[node].name).join(GONE_FILE).exists()
     }
@@ -191,7 +183,7 @@ impl LocalCluster {
         self.present().into_iter().map(|node| self.file.nodes[node].endpoint()).collect()
     }
 
-    /// The client's config for these nodes: in plaintext where that is allowed, else with the cluster's client certificate, by default over QUIC.
+    /// The client configuration for these nodes: plaintext if allowed, otherwise the cluster's client certificate (QUIC by default).
     pub(crate) fn client_config(
         &self,
         nodes: &[usize],
@@ -232,12 +224,11 @@ impl LocalCluster {
         format!("kv dev --dir {directory} --only {}", self.file.nodes[node].name)
     }
 
-    /// Starts one node.
     pub(crate) fn start(&mut self, node: usize) -> Outcome<()> {
         self.launch(node, &Launch::default())
     }
 
-    /// Takes in a node that was invited, and whose directory lies beside those of the others.
+    /// Adds an invited node whose directory is already in the cluster's directory.
     pub(crate) fn adopt(&mut self, node: LocalNode) -> Outcome<()> {
         self.file.nodes.push(node);
         self.processes.push(None);
@@ -249,7 +240,7 @@ impl LocalCluster {
         self.processes[node].as_mut()
     }
 
-    /// Starts one node in this way.
+    /// Starts a node with another binary or extra options.
     pub(crate) fn launch(&mut self, node: usize, launch: &Launch) -> Outcome<()> {
         let directory = self.directory.join(&self.file.nodes[node].name);
         let occupies = self.temporary.as_ref().map(TempDir::path);
@@ -301,8 +292,7 @@ impl LocalCluster {
         self.temporary.take().map(TempDir::keep)
     }
 
-    /// Stops all nodes and waits for them. Kills those that have not ended when `hurry` completes or the time is over. Then removes a temporary
-    /// directory.
+    /// Stops all nodes and removes a temporary directory. Kills the nodes that still run when `hurry` completes or the timeout expires.
     pub(crate) async fn stop(mut self, hurry: impl Future<Output = ()>) -> Outcome<Stopped> {
         self.processes.iter_mut().flatten().for_each(NodeProcess::ask_to_stop);
         let stopped = tokio::select! {
@@ -314,7 +304,7 @@ impl LocalCluster {
             self.kill_all().await?;
         }
         match self.temporary.take() {
-            // The last node may have ended meanwhile.
+            // The last node to exit may already have removed it.
             Some(temporary) if temporary.path().exists() => {
                 let path = temporary.path().to_owned();
                 temporary.close().map_err(|error| Failure::file("remove", &path, &error))?;
@@ -402,15 +392,12 @@ pub(crate) const NAME: &str = "cluster.toml";
 /// The version of the file's format.
 const FORMAT: u32 = 1;
 
-/// The file.
+/// The contents of `cluster.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ClusterFile {
-    /// The version of this format.
     pub(crate) format: u32,
-    /// The cluster's name.
     pub(crate) name: String,
-    /// Its nodes, in order.
     #[serde(rename = "node")]
     pub(crate) nodes: Vec<LocalNode>,
 }
@@ -432,7 +419,7 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// A node at the three ports from `base` on.
+    /// A node with three consecutive ports, starting at `base`.
     pub(crate) fn at(name: String, id: NodeId, base: u16) -> LocalNode {
         LocalNode {
             name,
@@ -450,7 +437,6 @@ impl LocalNode {
 }
 
 impl ClusterFile {
-    /// A file of this format.
     pub(crate) fn new(name: &str, nodes: Vec<LocalNode>) -> ClusterFile {
         ClusterFile { format: FORMAT, name: name.to_owned(), nodes }
     }
@@ -470,7 +456,7 @@ impl ClusterFile {
             .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
         if file.format != FORMAT || file.nodes.is_empty() {
             let problem = format!(
-                "{}: format {} is not known here, or no node is in it",
+                "{}: format {} is not supported, or the file lists no nodes",
                 path.display(),
                 file.format
             );
@@ -479,7 +465,7 @@ impl ClusterFile {
         Ok(Some(file))
     }
 
-    /// Writes the file into `directory`, whole or not at all.
+    /// Writes the file into `directory` atomically.
     ///
     /// # Errors
     /// A failure that names the file.

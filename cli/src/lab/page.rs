@@ -1,6 +1,6 @@
-//! The pages of `--html`: one file each, which fetches nothing.
+//! Self-contained HTML reports for `--html`.
 //!
-//! `frame.html` has the styles, and `draw.js` the scales, plots and tables. A verb adds its report, and the script that lays it out.
+//! `frame.html` has the styles, and `draw.js` the scales, plots and tables. Each command adds its data and a layout script.
 
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
-//! `kv sim`: the simulator at the command line. Here are the verbs of seeds; scenarios and the others have files of their own.
+//! `kv sim`: the command line of the deterministic simulator.
 //!
-//! The simulator reads no clock and starts no thread: this file does both. The exit code tells the kind of the violated property.
+//! The simulator reads no clock and starts no thread, so these commands do both. The exit code gives the class of a violated property.
 
 mod consistency;
 mod corpus;
@@ -32,10 +32,10 @@ use crate::terminal::output::{Align, Output, Step, Table, units};
 
 const RUN_EXAMPLES: &str = "\
 Examples:
-  kv sim run zone-lost                  a scenario that kv sim scenarios lists
-  kv sim run mine.toml --seeds 100      one of your own, in many variations
-  kv sim run mine.toml --html run.html  the same with a page to look at
-  kv sim run --seed 42                  without a scenario the seed draws everything: its plan, what happened, its trace hash
+  kv sim run zone-lost                  a built-in scenario (see kv sim scenarios)
+  kv sim run mine.toml --seeds 100      your own scenario, with 100 seeds
+  kv sim run mine.toml --html run.html  write an HTML report
+  kv sim run --seed 42                  a random cluster, workload and faults, generated from the seed
   kv sim run --plan failing.json        an edited or shrunk plan
 ";
 
@@ -44,8 +44,8 @@ Examples:
   kv sim swarm --seconds 60            one seed after another, until time is up or a property is violated
   kv sim swarm --seconds 10 --first-seed 1000
 
-A swarm that violates nothing says little unless it went where bugs are. It counts the rare states that it reached, and
-fails (exit code 24) when one was missed by so many seeds that luck is no excuse.
+A passing swarm proves little unless it reached the rare states in which bugs hide. The swarm counts these states, and
+fails (exit code 24) if it missed one that this many seeds should have reached.
 ";
 
 const TWINS_EXAMPLES: &str = "\
@@ -54,37 +54,36 @@ Examples:
   kv sim twins --seed 0 --count 20
 ";
 
-/// The verbs of `kv sim`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SimVerb {
-    /// List the scenarios that come with kv, or print one to copy
+    /// List the built-in scenarios, or print one
     #[command(after_help = scenario::LIST_EXAMPLES)]
     Scenarios {
-        /// Print this one
+        /// Scenario to print
         name: Option<String>,
     },
-    /// Play a scenario, or what one seed draws
+    /// Simulate a scenario, a saved plan, or a random plan generated from a seed
     #[command(after_help = RUN_EXAMPLES)]
     Run(RunArguments),
-    /// Play a change on a simulated likeness of a running cluster, which is only asked for its figures
+    /// Simulate a layout change on a model of a running cluster, without changing the cluster
     #[command(after_help = rehearse::EXAMPLES)]
     Rehearse(Box<rehearse::RehearseArguments>),
-    /// Say how often a read is stale, and for how long
+    /// Estimate how often reads are stale, and for how long
     #[command(after_help = consistency::EXAMPLES)]
     Consistency(consistency::ConsistencyArguments),
     /// Run random seeds until time is up
     #[command(after_help = SWARM_EXAMPLES)]
     Swarm(SwarmArguments),
-    /// Run seeds twice and compare
+    /// Check determinism: run each seed twice and compare the traces
     #[command(after_help = TWINS_EXAMPLES)]
     Twins(TwinsArguments),
     /// Find the smallest plan that still violates a property
     #[command(after_help = corpus::SHRINK_EXAMPLES)]
     Shrink(corpus::ShrinkArguments),
-    /// Play saved plans again
+    /// Replay saved plans
     #[command(after_help = corpus::REPLAY_EXAMPLES)]
     Replay(corpus::ReplayArguments),
-    /// Measure what the number of nodes costs each of them
+    /// Measure how the traffic per node grows with cluster size
     #[command(after_help = scale::EXAMPLES)]
     Scale(scale::ScaleArguments),
 }
@@ -92,25 +91,25 @@ pub(crate) enum SimVerb {
 /// Arguments of `kv sim run`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RunArguments {
-    /// A scenario: its file, its name, or all
+    /// A scenario file, the name of a built-in scenario, or all
     #[arg(conflicts_with_all = ["plan", "trace", "shrink"])]
     scenario: Option<String>,
-    /// The seed that everything random is drawn from [default with a scenario: 1]
+    /// Random seed [default with a scenario: 1]
     #[arg(long, required_unless_present_any = ["plan", "scenario"], conflicts_with = "plan")]
     pub(crate) seed: Option<u64>,
-    /// Play the scenario with so many seeds from --seed on, and tell of the worst
+    /// Run the scenario with this many seeds, starting at --seed, and report the worst
     #[arg(long, value_name = "COUNT", requires = "scenario", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     seeds: Option<u64>,
-    /// Write a page about the scenario's run to this file
+    /// Write an HTML report to this file
     #[arg(long, value_name = "FILE", requires = "scenario", help_heading = "Output")]
     html: Option<PathBuf>,
-    /// Run this plan instead of drawing one
+    /// Run this saved plan instead of generating one
     #[arg(long, value_name = "FILE")]
     pub(crate) plan: Option<PathBuf>,
-    /// Print the whole trace, whatever came of the run
+    /// Print the full trace, even if the run passes
     #[arg(long)]
     pub(crate) trace: bool,
-    /// When something was violated, look for the smallest plan that still does it, and write it here
+    /// After a violation, write the smallest plan that reproduces it to this file
     #[arg(long, value_name = "FILE")]
     pub(crate) shrink: Option<PathBuf>,
     #[command(flatten)]
@@ -120,22 +119,22 @@ pub(crate) struct RunArguments {
 /// Arguments of `kv sim swarm`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SwarmArguments {
-    /// How long to go on
+    /// How long to run
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604_800))]
     pub(crate) seconds: u64,
-    /// At most so many seeds
+    /// Stop after this many seeds
     #[arg(long, value_name = "COUNT")]
     pub(crate) seeds: Option<u64>,
-    /// Go on after a violation
+    /// Continue after a violation
     #[arg(long)]
     pub(crate) keep_going: bool,
-    /// How many threads [default: one for each core]
+    /// Number of threads [default: one per core]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) threads: Option<u16>,
-    /// The first seed; the others follow
+    /// First of the consecutive seeds
     #[arg(long, default_value_t = 0, value_name = "SEED")]
     pub(crate) first_seed: u64,
-    /// Shrink the seeds that violate something, and write their plans into this directory
+    /// Shrink failing seeds and write their plans to this directory
     #[arg(long, value_name = "DIR")]
     corpus: Option<PathBuf>,
     #[command(flatten)]
@@ -143,7 +142,6 @@ pub(crate) struct SwarmArguments {
 }
 
 impl SwarmArguments {
-    /// How long to go on.
     pub(crate) fn budget(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
@@ -152,10 +150,10 @@ impl SwarmArguments {
 /// Arguments of `kv sim twins`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TwinsArguments {
-    /// The first seed
+    /// First seed
     #[arg(long, default_value_t = 0)]
     pub(crate) seed: u64,
-    /// How many seeds
+    /// Number of seeds
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: u64,
     #[command(flatten)]
@@ -173,7 +171,6 @@ impl From<FailureClass> for ExitCode {
     }
 }
 
-/// Runs one of the simulator's verbs.
 pub(crate) fn run(verb: SimVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         SimVerb::Scenarios { name } => scenario::list(name.as_deref(), output),
@@ -388,7 +385,7 @@ fn say_swarm(
     let style = output.style();
     let last = report.start_seed.wrapping_add(report.seeds.saturating_sub(1));
     output.line(&format!(
-        "{} ({} to {last}) in {}, {} twice to compare their traces",
+        "{} ({} to {last}) in {}, {} run twice to compare their traces",
         units::plural(report.seeds, "seed"),
         report.start_seed,
         units::duration(elapsed),
@@ -402,11 +399,11 @@ fn say_swarm(
         units::plural(threads as u64, "thread"),
     ))?;
     output.line(&format!(
-        "{} between owners while faults ran, each explained by what had happened",
+        "{} between replicas during faults, all explained by those faults",
         units::plural(report.explained, "difference"),
     ))?;
     output.line(&format!(
-        "{} reclaimed; {} came back",
+        "{} garbage-collected; {} reappeared",
         units::plural(report.reclaimed, "tombstone"),
         units::plural(report.resurrections(), "deleted value"),
     ))?;
@@ -423,7 +420,7 @@ fn say_swarm(
     output.table(&table)?;
     match &report.first {
         None if !report.missed.is_empty() => output.line(&format!(
-            "{} {}: so many seeds should have; no property was violated, but not where bugs are",
+            "{} {}: no property was violated, but this many seeds should have reached these states",
             style.bad("never reached"),
             report.missed.join(", ")
         )),

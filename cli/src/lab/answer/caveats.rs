@@ -1,4 +1,4 @@
-//! How far the figures of a run carry over to other machines, and what the run does not know.
+//! The limitations that a report lists: what the run does not model, and how its results carry over to other machines.
 
 use kvorum_simulations::scenario::{Deed, Kind, Scenario, Script};
 
@@ -12,39 +12,39 @@ pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<Stri
     let (always, sometimes) = match stage {
         Stage::Simulator => (
             vec![
-                format!("On real machines expect the same copies, and gaps and times within a factor of {FACTOR} if a message takes {network}, a sync {disk}, and the processor {cpu} for each message. `kv chaos run` plays the same on real processes."),
+                format!("The simulation assumes {network} of network latency, {disk} per disk sync and {cpu} of CPU time per message. On such machines, expect the same number of copies, and times within a factor of {FACTOR}. `kv chaos run` runs the scenario on real processes."),
                 "The nodes run the real engine, store and membership. QUIC, threads, sled and the client library are models.".to_owned(),
             ],
             vec![
-                (has(Deed::ends_process), "A start takes no time here. A real one reads its index first, which takes longer with more keys."),
-                (has(|deed| *deed == Deed::Upgrade), "Only this release is simulated. `kv chaos run --from OLD_KV` mixes two."),
-                (has(|deed| matches!(deed, Deed::Load { .. })), "How much a node can do follows from `cpu` alone, and admission is a model. `kv bench overload` measures both."),
-                (has(|deed| matches!(deed, Deed::Drop { .. })), "A lost packet costs a wait and bandwidth by a formula. There is no congestion control."),
+                (has(Deed::ends_process), "Simulated nodes start instantly. A real node first reads its index, which takes longer with more keys."),
+                (has(|deed| *deed == Deed::Upgrade), "Only this release is simulated. `kv chaos run --from OLD_KV` mixes two releases."),
+                (has(|deed| matches!(deed, Deed::Load { .. })), "A node's capacity depends only on the `cpu` setting, and admission control is a model. `kv bench overload` measures both."),
+                (has(|deed| matches!(deed, Deed::Drop { .. })), "A formula gives the delay and bandwidth that a lost packet costs. Congestion control is not simulated."),
             ],
         ),
         Stage::Processes => (
             vec![
-                "All nodes, the relay between them and the clients shared this machine's processors and disk. On machines of their own expect fewer late answers.".to_owned(),
-                "Properties were judged by what clients and operators can see, and copies by a sample of the keys until that is complete; those questions are among the bytes that nodes sent. The simulator sees every store.".to_owned(),
+                "The nodes, their network relay and the clients shared this machine's CPUs and disk. Expect fewer late replies on separate machines.".to_owned(),
+                "The checks see only what clients and operators can see, whereas the simulator inspects every store. Copies are counted on a sample of keys until that sample has recovered. These queries count towards the traffic between nodes.".to_owned(),
             ],
             vec![
-                (has(|deed| matches!(deed, Deed::Kill | Deed::Wipe | Deed::ReplaceDisks)), "A killed process closes its connections, and what it has not synced survives. A machine without power does neither."),
-                (has(|deed| matches!(deed, Deed::SlowDisk { .. } | Deed::FillDisk | Deed::Clock { .. })), "Slow disks, full disks and wrong clocks are imposed within the node's process, on its log, its fragments and its time of day."),
+                (has(|deed| matches!(deed, Deed::Kill | Deed::Wipe | Deed::ReplaceDisks)), "Killing a process is milder than a power cut: its connections are closed, and its unsynced writes survive."),
+                (has(|deed| matches!(deed, Deed::SlowDisk { .. } | Deed::FillDisk | Deed::Clock { .. })), "Slow disks, full disks and wrong clocks are injected inside the node's process. They affect its log, its fragments and its wall clock."),
             ],
         ),
     };
     let both = [
         (
             has(|deed| matches!(deed, Deed::Wipe | Deed::ReplaceDisks | Deed::Change(_))),
-            "Refills and changes take longer with more keys.",
+            "Rebuilds and layout changes take longer with more keys.",
         ),
         (
             has(|deed| *deed == Deed::FillDisk),
-            "A node notices a full disk only when it has used up what it had preallocated: about 2 MiB here, and 128 MiB with the usual segments.",
+            "A node notices a full disk only after using up its preallocated space: about 2 MiB here, and 128 MiB with the default segment size.",
         ),
         (
             is_large,
-            "Large values went through a node, so that they met the disturbed links. Copies are those of their records, not of their fragments.",
+            "Large values were sent through a node, so that network faults affected them. The number of copies refers to their records, not their fragments.",
         ),
     ];
     let sometimes = sometimes.into_iter().chain(both).filter(|(is_so, _)| *is_so);

@@ -1,4 +1,4 @@
-//! Tables that stand alike in the terminal and on the page: of many seeds, of many scenarios, and of a simulation beside real processes.
+//! Tables for both the terminal and the HTML report. They compare seeds, scenarios, or a simulation with real processes.
 
 use kvorum_simulations::limits::{CLIENT_PATIENCE_US, LOOK_EVERY_US};
 use kvorum_simulations::scenario::Figures;
@@ -10,38 +10,37 @@ use crate::terminal::output::units::{count, plural};
 /// A simulation agrees with real processes when their times differ by this factor at most.
 pub(super) const FACTOR: u64 = 3;
 
-/// Shorter gaps count as this long: they are the machine's noise, and no client does anything about them.
+/// Shorter gaps are rounded up to this: they are scheduling noise, and no client reacts to them.
 const LEAST_GAP_US: u64 = CLIENT_PATIENCE_US / 3;
 
-/// Shorter times until a cluster is complete count as this long: two looks.
+/// Shorter recovery times are rounded up to two polling intervals.
 const LEAST_COMPLETE_US: u64 = 2 * LOOK_EVERY_US;
 
-/// Failing seeds that are named.
+/// The maximum number of failing seeds listed.
 const SEEDS_NAMED: usize = 10;
 
-/// A table with its title, and what stands below it.
+/// A table with a title and footnotes.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Grid {
     pub(super) title: String,
     pub(super) columns: Vec<&'static str>,
     pub(super) rows: Vec<Vec<String>>,
-    /// Its cells are no numbers.
+    /// The cells are text, and are aligned left.
     pub(super) is_of_words: bool,
     pub(super) notes: Vec<String>,
 }
 
-/// One figure of a simulation and of real processes.
+/// Compares one metric between a simulation and real processes.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Agreement {
     figure: &'static str,
     simulated: Option<u64>,
     real: Option<u64>,
-    /// The larger one by the smaller one; absent without both.
+    /// The larger value divided by the smaller one, if both are known.
     factor: Option<f64>,
     agrees: bool,
 }
 
-/// A figure that tables show.
 struct Shown {
     key: &'static str,
     name: &'static str,
@@ -66,7 +65,7 @@ const COMPLETE: Shown = Shown {
 };
 const ALL: [Shown; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
 
-/// Those that are compared, each with its least value and the factor within which it agrees.
+/// The compared metrics, each with its rounding floor and the factor within which it agrees.
 const COMPARED: [(Shown, u64, u64); 3] =
     [(GAP, LEAST_GAP_US, FACTOR), (COMPLETE, LEAST_COMPLETE_US, FACTOR), (COPIES, 0, 1)];
 
@@ -109,21 +108,21 @@ pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Gri
         vec![shown.name.to_owned(), shown.cell(it.simulated), shown.cell(it.real), factor, agrees]
     };
     Grid {
-        title: "Beside the simulation".to_owned(),
+        title: "Comparison with the simulation".to_owned(),
         columns: vec!["", "simulated", "real", "factor", "agrees"],
         rows: COMPARED.iter().zip(agreements).map(row).chain(unjudged).collect(),
         is_of_words: false,
-        notes: [what_agrees(), vec!["A factor with * is counted so.".to_owned()]].concat(),
+        notes: [what_agrees(), vec!["* marks a factor of rounded values.".to_owned()]].concat(),
     }
 }
 
 fn what_agrees() -> Vec<String> {
     vec![
         format!(
-            "Copies agree when they are equal, and times within a factor of {FACTOR}: both have the same timeouts, but reconnections, exchanges and retries come at random moments, and a real machine has pauses of its own."
+            "Copies agree if they are equal, and times if they are within a factor of {FACTOR}. Both runs use the same timeouts, but reconnections, anti-entropy and retries happen at random times, and a real machine adds pauses."
         ),
         format!(
-            "A gap below {} counts as that, because it is such a pause. So does a time until complete below {}, which is two looks at the cluster.",
+            "To ignore noise, gaps are rounded up to at least {}, and times until complete to at least {} (two polling intervals).",
             time(LEAST_GAP_US),
             time(LEAST_COMPLETE_US)
         ),
@@ -158,14 +157,14 @@ pub(super) fn spread(variations: &[Variation], worst: u64) -> Grid {
     };
     let notes = [
         failing("violated a property", |it| it.violated.is_some()),
-        failing("did not come out as expected", |it| !it.unmet.is_empty()),
+        failing("missed an expectation", |it| !it.unmet.is_empty()),
     ];
     Grid {
         title: format!(
-            "All {}; all else is about the worst, seed {worst}",
+            "Results of {}; the rest of this report shows the worst, seed {worst}",
             plural(variations.len() as u64, "seed")
         ),
-        columns: vec!["", "best", "median", "worst", "its seed"],
+        columns: vec!["", "best", "median", "worst", "worst seed"],
         rows: ALL.iter().map(row).collect(),
         is_of_words: false,
         notes: notes.into_iter().flatten().collect(),
@@ -189,7 +188,7 @@ pub(super) fn overview(answers: &[Answer]) -> Grid {
         row
     };
     let columns = std::iter::once("").chain(changes.then_some("change"));
-    let key = "In parentheses: simulated. With ! it does not agree.".to_owned();
+    let key = "Simulated results are in parentheses; ! marks a disagreement.".to_owned();
     Grid {
         title: "Overview".to_owned(),
         columns: columns.chain(ALL.map(|shown| shown.name)).chain([""]).collect(),

@@ -1,4 +1,4 @@
-/* The page of a scenario. */
+/* The HTML report of a scenario. */
 
 const seconds = (us) => us / 1e6;
 const duration = (us) => (us >= 1e6 ? `${seconds(us).toFixed(1)} s` : `${+(us / 1e3).toPrecision(3)} ms`);
@@ -13,7 +13,7 @@ function grid({ title, columns, rows, is_of_words, notes }) {
   return html("div", { class: "card" }, html("h3", {}, title), drawn, ...notes.map((note) => sentence(note, { class: "note" })));
 }
 
-// One lane for each thing that is done, with a bar for each time.
+// One lane for each action, with a bar for each occurrence.
 function timeline(incidents, time) {
   const lanes = [...new Set(incidents.map((incident) => incident.words))];
   const drawing = svg("svg", { role: "img", "aria-label": "What happened", style: `height: ${lanes.length * 30 + 4}px` });
@@ -52,13 +52,13 @@ function plots({ scenario, incidents, moments, looks, violation }) {
   const share = () => ({ marks: [0, 25, 50, 75, 100].map((part) => [part, `${part}`]), place: (part) => part / 100 });
   return [
     ...(incidents.length ? [timeline(incidents, time)] : []),
-    over("Latency, ms", "How long the requests took that began at this time, retries included. The scale is logarithmic.", logarithmic,
+    over("Latency, ms", "Latency by the request's start time, including retries. The scale is logarithmic.", logarithmic,
       line("median", moments, (moment) => moment.p50_us / 1e3), line("longest", moments, (moment) => moment.longest_us / 1e3)),
-    over("Availability, %", "The share of those requests that succeeded. Where you see one line, both are the same.", share,
-      line("at all", moments, (moment) => moment.done * 100), line(`within ${duration(scenario.workload.late_us)}`, moments, (moment) => moment.in_time * 100)),
-    over("Divergence, %", "The share of keys with an owner that lacks their latest write. It has to return to 0. A write counts when it is a second old, so the line rises a second after its cause.", (values) => linear([5, ...values]),
+    over("Availability, %", "The share of requests that succeeded. The two lines may overlap.", share,
+      line("succeeded", moments, (moment) => moment.done * 100), line(`within ${duration(scenario.workload.late_us)}`, moments, (moment) => moment.in_time * 100)),
+    over("Divergence, %", "The share of keys whose latest write is missing on an owner. It must return to 0. Only writes at least a second old count, so the line lags by a second.", (values) => linear([5, ...values]),
       line("keys behind", looks, (look) => look.behind * 100)),
-    over("Redundancy, copies", "On how many running nodes the worst-off key is. At 1, one more lost disk may lose a write. This, too, goes by writes that are a second old.", whole,
+    over("Redundancy, copies", "The number of running nodes that hold the least replicated key. At 1, losing another disk may lose a write. Only writes at least a second old count.", whole,
       line("fewest copies", looks, (look) => look.copies)),
   ];
 }
@@ -66,13 +66,13 @@ function plots({ scenario, incidents, moments, looks, violation }) {
 function verdict({ violation, unmet, replay, figures }) {
   const faults = [...(violation ? [`Violated: ${violation.sentence}`] : []), ...unmet.map((text) => `Not as expected: ${text}.`)];
   const said = faults.map((text) => sentence(text, { class: "verdict bad" }));
-  const kept = figures.lost ? "writes were lost with their disks alone" : "nothing acknowledged was lost";
-  if (!said.length) said.push(sentence(`No guarantee was broken: ${kept}, and all owners hold the same in the end.`, { class: "verdict good" }));
+  const kept = figures.lost ? "writes were lost only where all their disks were destroyed" : "nothing acknowledged was lost";
+  if (!said.length) said.push(sentence(`No guarantee was broken: ${kept}, and all replicas converged.`, { class: "verdict good" }));
   return [...said, sentence(`Run it again: \`${replay}\``, { class: "muted" })];
 }
 
 function story({ story: told, last_events: events }) {
-  const trace = html("details", {}, html("summary", {}, "What the nodes did last"), html("pre", {}, events.join("\n")));
+  const trace = html("details", {}, html("summary", {}, "Last events on the nodes"), html("pre", {}, events.join("\n")));
   const card = told ? grid(told) : events.length ? html("div", { class: "card" }) : null;
   if (events.length) card.append(trace);
   return card ? [card] : [];
@@ -88,25 +88,25 @@ function section(answer, heading) {
     html("div", { class: "tiles" },
       tile(count(figures.refused + figures.unknown), `of ${plural(figures.requests, "request")} failed`),
       tile(count(figures.stale), `of ${plural(figures.reads, "read")} were stale`),
-      tile(duration(figures.gap_us), "the longest that a key could not be written"),
+      tile(duration(figures.gap_us), "longest time a key could not be written"),
       tile(`${figures.copies} of ${scenario.n}`, "copies at the worst moment"),
-      tile(figures.complete_us === null ? (violation ? "not known" : "never") : duration(figures.complete_us), "until all was repaired after the last step")),
+      tile(figures.complete_us === null ? (violation ? "not known" : "never") : duration(figures.complete_us), "to recover after the last step")),
     html("div", { class: "stack" }, ...(violation ? story(violation) : [])),
     html("div", { class: "words" }, words("What clients saw", answer.clients), words("What the cluster did", answer.cluster)),
-    html("div", { class: "stack" }, ...plots(answer), ...answer.grids.map(grid), words("How far this holds", answer.caveats)));
+    html("div", { class: "stack" }, ...plots(answer), ...answer.grids.map(grid), words("Limitations", answer.caveats)));
 }
 
 const TERMS = [
-  ["n, r, w", "Each key has n copies. A read waits for r answers, a write until w nodes have it on their disks."],
-  ["Owner", "One of the n nodes that keep a key."],
-  ["Fallback, hint", "A node that takes a write for an owner that is away, and that write while it is held there."],
-  ["Siblings", "Values of one key that were written without knowing of each other. All are kept."],
+  ["n, r, w", "Replication factor and quorums: each key has n replicas. A read waits for r replies, and a write until w nodes have it on disk."],
+  ["Owner", "One of the n nodes that store a replica of a key."],
+  ["Fallback, hint", "Hinted handoff: a fallback node accepts a write for an unreachable owner, and keeps it as a hint until the owner returns."],
+  ["Siblings", "Concurrently written values of one key. All are kept."],
   ["Stale", "A read that lacks a write which was acknowledged before the read began."],
-  ["Cut", "No packet passes between these nodes and the others. Clients still reach both sides."],
+  ["Cut", "A network partition between these nodes and the others. Clients still reach both sides."],
   ["Property", "A guarantee that is checked at every answer, such as P1: no acknowledged write is lost."],
-  ["Seed", "The number from which everything random in a run is drawn."],
+  ["Seed", "The number that determines every random choice in a run."],
 ];
-const terms = html("div", { class: "card" }, html("h3", {}, "Words on this page"),
+const terms = html("div", { class: "card" }, html("h3", {}, "Glossary"),
   ...TERMS.map(([term, meaning]) => html("p", { class: "note" }, html("b", {}, `${term}. `), meaning)));
 
 const { answers, overview, findings } = report;

@@ -1,4 +1,4 @@
-//! The figures of a run in sentences.
+//! Describes the results of a scenario run in sentences.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub(super) fn happenings(spans: &[Span]) -> Vec<String> {
     spans.iter().take(LISTED).map(told).chain(more).collect()
 }
 
-/// `None` or a number with its share of a whole, as the subject of a sentence.
+/// Formats a count with its percentage, or as "none".
 fn some(part: u64, whole: u64) -> String {
     match part {
         0 => "none".to_owned(),
@@ -65,15 +65,14 @@ pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
     );
     let mut said = vec![match (refused, unknown) {
         (0, 0) => failed,
-        (_, 0) => format!("{failed} Nothing of these was applied."),
-        _ => format!(
-            "{failed} {} among them may have been applied all the same.",
-            plural(unknown, "write")
-        ),
+        (_, 0) => format!("{failed} None of those was applied."),
+        _ => {
+            format!("{failed} Of those, {} may still have been applied.", plural(unknown, "write"))
+        }
     }];
     if refused + unknown < requests {
         said.push(format!(
-            "Half of the answers came within {}, and 99 % within {}; {} took longer than {}.",
+            "Median latency was {} and p99 was {}; {} took longer than {}.",
             time(figures.p50_us),
             time(figures.p99_us),
             some(late, requests),
@@ -82,13 +81,13 @@ pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
     }
     if figures.writes > 0 {
         said.push(format!(
-            "The longest gap, in which some key could not be written, was {}.",
+            "The longest time for which a key could not be written was {}.",
             time(figures.gap_us)
         ));
     }
     if reads > 0 {
         let (stale, reads) = (some(stale, reads), plural(reads, "answered read"));
-        said.push(format!("Of {reads}, {stale} missed a write that was acknowledged before."));
+        said.push(format!("Of {reads}, {stale} missed a previously acknowledged write."));
     }
     if with_siblings > 0 {
         let reads = plural(with_siblings, "read");
@@ -106,7 +105,7 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
             format!("Every key had {} throughout.", copies(scenario.n))
         }
         fewest => format!(
-            "Redundancy fell from {} to {} on running nodes, for {} in all.",
+            "Redundancy fell from {} to {} on running nodes, for {} in total.",
             scenario.n,
             copies(fewest),
             time(figures.copies_for_us)
@@ -120,14 +119,10 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     }
     if figures.most_hints > 0 {
         let keys = plural(figures.most_hints, "key");
-        said.push(format!(
-            "Fallbacks held up to {keys} at a time as hints for owners that could not take them."
-        ));
+        said.push(format!("Fallbacks held hints for up to {keys} at a time."));
     }
     said.push(work(scenario, figures.work));
-    said.extend(
-        figures.changing_us.map(|us| format!("The cluster was changing for {}.", time(us))),
-    );
+    said.extend(figures.changing_us.map(|us| format!("Layout changes took {}.", time(us))));
     if figures.lost > 0 {
         let keys = plural(figures.lost, "key");
         said.push(format!(
@@ -137,14 +132,14 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     let last = run.script.incidents.iter().max_by_key(|incident| incident.until_us);
     let since = match last {
         Some(last) if matches!(last.deed, Deed::Change(_)) => {
-            format!("`{}` was asked for", last.words)
+            format!("`{}` was requested", last.words)
         }
-        Some(_) => "the last step had ended".to_owned(),
-        None => "the time began".to_owned(),
+        Some(_) => "the last step ended".to_owned(),
+        None => "the run began".to_owned(),
     };
     said.push(match figures.complete_us {
         _ if run.record.violation.is_some() => "The run ended at the violation.".to_owned(),
-        None => "The cluster did not become complete while it was watched.".to_owned(),
+        None => "The cluster did not fully recover before the run ended.".to_owned(),
         Some(0) => format!("The cluster was complete when {since}: nothing was left to repair."),
         Some(us) => format!(
             "The cluster was complete {} after {since}: nothing was left to repair.",
@@ -156,16 +151,16 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
 
 fn work(scenario: &Scenario, work: Work) -> String {
     let kinds = [
-        (work.hints_delivered, "handed over by fallbacks"),
-        (work.read_repairs, "repaired by reads"),
-        (work.exchanged, "found by comparing owners"),
-        (work.refilled, "given back to emptied nodes"),
-        (work.copied, "copied to new owners"),
+        (work.hints_delivered, "by hinted handoff"),
+        (work.read_repairs, "by read repair"),
+        (work.exchanged, "by anti-entropy"),
+        (work.refilled, "to rebuild wiped nodes"),
+        (work.copied, "streamed to new owners"),
     ];
     let kinds = kinds.iter().filter(|(records, _)| *records > 0);
     let kinds: Vec<String> =
         kinds.map(|(records, how)| format!("{} {how}", count(*records))).collect();
-    let sent = format!("In all, nodes sent each other {}.", bytes(work.peer_bytes));
+    let sent = format!("Traffic between nodes totalled {}.", bytes(work.peer_bytes));
     let size = match scenario.workload.kind {
         Kind::Register => {
             format!(
@@ -178,12 +173,12 @@ fn work(scenario: &Scenario, work: Work) -> String {
     match work.records() {
         0 => format!("No record had to be repaired or moved. {sent}"),
         records => {
-            format!("It moved {}{size}: {}. {sent}", plural(records, "record"), kinds.join(", "))
+            format!("Nodes moved {}{size}: {}. {sent}", plural(records, "record"), kinds.join(", "))
         }
     }
 }
 
-/// What the scenario expects, and the run has not shown.
+/// The scenario's expectations that the run missed.
 pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
     let Expect { failed, late, stale, lost, gap_us, copies: fewest, complete_us } = scenario.expect;
     let figures = &run.figures;
@@ -195,10 +190,10 @@ pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
         let (name, at) = (&scenario.nodes[usize::from(*node)].name, moment(*at_us));
         let replaces = |it: &Incident| it.deed == Deed::ReplaceDisks && it.nodes.contains(node);
         if run.script.incidents.iter().any(|it| replaces(it) && it.until_us <= *at_us) {
-            return format!("the disk of {name} was not replaced: the status was not healthy in time, by {at}");
+            return format!("the disk of {name} was not replaced: the cluster was still not healthy at {at}");
         }
         format!(
-            "the loss of {name} at {at} was not played: the simulator cannot judge a last copy or a majority that is lost in a scenario with a change, or with large values; `kv chaos run` plays it",
+            "the loss of {name} at {at} was skipped: in a scenario with layout changes or large values, the simulator cannot check the loss of a last copy or of a majority; use `kv chaos run`",
         )
     });
     let unmet = [
@@ -213,7 +208,7 @@ pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
         match figures.complete_us {
             Some(us) => over("`complete`", us, complete_us, time),
             None if run.record.violation.is_some() => None,
-            None => Some("the cluster did not become complete".to_owned()),
+            None => Some("the cluster did not fully recover".to_owned()),
         },
     ];
     let refusal = run

@@ -1,4 +1,4 @@
-//! A violation, and the story of its key: what clients asked and were told, request by request.
+//! Describes a violation, with the history of requests and replies for its key.
 
 use kvorum_simulations::history::Outcome;
 use kvorum_simulations::scenario::{Kind, Record, Scenario, Sighting};
@@ -9,19 +9,17 @@ use super::grids::Grid;
 use super::{moment, time};
 use crate::terminal::output::units::plural;
 
-/// The last requests of a key that are told.
+/// How many of the key's last requests are shown.
 const TOLD: usize = 30;
 
-/// A property that does not hold.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Broken {
     pub(super) property: Property,
     at_us: u64,
     node: Option<String>,
     key: Option<u16>,
-    /// All of it in words.
     pub(super) sentence: String,
-    /// Absent if it concerns no key.
+    /// The key's history, if the violation concerns a key.
     pub(super) story: Option<Grid>,
     /// The end of the simulator's trace, or of the node's log.
     pub(super) last_events: Vec<String>,
@@ -52,7 +50,7 @@ fn name(scenario: &Scenario, node: u16) -> String {
     scenario.nodes.get(usize::from(node)).map_or_else(|| node.to_string(), |node| node.name.clone())
 }
 
-/// The simulator counts nodes from 0, and its `node 2` is a user's n3.
+/// Replaces the simulator's node numbers, which start at 0, with names: `node 2` becomes `n3`.
 fn with_names(scenario: &Scenario, text: &str) -> String {
     let mut parts = text.split("node ");
     let mut named = parts.next().unwrap_or_default().to_owned();
@@ -80,9 +78,9 @@ fn story(scenario: &Scenario, record: &Record, (key, until_us): (u16, u64)) -> G
             if is_timed { time(one.took_us) } else { String::new() },
         ]
     };
-    let left_out = format!("Left out: {} before these.", plural(earlier as u64, "request"));
+    let left_out = format!("Not shown: {} before these.", plural(earlier as u64, "request"));
     Grid {
-        title: format!("The story of k{key}"),
+        title: format!("History of k{key}"),
         columns: vec!["at", "request", "answer", "through", "took"],
         rows: sightings[earlier..].iter().map(row).collect(),
         is_of_words: true,
@@ -98,10 +96,10 @@ fn outcome(scenario: &Scenario, sighting: &Sighting) -> String {
         (Outcome::Pending, _) => "none yet".to_owned(),
         (Outcome::Ok, true) => "acknowledged".to_owned(),
         (Outcome::Ok, false) if is_merged => format!("answered{stale}"),
-        (Outcome::Ok, false) if shown.is_empty() => format!("finds nothing{stale}"),
-        (Outcome::Ok, false) => format!("shows {}{stale}", shown.join(" and ")),
+        (Outcome::Ok, false) if shown.is_empty() => format!("not found{stale}"),
+        (Outcome::Ok, false) => format!("returned {}{stale}", shown.join(" and ")),
         (Outcome::Failed, true) => "failed, not applied".to_owned(),
-        (Outcome::Indeterminate, true) => "failed, perhaps applied".to_owned(),
+        (Outcome::Indeterminate, true) => "failed, possibly applied".to_owned(),
         (_, false) => "failed".to_owned(),
     }
 }

@@ -1,9 +1,9 @@
-//! What a large upload costs small requests: their latency alone and beside it.
+//! `kv bench beside`: measures how a large upload affects the latency of small requests.
 //!
-//! First what each can do alone is measured. Then a part of the small requests' peak is offered in an open loop, in turns without and with an
-//! upload that goes as fast as the nodes let it. The turns are short and several, so that both meet the same moods of the machine.
+//! First each load is measured alone. Then a fraction of the small requests' peak is offered in an open loop, alternately without and with
+//! an upload at full speed. Several short turns expose both cases to the same variations in machine speed.
 //!
-//! The upload has a thread and connections of its own, as another program would.
+//! The upload has its own thread and connections, as a separate program would.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,10 +28,8 @@ use crate::terminal::output::{Output, Step, units};
 /// The version of what `--json` prints.
 const FORMAT: u32 = 1;
 
-/// How long a load runs before it is measured.
 const WARMUP: Duration = Duration::from_secs(1);
 
-/// How it went.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct BesideReport {
     pub(crate) format: u32,
@@ -40,9 +38,9 @@ pub(crate) struct BesideReport {
     pub(crate) transport: String,
     /// Small requests a second in a closed loop.
     pub(crate) peak_per_s: f64,
-    /// Those that were offered in each turn.
+    /// Small requests a second offered in each turn.
     pub(crate) offered_per_s: u64,
-    /// Millions of bytes a second of the upload without them.
+    /// Upload throughput without small requests.
     pub(crate) upload_alone_mb_per_s: f64,
     pub(crate) turns: Vec<Turn>,
     pub(crate) check: Check,
@@ -114,12 +112,12 @@ struct Uploader {
     thread: Handle,
     bucket: Bucket,
     value: Bytes,
-    /// How many it has begun. Each has a key of its own, or the nodes would drop the earlier ones meanwhile.
+    /// Uploads started. Each has its own key, so that the nodes do not collect overwritten values during the measurement.
     values: Arc<AtomicU64>,
 }
 
 impl Uploader {
-    /// Uploads for as long as something else takes, and then to the end of the value. Returns the megabytes a second of that time, too.
+    /// Uploads while `other` runs, then finishes the current value. Also returns the MB/s reached while `other` ran.
     async fn during<T>(&self, other: impl Future<Output = T>) -> Outcome<(T, f64)> {
         let (is_over, bytes) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let upload = self.thread.spawn(self.clone().until(is_over.clone(), bytes.clone()));
@@ -131,7 +129,7 @@ impl Uploader {
         Ok((done, mb_per_s))
     }
 
-    /// Keeps `stored` at the bytes that it has stored.
+    /// Uploads until `is_over`, counting the bytes in `stored`.
     async fn until(self, is_over: Arc<AtomicBool>, stored: Arc<AtomicU64>) -> Outcome<()> {
         while !is_over.load(Ordering::Relaxed) {
             let number = self.values.fetch_add(1, Ordering::Relaxed);

@@ -24,40 +24,39 @@ mod sizes;
 pub(crate) use beside::BesideArguments;
 pub(crate) use large::LargeArguments;
 
-/// The verbs of `kv bench`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum BenchVerb {
-    /// Load keys, work on them, say how fast it went and what it cost
+    /// Measure throughput, latency and resource use under a workload
     #[command(after_help = RUN_EXAMPLES)]
     Run(RunArguments),
-    /// Offer twice what the nodes can do, say whether they come through it well
+    /// Offer twice the peak load and check that the nodes shed it and recover
     #[command(after_help = OVERLOAD_EXAMPLES)]
     Overload(OverloadArguments),
-    /// Store and read values of many megabytes, say how fast it went beside a plain copy
+    /// Measure the throughput of large values and compare it with a plain file copy
     #[command(after_help = large::EXAMPLES)]
     Large(LargeArguments),
-    /// Store a large value beside small requests, say how much longer these take
+    /// Measure how much a large upload slows down small requests
     #[command(after_help = beside::EXAMPLES)]
     Beside(BesideArguments),
-    /// Kill a node under load, say what its users saw and when it had everything again
+    /// Kill a node under load and measure the effect on clients and the recovery time
     #[command(after_help = FAILOVER_EXAMPLES)]
     Failover(FailoverArguments),
 }
 
 const RUN_EXAMPLES: &str = "\
 Examples:
-  kv bench run put get --nodes 3                 three nodes of its own: 64 in flight, 10 s of each
+  kv bench run put get --nodes 3                 three temporary nodes, 64 in flight, 10 s per workload
   kv bench run ycsb-a ycsb-b --endpoint 127.0.0.1:7401 --time 60s --html report.html
   kv bench run put --nodes 3 --rate 5000         an open loop: 5,000 puts a second, however long each takes
   kv bench run new-keys --nodes 3 --count 1000000 --in-flight 256 --json
   kv bench run get mixed put --nodes 3 --keys 100k,1m
-                                                 a cluster for each size, measured in turns and compared
+                                                 compare two data sizes, each on its own cluster
 
-A put is an overwrite under the context of the last reply for its key, or a new key; a key has one write on its way at a
-time. At the end the keys are read again: a sibling or a missing key fails the run (exit codes 4 and 7).
-Keys are named bench/.. and stay there; give --bucket to keep them apart from others.
-With several sizes all clusters are loaded; then each workload has three turns of --time
-on each. Told are the medians, and the rate as a multiple of that of the first size in the same turn.
+A put either creates a key or overwrites it with the context of its last reply. Each key has at most one write in flight.
+At the end the keys are read back: a sibling (exit code 4) or a missing key (exit code 7) fails the run.
+Keys start with bench/ and are not deleted; use --bucket to keep them apart from other data.
+With several sizes, the clusters take turns: each runs every workload three times for --time. The report shows the
+medians, and the throughput relative to the first size in the same turn.
 ";
 
 /// How the generator reaches a cluster that it starts.
@@ -67,7 +66,7 @@ pub(crate) enum Carrier {
     Quic,
     /// TCP with mutual TLS
     Tls,
-    /// TCP on loopback without TLS, as kv dev allows it
+    /// TCP on loopback without TLS, as in kv dev
     Plain,
 }
 
@@ -75,7 +74,7 @@ pub(crate) enum Carrier {
 #[derive(Debug, Clone, Args)]
 #[command(mut_arg("keys", sizes::as_list))]
 pub(crate) struct RunArguments {
-    /// What to run, one after the other on the same keys
+    /// Workloads to run in order, on the same keys
     #[arg(required = true, value_enum, value_name = "WORKLOAD")]
     pub(crate) workloads: Vec<Workload>,
     #[command(flatten)]
@@ -84,21 +83,20 @@ pub(crate) struct RunArguments {
     pub(crate) keys: KeyArguments,
     #[command(flatten)]
     pub(crate) cluster: ClusterArguments,
-    /// Write a page with plots to this file
+    /// Write an HTML report with plots to this file
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub(crate) html: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
 }
 
-/// How much is asked for at a time, and how long.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Load")]
 pub(crate) struct LoadArguments {
-    /// The most operations on their way at a time
+    /// Maximum number of concurrent operations
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) in_flight: u32,
-    /// Begin so many operations a second, whatever becomes of earlier ones; latency counts from when each was due
+    /// Start operations at this fixed rate (open loop); latency counts from each operation's scheduled time
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub(crate) rate: Option<u64>,
     /// Connections to each node
@@ -107,87 +105,82 @@ pub(crate) struct LoadArguments {
     /// How long each workload is measured
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration, conflicts_with = "count")]
     pub(crate) time: Duration,
-    /// Measure so many operations of each workload instead
+    /// Measure this many operations per workload instead of a fixed time
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
     /// How long each workload runs before it is measured
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = duration)]
     pub(crate) warmup: Duration,
-    /// Begins all random draws
+    /// Random seed
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) seed: u64,
 }
 
-/// What is asked for.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Keys and values")]
 pub(crate) struct KeyArguments {
-    /// How many keys there are at the beginning, such as 5000, 100k or 1m
+    /// Initial number of keys, such as 5000, 100k or 1m
     #[arg(id = "keys", long = "keys", value_name = "COUNT", default_value = "100000", action = ArgAction::Set, value_parser = sizes::key_count)]
     sizes: Vec<u64>,
-    /// The keys are there already, from an earlier run with the same --keys
+    /// Skip loading: reuse the keys of an earlier run with the same --keys
     #[arg(long)]
     pub(crate) no_load: bool,
-    /// Bytes of each value [default: 256; 1000 for YCSB]
+    /// Value size [default: 256; 1000 for YCSB]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub(crate) value_bytes: Option<u32>,
-    /// How keys are drawn [default: uniform; for YCSB what the workload says]
+    /// Key distribution [default: uniform; for YCSB, the workload's own]
     #[arg(long, value_enum, value_name = "NAME")]
     pub(crate) distribution: Option<Distribution>,
-    /// The bucket
+    /// Bucket to use
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
-    /// Answers that a read needs [default: the bucket's]
+    /// Read quorum [default: the bucket's]
     #[arg(long, value_name = "COUNT")]
     pub(crate) r: Option<u8>,
-    /// Durable copies that a write needs [default: the bucket's]
+    /// Write quorum [default: the bucket's]
     #[arg(long, value_name = "COUNT")]
     pub(crate) w: Option<u8>,
-    /// Count owners only
+    /// Use strict quorums: count only owners, not fallbacks
     #[arg(long)]
     pub(crate) strict: bool,
 }
 
 impl KeyArguments {
-    /// How many keys there are at the beginning; of several sizes, which only `kv bench run` takes, the first.
+    /// The initial number of keys. If `kv bench run` was given several sizes, the first one.
     pub(crate) fn count(&self) -> u64 {
         self.sizes[0]
     }
 }
 
-/// A cluster of its own.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "A cluster for this run")]
+#[command(next_help_heading = "Temporary cluster")]
 pub(crate) struct ClusterArguments {
-    /// Start so many nodes on this machine for the run, and remove them afterwards
+    /// Start this many local nodes for the run, and remove them afterwards
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["endpoints", "config"], value_parser = clap::value_parser!(u16).range(1..=50))]
     pub(crate) nodes: Option<u16>,
-    /// How the nodes of --nodes are reached
+    /// Client transport to those nodes
     #[arg(long, value_enum, value_name = "NAME", default_value = "quic", requires = "nodes")]
     pub(crate) transport: Carrier,
-    /// Where the nodes of --nodes keep their data [default: a temporary directory, removed at the end]
+    /// Data directory of those nodes [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR", requires = "nodes")]
     pub(crate) dir: Option<PathBuf>,
-    /// The first port of --nodes; 0 takes free ones
+    /// First port of those nodes; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 0, requires = "nodes")]
     pub(crate) port_base: u16,
 }
 
 impl RunArguments {
-    /// Checks the rules about several arguments.
-    ///
-    /// # Errors
-    /// A usage failure.
+    /// Checks that there are enough keys for the writes in flight.
     pub(crate) fn check(&self) -> Outcome<()> {
         let writes = self.workloads.iter().any(|workload| workload.mix().overwrites());
         if writes && u64::from(self.load.in_flight) * 2 > self.keys.count() {
             let needed = u64::from(self.load.in_flight) * 2;
             return Err(Failure::usage(format!(
-                "{} keys are too few for {} in flight: a key has one write on its way at a time",
+                "{} keys are too few for {} in flight: each key takes one write at a time",
                 self.keys.count(),
                 self.load.in_flight
             ))
-            .advise(format!("Give --keys {needed} or more.")));
+            .advise(format!("Use --keys {needed} or more.")));
         }
         Ok(())
     }
@@ -197,35 +190,34 @@ impl RunArguments {
         Place { cluster: &self.cluster, connection: &self.connection }
     }
 
-    /// Bytes of each value: loading and all workloads use the same.
+    /// The value size, which is the same for loading and for all workloads.
     pub(crate) fn value_bytes(&self) -> usize {
         let usual = self.workloads.first().map_or(256, |workload| workload.value_bytes());
         self.keys.value_bytes.map_or(usual, |bytes| bytes as usize)
     }
 }
 
-/// The fewest seconds of anything that is measured.
+/// The minimum duration of a measurement.
 const SECONDS_MIN: u64 = 3;
 
 const OVERLOAD_EXAMPLES: &str = "\
 Examples:
-  kv bench overload --nodes 3                    three nodes of its own, 30 s of twice what they can do
+  kv bench overload --nodes 3                    three temporary nodes, 30 s at twice their peak
   kv bench overload --nodes 3 --time 5m --json   five minutes, for a script
   kv bench overload get --endpoint 127.0.0.1:7401 --factor 4
 
-First the peak is measured: the best of several closed loops, each warm before it counts. Then 40 % of it is offered in an
-open loop; then a multiple of the peak for --time, in an open loop that sends whatever is due, however late the answers
-are, and that repeats nothing by itself; then 40 % again. An operation is good when it succeeded within --deadline of the
-moment in which it was due.
-The run passes (exit code 0) when what was too much was answered as overloaded at once, no node took more memory than it
-may, the good operations were at least 80 % of the peak, and 5 s after the end everything was as before. Otherwise, and
-when the nodes were not overloaded or the generator fell behind, the exit code is 13.
+The run first measures peak throughput: the best of several closed loops, each after a warm-up. It then offers 40 % of
+the peak, --factor times the peak for --time, and 40 % again. These phases are open loops without retries. An operation
+is good if it succeeds within --deadline of its scheduled time.
+The run passes (exit code 0) if excess requests were promptly rejected as overloaded, memory stayed within its bound,
+goodput was at least 80 % of the peak, and the nodes recovered within 5 s. Otherwise the exit code is 13. It is also 13
+if the nodes were not overloaded or the load generator fell behind.
 ";
 
 /// Arguments of `kv bench overload`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OverloadArguments {
-    /// What to overload it with
+    /// Workload to run
     #[arg(value_enum, value_name = "WORKLOAD", default_value = "put")]
     pub(crate) workload: Workload,
     #[command(flatten)]
@@ -238,41 +230,38 @@ pub(crate) struct OverloadArguments {
     pub(crate) connection: ConnectionArguments,
 }
 
-/// How hard, how long.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Load")]
 pub(crate) struct PushArguments {
     /// How long the overload lasts
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     pub(crate) time: Duration,
-    /// How long 40 % of the peak is measured, before and after the overload; each measurement of the peak takes half of it, in
-    /// which a node should have fed its index once or twice
+    /// How long normal load (40 % of the peak) is measured before and after the overload. Each peak measurement takes half as long, which
+    /// should cover one or two index flushes
     #[arg(long, value_name = "TIME", default_value = "40s", value_parser = duration)]
     pub(crate) calm: Duration,
-    /// How many times the peak is offered
+    /// Offered load as a multiple of the peak
     #[arg(long, value_name = "TIMES", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=20))]
     pub(crate) factor: u32,
-    /// Within what an operation is of use
+    /// Maximum latency at which an operation still counts as good
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
     pub(crate) deadline: Duration,
-    /// Operations on their way at a time while the peak is measured: the best of these counts
+    /// Concurrency levels at which to measure the peak; the best result counts
     #[arg(long, value_name = "COUNT,...", value_delimiter = ',', default_values_t = [64, 256, 1_024], value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) in_flight: Vec<u32>,
     /// Connections to each node
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     pub(crate) connections: u16,
-    /// Begins all random draws
+    /// Random seed
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) seed: u64,
 }
 
 impl PushArguments {
-    /// The most operations on their way at a time while the peak is measured.
     pub(crate) fn most_in_flight(&self) -> u32 {
         self.in_flight.iter().copied().max().unwrap_or(1)
     }
 
-    /// How long the nodes are under a load before it is measured.
     pub(crate) fn warmup(&self) -> Duration {
         self.calm / 4
     }
@@ -284,15 +273,12 @@ impl PushArguments {
 }
 
 impl OverloadArguments {
-    /// The same as arguments of the run that measures the peak.
-    ///
-    /// # Errors
-    /// A usage failure.
+    /// Validates the arguments and converts them for the load generator.
     pub(crate) fn run(&self) -> Outcome<RunArguments> {
         let least = Duration::from_secs(SECONDS_MIN);
         if self.push.calm < least || self.push.time < least {
             let message = format!(
-                "--time and --calm are at least {SECONDS_MIN}s: seconds are compared with each other"
+                "--time and --calm must be at least {SECONDS_MIN}s, because results are compared second by second"
             );
             return Err(Failure::usage(message));
         }
@@ -318,22 +304,22 @@ impl OverloadArguments {
 
 const FAILOVER_EXAMPLES: &str = "\
 Examples:
-  kv bench failover                              three nodes of its own, one of them killed for 20 s
+  kv bench failover                              three temporary nodes, one of them killed for 20 s
   kv bench failover --nodes 5 --away 60s --json  one of five, for a script
   kv bench failover --wipe --part 40 --keys 1000000
-                                                 it comes back with an empty disk, under 40 % of the peak
+                                                 the node restarts with an empty disk, at 40 % of the peak
 
-64 connections work on 100,000 keys; a node is killed (SIGKILL) under that load, and started again --away later. Told are the
-longest time without a write, what failed, who hung, whether anybody was told that an existing key is not there, and how
-long it takes the node to have everything again. In the end the others are killed, too, and it is read alone.
-When keys are missing, or missing at that node, or were said to be, the exit code is 7; with siblings it is 4, and when
-the nodes do not come together within --patience it is 3.
+By default, 64 connections work on 100,000 keys. One node is killed (SIGKILL) and restarted after --away. The report
+shows the longest time without a write, failed and hung requests, false not-found replies, and the time the node took
+to catch up. Finally the other nodes are killed, and the restarted node is read alone.
+The exit code is 7 if a key is lost, missing on that node, or wrongly reported as not found; 4 if there are siblings;
+and 3 if the replicas do not converge within --patience.
 ";
 
 /// Arguments of `kv bench failover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FailoverArguments {
-    /// What to do meanwhile
+    /// Workload to run
     #[arg(value_enum, value_name = "WORKLOAD", default_value = "mixed")]
     pub(crate) workload: Workload,
     #[command(flatten)]
@@ -347,56 +333,54 @@ pub(crate) struct FailoverArguments {
     pub(crate) timeout: Duration,
 }
 
-/// The cluster that is started for the run.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "The cluster")]
+#[command(next_help_heading = "Temporary cluster")]
 struct OwnCluster {
-    /// Start so many nodes on this machine for the run, and remove them afterwards
+    /// Start this many local nodes for the run, and remove them afterwards
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=50))]
     pub(crate) nodes: u16,
-    /// How they are reached
+    /// Client transport to those nodes
     #[arg(long, value_enum, value_name = "NAME", default_value = "quic")]
     pub(crate) transport: Carrier,
-    /// Where they keep their data [default: a temporary directory, removed at the end]
+    /// Data directory of those nodes [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// The first port; 0 takes free ones
+    /// First port of those nodes; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     pub(crate) port_base: u16,
 }
 
-/// What happens, and under which load.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Load and failure")]
 pub(crate) struct FailureArguments {
-    /// How long the load is measured before, and what the nodes can do where --part is given
+    /// How long to measure before the failure; with --part, also how long to measure the peak
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
     pub(crate) calm: Duration,
-    /// How long the node is away
+    /// How long the node stays down
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
     pub(crate) away: Duration,
-    /// How long the load goes on once it is started again; with --wipe also until it is filled
+    /// How long the load continues after the restart; with --wipe, at least until the node is rebuilt
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
     pub(crate) back: Duration,
-    /// How long the nodes may take to have everything
+    /// How long to wait for the replicas to converge
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
     pub(crate) patience: Duration,
-    /// The node's data are gone when it comes back
+    /// Delete the node's data before restarting it
     #[arg(long)]
     pub(crate) wipe: bool,
-    /// Ask by the clock for so many percent of what the nodes can do, rather than for as much as they can
+    /// Offer this percentage of the peak at a fixed rate, instead of saturating the nodes
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) part: Option<u32>,
-    /// Connections to each node, and the most operations on their way at a time
+    /// Connections to each node, and maximum number of concurrent operations
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) in_flight: u32,
-    /// Begins all random draws
+    /// Random seed
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) seed: u64,
 }
 
 impl FailoverArguments {
-    /// The longest that the load goes on once the node is started again.
+    /// The maximum duration of the load after the restart.
     pub(crate) fn longest_return(&self) -> Duration {
         match self.push.wipe {
             true => self.push.back.max(self.push.patience),
@@ -404,10 +388,7 @@ impl FailoverArguments {
         }
     }
 
-    /// The same as arguments of a run.
-    ///
-    /// # Errors
-    /// A usage failure.
+    /// Validates the arguments and converts them for the load generator.
     pub(crate) fn run(&self) -> Outcome<RunArguments> {
         let OwnCluster { nodes, transport, dir, port_base } = self.cluster.clone();
         let options = RunArguments {
@@ -530,7 +511,7 @@ fn say(report: &RunReport, output: Output) -> Outcome<()> {
 
 fn read_again(check: &Check) -> String {
     format!(
-        "{} of {} read again: {}, {} missing",
+        "{} of {} read back: {}, {} missing",
         units::count(check.read),
         units::plural(check.keys, "key"),
         units::plural(check.siblings, "sibling"),
@@ -567,7 +548,7 @@ fn operations(workloads: &[Report]) -> Table {
     table
 }
 
-/// A figure that a node may not have told.
+/// Formats a metric that may be unknown.
 fn number(value: Option<f64>, digits: usize) -> String {
     value.map_or_else(|| "not known".to_owned(), |value| format!("{value:.digits$}"))
 }

@@ -1,12 +1,12 @@
-//! `kv bench failover`: kills a node under load, and measures what users notice and when the node has everything again.
+//! `kv bench failover`: kills a node under load, and measures the effect on clients and the time until the node has caught up.
 //!
-//! Five phases on the same keys: the peak, if the load is a part of it; the usual load; the same load while the node is down; the same after its
-//! restart; and no load, until the nodes have nothing left to deliver ([`Together`]). Then all other nodes are killed, and the restarted node is read
-//! alone and compared with what all owners returned together.
+//! Five phases use the same keys: the peak (with `--part`), normal load, load while the node is down, load after its restart, and no load
+//! until the replicas have converged ([`Convergence`]). Then all other nodes are killed, and the restarted node is read alone and compared
+//! with a read from all owners.
 //!
-//! With `--wipe` the node restarts with an empty disk, and the load continues until it has been filled again.
+//! With `--wipe` the node restarts with an empty disk, and the load continues until it is rebuilt.
 //!
-//! **Invariant:** the report has only what nodes reported or a client saw.
+//! **Invariant:** the report contains only what nodes reported or a client observed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,13 +33,11 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Table, units};
 
-/// How long each measurement of the peak is warm before it counts.
 const WARMUP: Duration = Duration::from_secs(2);
 
-/// The interval at which the nodes are asked whether they have everything.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Kills a node of a cluster that was started for it.
+/// Runs all phases on a cluster that was started for this benchmark.
 ///
 /// # Errors
 /// When keys cannot be loaded or read again, a node does not start, or nothing succeeds at all.
@@ -63,9 +61,9 @@ pub(crate) async fn run(
     let course = Failover { bench: &bench, options, output };
     let peak = course.peak().await?;
     let load = course.load(peak.as_ref());
-    let before = course.phase("as usual", load, options.push.calm).await?;
+    let before = course.phase("normal load", load, options.push.calm).await?;
 
-    let step = Step::begin(output, &format!("{name} is away"), options.push.away.as_secs());
+    let step = Step::begin(output, &format!("{name} is down"), options.push.away.as_secs());
     let away = course.begin(load, options.push.away);
     cluster.kill(victim).await?;
     away.wait(&step, Duration::ZERO).await;
@@ -85,10 +83,9 @@ pub(crate) async fn run(
     let back = course.until_filled(back, &client, &mut together, &step).await;
     step.end(&format!("{} failed", units::count(back.failed())));
 
-    let step =
-        Step::begin(output, "no load, until all have the same", options.push.patience.as_secs());
+    let step = Step::begin(output, "waiting for convergence", options.push.patience.as_secs());
     let is_together = watch(&client, &mut together, begun, options.push.patience).await;
-    step.end(if is_together { "they have" } else { "they have NOT" });
+    step.end(if is_together { "converged" } else { "NOT converged" });
     let check = check(&bench, output).await?;
     let alone = Alone::compare(&bench, cluster, victim, output).await?;
     Ok(FailoverReport {
@@ -111,7 +108,6 @@ pub(crate) async fn run(
     })
 }
 
-/// What all phases share.
 struct Failover<'a> {
     bench: &'a Arc<Bench>,
     options: &'a FailoverArguments,
@@ -119,7 +115,7 @@ struct Failover<'a> {
 }
 
 impl Failover<'_> {
-    /// What the nodes can do, where a part of it is wanted.
+    /// Measures the peak if `--part` needs it.
     async fn peak(&self) -> Outcome<Option<Phase>> {
         let push = &self.options.push;
         if push.part.is_none() {
@@ -151,7 +147,7 @@ impl Failover<'_> {
         phase.with_successes(name)
     }
 
-    /// Continues the load for its minimum time, and until a wiped node has been filled again.
+    /// Continues the load for its minimum time, and until a wiped node is rebuilt.
     async fn until_filled(
         &self,
         mut running: Running,
@@ -173,7 +169,7 @@ impl Failover<'_> {
     }
 }
 
-/// Asks until all nodes have the same. False when they have not within `patience`.
+/// Polls until the replicas have converged. Returns false on timeout.
 async fn watch(
     client: &Client,
     together: &mut Together,
@@ -203,24 +199,24 @@ fn wipe(directory: &Path) -> Outcome<()> {
 /// Keys of a batch.
 const BATCH: usize = 100;
 
-/// The most keys that are compared. What is known of each is kept in memory.
+/// The maximum number of keys compared. Their dots are kept in memory.
 const MOST: u64 = 1_000_000;
 
 /// How long a batch is retried. A node needs some seconds to notice that it is alone.
 const ALONE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Between two tries.
+/// The pause before a retry.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The most missing keys that are named.
+/// The maximum number of missing keys listed.
 const NAMED: usize = 20;
 
-/// The result of the comparison.
+/// The result of reading the restarted node alone.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub(crate) struct Alone {
-    /// Keys that it owns and that were compared.
+    /// Keys compared. The node owns all of them.
     pub(crate) keys: u64,
-    /// Those that lack something which the owners have together.
+    /// Keys that differ from a read of all owners.
     pub(crate) lacking: u64,
     /// The first of them.
     pub(crate) first_lacking: Vec<String>,
@@ -275,7 +271,7 @@ fn owned(bench: &Bench, cluster: &LocalCluster, node: usize) -> Outcome<Vec<Key>
     Ok(keys.filter(is_owned).collect())
 }
 
-/// The dots of what is live at each key.
+/// Reads the dots of each key's live versions.
 async fn read(
     bucket: &Bucket,
     keys: &[Key],
@@ -318,28 +314,28 @@ async fn read(
     Ok(dots)
 }
 
-/// After so many exchanges of each pair of nodes without a difference, they have everything.
+/// Replicas have converged after this many anti-entropy rounds per pair of nodes without a difference.
 const ROUNDS: f64 = 2.0;
 
-/// For how long hardly anything was given once a node is filled: longer than two exchanges of a pair of nodes are apart.
+/// A rebuild counts as finished after this long with negligible transfers. It exceeds the anti-entropy interval.
 const DRIED_UP: Duration = Duration::from_secs(12);
 
-/// The part of all that was given that is hardly anything, and so many records.
+/// Negligible transfers: this fraction of all transferred records, plus this many records.
 const HARDLY: (f64, f64) = (0.001, 10.0);
 
-/// How long a node may take to send its figures.
+/// The timeout for a node's metrics.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The sums of the nodes' figures at one moment.
+/// Metrics summed over all nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Told {
     /// Hints, and deliveries in flight.
     held: f64,
-    /// Records given so far: hints, what exchanges found, and what a node that had lost its log got back.
+    /// Records transferred by hinted handoff, anti-entropy and rebuilds.
     given: f64,
-    /// Exchanges that ended so far.
+    /// Completed anti-entropy rounds.
     exchanges: f64,
-    /// Nodes that are being filled.
+    /// Nodes that are rebuilding.
     filling: f64,
 }
 
@@ -365,31 +361,31 @@ impl Told {
     }
 }
 
-/// How it went, in seconds from the start of the node that had been away.
+/// The progress of recovery, in seconds since the node's restart.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Course {
-    /// Until nothing was delivered any more; absent when that did not happen.
+    /// Until the last record was transferred; `None` if the replicas did not converge.
     pub(crate) complete_seconds: Option<f64>,
-    /// Until 99.9 % of everything was given.
+    /// Until 99.9 % of the records were transferred.
     pub(crate) nearly_seconds: Option<f64>,
-    /// Until a wiped node said that it was filled; absent when it did not.
+    /// Until a wiped node reported the end of its rebuild, if it did.
     pub(crate) filled_seconds: Option<f64>,
-    /// Records that were given to a node that lacked them.
+    /// Records transferred.
     pub(crate) given: u64,
-    /// The highest number of them in a second, over five seconds.
+    /// The highest transfer rate over five seconds.
     pub(crate) most_given_per_second: f64,
 }
 
-/// Finds out when the nodes have everything that they should, by their own figures.
+/// Detects from the nodes' metrics when the replicas have converged.
 #[derive(Debug)]
 struct Together {
     pairs: f64,
     nodes: usize,
-    /// What had been given before.
+    /// Records transferred before the restart.
     before: f64,
-    /// When how much more had been given: a line for each change.
+    /// Records transferred since the restart, with the time of each increase.
     given: Vec<(Duration, f64)>,
-    /// Exchanges that had ended when something was given last, or held.
+    /// The number of completed anti-entropy rounds when a transfer or a hint was last seen.
     since: f64,
     filled_at: Option<Duration>,
     last: Told,
@@ -398,7 +394,7 @@ struct Together {
 }
 
 impl Together {
-    /// Before the node is started again.
+    /// Takes the baseline. Call this before restarting the node.
     pub(crate) async fn begin(client: &Client) -> Together {
         let nodes = client.topology().nodes.len();
         let mut together = Together::of(nodes);
@@ -423,7 +419,7 @@ impl Together {
         }
     }
 
-    /// Asks all nodes again. Moments at which one of them does not answer are left out.
+    /// Polls all nodes. The sample is discarded if one does not answer.
     pub(crate) async fn look(&mut self, client: &Client, at: Duration) {
         let moment = Moment::ask(client, None, PATIENCE).await;
         let told: Vec<&Metrics> =
@@ -450,7 +446,7 @@ impl Together {
         (self.last, self.is_heard, self.heard_at) = (told, true, at);
     }
 
-    /// Whether every node has been filled, as far as can be told under load.
+    /// Whether all rebuilds have finished, as far as that can be detected under load.
     pub(crate) fn is_filled(&self) -> bool {
         self.is_heard && (self.filled_at.is_some() || self.has_dried_up())
     }
@@ -470,13 +466,12 @@ impl Together {
             && self.last.exchanges >= self.since + ROUNDS * self.pairs
     }
 
-    /// In a few words, for a progress bar.
+    /// Text for the progress bar.
     pub(crate) fn said(&self) -> String {
         let given = self.given.last().map_or(0.0, |(_, given)| *given);
-        format!("{} records given", units::count(given as u64))
+        format!("{} records transferred", units::count(given as u64))
     }
 
-    /// How it went.
     pub(crate) fn told(&self, is_together: bool) -> Course {
         let all = self.given.last().map_or(0.0, |(_, given)| *given);
         let reached = |share: f64| {
@@ -508,62 +503,56 @@ pub(super) const FORMAT: u32 = 1;
 /// A client that waits longer than this for an answer counts as hanging, in milliseconds.
 const HUNG_MS: f64 = 10_000.0;
 
-/// A whole run: everything of `--json`.
+/// The `--json` document.
 #[derive(Debug, Serialize)]
 pub(crate) struct FailoverReport {
-    /// The version of this form.
     pub(crate) format: u32,
     pub(crate) nodes: usize,
-    /// How they were reached.
     pub(crate) transport: String,
     pub(crate) workload: Workload,
     /// Keys that were loaded.
     pub(crate) keys: u64,
-    /// Connections to each node, and operations on their way at a time.
+    /// Connections to each node, and operations in flight.
     pub(crate) connections: u32,
     /// The node lost its data.
     pub(crate) wiped: bool,
     /// The node's name.
     pub(crate) killed: String,
-    /// What the nodes can do, where a part of it was asked for.
+    /// Measured only with `--part`.
     pub(crate) peak: Option<Phase>,
     pub(crate) before: Phase,
     pub(crate) away: Phase,
     pub(crate) back: Phase,
-    /// From its start until it answered.
+    /// From the restart until the node answered.
     pub(crate) ready_seconds: f64,
     pub(crate) together: Course,
-    /// What reading all keys again found.
     pub(crate) check: Check,
     pub(crate) alone: Alone,
 }
 
 impl FailoverReport {
-    /// What it means for the run.
-    ///
-    /// # Errors
-    /// When keys are missing, were said to be missing, have siblings, or are not at the node that came back.
+    /// Fails if keys are lost, were reported as not found, have siblings, or have not reached the restarted node.
     pub(crate) fn judge(&self) -> Outcome<()> {
         self.check.judge()?;
         let damaged = |message| Err(Failure::new(ExitCode::Damaged, message));
         if self.wrong_not_founds() > 0 {
             let times = units::plural(self.wrong_not_founds(), "time");
             return damaged(format!(
-                "a key that exists was said for certain not to be there, {times}"
+                "reads returned a definite not-found for an existing key {times}"
             ));
         }
         if self.alone.lacking > 0 {
             let keys = units::plural(self.alone.lacking, "key");
             let first = self.alone.first_lacking.join(", ");
-            return damaged(format!("{} came back and lacks {keys}: {first}", self.killed));
+            return damaged(format!("{} lacks {keys} after its restart: {first}", self.killed));
         }
         if self.together.complete_seconds.is_none() {
-            return Err(Failure::unavailable("the nodes have not come together in time"));
+            return Err(Failure::unavailable("the replicas did not converge within --patience"));
         }
         Ok(())
     }
 
-    /// The phases in which the node was away or just back.
+    /// The phases during and after the outage.
     fn hard(&self) -> [&Phase; 2] {
         [&self.away, &self.back]
     }
@@ -576,12 +565,12 @@ impl FailoverReport {
         self.failures(KEY_MISSING)
     }
 
-    /// How much longer the slowest hundredth took while the node came back.
+    /// The p99 during recovery, relative to the p99 before the failure.
     fn slower(&self) -> f64 {
         self.back.p99_ms / self.before.p99_ms
     }
 
-    /// What users noticed, in a line for a table of systems.
+    /// A one-line summary of the effect on clients.
     fn row(&self) -> String {
         let gap = self.hard().iter().map(|phase| phase.write_gap_ms).fold(0.0, f64::max);
         let failed: u64 = self.hard().iter().map(|phase| phase.failed()).sum();
@@ -589,12 +578,12 @@ impl FailoverReport {
         let hung = self.hard().iter().map(|phase| phase.waited_longer(HUNG_MS)).max().unwrap_or(0);
         let longest = self.hard().into_iter().filter_map(|phase| phase.waits_ms.last()).copied();
         let complete = match self.together.complete_seconds {
-            Some(seconds) => format!("the returned node was complete after {seconds:.1} s"),
-            None => "the returned node did not become complete".to_owned(),
+            Some(seconds) => format!("the restarted node caught up after {seconds:.1} s"),
+            None => "the restarted node did not catch up".to_owned(),
         };
         format!(
             "{:.2} s without a write; {} of {} operations failed; {hung} of {} connections hung for over {} s (longest wait \
-             {:.1} s); {} gets said not-found for existing keys, {} more said that they were not certain; {complete}",
+             {:.1} s); {} gets of existing keys returned a definite not-found, and {} an uncertain one; {complete}",
             gap / 1e3,
             units::count(failed),
             units::count(operations),
@@ -607,7 +596,6 @@ impl FailoverReport {
     }
 }
 
-/// Prints it.
 pub(crate) fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
@@ -619,7 +607,7 @@ pub(crate) fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
         report.transport,
         report.workload.name(),
         style.name(&report.killed),
-        if report.wiped { " and its data gone" } else { "" },
+        if report.wiped { " and wiped" } else { "" },
     ))?;
     output.table(&phases(report))?;
     for (name, phase) in [("away", &report.away), ("back", &report.back)] {
@@ -633,7 +621,7 @@ pub(crate) fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
         None => "never".to_owned(),
     };
     output.line(&format!(
-        "{} answered {:.1} s after its start; it was given {} ({:.0}/s at most), 99.9 % of them within {}, all within {}",
+        "{} answered {:.1} s after its restart; it received {} ({:.0}/s at most), 99.9 % of them within {}, all within {}",
         report.killed,
         report.ready_seconds,
         units::plural(together.given, "record"),
@@ -643,23 +631,23 @@ pub(crate) fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
     ))?;
     if report.wiped {
         let filled = match together.filled_seconds {
-            Some(seconds) => format!("it said that it was filled after {seconds:.1} s"),
-            None => "it did not say that it was filled".to_owned(),
+            Some(seconds) => format!("the rebuild finished after {seconds:.1} s"),
+            None => "the node did not report the end of its rebuild".to_owned(),
         };
         output.line(&format!(
-            "{filled}; under load until then p99 was {:.2} times the one before",
+            "{filled}; p99 during the rebuild was {:.2} times the normal p99",
             report.slower()
         ))?;
     }
     output.line(&format!(
-        "read alone: {} of {} lacking; {} of all keys read again: {}, {} missing",
+        "restarted node alone: {} of {} out of date; whole cluster: {} read back, {}, {} missing",
         units::count(report.alone.lacking),
         units::plural(report.alone.keys, "key"),
         units::count(report.check.read),
         units::plural(report.check.siblings, "sibling"),
         units::count(report.check.missing),
     ))?;
-    output.line(&format!("what users saw: {}", report.row()))
+    output.line(&format!("what clients saw: {}", report.row()))
 }
 
 fn phases(report: &FailoverReport) -> Table {
@@ -673,7 +661,7 @@ fn phases(report: &FailoverReport) -> Table {
         ("no write for ms", Align::Right),
     ]);
     let peak = report.peak.iter().map(|peak| ("peak", peak));
-    let others = [("as usual", &report.before), ("away", &report.away), ("back", &report.back)];
+    let others = [("normal", &report.before), ("away", &report.away), ("back", &report.back)];
     for (name, phase) in peak.chain(others) {
         table.row(vec![
             name.to_owned(),
@@ -708,7 +696,7 @@ mod tests {
         together.hear(at(7), told(6_000.0, 21.0));
         together.hear(at(8), told(6_001.0, 22.0));
         together.hear(at(20), told(6_001.0, 27.0));
-        assert!(!together.is_certain(), "three pairs twice are six");
+        assert!(!together.is_certain(), "two rounds of three pairs are needed");
         together.hear(at(30), told(6_001.0, 28.0));
         assert!(together.is_certain());
         let course = together.told(true);
@@ -734,7 +722,7 @@ mod tests {
         together.hear(at(1), told(0.0, 1.0));
         together.hear(at(5), told(20_000.0, 1.0));
         together.hear(at(16), told(20_020.0, 1.0));
-        assert!(!together.is_filled(), "eleven seconds are no twelve");
+        assert!(!together.is_filled(), "only eleven of twelve quiet seconds");
         together.hear(at(18), told(20_030.0, 1.0));
         assert!(together.is_filled());
         assert_eq!(together.told(true).filled_seconds, None);

@@ -1,4 +1,4 @@
-//! Values of many megabytes: stored, read and compared, beside a plain copy of the same bytes.
+//! `kv bench large`: stores, reads and verifies large values, and compares the throughput with a plain file copy.
 
 use std::error::Error;
 use std::time::Instant;
@@ -26,7 +26,6 @@ const FORMAT: u32 = 1;
 
 const MIB: u64 = 1 << 20;
 
-/// How it went.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct LargeReport {
     pub(crate) format: u32,
@@ -38,28 +37,27 @@ pub(crate) struct LargeReport {
     /// Through a node.
     pub(crate) put: Speed,
     pub(crate) get: Speed,
-    /// To and from the holders themselves.
+    /// Directly to and from the fragment holders.
     pub(crate) direct_put: Speed,
     pub(crate) direct_get: Speed,
 }
 
-/// How fast one operation was, and what it cost.
+/// The throughput and CPU cost of one kind of transfer.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Speed {
     /// Millions of bytes a second.
     pub(crate) mb_per_s: f64,
-    /// The same of a plain copy to or from one file on the same disk.
+    /// The throughput of a plain file copy on the same disk.
     pub(crate) plain_copy_mb_per_s: Option<f64>,
-    /// Processor seconds of all nodes for each billion bytes.
+    /// Summed over all nodes.
     pub(crate) nodes_cpu_s_per_gb: Option<f64>,
-    /// Processor seconds of this process.
     pub(crate) client_cpu_s_per_gb: f64,
 }
 
 /// Stores and reads the values.
 ///
 /// # Errors
-/// Unavailable when one cannot be stored or read, damaged when it is read back as another.
+/// Unavailable if a value cannot be stored or read; damaged if it reads back differently.
 pub(crate) async fn run(
     site: &Site<'_>,
     work: &WorkArguments,
@@ -76,7 +74,7 @@ pub(crate) async fn run(
 
     let put_plain = run.copy(plain.as_ref(), "storing a plain copy", PlainCopy::put).await?;
     let (put, get) = run.put_and_get(&through_node, 0, "through a node").await?;
-    // Other keys, or the nodes would drop the first values meanwhile.
+    // New keys, so that the nodes do not collect overwritten values during the measurement.
     let (direct_put, direct_get) = run.put_and_get(&bucket, work.count, "directly").await?;
     let get_plain = run.copy(plain.as_ref(), "reading a plain copy", PlainCopy::get).await?;
     for number in 0..2 * work.count {
@@ -98,7 +96,6 @@ pub(crate) async fn run(
     })
 }
 
-/// What all operations share.
 struct Run<'a> {
     client: &'a Client,
     work: &'a WorkArguments,
@@ -115,7 +112,7 @@ impl Run<'_> {
         Ok((put, self.measure(&format!("reading {how}"), get).await?))
     }
 
-    /// Does an operation with each value. Returns its speed without that of the copy.
+    /// Measures an operation on all values. The caller fills in the plain copy's throughput.
     async fn measure<F>(&self, title: &str, operation: impl Fn(u64, Bytes) -> F) -> Outcome<Speed>
     where
         F: Future<Output = Outcome<()>> + Send + 'static,
@@ -128,7 +125,7 @@ impl Run<'_> {
         Ok(Speed {
             mb_per_s,
             plain_copy_mb_per_s: None,
-            // Microseconds for each megabyte are milliseconds for each gigabyte.
+            // µs per MB equals ms per GB.
             nodes_cpu_s_per_gb: costs.cpu_us_per_operation.map(|ms| ms / 1e3),
             client_cpu_s_per_gb: own / gigabytes,
         })
@@ -149,7 +146,7 @@ impl Run<'_> {
         self.all(title, copy).await.map(Some)
     }
 
-    /// Does something with each value, several at a time. Returns the megabytes a second.
+    /// Runs an operation on all values, several at a time, and returns the MB/s.
     async fn all<F>(&self, title: &str, operation: impl Fn(u64, Bytes) -> F) -> Outcome<f64>
     where
         F: Future<Output = Outcome<()>> + Send + 'static,
@@ -174,7 +171,7 @@ impl Run<'_> {
     }
 }
 
-/// So many MiB that nothing can compress.
+/// An incompressible value.
 pub(super) fn random_value(mib: u64) -> Bytes {
     let mut value = vec![0; usize::try_from(mib * MIB).unwrap_or(usize::MAX)];
     SmallRng::seed_from_u64(1).fill_bytes(&mut value);
@@ -210,5 +207,8 @@ pub(super) fn failed(verb: &str, number: u64, error: &dyn Error) -> Failure {
 }
 
 fn another(number: u64) -> Failure {
-    Failure::new(ExitCode::Damaged, format!("{} is not what was stored", key(number)))
+    Failure::new(
+        ExitCode::Damaged,
+        format!("{} differs from the value that was stored", key(number)),
+    )
 }

@@ -1,13 +1,13 @@
-//! `kv bench overload`: offers more than the nodes can do.
+//! `kv bench overload`: offers more load than the nodes can serve, and checks the result ([`verdict`]).
 //!
-//! Four phases on the same keys: the peak, as the best of several closed loops; a part of it in an open loop, as the usual load; a multiple of it in
-//! an open loop; and the usual load again, from the moment in which the overload ends. The first two have a warm-up. The [`verdict`] judges them.
+//! Four phases use the same keys: the peak (the best of several closed loops), normal load, overload, and immediately normal load again.
+//! The last three are open loops. The first two have a warm-up.
 //!
-//! **Invariant:** the generator does not throttle itself. It allows as many operations in flight as can be due within one deadline, has no limit on
-//! its connections, retries nothing, and reports when it fell behind.
+//! **Invariant:** the generator does not throttle itself. It allows as many operations in flight as are scheduled within one deadline, sets
+//! no limit per connection, never retries, and reports if it fell behind.
 //!
-//! The connections are few, and the same in every phase, so that many requests share a packet. With many connections an overload would measure the
-//! cost of packets.
+//! All phases use the same small number of connections, so that many requests share a packet. With many connections, the overload would
+//! mostly measure the cost of packets.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,10 +35,10 @@ mod verdict;
 
 pub(crate) use verdict::{OverloadReport, say};
 
-/// The share of the peak that is usual load.
+/// Normal load, as a fraction of the peak.
 const USUAL: f64 = 0.4;
 
-/// The most operations in flight, whatever the rate: each takes a few KiB.
+/// Bounds the generator's memory: each operation in flight takes a few KiB.
 const MOST_IN_FLIGHT: u64 = 100_000;
 
 /// Overloads a cluster.
@@ -69,12 +69,12 @@ pub(crate) async fn run(
         let in_flight = in_flight(push, rate).min(options.keys.count() / 2).max(1) as u32;
         Load { rate: Some((rate as u64).max(1)), in_flight, within: push.deadline }
     };
-    // All operations may be in flight on one connection. The node has to refuse what is too much.
+    // All operations may be in flight on one connection. Rejecting the excess is the node's job.
     let one_go = |config: Config| config.attempts(1).in_flight(MOST_IN_FLIGHT as usize);
     let eager = site.connect(connections, |config| one_go(config).deadline(push.deadline)).await?;
     let eager = Arc::new(bench.over(eager, push.deadline));
     let usual = open(per_second * USUAL);
-    let before = alone("usual load", &eager, usual, push.warmup(), push.calm, output).await?;
+    let before = alone("normal load", &eager, usual, push.warmup(), push.calm, output).await?;
     let calm_memory = watch.most();
 
     let step = Step::begin(output, "overload", push.time.as_secs());
@@ -86,7 +86,7 @@ pub(crate) async fn run(
     let again = push.calm.max(verdict::BACK_WITHIN * 2);
     let after = Running::begin(&eager, usual, during.until(), Duration::ZERO, again);
     let overloaded_memory = watch.most();
-    let step = Step::begin(output, "usual load again", again.as_secs());
+    let step = Step::begin(output, "normal load again", again.as_secs());
     let (during, ()) = join!(during.finish(), after.wait(&step, Duration::ZERO));
     step.end("");
     let memory = watch.end().await.since(&calm_memory, &overloaded_memory);
@@ -110,14 +110,14 @@ pub(crate) async fn run(
     })
 }
 
-/// The most operations of an open loop in flight: as many as are due within one deadline.
+/// The concurrency limit of an open loop: all operations scheduled within one deadline.
 fn in_flight(push: &PushArguments, rate: f64) -> u64 {
     let lasts = push.deadline + ANSWER_GRACE;
     let due = (rate * lasts.as_secs_f64()) as u64 + u64::from(push.most_in_flight());
     due.min(MOST_IN_FLIGHT)
 }
 
-/// Measures the peak with a closed loop for each number in flight. The best number is not known before.
+/// Runs a closed loop at each concurrency level, because the best level is not known in advance.
 async fn peaks(bench: &Arc<Bench>, push: &PushArguments, output: Output) -> Outcome<Vec<Phase>> {
     let mut peaks = Vec::new();
     for in_flight in &push.in_flight {
@@ -129,32 +129,29 @@ async fn peaks(bench: &Arc<Bench>, push: &PushArguments, output: Output) -> Outc
     Ok(peaks)
 }
 
-/// The interval at which the nodes are asked.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known so far of the memory of each node, by name.
+/// The peak memory of each node so far, by name.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Most(BTreeMap<String, Mark>);
 
-/// What is known of one.
 #[derive(Debug, Clone, Copy, Default)]
 struct Mark {
-    /// The most bytes.
     bytes: Option<u64>,
-    /// How often it has reported them.
+    /// The number of samples that the node reported.
     answers: u64,
-    /// Whether the kernel's highest mark is included.
+    /// Whether the kernel's high-water mark is included.
     by_kernel: bool,
 }
 
 /// The memory of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Held {
-    /// The most bytes before the overload.
+    /// Peak bytes before the overload.
     pub(crate) before: u64,
-    /// The most bytes at any time.
+    /// Peak bytes over the whole run.
     pub(crate) most: u64,
-    /// How often it reported them during the overload; `None` where the kernel kept the highest mark.
+    /// Samples reported during the overload; `None` if the kernel's high-water mark was available.
     pub(crate) answers: Option<u64>,
 }
 
@@ -165,7 +162,6 @@ impl Mark {
 }
 
 impl Most {
-    /// Notes the answer of a node.
     fn note(&mut self, node: &str, bytes: Option<u64>) {
         let mark = self.0.entry(node.to_owned()).or_default();
         if let Some(bytes) = bytes {
@@ -174,14 +170,13 @@ impl Most {
         }
     }
 
-    /// The kernel's highest mark of a node.
     fn note_by_kernel(&mut self, node: &str, bytes: u64) {
         let mark = self.0.entry(node.to_owned()).or_default();
         mark.raise(bytes);
         mark.by_kernel = true;
     }
 
-    /// Beside what it was when the overload began and when it ended: each node, `None` where either is not known.
+    /// Compares each node's final peak with the snapshots from the start and end of the overload. `None` if a value is unknown.
     pub(crate) fn since(&self, begin: &Most, end: &Most) -> BTreeMap<String, Option<Held>> {
         let of = |most: &Most, node: &str| most.0.get(node).copied().unwrap_or_default();
         let held = |(node, last): (&String, &Mark)| {
@@ -198,7 +193,7 @@ impl Most {
     }
 }
 
-/// Asks the nodes until it is ended.
+/// Polls the nodes' memory in the background.
 pub(crate) struct Watch {
     most: Arc<Mutex<Most>>,
     task: JoinHandle<()>,
@@ -208,7 +203,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Begins to ask. For nodes of which the process is known, the kernel is asked, too.
+    /// Starts polling. For the nodes in `pids`, the kernel's high-water mark is used as well.
     pub(crate) fn begin(client: Client, pids: BTreeMap<String, u32>) -> Watch {
         let most = Arc::new(Mutex::new(Most::default()));
         let task = tokio::spawn({
@@ -225,7 +220,6 @@ impl Watch {
         Watch { most, task, client, pids }
     }
 
-    /// The most bytes so far.
     pub(crate) fn most(&self) -> Most {
         let mut most = self.most.lock().unwrap_or_else(PoisonError::into_inner);
         for (node, pid) in &self.pids {
@@ -236,7 +230,7 @@ impl Watch {
         most.clone()
     }
 
-    /// Asks a last time.
+    /// Takes a final sample and stops polling.
     pub(crate) async fn end(self) -> Most {
         self.task.abort();
         ask(&self.client, &self.most).await;
@@ -253,7 +247,7 @@ async fn ask(client: &Client, most: &Mutex<Most>) {
     }
 }
 
-/// The most bytes that a process has had in memory, where the system keeps that in a file.
+/// The peak resident memory of a process, on systems with `/proc`.
 fn high_water(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

@@ -1,4 +1,4 @@
-/* The page of kv bench. */
+/* The HTML report of kv bench. */
 
 function plots({ over_time: seconds, operations, servers_over_time: looks }) {
   const overTime = (name, value) => ({ name, points: seconds.map((second, number) => [number + 0.5, value(second)]) });
@@ -31,7 +31,7 @@ function plots({ over_time: seconds, operations, servers_over_time: looks }) {
   };
   if (names.length) {
     cards.push(
-      usage("Processors of the nodes", (used) => used.cpu_cores),
+      usage("CPU use of the nodes, cores", (used) => used.cpu_cores),
       usage("Memory of the nodes, MiB", (used) => used.resident_bytes && used.resident_bytes / 2 ** 20),
       usage("Index backlog, records", (used) => used.index_backlog),
       usage("Syncs a second", (used) => used.syncs_per_second),
@@ -41,7 +41,7 @@ function plots({ over_time: seconds, operations, servers_over_time: looks }) {
   return html("div", { class: "plots" }, ...cards);
 }
 
-/* Figures */
+/* Tiles and tables */
 
 function tiles({ operations, servers }) {
   const sum = operations.reduce((sum, operation) => sum + operation.per_second, 0);
@@ -73,7 +73,7 @@ function nodes({ servers, generator_cores }) {
     percent(cost.sync_share), fixed(cost.records_per_sync, 1), bytes(cost.peer_bytes_per_second), bytes(cost.resident_bytes),
     known(cost.index_backlog, count),
   ]);
-  const generator = `The load generator kept ${generator_cores.toFixed(2)} of its one processor busy.`;
+  const generator = `The load generator used ${generator_cores.toFixed(2)} of its one CPU core.`;
   return table(columns, rows, html("p", { class: "muted" }, generator));
 }
 
@@ -81,8 +81,8 @@ function section(workload) {
   const { settings, seconds, remarks } = workload;
   const load = settings.rate === null
     ? `${count(settings.in_flight)} in flight (closed loop)`
-    : `${count(settings.rate)} operations due a second (open loop), at most ${count(settings.in_flight)} in flight; latency counts from when each was due`;
-  const keys = `${count(settings.keys)} keys, ${bytes(settings.value_bytes)} values, ${settings.distribution} draws`;
+    : `${count(settings.rate)} operations a second (open loop), at most ${count(settings.in_flight)} in flight; latency counts from the scheduled time`;
+  const keys = `${count(settings.keys)} keys, ${bytes(settings.value_bytes)} values, ${settings.distribution} distribution`;
   return [
     html("h2", {}, settings.workload),
     html("p", { class: "muted" }, `${load}; ${keys}; ${seconds.toFixed(1)} s measured after ${settings.warmup_seconds.toFixed(1)} s of warm-up`),
@@ -97,5 +97,5 @@ document.querySelector("main").replaceChildren(
   html("h1", {}, document.title),
   html("p", { class: "muted" }, `cluster ${report.cluster} of ${plural(report.nodes, "node")}, ${report.transport}`),
   html("p", { class: check.siblings + check.missing ? "bad" : "muted" },
-    `${count(check.read)} of ${plural(check.keys, "key")} read again at the end: ${plural(check.siblings, "sibling")}, ${count(check.missing)} missing`),
+    `${count(check.read)} of ${plural(check.keys, "key")} read back at the end: ${plural(check.siblings, "sibling")}, ${count(check.missing)} missing`),
   ...report.workloads.flatMap(section));

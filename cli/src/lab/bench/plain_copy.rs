@@ -1,6 +1,6 @@
-//! A plain copy with mutual TLS, over QUIC or TCP, into files and back: what a machine can do without further copies, hashes and coding.
+//! The baseline of `kv bench large`: a file copy with mutual TLS over QUIC or TCP, without replication, hashing or erasure coding.
 //!
-//! A stream carries the number of a file. If bytes follow they are written to it and synced, which is answered; otherwise the file is sent.
+//! A stream starts with a file number. If bytes follow, the server writes, syncs and acknowledges them. Otherwise it sends the file.
 
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,20 +27,20 @@ use crate::terminal::failure::{Failure, Outcome};
 /// Bytes that are written or read at a time.
 const CHUNK: u64 = 1 << 20;
 
-/// Bytes that may be on their way over QUIC.
+/// The QUIC flow-control window.
 const WINDOW: u32 = 16 << 20;
 
-/// The most that one record of TLS carries.
+/// The maximum payload of a TLS record.
 const RECORD_BYTES: usize = 16 << 10;
 
-/// The answer to a file that is synced.
+/// The acknowledgement of a write.
 const SYNCED: &[u8] = b"synced";
 
 const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
 type Done<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The way to a thread that keeps files.
+/// A client of the file server thread.
 #[derive(Clone)]
 pub(crate) enum PlainCopy {
     /// One connection, with a stream for each file.
@@ -50,7 +50,7 @@ pub(crate) enum PlainCopy {
 }
 
 impl PlainCopy {
-    /// Starts the thread, which keeps its files in `directory` and ends with the process. Both ends show the certificate of this node.
+    /// Starts the server thread, which stores files in `directory` and ends with the process. Both sides use this node's certificate.
     ///
     /// # Errors
     /// Unavailable when there is no thread, socket or connection.
@@ -93,7 +93,7 @@ impl PlainCopy {
         stream.send(sent).await?;
         stream.finish().await?;
         while let Some(bytes) = stream.next().await? {
-            expected = expected.strip_prefix(&bytes[..]).ok_or("other bytes came back")?;
+            expected = expected.strip_prefix(&bytes[..]).ok_or("the bytes read back differ")?;
         }
         if expected.is_empty() { Ok(()) } else { Err("bytes are missing".into()) }
     }
@@ -103,7 +103,7 @@ fn failed(how: &str, error: &dyn Error) -> Failure {
     Failure::new(ExitCode::Unavailable, format!("the plain copy {how}: {error}"))
 }
 
-/// The side that keeps the files. Whoever asked notices its failures: the stream ends without the answer.
+/// The server. The client detects its failures when a stream ends without a reply.
 struct Keeper {
     thread: Handle,
     node: NodeId,
@@ -115,7 +115,7 @@ impl Keeper {
     async fn quic(self) -> Done<PlainCopy> {
         let Keeper { thread, node, credentials, directory } = self;
         let mut transport = TransportConfig::default();
-        // It waits while the nodes work.
+        // The connection is idle while the nodes are measured.
         transport.max_idle_timeout(None);
         transport.stream_receive_window(VarInt::from_u32(WINDOW)).send_window(WINDOW.into());
         let transport = Arc::new(transport);
@@ -185,7 +185,7 @@ async fn serve(directory: PathBuf, mut stream: Stream) -> Done<()> {
     stream.finish().await
 }
 
-/// Either end of a stream. QUIC takes and gives bytes without copying them.
+/// Either end of a stream. QUIC sends and receives without copying.
 enum Stream {
     Quic((SendStream, RecvStream)),
     Tls(Box<TlsStream<TcpStream>>),

@@ -1,8 +1,8 @@
-//! Records the results of operations: latencies and failures, in total and over time.
+//! Records latencies and failures, in total and per second.
 //!
-//! Latencies go into HDR histograms in microseconds with three digits. Operations that were due before the measured time do not count. The rate
-//! counts operations that ended within the measured time. The latencies include those that were due within it and ended later, because these are
-//! the slowest.
+//! Latencies go into HDR histograms, in microseconds. Operations scheduled during the warm-up are ignored. Throughput counts operations
+//! that ended within the measured time. Latency also includes those that were scheduled within it and ended later, because they are the
+//! slowest.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::lab::bench::workload::Operation;
 
-/// Digits that a latency keeps.
+/// Significant digits of a latency.
 const DIGITS: u8 = 3;
 
 /// The longest latency in the histograms, in microseconds: more than any deadline.
@@ -57,17 +57,13 @@ impl Default for Tally {
 pub(crate) struct Second {
     /// Successes.
     pub(crate) done: u64,
-    /// Successes that took longer than they may.
+    /// Successes that missed their deadline.
     pub(crate) late: u64,
-    /// Failures.
     pub(crate) failed: u64,
     /// Failures that were answered as overloaded.
     pub(crate) refused: u64,
-    /// Half of the latencies were below, in milliseconds.
     pub(crate) p50_ms: f64,
-    /// 99 % were below.
     pub(crate) p99_ms: f64,
-    /// The longest.
     pub(crate) max_ms: f64,
 }
 
@@ -77,7 +73,7 @@ impl Second {
         self.done - self.late
     }
 
-    /// The part that failed or was late, 0 to 1.
+    /// The fraction that failed or was late.
     pub(crate) fn lost(&self) -> f64 {
         (self.failed + self.late) as f64 / (self.done + self.failed).max(1) as f64
     }
@@ -89,7 +85,6 @@ pub(crate) fn median(mut of: Vec<f64>) -> f64 {
     of.get(of.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// Milliseconds of a latency.
 pub(crate) fn ms(us: u64) -> f64 {
     us as f64 / 1_000.0
 }
@@ -102,7 +97,7 @@ struct State {
     last: Option<Instant>,
     /// When a write succeeded last, or the measured time began.
     last_write: Instant,
-    /// The longest time without one.
+    /// The longest time without a successful write.
     write_gap: Duration,
 }
 
@@ -136,7 +131,6 @@ impl Recorder {
         self
     }
 
-    /// One operation has ended.
     pub(crate) fn record(
         &self,
         operation: Operation,

@@ -1,4 +1,4 @@
-//! The report of a run, for `--json`, the page and the tables, with what the workloads cost the nodes.
+//! Benchmark results, including the nodes' resource use, and the output code that all benchmarks share.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,20 +16,15 @@ use crate::lab::bench::workload::{Distribution, Operation, Workload};
 use crate::state::metrics::figures::Figures;
 use crate::state::metrics::{Buckets, Interval, Metrics, Moment};
 
-/// A whole run: everything of `--json`.
+/// The `--json` document.
 #[derive(Debug, Serialize)]
 pub(crate) struct RunReport {
-    /// The version of this form.
     pub(crate) format: u32,
-    /// The cluster's name.
     pub(crate) cluster: String,
-    /// How many nodes it has.
     pub(crate) nodes: usize,
-    /// How they were reached.
     pub(crate) transport: String,
     /// The workloads, in the order in which they ran.
     pub(crate) workloads: Vec<Report>,
-    /// What reading all keys again found.
     pub(crate) check: Check,
 }
 
@@ -108,7 +103,7 @@ pub(crate) struct OperationReport {
     pub(crate) latency_ms: Latency,
     /// Failures by kind.
     pub(crate) failures: BTreeMap<String, u64>,
-    /// Share of successes (0 to 1) and the latency in milliseconds that it stayed within.
+    /// Pairs of a quantile (0 to 1) and its latency in milliseconds.
     pub(crate) percentiles: Vec<(f64, f64)>,
 }
 
@@ -126,26 +121,26 @@ pub(crate) struct SecondReport {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Report {
     pub(crate) settings: Settings,
-    /// How long was measured.
+    /// The measured time.
     pub(crate) seconds: f64,
     pub(crate) operations: Vec<OperationReport>,
     pub(crate) over_time: Vec<SecondReport>,
     pub(crate) servers: Costs,
     /// What the nodes used in each second.
     pub(crate) servers_over_time: Vec<Look>,
-    /// Processors that the generator kept busy; near 1 it was the bottleneck.
+    /// CPU cores used by the generator. Near 1, it was the bottleneck.
     pub(crate) generator_cores: f64,
     /// Operations of an open loop that were due and never begun.
     pub(crate) unbegun: u64,
     /// How often a drawn key was being written, so that another was drawn.
     pub(crate) redrawn: u64,
-    /// Writes before which their key had to be read.
+    /// Writes that first had to read their key's context.
     pub(crate) read_again: u64,
     /// Reads that found siblings.
     pub(crate) siblings_seen: u64,
 }
 
-/// From how many processors on the generator's single thread is called the bottleneck.
+/// The CPU use above which the generator's single thread counts as the bottleneck.
 const BUSY: f64 = 0.93;
 
 impl Report {
@@ -206,7 +201,7 @@ impl Report {
         sums
     }
 
-    /// Remarks that matter for the use of the figures.
+    /// Warnings that affect how the results should be read.
     pub(crate) fn remarks(&self) -> Vec<String> {
         let mut remarks = Vec::new();
         for (kind, count) in self.failures() {
@@ -216,14 +211,14 @@ impl Report {
             remarks.push("the generator's one thread was the bottleneck".to_owned());
         }
         if self.unbegun > 0 {
-            remarks.push(format!("{} due operations were never begun", self.unbegun));
+            remarks.push(format!("{} scheduled operations were never sent", self.unbegun));
         }
         if self.siblings_seen > 0 {
             remarks.push(format!("{} reads found siblings", self.siblings_seen));
         }
         if self.read_again > 0 {
             remarks
-                .push(format!("{} keys were read before they could be replaced", self.read_again));
+                .push(format!("{} writes first had to read their key's context", self.read_again));
         }
         remarks
     }
@@ -326,24 +321,19 @@ pub(crate) mod samples {
     }
 }
 
-/// The figures of one node, or of all together, between two moments. `None`: not known.
+/// The resource use of one node, or of all, between two samples. `None` means unknown.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Cost {
-    /// Processors kept busy.
     pub(crate) cpu_cores: Option<f64>,
     /// Syncs that writes waited for, a second.
     pub(crate) syncs_per_second: Option<f64>,
-    /// Half of these syncs took less, in milliseconds.
     pub(crate) sync_p50_ms: Option<f64>,
-    /// 99 % took less.
     pub(crate) sync_p99_ms: Option<f64>,
-    /// The share of the time that went by in these syncs, 0 to 1 for each node.
+    /// The fraction of time that a node spent in these syncs.
     pub(crate) sync_share: Option<f64>,
-    /// Records that shared a sync.
     pub(crate) records_per_sync: Option<f64>,
     /// Bytes in memory at the end.
     pub(crate) resident_bytes: Option<f64>,
-    /// Bytes that went to other nodes, a second.
     pub(crate) peer_bytes_per_second: Option<f64>,
     /// The index backlog at the end, in records.
     pub(crate) index_backlog: Option<f64>,
@@ -354,14 +344,14 @@ pub(crate) struct Cost {
 pub(crate) struct Costs {
     /// By node.
     pub(crate) nodes: BTreeMap<String, Cost>,
-    /// All together; a figure is `None` when any node did not answer.
+    /// The total, which is unknown if any node did not answer.
     pub(crate) all: Cost,
-    /// Microseconds of processor time of all nodes for each operation.
+    /// Summed over all nodes.
     pub(crate) cpu_us_per_operation: Option<f64>,
 }
 
 impl Costs {
-    /// What happened between two moments, while `rate` operations a second were done.
+    /// The cost between two samples, at `rate` operations a second.
     pub(crate) fn between(earlier: &Moment, later: &Moment, rate: f64) -> Costs {
         let seconds = (later.at - earlier.at).as_secs_f64();
         let mut all = Span::default();
@@ -450,21 +440,19 @@ impl Span {
 /// The time between two samples.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The most samples: those of a day.
+/// One day of samples.
 const MOST_LOOKS: usize = 86_400;
 
 /// One node in one second.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Use {
-    /// Records that the index has not taken in at the end of the second.
+    /// Records not yet indexed at the end of the second.
     pub(crate) index_backlog: u64,
-    /// Bytes in memory at its end; `None` where the system does not tell it.
+    /// `None` if the system does not report it.
     pub(crate) resident_bytes: Option<u64>,
-    /// Processors kept busy in it.
     pub(crate) cpu_cores: f64,
     /// Syncs that writes waited for.
     pub(crate) syncs_per_second: f64,
-    /// 99 % of these took less, in milliseconds.
     pub(crate) sync_p99_ms: Option<f64>,
 }
 
@@ -478,7 +466,6 @@ pub(crate) struct Look {
 }
 
 impl Look {
-    /// What happened between two moments.
     pub(crate) fn between(from: Instant, earlier: &Moment, later: &Moment) -> Look {
         let mut nodes = BTreeMap::new();
         for told in &later.nodes {

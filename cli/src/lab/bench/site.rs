@@ -1,4 +1,4 @@
-//! The cluster of a run: the one that was named, or one that is started for the run and stopped afterwards.
+//! The cluster under test: an existing one, or a temporary one that is started for the benchmark.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(crate) struct Place<'a> {
 
 /// A running cluster.
 pub(crate) struct Site<'a> {
-    /// The one that was started for the run; otherwise the one that was named.
+    /// `None` for an existing cluster.
     own: Option<&'a LocalCluster>,
     place: Place<'a>,
     output: Output,
@@ -69,7 +69,7 @@ pub(crate) async fn with_own<T>(
     stopped.map(|_| outcome)
 }
 
-/// The same with a cluster for each place, all alive at once. `work` has them in the order of `places`.
+/// Starts a cluster of `nodes` nodes for each place, runs `work` on them, and stops them, even after an error.
 ///
 /// # Errors
 /// The nodes do not start or stop, or `work` fails.
@@ -83,7 +83,7 @@ pub(crate) async fn with_several<T>(
     let mut outcome = tokio::select! {
         () = signals.first() => Err(Failure::unavailable("interrupted")),
         outcome = async {
-            // Each runs before the next looks for free ports.
+            // Start each cluster before the next one looks for free ports.
             for (position, place) in places.iter().enumerate() {
                 clusters.push(LocalCluster::open(&plan(*place, nodes))?);
                 start(&mut clusters[position]).await?;
@@ -127,7 +127,7 @@ impl<'a> Site<'a> {
         Site { own: Some(cluster), place, output }
     }
 
-    /// A client that begins with these nodes of the started cluster.
+    /// Connects to these nodes of the temporary cluster.
     ///
     /// # Errors
     /// Unavailable when none of them answers.
@@ -155,7 +155,7 @@ impl<'a> Site<'a> {
         nodes.filter_map(|(position, node)| Some((node.name.clone(), own.pid(position)?))).collect()
     }
 
-    /// A plain copy beside the nodes, on the same disk, if they were started for the run and have certificates.
+    /// Starts the plain-copy baseline on the nodes' disk, if they were started for the run and use certificates.
     ///
     /// # Errors
     /// Unavailable when it does not start.
@@ -170,7 +170,7 @@ impl<'a> Site<'a> {
         PlainCopy::start(transport, id, &certificates, files).await.map(Some)
     }
 
-    /// A client for each connection to a node, by the options and changed by `adjust`.
+    /// Opens `connections` clients, whose configuration `adjust` may change.
     ///
     /// # Errors
     /// Unavailable when no node answers.

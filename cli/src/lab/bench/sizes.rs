@@ -1,7 +1,7 @@
-//! The same workloads on clusters that hold different numbers of keys.
+//! `kv bench run` with several sizes in `--keys`: runs the same workloads on clusters with different numbers of keys.
 //!
-//! A machine's speed drifts, so only neighbouring runs compare: all clusters are alive at once and take turns, and a rate is divided by
-//! that of the first size in the same turn.
+//! A machine's speed drifts, so only consecutive runs are comparable. All clusters therefore run at once and take turns, and each rate is
+//! divided by that of the first size in the same turn.
 
 use std::sync::Arc;
 
@@ -23,14 +23,12 @@ const FORMAT: u32 = 1;
 /// How often each workload is measured on each size.
 pub(crate) const TURNS: usize = 3;
 
-/// A whole comparison: everything of `--json`.
+/// The `--json` document.
 #[derive(Debug, Serialize)]
 pub(crate) struct SizesReport {
-    /// The version of this form.
     pub(crate) format: u32,
     /// How many nodes each cluster has.
     pub(crate) nodes: usize,
-    /// How they were reached.
     pub(crate) transport: &'static str,
     /// By workload, then by size.
     pub(crate) comparison: Vec<Medians>,
@@ -38,18 +36,17 @@ pub(crate) struct SizesReport {
     pub(crate) sizes: Vec<Size>,
 }
 
-/// All that was measured on one cluster.
+/// The results of one cluster.
 #[derive(Debug, Serialize)]
 pub(crate) struct Size {
     /// How many keys were loaded.
     pub(crate) keys: u64,
     /// By workload, then by turn.
     pub(crate) reports: Vec<Report>,
-    /// What reading all keys again found.
     pub(crate) check: Check,
 }
 
-/// One workload on one size: the medians over its turns. `None`: the nodes did not tell.
+/// The medians of one workload on one size. `None` if the nodes did not report a metric.
 #[derive(Debug, Serialize)]
 pub(crate) struct Medians {
     pub(crate) workload: Workload,
@@ -66,7 +63,7 @@ pub(crate) struct Medians {
 }
 
 impl Medians {
-    /// Of these turns, beside the same turns of the first size.
+    /// `first` holds the same turns of the first size.
     fn of(turns: &[Report], first: &[Report]) -> Medians {
         let rates = |turns: &[Report]| turns.iter().map(Report::per_second).collect::<Vec<_>>();
         let p99 = |turn: &Report| {

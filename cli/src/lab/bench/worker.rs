@@ -1,4 +1,4 @@
-//! The load: workers that wait for their turn, carry out an operation and record the result, and the pace that gives the turns.
+//! The load generator: workers that run operations and record the results, paced as an open or a closed loop.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -39,18 +39,18 @@ pub(crate) struct Load {
     pub(crate) rate: Option<u64>,
     /// The most operations in flight.
     pub(crate) in_flight: u32,
-    /// The time within which an operation is good, from when it was due.
+    /// The maximum latency of a good operation, from its scheduled time.
     #[serde(skip)]
     pub(crate) within: Duration,
 }
 
 impl Load {
-    /// How long before its begin an open loop is prepared. Otherwise the first operations would wait for the last worker.
+    /// The time needed to start an open loop's workers. Without this lead, the first operations would wait for the last worker.
     pub(crate) fn lead(&self) -> Duration {
         self.rate.map_or(Duration::ZERO, |_| WORKER * self.in_flight)
     }
 
-    /// The moment at which it can begin.
+    /// The earliest possible start.
     pub(crate) fn earliest(&self) -> Instant {
         Instant::now() + self.lead()
     }
@@ -62,22 +62,21 @@ pub(crate) struct Phase {
     pub(crate) load: Load,
     /// Whole seconds, in order.
     pub(crate) seconds: Vec<Second>,
-    /// Failures by kind, also of what ended after the time.
+    /// Failures by kind, including those after the measured time.
     pub(crate) failures: BTreeMap<String, u64>,
-    /// 99 % of the answers "overloaded" came within so many milliseconds.
+    /// The p99 latency of rejections as overloaded.
     pub(crate) refused_p99_ms: f64,
     /// The longest time without a write that succeeded, in milliseconds.
     pub(crate) write_gap_ms: f64,
     /// The longest that each worker waited for an operation, in milliseconds, ascending.
     #[serde(skip)]
     pub(crate) waits_ms: Vec<f64>,
-    /// 99 % of the operations that succeeded took less, in milliseconds.
+    /// The p99 latency of successes.
     pub(crate) p99_ms: f64,
-    /// The longest of them.
     pub(crate) max_ms: f64,
     /// Operations that were due and never sent.
     pub(crate) unbegun: u64,
-    /// Processors that the generator kept busy.
+    /// CPU cores used by the generator.
     pub(crate) generator_cores: f64,
 }
 
@@ -87,12 +86,11 @@ impl Phase {
         self.per_second(Second::good)
     }
 
-    /// Everything that failed.
     pub(crate) fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
 
-    /// Everything that was answered in the measured time.
+    /// Operations that ended in the measured time.
     pub(crate) fn operations(&self) -> u64 {
         self.seconds.iter().map(|second| second.done + second.failed).sum()
     }
@@ -102,7 +100,7 @@ impl Phase {
         self.waits_ms.iter().filter(|wait_ms| **wait_ms > ms).count()
     }
 
-    /// The mean over the seconds of any number.
+    /// The mean of a per-second count.
     pub(crate) fn per_second(&self, number: impl Fn(&Second) -> u64) -> f64 {
         let sum: u64 = self.seconds.iter().map(number).sum();
         sum as f64 / self.seconds.len().max(1) as f64
@@ -113,7 +111,7 @@ impl Phase {
         self.load.rate.unwrap_or(0) * self.seconds.len() as u64
     }
 
-    /// The same, if anything succeeded.
+    /// Fails if no operation succeeded.
     pub(crate) fn with_successes(self, name: &str) -> Outcome<Phase> {
         if self.seconds.iter().any(|second| second.done > 0) {
             return Ok(self);
@@ -129,14 +127,14 @@ pub(crate) struct Running {
     work: Arc<Work>,
     workers: JoinSet<()>,
     begun: Instant,
-    /// From here on it is measured.
+    /// The end of the warm-up.
     from: Instant,
     until: Instant,
     cpu: f64,
 }
 
 impl Running {
-    /// Begins at a moment. The measured `time` follows after `warmup`.
+    /// Starts the load at `begun`. The measured `time` follows the `warmup`.
     pub(crate) fn begin(
         bench: &Bench,
         load: Load,
@@ -162,12 +160,12 @@ impl Running {
         Running { load, work, workers, begun, from, until, cpu: own_cpu() }
     }
 
-    /// When its time is over.
+    /// The end of the measured time.
     pub(crate) fn until(&self) -> Instant {
         self.until
     }
 
-    /// Waits until its time is over but for `lead`.
+    /// Waits until `lead` before the end of the measured time.
     pub(crate) async fn wait(&self, step: &Step, lead: Duration) {
         let end = self.until - lead;
         while end > Instant::now() + INTERVAL {
@@ -182,7 +180,7 @@ impl Running {
         self.until = self.until.min(Instant::now());
     }
 
-    /// Waits until its time is over, and then for the operations in flight, at most for their deadline.
+    /// Waits for the end of the measured time, and then for the operations in flight.
     pub(crate) async fn finish(mut self) -> Phase {
         sleep_until(self.until.into()).await;
         let unbegun = self.work.pace.stop();
@@ -225,13 +223,13 @@ const SCAN_KEYS: u32 = 100;
 /// How much longer than its deadline a write counts as in flight: the time to send and read it on overloaded machines.
 const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
-/// The kind of failure when a read certainly does not find an acknowledged write.
+/// The failure kind of a definite not-found for an acknowledged key.
 pub(crate) const KEY_MISSING: &str = "KeyMissing";
 
-/// The same when the read was not complete.
+/// The failure kind of an uncertain not-found for such a key.
 pub(crate) const NOT_CERTAIN: &str = "NotCertain";
 
-/// What all workers of a workload share.
+/// State shared by the workers of a workload.
 pub(crate) struct Work {
     mix: Mix,
     pub(crate) distribution: Distribution,
@@ -347,7 +345,7 @@ impl Work {
         self.read_and_replace(bucket, key, known).await
     }
 
-    /// Reads a key that was taken, overwrites its value, and gives it back.
+    /// Reads a reserved key, overwrites it, and releases it.
     async fn read_and_replace(&self, bucket: &Bucket, key: u64, known: Known) -> Done {
         let read = match known {
             Known::Doubt => self.get_from_all(bucket, key).await,
@@ -362,7 +360,7 @@ impl Work {
         Err(failure)
     }
 
-    /// Reads a key whose owners may differ: from all of them, or from as many as usual when some cannot be reached.
+    /// Reads a key whose replicas may differ from all owners, or with the normal quorum if some are unreachable.
     async fn get_from_all(&self, bucket: &Bucket, key: u64) -> Result<Known, NotRead> {
         let get = self.owners.into_iter().fold(self.get_request(bucket, key), GetRequest::r);
         match self.get(get, key).await {
@@ -373,7 +371,7 @@ impl Work {
         }
     }
 
-    /// Overwrites a key that was taken, and gives it back.
+    /// Overwrites a reserved key and releases it.
     async fn replace(&self, bucket: &Bucket, key: u64, context: Context) -> Done {
         let put = self.put_request(bucket, key).context(context.clone());
         let error = match put.send().await {
@@ -398,7 +396,7 @@ impl Work {
         done.map(drop).map_err(|error| kind(&error))
     }
 
-    /// Lists keys from a drawn one on and gets their values: a listing itself carries none.
+    /// Lists keys from a random start, then gets their values, which a listing does not include.
     async fn scan(&self, bucket: &Bucket, random: &mut SmallRng) -> Done {
         let from = self.keys.name(self.keys.draw(self.distribution, random));
         let count = random.random_range(1..=SCAN_KEYS);
@@ -432,7 +430,7 @@ impl NotRead {
     }
 }
 
-/// A put of a key, by what the run's options say.
+/// Builds a put with the run's quorum options.
 pub(crate) fn put_request(
     bucket: &Bucket,
     key: String,
@@ -447,19 +445,21 @@ pub(crate) fn put_request(
 /// The tick of an open loop when latencies are measured.
 pub(crate) const FINE: Duration = Duration::from_micros(100);
 
-/// The tick for very many operations. Each tick costs a wake-up, and operations of one tick share packets.
+/// The tick for high rates. Each tick costs a wake-up, and operations of one tick share packets.
 const COARSE: Duration = Duration::from_millis(1);
 
 /// When to stop.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Bound {
-    /// At this moment.
     Until(Instant),
-    /// After so many operations from this moment on.
-    Count { from: Instant, count: u64 },
+    /// After `count` operations, counted from `from`.
+    Count {
+        from: Instant,
+        count: u64,
+    },
 }
 
-/// Gives out turns to workers.
+/// Decides when each worker starts its next operation.
 #[derive(Debug)]
 pub(crate) struct Pace {
     begin: Instant,
@@ -487,7 +487,7 @@ impl Pace {
         Pace { begin, bound, counted: AtomicU64::new(0), open: None }
     }
 
-    /// An open loop of `rate` operations a second, whose clock looks every `tick`.
+    /// An open loop of `rate` operations a second, released every `tick`.
     pub(crate) fn open(begin: Instant, bound: Bound, rate: u64, tick: Duration) -> Pace {
         let last = match bound {
             Bound::Until(end) => before(end.saturating_duration_since(begin), rate),
@@ -509,7 +509,7 @@ impl Pace {
         Pace { begin, bound, counted: AtomicU64::new(0), open: Some(open) }
     }
 
-    /// Waits for the next turn and says when its operation was due; `None` when there are no more.
+    /// Waits until the next operation is due and returns its scheduled time, or `None` at the end.
     pub(crate) async fn next(&self) -> Option<Instant> {
         let due = match &self.open {
             None => Instant::now(),
@@ -550,7 +550,7 @@ impl Drop for Pace {
     fn drop(&mut self) {
         self.stop();
         if let Some(clock) = self.open.as_mut().and_then(|open| open.clock.take()) {
-            // The panic of the clock was printed.
+            // A panic has already been printed.
             let _ = clock.join();
         }
     }
@@ -576,8 +576,8 @@ fn nth(number: u64, rate: u64) -> Duration {
 /// As many workers as could ever wait.
 const EVERYBODY: usize = 1 << 20;
 
-/// Adds a permit for each operation when it is due. At the end it adds permits for all waiting workers: to close the semaphore would take back turns
-/// that were given and not yet noticed.
+/// Adds a permit whenever an operation is due. At the end it adds permits for all waiting workers, because closing the semaphore would
+/// revoke permits that were granted but not yet taken.
 fn run_clock(
     last: u64,
     now_due: impl Fn() -> u64,

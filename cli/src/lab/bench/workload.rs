@@ -1,7 +1,7 @@
-//! Workloads: the shares of operations, the choice of keys, and the size of values.
+//! Workloads: the mix of operations, the key distribution and the value size.
 //!
-//! `ycsb-a` to `ycsb-f` are the core workloads of the Yahoo! Cloud Serving Benchmark (Cooper et al., SoCC 2010): the same
-//! shares and distributions, values of ten times 100 bytes as one.
+//! `ycsb-a` to `ycsb-f` are the core workloads of the Yahoo! Cloud Serving Benchmark (Cooper et al., SoCC 2010), with the same mixes and
+//! distributions. A record's ten fields of 100 bytes are stored as one value.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,19 +26,19 @@ pub(crate) enum Workload {
     Get,
     /// Half reads, half overwrites
     Mixed,
-    /// Writes of keys that are not there yet
+    /// Inserts of new keys
     NewKeys,
-    /// Half reads, half overwrites; some keys much hotter than others
+    /// Half reads, half overwrites, with a Zipfian key distribution
     YcsbA,
     /// 95 % reads, 5 % overwrites
     YcsbB,
-    /// Reads
+    /// Reads with a Zipfian key distribution
     YcsbC,
-    /// 95 % reads of what was written last, 5 % new keys
+    /// 95 % reads that favour recent keys, 5 % new keys
     YcsbD,
     /// 95 % scans of up to 100 keys with their values, 5 % new keys
     YcsbE,
-    /// Half reads, half reads followed by an overwrite of what was read
+    /// Half reads, half read-modify-writes
     YcsbF,
 }
 
@@ -62,12 +62,10 @@ impl Operation {
     pub(crate) const ALL: [Operation; 5] =
         [Operation::Read, Operation::Update, Operation::Insert, Operation::Scan, Operation::Modify];
 
-    /// Whether it succeeds only when something was written.
     pub(crate) fn writes(self) -> bool {
         matches!(self, Operation::Update | Operation::Insert | Operation::Modify)
     }
 
-    /// Its name in reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Operation::Read => "get",
@@ -103,7 +101,6 @@ impl Mix {
 }
 
 impl Workload {
-    /// What it does.
     pub(crate) fn mix(self) -> Mix {
         Mix(match self {
             Workload::Put => [0, 100, 0, 0, 0],
@@ -121,7 +118,7 @@ impl Workload {
         !matches!(self, Workload::Put | Workload::Get | Workload::Mixed | Workload::NewKeys)
     }
 
-    /// How it draws keys when nobody says otherwise.
+    /// The default key distribution.
     pub(crate) fn distribution(self) -> Distribution {
         match self {
             Workload::YcsbD => Distribution::Latest,
@@ -130,7 +127,7 @@ impl Workload {
         }
     }
 
-    /// Bytes of a value when nobody says otherwise.
+    /// The default value size.
     pub(crate) fn value_bytes(self) -> usize {
         if self.is_ycsb() { 1_000 } else { 256 }
     }
@@ -149,7 +146,7 @@ pub(crate) enum Known {
     Nothing,
     /// The outcome of its last write is not known: it has to be read from all owners before it is written.
     Doubt,
-    /// This context covers all that it holds.
+    /// This context covers all the key's versions.
     Context(Context),
 }
 
@@ -165,18 +162,18 @@ impl Known {
     }
 }
 
-/// At most one key in so many rests. Up to half of all keys may have a write in flight, and some must remain.
+/// At most one in this many keys cools down at a time. Half of the keys may have a write in flight, and some must remain writable.
 const RESTING: usize = 4;
 
 #[derive(Debug, Default)]
 struct State {
     /// One for each key that may be overwritten.
     known: Vec<Known>,
-    /// Keys with a write on its way, resting ones included.
+    /// Keys that have a write in flight or are cooling down.
     busy: BTreeSet<u64>,
-    /// Keys that are not written until a moment, the earliest first.
+    /// Keys that cool down after an indeterminate write, ordered by the end of the cooldown.
     resting: VecDeque<(Instant, u64)>,
-    /// Numbers given to new keys so far, the loaded ones included.
+    /// The number of keys allocated, including the initial ones.
     given: u64,
     /// New keys that are not acknowledged yet.
     coming: BTreeSet<u64>,
@@ -188,7 +185,7 @@ struct State {
 /// The keys of a run.
 #[derive(Debug)]
 pub(crate) struct Keys {
-    /// How many there were at the beginning.
+    /// The initial number of keys.
     loaded: u64,
     /// Makes the new keys of this run differ from those of others.
     run: u32,
@@ -203,7 +200,7 @@ impl Keys {
         Keys { loaded: count, run: rand::random(), state }
     }
 
-    /// The name of the key of this number. In the order of names keys are in the order of numbers.
+    /// Key names sort in the order of their numbers.
     pub(crate) fn name(&self, number: u64) -> String {
         if number < self.loaded {
             format!("bench/{number:012}")
@@ -222,8 +219,7 @@ impl Keys {
         distribution.draw(readable.max(1), random)
     }
 
-    /// A key to overwrite, and what is known of it. Nobody else writes it until it is given back by [`Keys::written`] or
-    /// [`Keys::rest`].
+    /// Reserves a key for an overwrite, until [`Keys::written`] or [`Keys::rest`] releases it.
     pub(crate) fn take(
         &self,
         distribution: Distribution,
@@ -249,8 +245,8 @@ impl Keys {
         state.known[key as usize] = known;
     }
 
-    /// A key's write may still be in flight: the key is not written until a moment, and is then in doubt. When too many keys rest, the first one
-    /// wakes early, which may make a sibling: some keys must remain writable.
+    /// Blocks writes to a key until `until`, because an indeterminate write may still be in flight. If too many keys are blocked, the
+    /// oldest is released early, at the risk of a sibling.
     pub(crate) fn rest(&self, key: u64, until: Instant) {
         let mut state = self.state();
         state.known[key as usize] = Known::Doubt;
@@ -269,7 +265,7 @@ impl Keys {
         }
     }
 
-    /// The number of a key that is not there yet.
+    /// Allocates the number of a new key.
     pub(crate) fn insert(&self) -> u64 {
         let mut state = self.state();
         let key = state.given;
@@ -292,7 +288,7 @@ impl Keys {
         self.state().redrawn
     }
 
-    /// How many numbers were given.
+    /// The number of keys allocated.
     pub(crate) fn given(&self) -> u64 {
         self.state().given
     }
@@ -305,7 +301,7 @@ impl Keys {
 }
 
 impl State {
-    /// Wakes keys that have rested long enough.
+    /// Releases the keys whose cooldown is over.
     fn wake(&mut self, now: Instant) {
         while let Some((until, key)) = self.resting.front().copied()
             && until <= now
@@ -328,18 +324,18 @@ const EXPONENT: f64 = 0.99;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Distribution {
-    /// Every key as often as any other
+    /// All keys are equally likely
     Uniform,
-    /// A few keys most of the time
+    /// A few hot keys get most requests
     Zipfian,
-    /// The youngest keys most of the time
+    /// The newest keys get most requests
     Latest,
 }
 
 impl Distribution {
     /// Draws one of `keys` keys, which are numbered by age.
     pub(crate) fn draw(self, keys: u64, random: &mut SmallRng) -> u64 {
-        assert!(keys > 0, "somebody loaded keys, or inserts them");
+        assert!(keys > 0, "there is at least one key");
         match self {
             Distribution::Uniform => random.random_range(0..keys),
             Distribution::Zipfian => scattered(rank(keys, random), keys),
@@ -348,7 +344,7 @@ impl Distribution {
     }
 }
 
-/// A rank from 0, the lower the likelier.
+/// Draws a rank from 0; lower ranks are more likely.
 fn rank(keys: u64, random: &mut SmallRng) -> u64 {
     let zipf = Zipf::new(keys as f64, EXPONENT).expect("there are keys, and the exponent is fixed");
     (zipf.sample(random) as u64).clamp(1, keys) - 1

@@ -20,7 +20,7 @@ use crate::terminal::signals::Signals;
 
 const EXAMPLES: &str = "\
 Examples:
-  kv chaos run zone-lost                       a scenario that kv sim scenarios lists
+  kv chaos run zone-lost                       a built-in scenario (see kv sim scenarios)
   kv chaos run mine.toml --html run.html
   kv chaos run rolling-upgrade --from ./kv-old
   kv chaos run all
@@ -28,10 +28,9 @@ Examples:
 The nodes run in a temporary directory (TMPDIR), which is kept if a property is violated. No other cluster is touched.
 ";
 
-/// The verbs of `kv chaos`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ChaosVerb {
-    /// Start a cluster, play a scenario on it, and compare that with the simulation
+    /// Run a scenario on a new local cluster and compare the results with its simulation
     #[command(after_help = EXAMPLES)]
     Run(RunArguments),
 }
@@ -39,15 +38,15 @@ pub(crate) enum ChaosVerb {
 /// Arguments of `kv chaos run`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RunArguments {
-    /// A scenario: its file, its name, or all
+    /// A scenario file, the name of a built-in scenario, or all
     scenario: String,
-    /// The seed of the requests and the steps. What real processes make of them differs from run to run
+    /// Random seed for requests and steps. Results still vary between runs on real processes
     #[arg(long, default_value_t = FIRST_SEED)]
     seed: u64,
-    /// Another kv, which each node runs until a step upgrades it
+    /// An older kv binary that each node runs until a step upgrades it
     #[arg(long, value_name = "PROGRAM")]
     from: Option<PathBuf>,
-    /// Write a page about the run to this file
+    /// Write an HTML report to this file
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     html: Option<PathBuf>,
     #[command(flatten)]

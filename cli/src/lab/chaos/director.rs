@@ -1,7 +1,7 @@
-//! The director: does to the nodes what a script says, when it says it.
+//! Fault injection: applies the script's incidents to the nodes at their scheduled times.
 //!
-//! At each moment at which an incident begins or ends, processes are signalled or started. Links and handicaps are then set anew from all
-//! incidents that last, so that those which overlap need no thought.
+//! Whenever an incident begins or ends, the director signals or starts processes. It then recomputes all network, disk and clock faults
+//! from the active incidents, so overlapping incidents need no special case.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -26,21 +26,20 @@ use crate::state::health::Health;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
-/// How long a node may take to stop in good order: a little longer than its own limit.
+/// Time allowed for a clean shutdown: slightly more than the node's own limit.
 const STOP_PATIENCE: Duration = Duration::from_secs(12);
 
-/// See the page.
 pub(super) struct Director {
     cluster: LocalCluster,
     relay: Relay,
     scene: Rc<Scene>,
     /// How each node is started next.
     launches: Vec<Launch>,
-    /// The last change that was asked for. The next one waits for it.
+    /// The most recent layout change. The next one waits for it.
     change: Option<JoinHandle<()>>,
     /// The nodes whose disks are replaced next.
     disks: VecDeque<usize>,
-    /// The disks for which the status was not healthy in time, each with the end of its incident.
+    /// Disks that were not replaced because the cluster was not healthy in time: the incident's end time and the node.
     pub(super) left_out: Vec<(u64, u16)>,
 }
 
@@ -53,12 +52,11 @@ impl Director {
         Director { cluster, relay, scene, launches, change, disks, left_out }
     }
 
-    /// The ids of the nodes.
     pub(super) fn ids(&self) -> Vec<NodeId> {
         self.cluster.nodes().iter().filter_map(|node| node.id.parse().ok()).collect()
     }
 
-    /// Starts the founders and then the doors, and says how clients reach them.
+    /// Starts the initial members, then the gateway nodes, and returns the client configuration.
     pub(super) async fn start(&mut self) -> Outcome<Config> {
         let all: Vec<usize> = (0..self.launches.len()).collect();
         let (founders, doors) = all.split_at(self.scene.scenario.founders());
@@ -70,12 +68,11 @@ impl Director {
         Ok(self.cluster.client_config(&all, None)?.direct(false))
     }
 
-    /// Gives the cluster back, to be stopped.
     pub(super) fn dismiss(self) -> LocalCluster {
         self.cluster
     }
 
-    /// Plays the incidents, until the last one has ended or a property is violated.
+    /// Applies the incidents until the last one has ended or a property is violated.
     pub(super) async fn direct(&mut self, client: &Client, incidents: &[Incident]) -> Outcome<()> {
         let mut moments: Vec<u64> =
             incidents.iter().flat_map(|it| [it.at_us, it.until_us]).collect();
@@ -104,7 +101,7 @@ impl Director {
         Ok(())
     }
 
-    /// Asks for the status as `kv status` does, and replaces the next disk if it is healthy.
+    /// Replaces the next disk if `kv status` would report a healthy cluster.
     async fn replace_disk(
         &mut self,
         client: &Client,
@@ -129,7 +126,7 @@ impl Director {
         self.scene.wipes.borrow_mut()[node] += 1;
     }
 
-    /// Looks after processes that end, until a property is violated.
+    /// Reports unexpected process exits as crashes. Returns only when the run has failed.
     pub(super) async fn mind(&mut self) {
         while !self.scene.is_broken() {
             let Ok((node, status)) = timeout(super::watch::EVERY, self.cluster.next_death()).await
@@ -139,9 +136,11 @@ impl Director {
             if self.cluster.is_gone(node) {
                 self.stand(node, Standing::Gone);
             } else if self.standing(node) != Standing::Down {
-                let how = status.map_or_else(|| "nobody knows how".to_owned(), how_it_ended);
-                let violation =
-                    Violation::new(Property::Crash, format!("its process has ended: {how}"));
+                let how = status.map_or_else(|| "unknown cause".to_owned(), how_it_ended);
+                let violation = Violation::new(
+                    Property::Crash,
+                    format!("the process exited unexpectedly: {how}"),
+                );
                 self.scene.report(Violation { node: Some(node as u16), ..violation });
             }
         }
@@ -192,7 +191,7 @@ impl Director {
         scene.changes.set(scene.changes.get() + 1);
         self.change = Some(spawn_local(async move {
             if let Some(earlier) = earlier {
-                // If it has panicked, that was printed.
+                // A panic has already been printed.
                 let _ = earlier.await;
             }
             operator::insist(command, &scene).await;
@@ -219,14 +218,15 @@ impl Director {
         if let Some(process) = self.cluster.process(node)
             && timeout(STOP_PATIENCE, process.ended()).await.is_err()
         {
-            let violation = Violation::new(Property::P19, "it does not stop".to_owned());
+            let violation =
+                Violation::new(Property::P19, "the node did not shut down in time".to_owned());
             self.scene.report(Violation { node: Some(node as u16), ..violation });
             return Ok(());
         }
         let is_new = *deed == Deed::Upgrade && self.launches[node].program.take().is_some();
         let removed: &[&str] = match deed {
             Deed::Wipe => &["log", "index"],
-            // Without a second release, what that would do to the index is done here.
+            // Without `--from`, imitate an upgrade by forcing an index rebuild.
             Deed::Upgrade if !is_new => &["index"],
             _ => &[],
         };
@@ -239,10 +239,10 @@ impl Director {
         self.cluster.launch(node, &self.launches[node])
     }
 
-    /// Sets all links and handicaps by the scenario's machines and these incidents.
+    /// Sets the network, disk and clock faults from the scenario's `[machines]` and the active incidents.
     async fn set_conditions(&mut self, lasting: &[&Incident]) {
         let (machines, nodes) = (self.scene.scenario.machines, self.launches.len());
-        // The relay's timer counts milliseconds.
+        // The relay's timer has a resolution of one millisecond.
         let usual_us = machines.network_us.filter(|us| *us >= 1_000).unwrap_or(0);
         let mut links =
             vec![vec![Link { loss: 0.0, delay: Duration::from_micros(usual_us) }; nodes]; nodes];

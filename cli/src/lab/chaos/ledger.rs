@@ -1,7 +1,7 @@
-//! The ledger: every request with its answer, judged by what a client can know. It reads no clock and sends nothing.
+//! The client-side history checker: records every request and checks its reply. It reads no clock and does no I/O.
 //!
-//! Each write stores its own number, so a read shows which writes it includes. A set and a counter include all of theirs. A value stands
-//! for an earlier write unless it was complete before that began: then it cannot have replaced it.
+//! Each write stores its own id, so a read reveals which writes it includes. Sets and counters must include all acknowledged writes. A
+//! register may instead hold another write, unless that one was acknowledged before the missing write began and so cannot have replaced it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use kvorum_simulations::violation::{Property, Violation};
 pub(super) enum Ended {
     Written(Written),
     Found(Found),
-    /// A write that fails for certain was not applied.
+    /// `is_certain` means that the write was definitely not applied.
     Failed {
         is_certain: bool,
     },
@@ -29,7 +29,7 @@ pub(super) enum Ended {
 #[derive(Debug)]
 pub(super) struct Written {
     pub(super) dot: Dot,
-    /// It was sent more than once, so a copy of it may still be on its way.
+    /// The write was retried, so a duplicate may still be in flight.
     pub(super) was_repeated: bool,
     pub(super) context: Option<Context>,
 }
@@ -43,7 +43,7 @@ pub(super) struct Found {
     pub(super) context: Option<Context>,
 }
 
-/// What a key holds. One that is not found holds no values.
+/// The contents of a key. A missing key has no values.
 #[derive(Debug)]
 pub(super) enum Shown {
     Values(Vec<(Dot, Bytes)>),
@@ -59,7 +59,7 @@ struct Write {
     was_repeated: bool,
     was_refused: bool,
     was_shown: bool,
-    /// The versions that came with the context that it names.
+    /// The versions that the write's context covers.
     replaces: Vec<Dot>,
 }
 
@@ -79,24 +79,23 @@ impl Account {
     }
 }
 
-/// What a read lacks of the writes that were acknowledged before it was sent.
+/// Whether a read misses a write that was acknowledged before the read was sent.
 #[derive(Debug, Default)]
 struct Reading {
-    /// One of those writes, in words.
+    /// Describes one missing write.
     lacks: Option<String>,
-    /// No late copy of a repeated write can have replaced it.
+    /// No delayed duplicate of a retried write can have replaced the missing write.
     is_certain: bool,
 }
 
-/// See the page.
 #[derive(Debug)]
 pub(super) struct Ledger {
     workload: Workload,
     forbids_stale_reads: bool,
-    /// So many disks are destroyed that they may hold all copies of a write.
+    /// The scenario destroys enough disks to lose every copy of a write.
     may_lose: bool,
     accounts: Vec<Account>,
-    /// With the time at which each was sent.
+    /// Every request, with the time at which it was sent.
     sightings: BTreeMap<WriteId, (Sighting, i64)>,
     lost: BTreeSet<u16>,
 }
@@ -113,7 +112,7 @@ impl Ledger {
         }
     }
 
-    /// A request that was due at `begun_us` is sent.
+    /// Records the start of a request that was scheduled for `begun_us`.
     pub(super) fn begin(
         &mut self,
         Request { id, key, is_write, .. }: Request,
@@ -140,7 +139,7 @@ impl Ledger {
         }
     }
 
-    /// The context that a write names.
+    /// The context to send with a write.
     pub(super) fn context_for(&mut self, request: Request) -> Option<Context> {
         let account = &mut self.accounts[usize::from(request.key)];
         let (context, dots) = account.context.clone().filter(|_| request.has_context)?;
@@ -154,7 +153,7 @@ impl Ledger {
         writes.filter_map(|(_, write)| write.acknowledged).max().map(|(_, dot)| dot)
     }
 
-    /// A request has ended.
+    /// Records and checks a request's result.
     pub(super) fn end(
         &mut self,
         request: Request,
@@ -204,30 +203,28 @@ impl Ledger {
         let is_denied =
             found.is_complete && matches!(&found.shown, Shown::Values(it) if it.is_empty());
         let (property, what) = match (is_denied, self.workload.ttl_us) {
-            (true, Some(_)) => {
-                (Property::P25, "a read finds nothing long before the time to live is over")
-            }
-            (true, None) => (Property::P14, "a read says for certain that there is nothing"),
+            (true, Some(_)) => (Property::P25, "the key expired long before its TTL"),
+            (true, None) => (Property::P14, "a read returned a definite not-found"),
             (false, _) if self.forbids_stale_reads => (Property::P1, "a strict read is stale"),
             (false, _) => return Ok(()),
         };
         Err(Violation::new(property, format!("{what}: it lacks {lacks}")))
     }
 
-    /// Judges what all owners of a key show in the end.
+    /// Checks the final read of a key from all its owners.
     pub(super) fn judge_last(&mut self, key: u16, found: &Found) -> Result<(), Violation> {
         let Reading { lacks, is_certain } = self.read(key, i64::MAX, &found.shown)?;
         match lacks.filter(|_| is_certain) {
             Some(_) if self.may_lose => drop(self.lost.insert(key)),
             Some(lacks) => {
-                return Err(Violation::new(Property::P1, format!("in the end it lacks {lacks}")));
+                return Err(Violation::new(Property::P1, format!("the final read lacks {lacks}")));
             }
             None => {}
         }
         Ok(())
     }
 
-    /// Notes the clock of a key's owners in the end. It shows a write as lost even if a later one has taken its place.
+    /// Checks the owners' final vector clock, which reveals a lost write even if a later write has replaced it.
     pub(super) fn note_clock(&mut self, key: u16, clock: &Clock) {
         let mut dots =
             self.accounts[usize::from(key)].writes.values().filter_map(|it| it.acknowledged);
@@ -236,7 +233,7 @@ impl Ledger {
         }
     }
 
-    /// Judges what no read may show, however stale it is.
+    /// Checks the properties that even a stale read must satisfy.
     fn read(&mut self, key: u16, sent_us: i64, shown: &Shown) -> Result<Reading, Violation> {
         let account = &self.accounts[usize::from(key)];
         let must: BTreeSet<WriteId> =
@@ -248,7 +245,7 @@ impl Ledger {
             Shown::Counter(value) => {
                 if check_counter(*value, &none, &may).is_err() {
                     let what = format!(
-                        "a counter is {value}, more or other than its {} writes can make",
+                        "a counter is {value}, which its {} writes cannot add up to",
                         may.len()
                     );
                     return Err(Violation::new(Property::P23, what));
@@ -284,7 +281,7 @@ impl Ledger {
             let Some((id, write)) = id.and_then(|id| Some((id, account.writes.get_mut(&id)?)))
             else {
                 let what = format!(
-                    "a read returned {} bytes that no write of the key put in",
+                    "a read returned {} bytes that were never written to this key",
                     bytes.len()
                 );
                 return Err(Violation::new(property, what));
@@ -292,7 +289,7 @@ impl Ledger {
             write.was_shown = true;
             check_honest(id, write)?;
             if values.iter().any(|(dot, _)| write.replaces.contains(dot)) {
-                let what = format!("write {id} is shown beside a value that it has replaced");
+                let what = format!("write {id} is a sibling of a value that it replaced");
                 return Err(Violation::new(Property::P3, what));
             }
             shown.push(id);
@@ -309,7 +306,7 @@ impl Ledger {
         Ok(Reading { is_certain: !writes().any(|write| write.was_repeated), lacks })
     }
 
-    /// All requests, and the keys that have lost a write with their disks.
+    /// All requests, and the number of keys that lost a write with their disks.
     pub(super) fn sum_up(&self) -> (Vec<Sighting>, u64) {
         (
             self.sightings.values().map(|(sighting, _)| sighting.clone()).collect(),
@@ -319,7 +316,7 @@ impl Ledger {
 }
 
 fn check_honest(id: WriteId, write: &Write) -> Result<(), Violation> {
-    let what = || format!("write {id} was called not applied, and a read shows it");
+    let what = || format!("write {id} was reported as not applied, but a read returned it");
     if write.was_refused && write.was_shown {
         Err(Violation::new(Property::P14, what()))
     } else {
@@ -356,7 +353,7 @@ mod tests {
         ledger.end(request, at_us + 5, None, ended).err().map(|violation| violation.property)
     }
 
-    /// Writes 1 and 2 are acknowledged, 3 was not applied, and 4 perhaps.
+    /// Writes 1 and 2 are acknowledged, 3 was not applied, and 4 is indeterminate.
     fn written(text: &str) -> Ledger {
         let mut ledger = ledger(text);
         for id in [1, 2] {

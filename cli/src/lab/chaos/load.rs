@@ -1,4 +1,4 @@
-//! The clients of a scenario: each request begins when it is due, through the client library, and its time counts from then.
+//! A scenario's clients: an open-loop load through the client library. Latency counts from each request's scheduled time.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use super::ledger::{Ended, Found, Shown, Written};
 use super::{Scene, key};
 use crate::terminal::failure::{Failure, Outcome};
 
-/// Requests at a time while keys are loaded, and read in the end.
+/// Concurrent requests during the initial load and the final read.
 const AT_ONCE: usize = 64;
 
-/// The deadline of these.
+/// The deadline of those requests.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A request that takes so much longer than its deadline hangs. A piece of a large value may be on its way for a minute.
+/// A request that exceeds its deadline by this much has hung. A piece of a large value may be in flight for a minute.
 const HANGS_AFTER: Duration = Duration::from_secs(120);
 
 /// How a request is sent.
@@ -37,11 +37,11 @@ struct Terms {
     deadline: Duration,
     r: u8,
     strict: bool,
-    /// A put is interrupted, and resumed after so long.
+    /// Interrupt each put, and resume it after this pause.
     resume: Option<Duration>,
 }
 
-/// Gives a request of any kind its terms.
+/// Applies the deadline and strictness to a request of any type.
 macro_rules! on {
     ($terms:expr, $request:expr) => {{
         let request = $request.deadline($terms.deadline);
@@ -49,7 +49,7 @@ macro_rules! on {
     }};
 }
 
-/// Values whose puts are interrupted have two parts, so that one is stored by then.
+/// Splits values into two parts if puts are interrupted, so that one part is stored before the interruption.
 pub(super) fn configure(config: Config, scene: &Scene) -> Config {
     match scene.scenario.workload.resume_us {
         Some(_) => config.cut(Cut { part_bytes: part_bytes(scene), ..Cut::default() }),
@@ -119,7 +119,7 @@ async fn write(
             }
             let done = put.send().await?;
             let (dot, was_repeated) = (done.dot, done.attempts > 1);
-            // The library puts the empty context where the node gave none.
+            // The library substitutes an empty context if the node returned none.
             let context = done.answer.context.filter(|context| !context.is_empty());
             return Ok((done.node, Written { dot, was_repeated, context }));
         }
@@ -156,7 +156,7 @@ async fn read(
     Ok((node, Found { shown, is_complete, context: done.answer.context }))
 }
 
-/// A value with its dot. A large one that is replaced before its first byte is read as what has replaced it.
+/// Reads a value and its dot. If a large value is replaced before its first byte is read, returns the replacement.
 async fn bytes_of(
     bucket: &Bucket,
     name: Bytes,
@@ -172,7 +172,7 @@ async fn bytes_of(
     Ok((reader.value().dot, bytes.into()))
 }
 
-/// Sends a request that was due at `due_us`, and has the ledger judge its end.
+/// Sends a request that was scheduled for `due_us`, and checks its result in the ledger.
 async fn send(
     client: Client,
     scene: Rc<Scene>,
@@ -194,7 +194,7 @@ async fn send(
         }
     };
     let Ok(asked) = timeout(terms.deadline + HANGS_AFTER, asked).await else {
-        let what = format!("request {} has not ended long after its deadline", request.id);
+        let what = format!("request {} is still pending long after its deadline", request.id);
         scene.report(Violation::new(Property::P19, what).on_key(request.key));
         return Ok(());
     };
@@ -211,7 +211,7 @@ async fn send(
 
 /// Writes each key once, when every node knows the bucket.
 pub(super) async fn fill(client: &Client, scene: &Rc<Scene>, loading: &[Request]) -> Outcome<()> {
-    // A node that has not heard of the bucket would refuse its share of them.
+    // A node that does not know the bucket yet would refuse its writes.
     sleep(Duration::from_secs(1)).await;
     let terms = Terms { deadline: PATIENCE, r: scene.scenario.r, strict: false, resume: None };
     let at_once = if scene.scenario.workload.kind == Kind::Large { 1 } else { AT_ONCE };
@@ -262,7 +262,7 @@ pub(super) async fn read_all(client: &Client, scene: &Rc<Scene>) {
                     Ok((_, found)) => scene.ledger.borrow_mut().judge_last(number, &found),
                     Err(error) => Err(Violation::new(
                         Property::P19,
-                        format!("it cannot be read in the end: {error}"),
+                        format!("the final read failed: {error}"),
                     )),
                 };
                 judged.unwrap_or_else(|violation| scene.report(violation.on_key(number)));

@@ -1,4 +1,4 @@
-//! The operator of a scenario: types the step's words behind `kv cluster`, as a person would, until the change is over.
+//! Layout changes in a scenario: runs the step as a `kv cluster` command, as an operator would, and retries until it succeeds.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::lab::local::LocalCluster;
 use crate::lab::local::process::own_binary;
 use crate::terminal::failure::Outcome;
 
-/// The pause after a refusal: a node that the change needs may be down, or not yet known to be.
+/// The pause before a retry. A node that the change needs may be down, or its failure may not have been detected yet.
 const AGAIN: Duration = Duration::from_millis(250);
 
-/// The command for a change of this cluster, whatever cluster the user's settings name.
+/// Builds the command for this cluster, overriding any cluster in the user's settings.
 pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
     let mut command = Command::new(own_binary()?);
     command.arg("cluster").args(words.split(' ')).args(["--yes", "--wait", "--config"]);
@@ -30,7 +30,7 @@ pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
     Ok(command)
 }
 
-/// Runs the command until it succeeds. One that is still refused long after the last fault violates P10, unless the script has destroyed disks.
+/// Retries the command until it succeeds. A refusal long after the last fault violates P10, unless the script has destroyed disks.
 pub(super) async fn insist(mut command: Command, scene: &Scene) {
     let end_us = scene.scenario.time_us + COMPLETE_WITHIN.as_micros() as u64 / 2;
     loop {
@@ -49,7 +49,7 @@ pub(super) async fn insist(mut command: Command, scene: &Scene) {
         if scene.now_us() > end_us {
             return scene.report(Violation::new(
                 Property::P10,
-                format!("a change does not go through: {said}"),
+                format!("a layout change keeps failing: {said}"),
             ));
         }
         sleep(AGAIN).await;

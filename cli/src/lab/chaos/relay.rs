@@ -1,11 +1,10 @@
-//! A network between the nodes of a cluster that can be cut, lose packets and delay them: a relay of UDP packets on loopback.
+//! A UDP relay on loopback that partitions the nodes' network, and drops or delays packets.
 //!
-//! Each node tells the others an address of the relay instead of its own. What comes there is known by its sender, for a node
-//! dials from the port at which it listens, and goes on to the node from a socket that stands for the sender alone; answers take the
-//! same way back. So there is a link for each directed pair of nodes, and each can be disturbed by itself. Nodes speak QUIC, which
-//! is UDP, so this needs no privilege and nothing of the kernel. What clients say does not pass here.
+//! Each node advertises a relay address instead of its own. The relay recognises a packet's sender by its source port, because a node dials
+//! from its listening port. It forwards the packet from a socket dedicated to that sender, and replies take the same path back. So each
+//! direction between two nodes can fail independently. This needs no privileges. Client traffic bypasses the relay.
 //!
-//! Which packets are lost is drawn from a seed, for each link by itself.
+//! Packet loss is drawn from a seed, separately for each link.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,36 +23,34 @@ use tokio::time::{Instant, sleep_until};
 /// More than any packet of a node.
 const PACKET_BYTES: usize = 65_536;
 
-/// What a socket holds while the relay gets no processor: as much as that of a node.
+/// Buffers packets while the relay is not scheduled. As large as a node's receive buffer.
 const BUFFER_BYTES: usize = 4 << 20;
 
 /// How a link treats packets.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Link {
-    /// The part that is lost, from 0 to 1.
+    /// The fraction of packets lost, from 0 to 1.
     pub(crate) loss: f64,
-    /// How long each takes.
     pub(crate) delay: Duration,
 }
 
 impl Link {
-    /// Nothing comes through.
     pub(crate) const CUT: Link = Link { loss: 1.0, delay: Duration::ZERO };
 }
 
 /// The links, by sender and receiver.
 type Links = Arc<Mutex<Vec<Vec<Link>>>>;
 
-/// See the page. It ends with its owner.
+/// The relay's thread stops when this is dropped.
 pub(crate) struct Relay {
     links: Links,
-    /// By the port at which a node listens, where others are to send what is for it.
+    /// Each node's listening port and its relay address.
     addresses: Vec<(u16, SocketAddr)>,
     thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
 impl Relay {
-    /// A relay between nodes that listen at these ports. Nothing is disturbed yet.
+    /// Starts a relay between the nodes that listen on these ports, with all links healthy.
     pub(crate) fn start(ports: &[u16], seed: u64) -> io::Result<Relay> {
         let nodes: Vec<SocketAddr> =
             ports.iter().map(|port| (Ipv4Addr::LOCALHOST, *port).into()).collect();
@@ -78,17 +75,17 @@ impl Relay {
             (0..nodes.len()).map(open).collect::<io::Result<_>>()
         };
         let (end, ended) = oneshot::channel();
-        // An owner that is gone says the same as one that ends it.
+        // Dropping the sender ends the thread.
         let thread = std::thread::Builder::new().spawn(move || drop(runtime.block_on(ended)))?;
         Ok(Relay { links, addresses: addresses?, thread: Some((end, thread)) })
     }
 
-    /// Where others are to send what is for a node.
+    /// The address at which peers reach a node.
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         self.addresses[node].1
     }
 
-    /// Puts the relay's addresses into a node's settings, in the place of those of the members.
+    /// Replaces the members' peer addresses in a node's `kvorum.toml` with their relay addresses.
     pub(crate) fn introduce(&self, settings: &Path) -> io::Result<()> {
         let text = std::fs::read_to_string(settings)?;
         let (own, members) = text.split_once("[[members]]").ok_or(io::ErrorKind::InvalidData)?;
@@ -102,7 +99,7 @@ impl Relay {
         std::fs::write(settings, format!("{own}[[members]]{members}"))
     }
 
-    /// From now on packets from any of `from` to any of `to` are treated so.
+    /// Sets the links from each node in `from` to each node in `to`.
     pub(crate) fn set(&self, from: &[usize], to: &[usize], link: Link) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))) {
@@ -115,7 +112,7 @@ impl Drop for Relay {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.thread.take() {
             drop(end);
-            // A panic of its own was printed there.
+            // A panic has already been printed.
             let _ = thread.join();
         }
     }
@@ -129,18 +126,18 @@ fn socket() -> io::Result<Arc<UdpSocket>> {
     UdpSocket::from_std(socket).map(Arc::new)
 }
 
-/// All that leads to one node and back.
+/// The routes to one node and back.
 struct Ways {
     nodes: Vec<SocketAddr>,
     links: Links,
     to: usize,
-    /// Where the others send what is for the node.
+    /// Receives the packets addressed to the node.
     door: Arc<UdpSocket>,
     seed: u64,
 }
 
 impl Ways {
-    /// Each of the `sockets` stands for one sender.
+    /// Forwards packets. `sockets` has one socket per sender.
     async fn carry(self, sockets: Vec<Arc<UdpSocket>>) {
         for (from, socket) in sockets.iter().enumerate() {
             let way = self.way(self.to, from, Arc::clone(&self.door));
@@ -162,13 +159,13 @@ impl Ways {
 
     fn way(&self, from: usize, to: usize, socket: Arc<UdpSocket>) -> Way {
         let number = (from * self.nodes.len() + to) as u64;
-        // A link consists of two ways: what was dialled by the one node and by the other.
+        // A link has two routes, depending on which of its nodes dialled.
         let random = SmallRng::seed_from_u64(self.seed ^ number << 1 ^ u64::from(to == self.to));
         Way { from, to, address: self.nodes[to], socket, links: Arc::clone(&self.links), random }
     }
 }
 
-/// Answers of a node go back to whom they are for.
+/// Forwards a node's replies to the peer that dialled it.
 async fn back(socket: Arc<UdpSocket>, mut way: Way) {
     let mut packet = vec![0; PACKET_BYTES];
     loop {
@@ -182,7 +179,7 @@ struct Way {
     from: usize,
     to: usize,
     address: SocketAddr,
-    /// What the receiver takes for the sender.
+    /// The receiver sees this socket as the sender.
     socket: Arc<UdpSocket>,
     links: Links,
     random: SmallRng,
@@ -195,7 +192,7 @@ impl Way {
         if self.random.random::<f64>() < loss {
             return;
         }
-        // A packet that cannot be sent is lost, as anywhere.
+        // A send error counts as packet loss.
         if delay.is_zero() {
             let _ = self.socket.send_to(packet, self.address).await;
             return;

@@ -1,4 +1,4 @@
-//! The directories of a scenario's nodes, and the relay between them. Doors are invited as `kv cluster invite` and `kv node join` do it.
+//! Creates a scenario's node directories and relay. Gateway nodes are invited as by `kv cluster invite` and `kv node join`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::SystemTime;
@@ -17,7 +17,7 @@ use crate::admin::create::AUTHORITY_DIRECTORY;
 use crate::lab::local::{Access, Founder, LocalCluster, LocalNode, Plan, Sizing, process};
 use crate::terminal::failure::{Failure, Outcome};
 
-/// A cluster of which no node runs yet.
+/// A cluster whose nodes have not been started.
 pub(super) struct Site {
     pub(super) cluster: LocalCluster,
     pub(super) relay: Relay,
@@ -43,7 +43,7 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
     let mut cluster = LocalCluster::open_with(&plan, founders.iter().map(founder).collect())?;
     let mut ports: Vec<u16> = cluster.nodes().iter().map(|node| node.peer_port).collect();
     while ports.len() < scenario.nodes.len() {
-        // The ports of the others are free, too, until they run.
+        // The other nodes' ports also look free until those nodes run.
         let base = process::free(1)?[0];
         ports
             .extend(ports.iter().all(|port| port.abs_diff(base) >= process::PORTS).then_some(base));
@@ -61,7 +61,7 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
     Ok(Site { cluster, relay })
 }
 
-/// Makes the directory of a node that listens from port `base` on, and is reached by its peers at `relayed`.
+/// Creates the directory of a node whose ports start at `base`, and whose peers reach it at `relayed`.
 fn invite(
     cluster: &mut LocalCluster,
     door: &Node,

@@ -1,6 +1,6 @@
-//! The watch: asks the running nodes a few times a second what they hold, as `kv status` and `kv key why` do.
+//! Measures redundancy and convergence by polling the running nodes, with the requests behind `kv status` and `kv key why`.
 //!
-//! A node that is down holds what it was last seen to hold, unless its disk was emptied.
+//! A node that is down is assumed to hold what it last reported, unless its disk was wiped.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,22 +21,22 @@ use crate::state::metrics::{Metrics, Moment};
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Step;
 
-/// The time between two looks.
+/// The polling interval.
 pub(super) const EVERY: Duration = Duration::from_micros(LOOK_EVERY_US);
 
-/// How long after the last fault the cluster has to be complete. It takes seconds; a delivery that failed rests for half a minute at most.
+/// Time allowed for recovery after the last fault. It usually takes seconds, but a failed hint delivery backs off for up to 30 s.
 pub(super) const COMPLETE_WITHIN: Duration = Duration::from_secs(90);
 
-/// Keys that are asked for at once, and all that a usual look examines. Each costs a message to every owner and fallback.
+/// Keys queried concurrently, and the size of a normal sample. Each key costs a message to every owner and fallback.
 const KEYS_SAMPLED: usize = 32;
 
-/// How long a node may take to answer a look.
+/// The timeout of a poll while the script runs.
 const PATIENCE: Duration = Duration::from_millis(150);
 
-/// The same in the end, when nothing is disturbed and the machine may be busy.
+/// The timeout before and after the script, when no fault is active but the machine may be busy.
 const LAST_PATIENCE: Duration = Duration::from_secs(5);
 
-/// What the owners and fallbacks of a key have said.
+/// The reports of a key's owners and fallbacks.
 #[derive(Debug, Default)]
 struct Hearing {
     owners: Vec<NodeId>,
@@ -46,7 +46,7 @@ struct Hearing {
 }
 
 impl Hearing {
-    /// Asks the first of the running nodes, and then those that it could not reach.
+    /// Queries one running node, and then directly each node that it could not reach.
     async fn of(
         client: Client,
         about: (BucketName, u16),
@@ -78,7 +78,7 @@ impl Hearing {
         hearing
     }
 
-    /// Whether all owners have answered, and hold the same.
+    /// Whether all owners have answered with the same digest.
     fn is_unanimous(&self) -> bool {
         let digest =
             |owner: &NodeId| match &self.testimonies.iter().find(|it| it.node == *owner)?.owned {
@@ -91,7 +91,7 @@ impl Hearing {
     }
 }
 
-/// All that a node holds of a key, as an owner and for others.
+/// The merged vector clock of a node's replica and hint for a key.
 fn clock_of(testimony: &Testimony) -> Clock {
     [&testimony.owned, &testimony.hinted].into_iter().fold(Clock::default(), |all, copy| match copy
     {
@@ -112,16 +112,15 @@ fn work_of(metrics: &Metrics) -> Work {
     }
 }
 
-/// See the page.
 pub(super) struct Watch {
     client: Client,
     scene: Rc<Scene>,
     ids: Vec<NodeId>,
-    /// What each node last held of each watched key, and how often its disk had been emptied then.
+    /// The last vector clock of each sampled key on each node, with the node's wipe count at that time.
     held: BTreeMap<(NodeId, u16), (Clock, u32)>,
-    /// The counters of each node when they were last read, with the number of its process.
+    /// Each node's start count and counters at the last poll.
     counted: BTreeMap<NodeId, (u64, Work)>,
-    /// What keeps the cluster from being complete.
+    /// Why the cluster has not recovered yet.
     trouble: Option<Violation>,
     record: Record,
 }
@@ -150,13 +149,13 @@ impl Watch {
         self.ids.iter().position(|id| *id == node).unwrap_or(0)
     }
 
-    /// Waits until the new cluster has its keys, and forgets what it did until then.
+    /// Waits until the initial load is fully replicated, then resets the record.
     pub(super) async fn settle(&mut self) -> Outcome<()> {
         let end = Instant::now() + COMPLETE_WITHIN;
         while self.look(KEYS_SAMPLED, LAST_PATIENCE).await.is_none_or(|look| !look.is_complete) {
             if let Some(trouble) = self.trouble.as_ref().filter(|_| Instant::now() > end) {
                 return Err(Failure::unavailable(format!(
-                    "the new cluster does not come to rest: {}",
+                    "the new cluster did not become stable: {}",
                     trouble.what
                 )));
             }
@@ -167,7 +166,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Looks until `is_over`.
+    /// Polls until `is_over`.
     pub(super) async fn keep(&mut self, is_over: impl Fn() -> bool, step: &Step) {
         while !is_over() && !self.scene.is_broken() {
             let now_us = self.scene.now_us();
@@ -176,7 +175,7 @@ impl Watch {
         }
     }
 
-    /// Looks until the cluster is complete, also with the last writes. If it does not become so, that is a violation.
+    /// Polls until the cluster has recovered and replicated the last writes. A timeout is a violation.
     pub(super) async fn until_complete(&mut self, step: &Step) {
         let time_us = self.scene.scenario.time_us;
         step.reach_saying(time_us, "waiting for repairs".to_owned());
@@ -196,7 +195,7 @@ impl Watch {
         self.count_work(LAST_PATIENCE).await;
     }
 
-    /// Waits until the owners of every key hold the same. If they do not come to, that violates P2.
+    /// Waits until the replicas of every key are equal. A timeout violates P2.
     pub(super) async fn compare_owners(&self) {
         let keys: Vec<u16> = (0..self.scene.scenario.workload.keys).collect();
         let end = Instant::now() + COMPLETE_WITHIN;
@@ -213,7 +212,7 @@ impl Watch {
                     break;
                 };
                 if Instant::now() > end {
-                    let what = "its owners do not come to hold the same".to_owned();
+                    let what = "the replicas did not converge".to_owned();
                     return self.scene.report(Violation::new(Property::P2, what).on_key(keys[at]));
                 }
                 sleep(EVERY).await;
@@ -224,7 +223,7 @@ impl Watch {
     async fn take_look(&mut self, patience: Duration) {
         let next = self.scene.instant((self.scene.now_us() / LOOK_EVERY_US + 1) * LOOK_EVERY_US);
         let mut look = self.look(KEYS_SAMPLED, patience).await;
-        // The last few keys that wait for their repair are seldom in the sample.
+        // The sample would usually miss the last few keys that need repair.
         let was_repairing = self.record.looks.last().is_some_and(|it| !it.is_complete);
         if was_repairing && look.as_ref().is_some_and(|it| it.is_complete) {
             look = self.look(KEYS_WATCHED, patience).await;
@@ -247,7 +246,7 @@ impl Watch {
         hearings
     }
 
-    /// One look at so many keys; none if it is spoilt, because a node went or came meanwhile, or no key could be heard of.
+    /// Samples up to `most` keys. Returns `None` if a node stopped or started meanwhile, or no key could be queried.
     async fn look(&mut self, most: usize, patience: Duration) -> Option<Look> {
         let (at_us, running) = (self.scene.now_us(), self.those(|it| it == Standing::Running));
         let keys = self.scene.scenario.workload.keys;
@@ -270,7 +269,7 @@ impl Watch {
         let is_silent = statuses.contains(&None)
             && running.len() == self.those(|it| it != Standing::Gone).len();
         let was_complete = self.record.looks.last().is_some_and(|look| look.is_complete);
-        // A node that is slow for a moment has lost nothing.
+        // A node that is briefly slow has lost no data.
         let is_hiccup = is_silent && was_complete && patience < LAST_PATIENCE;
         Some(Look {
             at_us,
@@ -282,7 +281,7 @@ impl Watch {
         })
     }
 
-    /// How many running nodes hold a key's latest settled write, and whether an owner lacks it that could still get it.
+    /// Counts the running nodes that hold a key's latest settled write. The flag says that an owner lacks it and can still get it.
     fn copies(&mut self, key: u16, hearing: &Hearing, settled_us: i64) -> Option<(u16, u8, bool)> {
         let wipes = self.scene.wipes.borrow().clone();
         for testimony in hearing.testimonies.iter().filter(|_| !hearing.has_gaps) {
@@ -320,16 +319,16 @@ impl Watch {
                 status.peers.iter().any(|it| it.node == *other && it.up)
             };
             let what = match status {
-                None => "it does not answer".to_owned(),
-                Some(it) if it.node.refilling => "it is still being refilled".to_owned(),
+                None => "the node does not answer".to_owned(),
+                Some(it) if it.node.refilling => "the node is still rebuilding".to_owned(),
                 Some(it) if it.node.hinted_keys > 0 => {
-                    format!("it still holds {} keys for others", it.node.hinted_keys)
+                    format!("the node still holds hints for {} keys", it.node.hinted_keys)
                 }
                 Some(it) if present.iter().any(|other| other != node && !sees(it, other)) => {
-                    "it does not see all others".to_owned()
+                    "the node does not see all its peers".to_owned()
                 }
                 Some(it) if it.large.is_some_and(|large| !large.is_safe()) => {
-                    "it has large values that are unchecked or at risk".to_owned()
+                    "the node has unchecked or at-risk large values".to_owned()
                 }
                 Some(_) => return None,
             };
@@ -339,7 +338,7 @@ impl Watch {
             })
         };
         let changing = (self.scene.changes.get() > 0)
-            .then(|| Violation::new(Property::P10, "a change is not over".to_owned()));
+            .then(|| Violation::new(Property::P10, "a layout change is unfinished".to_owned()));
         let lacking = behind.first().map(|key| {
             Violation::new(Property::P2, "an owner still lacks its latest write".to_owned())
                 .on_key(*key)
@@ -347,7 +346,7 @@ impl Watch {
         changing.or_else(|| present.iter().find_map(of_node)).or(lacking)
     }
 
-    /// Adds what the counters of the nodes have gained. What a process did in its last half second is not counted.
+    /// Accumulates the increase of the nodes' counters. The last half second of a killed process is not counted.
     async fn count_work(&mut self, patience: Duration) {
         let asked = together(self.those(|it| it == Standing::Running).into_iter().map(|node| {
             let client = self.client.clone();

@@ -1,4 +1,4 @@
-//! The last two stages: a node is killed during a write load, and every write is accounted for. Then the node returns and gets what it missed.
+//! The demo's last two stages: kill a node under write load and verify every write, then restart the node and wait for it to catch up.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::terminal::output::{Step, units};
 /// Writes of the load.
 const WRITES: u32 = 3_000;
 
-/// The node is killed after so many answers.
+/// The node is killed after this many replies.
 const WRITES_BEFORE: u32 = WRITES / 3;
 
 /// Clients that write at the same time.
@@ -33,14 +33,12 @@ const WRITERS: u32 = 32;
 /// Which node dies.
 const VICTIM: usize = 1;
 
-/// The load, and the answers to it.
+/// The writes made around the crash, with their results.
 #[derive(Debug)]
 pub(super) struct Crash {
     /// The node that was killed.
     pub(super) victim: usize,
-    /// What people call it.
     pub(super) victim_name: String,
-    /// Every write: its key, its value, what its client was told, how often it was sent.
     writes: Vec<Write>,
 }
 
@@ -91,8 +89,7 @@ impl Crash {
         cluster.kill(VICTIM).await?;
         let mut writes = Vec::new();
         while let Some(written) = writers.join_next().await {
-            let cut_short =
-                |error| Failure::unavailable(format!("a writer was cut short: {error}"));
+            let cut_short = |error| Failure::unavailable(format!("a writer task failed: {error}"));
             let written: Vec<Write> = written.map_err(cut_short)?;
             writes.extend(written);
         }
@@ -110,7 +107,7 @@ impl Crash {
 
     /// Reads every key of the load while the node is down, and compares it with the answers.
     pub(super) async fn account(&mut self, demo: &Demo) -> Outcome<Account> {
-        let step = Step::begin(demo.output, "account for every write", self.writes.len() as u64);
+        let step = Step::begin(demo.output, "verify every write", self.writes.len() as u64);
         let mut account = Account::default();
         let look = |write: Write| {
             let demo = demo.clone();
@@ -123,11 +120,13 @@ impl Crash {
         };
         each(self.writes.clone(), look, enter).await?;
         if account.accounted() != self.writes.len() as u64 {
-            return Err(broken("a write is missing from the account"));
+            return Err(broken("a write was not verified"));
         }
         if !account.is_kept() {
             let text = serde_json::to_string(&account).unwrap_or_default();
-            return Err(broken(format!("the account of the writes does not add up: {text}")));
+            return Err(broken(format!(
+                "the stored data contradicts the replies to the writes: {text}"
+            )));
         }
         step.end(&format!(
             "{} acknowledged, every one of them found with {} down",
@@ -135,7 +134,7 @@ impl Crash {
             self.victim_name,
         ));
         demo.say(&format!(
-            "{} said not applied (none found), {} uncertain ({} of them found), {} needed a retry",
+            "{} reported as not applied (none found), {} uncertain ({} of them found), {} needed a retry",
             units::count(account.not_applied()),
             units::count(account.uncertain()),
             units::count(account.uncertain_found),
@@ -182,7 +181,7 @@ pub(crate) enum Told {
     Acknowledged,
     /// Not applied anywhere.
     NotApplied,
-    /// Applied on fewer nodes than asked, or nobody knows.
+    /// Applied on fewer nodes than required, or the outcome is unknown.
     Uncertain,
 }
 
@@ -197,24 +196,20 @@ enum Seen {
     Absent,
 }
 
-/// The account.
+/// Counts the writes by their reply and by the result of reading them back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Account {
     /// Writes that were begun.
     pub(crate) writes: u64,
     /// Writes that needed more than one attempt.
     pub(crate) retried: u64,
-    /// Acknowledged and found.
     pub(crate) acknowledged_found: u64,
-    /// Acknowledged and not found: lost.
     pub(crate) acknowledged_lost: u64,
-    /// Said not to be applied, and not found.
+    /// Reported as not applied, and not found.
     pub(crate) refused_absent: u64,
-    /// Said not to be applied, and found nevertheless.
+    /// Reported as not applied, but found.
     pub(crate) refused_found: u64,
-    /// Uncertain, and found.
     pub(crate) uncertain_found: u64,
-    /// Uncertain, and not found.
     pub(crate) uncertain_absent: u64,
     /// Found with bytes that nobody wrote there.
     pub(crate) wrong_bytes: u64,
@@ -242,17 +237,14 @@ impl Account {
         self.acknowledged_lost == 0 && self.refused_found == 0 && self.wrong_bytes == 0
     }
 
-    /// Writes that were acknowledged.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged_found + self.acknowledged_lost
     }
 
-    /// Writes whose outcome was said to be uncertain.
     pub(crate) fn uncertain(&self) -> u64 {
         self.uncertain_found + self.uncertain_absent
     }
 
-    /// Writes that were said not to be applied.
     pub(crate) fn not_applied(&self) -> u64 {
         self.refused_absent + self.refused_found
     }
@@ -269,7 +261,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// How often the node is asked.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the node lacked and got.
+/// How the restarted node caught up.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct RepairReport {
     pub(super) node: String,
@@ -335,7 +327,7 @@ fn owned(demo: &Demo, node: NodeId, keys: &[Bytes]) -> u64 {
     keys.iter().filter(owns).count() as u64
 }
 
-/// How many keys the node says it holds. It has just come back, so its first answer may take more than one question.
+/// The node's key count. Retries, because the node has just restarted.
 async fn held(demo: &Demo, node: NodeId) -> Outcome<u64> {
     let begun = Instant::now();
     loop {
@@ -349,7 +341,7 @@ async fn held(demo: &Demo, node: NodeId) -> Outcome<u64> {
     }
 }
 
-/// Reads every key with an answer of every owner, and checks the load's values once more.
+/// Reads every key from all owners, which triggers read repair, and verifies the values again.
 async fn read_all(demo: &Demo, crash: &Crash, files: &[Bytes], cart: &'static str) -> Outcome<()> {
     let topology = demo.client.topology();
     let n = topology.layout.classes().next().map_or(1, |class| class.n());
@@ -378,11 +370,11 @@ async fn read_all(demo: &Demo, crash: &Crash, files: &[Bytes], cart: &'static st
         if is_right {
             Ok(())
         } else {
-            Err(broken(format!("{key} is wrong after the node has returned")))
+            Err(broken(format!("{key} has a wrong value after the restart")))
         }
     };
     each(items, read, check).await?;
-    step.end(&format!("{}, {n} answers each, all values right", units::plural(count, "key")));
+    step.end(&format!("{}, {n} replicas each, all correct", units::plural(count, "key")));
     Ok(())
 }
 
@@ -406,7 +398,7 @@ async fn wait_until_held(demo: &Demo, node: NodeId, owns: u64) -> Outcome<u64> {
 /// Requests in flight: enough to keep every node's group commit busy.
 const IN_FLIGHT: usize = 64;
 
-/// Runs `work` for every item and hands each result to `done`, in whatever order they come. The first failure ends it.
+/// Runs `work` concurrently on all items and passes each result to `done`, in completion order. Stops at the first failure.
 pub(super) async fn each<I, F, T>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> F,
@@ -427,7 +419,7 @@ where
             None => return Ok(()),
             Some(Ok(outcome)) => done(outcome?)?,
             Some(Err(error)) => {
-                return Err(Failure::unavailable(format!("a request was cut short: {error}")));
+                return Err(Failure::unavailable(format!("a request task failed: {error}")));
             }
         }
     }

@@ -1,7 +1,7 @@
-//! The sample of a directory tree that the demo stores: which files, and what is left out and why.
+//! Selects the files that the demo stores.
 //!
-//! Left out are version control and build output (`.git`, `target`), links, other file systems, what cannot be read, files over the inline
-//! limit, and whatever comes after the demo's own limits. Each is counted and reported. The walk ends at those limits, however large the tree.
+//! The walk skips `.git`, `target`, links, other file systems, unreadable files and files over the inline limit, and counts each kind. It
+//! stops at the demo's limits, however large the tree is.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -15,13 +15,13 @@ use serde::Serialize;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
 
-/// Most files, so that the demo ends within its minute.
+/// Keeps the demo under a minute.
 const MAX_FILES: usize = 5_000;
 
-/// Most bytes of files: three copies of this are written and read back.
+/// The maximum total size. Three copies are written and read back.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// Most directory entries that are looked at, whether they are taken or not.
+/// The maximum number of directory entries examined, including skipped ones.
 const MAX_ENTRIES: usize = 20_000;
 
 /// The beginning of the files' keys.
@@ -30,7 +30,6 @@ const PREFIX: &str = "files/";
 /// One file to store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TreeFile {
-    /// Where it is.
     pub(crate) path: PathBuf,
     /// Its key: the path relative to the root, with slashes.
     pub(crate) key: String,
@@ -39,7 +38,7 @@ pub(crate) struct TreeFile {
 }
 
 impl TreeFile {
-    /// Reads no more than its length, and never waits for more: some files of the kernel look empty and have no end.
+    /// Reads at most `length` bytes without blocking: some kernel files look empty but never end.
     fn read(&self) -> io::Result<Vec<u8>> {
         let file = File::options()
             .read(true)
@@ -56,7 +55,6 @@ impl TreeFile {
 pub(crate) struct Sample {
     /// Keys and values.
     pub(crate) files: Vec<(Bytes, Bytes)>,
-    /// What was left out.
     pub(crate) skipped: Skipped,
 }
 
@@ -107,11 +105,9 @@ impl Skipped {
 /// The files below a root, in order of their paths.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tree {
-    /// What will be stored.
     pub(crate) files: Vec<TreeFile>,
-    /// How many bytes that is.
+    /// The total size of `files`.
     pub(crate) bytes: u64,
-    /// What will not.
     pub(crate) skipped: Skipped,
 }
 

@@ -1,4 +1,4 @@
-//! The node processes of a cluster on this machine: their ports, their start and their end.
+//! The node processes of a local cluster: allocating their ports, starting them and stopping them.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
@@ -21,10 +21,10 @@ use crate::state::health::{Health, NodeHealth};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
-/// How a node is started, if not as usual.
+/// Overrides for starting a node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Launch {
-    /// Another `kv` than this one.
+    /// A different `kv` binary.
     pub(crate) program: Option<PathBuf>,
     /// More options of `kv node start`.
     pub(crate) options: Vec<String>,
@@ -38,7 +38,7 @@ pub(crate) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Starts the node of `directory`, whose output is appended to `log`. The last process in the temporary directory `occupies` removes it.
+    /// Starts the node in `directory` and appends its output to `log`. The last node to exit removes the temporary directory `occupies`.
     ///
     /// # Errors
     /// The log or this binary cannot be opened.
@@ -76,17 +76,16 @@ impl NodeProcess {
         self.child.id()
     }
 
-    /// Waits for the process to end by itself. Dropping the future changes nothing.
+    /// Waits for the process to exit. Cancel-safe.
     pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
         self.child.wait().await
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub(crate) fn try_ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Kills the process.
     pub(crate) async fn kill(&mut self) -> io::Result<()> {
         self.child.kill().await
     }
@@ -99,7 +98,7 @@ impl NodeProcess {
         }
     }
 
-    /// Imposes a handicap in place of the last one.
+    /// Replaces the node's injected disk and clock faults.
     pub(crate) async fn impose(&mut self, handicap: Handicap) {
         if let Some(lifeline) = &mut self.lifeline {
             // A process that has ended is noticed elsewhere.
@@ -142,17 +141,17 @@ const STEP: u16 = 10;
 /// Attempts to find free ports. Each fails only if one of three random neighbouring ports is in use.
 const MAX_ATTEMPTS: usize = 200;
 
-/// The range for free ports. It is below the ports of outgoing connections (from 32,768 on Linux, 49,152 elsewhere), which could take them while
-/// the cluster is stopped.
+/// The range for free ports. It is below the ephemeral ports (from 32,768 on Linux, 49,152 elsewhere), which outgoing connections could
+/// take while the cluster is stopped.
 const FREE_PORTS: std::ops::Range<u16> = 10_000..32_000;
 
-/// How long a process that was killed may take to give its ports back.
+/// How long a killed process may take to release its ports.
 const LEAVING: Duration = Duration::from_secs(3);
 
 /// The pause before a port in use is tried again.
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many ports a node takes, one behind the other.
+/// Consecutive ports per node.
 pub(crate) const PORTS: u16 = 3;
 
 /// The sockets of one node's ports, which reserve them.
@@ -176,7 +175,7 @@ pub(crate) fn fixed(first: u16, nodes: u16) -> Outcome<Vec<u16>> {
     let last = u32::from(first) + u32::from(STEP) * u32::from(nodes.saturating_sub(1)) + 2;
     if first == 0 || last > u32::from(u16::MAX) {
         return Err(Failure::usage(format!(
-            "{nodes} nodes from port {first} on need ports up to {last}"
+            "{nodes} nodes starting at port {first} need ports up to {last}; use a lower --port-base"
         )));
     }
     let bases: Vec<u16> = (0..nodes).map(|node| first + STEP * node).collect();
@@ -210,7 +209,7 @@ fn check_free(bases: &[u16]) -> Outcome<()> {
 
 fn taken(port: u16, node: &str) -> Failure {
     Failure::unavailable(format!("port {port} is taken (node {node} needs it)"))
-        .advise("End the program that holds it, or choose others: --port-base PORT, --port-base 0 for free ones.")
+        .advise("Stop the program that uses it, or choose other ports with --port-base PORT (0 picks free ports).")
         .detail("port", port)
 }
 
@@ -225,7 +224,7 @@ pub(crate) fn free(nodes: u16) -> Outcome<Vec<u16>> {
             break;
         }
         let base: u16 = rand::random_range(FREE_PORTS);
-        // One's UDP and another one's TCP port could be held at once, but a cluster gives each number to one node.
+        // One node's UDP port could have the number of another's TCP port, but a cluster assigns each number to one node.
         if held.iter().all(|other| other.base.abs_diff(base) >= PORTS) {
             held.extend(hold(base).ok());
         }
@@ -255,7 +254,7 @@ const LOG_LINES: usize = 8;
 pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]) -> Outcome<()> {
     let begun = Instant::now();
     loop {
-        // A node that was named lost while it was down hears of it now.
+        // A node that was declared lost while it was down finds out now, and exits.
         let dead = cluster.dead();
         let is_excused = |node: &usize| nodes.len() > 1 && cluster.is_gone(*node);
         let nodes: Vec<usize> = nodes.iter().copied().filter(|node| !is_excused(node)).collect();
@@ -281,7 +280,7 @@ pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]
     }
 }
 
-/// Returns what is still missing.
+/// Checks readiness once. The error says what is missing.
 async fn look(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
     let config =
         cluster.client_config(nodes, None).map_err(|failure| failure.message().to_owned())?;
@@ -299,7 +298,7 @@ async fn look(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
     Ok(())
 }
 
-/// A node answers and sees `members` nodes, itself included.
+/// Checks that a node answers and sees `members` nodes, including itself.
 fn check_ready(node: &NodeHealth, members: usize) -> Result<(), String> {
     let name = &node.name;
     match &node.status {
@@ -316,10 +315,10 @@ fn check_ready(node: &NodeHealth, members: usize) -> Result<(), String> {
     }
 }
 
-/// The same failure with the end of a node's log.
+/// Appends the end of a node's log to a failure.
 fn with_log(failure: Failure, log: &Path) -> Failure {
     let failure = end_of(log).into_iter().fold(failure, Failure::advise);
-    failure.advise(format!("The whole log: {}", log.display()))
+    failure.advise(format!("Full log: {}", log.display()))
 }
 
 /// The last lines of a node's log.
@@ -351,7 +350,7 @@ mod tests {
 
     #[test]
     fn no_two_nodes_are_given_the_same_free_port() {
-        // So many nodes, and so often, that bases two apart are drawn.
+        // Enough nodes and repetitions to draw overlapping port ranges.
         for _ in 0..20 {
             let mut bases = free(60).expect("free ports");
             bases.sort_unstable();

@@ -1,4 +1,4 @@
-/* What all pages are drawn with. */
+/* Scales, plots and tables for all HTML reports. */
 
 const report = JSON.parse(document.getElementById("report").textContent);
 const SVG = "http://www.w3.org/2000/svg";
@@ -25,7 +25,7 @@ const bytes = (value) => known(value, (size) => {
 const short = (number) =>
   number >= 1e6 ? `${+(number / 1e6).toPrecision(4)}M` : number >= 1e4 ? `${+(number / 1e3).toPrecision(4)}k` : `${+number.toPrecision(4)}`;
 
-/* Scales. Each has an end for the largest value, marks, and a place from 0 to 1 for each value. */
+/* Scales. Each has tick marks, and maps a value to a position from 0 to 1. */
 
 // 1, 2 or 5 times a power of ten, at least `value`.
 function round(value) {
@@ -54,7 +54,7 @@ function logarithmic(values) {
   return { marks, place: (value) => Math.max(0, (Math.log10(value) - low) / (high - low)) };
 }
 
-// Shares of a whole by what is missing: 90 %, 99 % and 99.9 % have equal distances.
+// A percentile scale on which 90 %, 99 % and 99.9 % are evenly spaced.
 function nines(values) {
   const nine = (share) => -Math.log10(1 - share);
   const high = Math.max(2, ...values.map(nine));
@@ -67,7 +67,7 @@ function nines(values) {
 
 /* Plots. The lines are drawn for the width of their card, so that text keeps its size. */
 
-// The room beside a plot, the same for all, so that their times stand one below the other.
+// All plots have the same margins, so that their time axes line up.
 const [LEFT, RIGHT] = [48, 12];
 
 // Calls `draw` with the width of a drawing, now and whenever that changes.
@@ -75,7 +75,7 @@ function fit(drawing, draw) {
   new ResizeObserver(() => drawing.clientWidth && draw(drawing.clientWidth)).observe(drawing);
 }
 
-// `bands` are spans of the lower axis that are shaded, `mark` is a place on it, and `note` says how the plot is read.
+// `bands` are shaded ranges of the x axis, `mark` is a highlighted x value, and `note` explains the plot.
 function plot(title, below, scaleX, scaleY, series, { bands = [], mark, note, height = 240 } = {}) {
   const shown = series.filter(({ points }) => points.length);
   const points = shown.flatMap((line) => line.points);
@@ -130,7 +130,7 @@ function plot(title, below, scaleX, scaleY, series, { bands = [], mark, note, he
   return card;
 }
 
-/* Figures */
+/* Tiles and tables */
 
 const tile = (value, what) => html("div", { class: "card" }, html("b", {}, value), html("span", {}, what));
 

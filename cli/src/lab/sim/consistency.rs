@@ -1,4 +1,4 @@
-//! `kv sim consistency`: how often a read is stale and for how long, by a model and by the simulated engine.
+//! `kv sim consistency`: estimates how often reads are stale and for how long, with both a model and the simulated engine.
 
 use std::path::PathBuf;
 
@@ -21,43 +21,43 @@ Examples:
   kv sim consistency --n 3 --r 1 --w 2 --latency ping.txt
   kv sim consistency --all --latency ping.txt
 
-The file has round trips between two nodes: what ping prints, or one time on each line.
+The file lists round-trip times between two nodes: either the output of ping, or one time per line.
 ";
 
-/// The share of stale reads from which on the time until reads are fresh is told.
+/// The report gives the time until the fraction of stale reads falls below this.
 const RARE: f64 = 0.001;
 
 /// Arguments of `kv sim consistency`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsistencyArguments {
-    /// Copies of each key
+    /// Replication factor
     #[arg(long, short, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     n: u8,
-    /// Answers that a read waits for [default: a majority]
+    /// Read quorum [default: a majority]
     #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=5))]
     r: Option<u8>,
-    /// Durable copies that a write waits for [default: a majority]
+    /// Write quorum [default: a majority]
     #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=5))]
     w: Option<u8>,
-    /// Each of the 20 settings in which r + w does not exceed n
+    /// Compare all 20 settings in which r + w does not exceed n
     #[arg(long, conflicts_with_all = ["n", "r", "w"])]
     all: bool,
-    /// Round trips between two nodes, as measured
+    /// File of measured round-trip times between two nodes
     #[arg(long, value_name = "FILE")]
     latency: PathBuf,
-    /// The mean time of a sync
+    /// Mean duration of a disk sync
     #[arg(long, value_name = "TIME", default_value = "1ms", value_parser = sync_time)]
     disk: u64,
-    /// Simulated reads for each figure
+    /// Simulated reads per data point
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     reads: u32,
 }
 
 fn sync_time(text: &str) -> Result<u64, String> {
-    Some(parse_time(text)?).filter(|us| *us <= 200_000).ok_or("200ms at most".to_owned())
+    Some(parse_time(text)?).filter(|us| *us <= 200_000).ok_or("the maximum is 200ms".to_owned())
 }
 
-/// The shares of stale reads so long after a write.
+/// The fraction of stale reads at a given time after a write.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Stale {
     after_us: u64,
@@ -77,7 +77,7 @@ struct Setting<'a> {
     #[serde(flatten)]
     question: Question<'a>,
     stale: Vec<Stale>,
-    /// From when on less than one read in a thousand is stale, by the model.
+    /// The time after which the model predicts fewer than one stale read in a thousand.
     fresh_after_us: u64,
     /// The largest difference between the model and the simulation, in percentage points.
     difference: f64,
@@ -96,7 +96,7 @@ fn questions<'a>(
     let [r, w] = [options.r, options.w].map(|quorum| quorum.unwrap_or(n / 2 + 1));
     match r.max(w) <= n {
         true => Ok(vec![question(n, r, w)]),
-        false => Err(Failure::usage(format!("--r and --w are at most --n, which is {n}"))),
+        false => Err(Failure::usage(format!("--r and --w must be at most --n, which is {n}"))),
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) fn run(options: &ConsistencyArguments, output: Output) -> Outcome<Exi
         return Ok(ExitCode::Success);
     }
     output.line(&format!(
-        "{}: half of them within {}, 99 % within {}. A sync takes {}.\n",
+        "{}: median {}, p99 {}. A disk sync takes {}.\n",
         units::plural(latencies.count() as u64, "round trip"),
         time(2 * latencies.percentile_us(50)),
         time(2 * latencies.percentile_us(99)),
@@ -142,8 +142,8 @@ pub(super) fn run(options: &ConsistencyArguments, output: Output) -> Outcome<Exi
         _ => output.table(&table(&settings))?,
     }
     output.line(&format!(
-        "\nThis is for reads through any owner, without faults. While the first owner of a key is up, Kvorum's clients write and read through it, and miss nothing.\n\
-         The model is within {difference:.1} points of the simulated engine: {}, {} for each figure.",
+        "\nThese results assume reads through any owner, and no faults. While a key's first owner is up, Kvorum's clients read and write through it, so their reads are not stale.\n\
+         The model is within {difference:.1} points of the simulated engine: {}, {} per data point.",
         units::plural(settings.len() as u64, "setting"),
         units::plural(options.reads.into(), "read"),
     ))?;
@@ -170,7 +170,7 @@ fn say_one(setting: &Setting<'_>, output: Output) -> Outcome<()> {
         _ if r + w > n => "no read is stale: r + w exceeds n".to_owned(),
         0 => format!("{at_once} of the reads right after a write are stale: less than 1 in 1,000"),
         us => format!(
-            "{at_once} of the reads right after a write are stale, and less than 1 in 1,000 from {} on",
+            "{at_once} of the reads right after a write are stale, and less than 1 in 1,000 after {}",
             time(us)
         ),
     };

@@ -1,4 +1,4 @@
-//! `kv sim shrink` and `kv sim replay`: from a failure to a small plan, and from a directory of such plans to a verdict.
+//! `kv sim shrink` reduces a failure to a minimal plan. `kv sim replay` runs saved plans as regression tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,18 +26,18 @@ Examples:
   kv sim shrink mine.toml --seed 7 --out small.json      a seed of a scenario
   kv sim shrink --plan failing.json --out small.json
 
-Exit code 1 says that there is nothing to shrink: no property is violated.
+Exit code 1 means that there is nothing to shrink: no property is violated.
 ";
 
 pub(super) const REPLAY_EXAMPLES: &str = "\
 Examples:
   kv sim replay small.json
-  kv sim replay simulations/regress     every failure that was ever shrunk
+  kv sim replay simulations/regress     all saved regression plans
 
-No plan may violate anything. In a build with planted bugs, the plan of one must also show it (exit code 24 if not).
+Every plan must pass. In a build with planted bugs, a plan that names a bug must also detect it (exit code 24 if not).
 ";
 
-/// Seeds of one swarm that are shrunk. More of them are mostly the same bug.
+/// The maximum number of seeds shrunk per swarm. Further seeds usually show the same bug.
 const SEEDS_SHRUNK: usize = 20;
 
 /// Arguments of `kv sim shrink`.
@@ -46,16 +46,16 @@ pub(crate) struct ShrinkArguments {
     /// The scenario that the seed belongs to: its file or its name
     #[arg(conflicts_with = "plan")]
     scenario: Option<String>,
-    /// The seed that violates something
+    /// The failing seed
     #[arg(long, required_unless_present_any = ["plan", "scenario"], conflicts_with = "plan")]
     seed: Option<u64>,
-    /// Or the plan that does
+    /// The failing plan, instead of a seed
     #[arg(long, value_name = "FILE")]
     plan: Option<PathBuf>,
-    /// Where the smallest plan is written
+    /// Write the smallest plan to this file
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-    /// At most so many runs
+    /// Maximum number of simulation runs
     #[arg(long, value_name = "COUNT", default_value_t = SHRINK_RUNS)]
     runs: u32,
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub(crate) struct ShrinkArguments {
 /// Arguments of `kv sim replay`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReplayArguments {
-    /// Plans, or directories of them
+    /// Plan files, or directories that contain them
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
 }
@@ -77,7 +77,7 @@ pub(super) fn shrink(options: &ShrinkArguments, output: Output) -> Outcome<ExitC
         (None, None) => Source::Seed(seed),
         (None, Some(word)) => match &find(word)?[..] {
             [one] => Source::Plan(Box::new(one.scenario.plan(&Script::of(&one.scenario, seed)))),
-            _ => return Err(Failure::usage("one scenario is shrunk at a time")),
+            _ => return Err(Failure::usage("only one scenario can be shrunk at a time")),
         },
     };
     crate::lab::answer::check_writable(Some(&options.out))?;
@@ -137,13 +137,13 @@ fn play(source: Source) -> Outcome<RunReport> {
     run::run(&RunOptions { source, planted: None, trace: false }).map_err(refused)
 }
 
-/// What came of a saved plan.
+/// The result of a saved plan.
 #[derive(Debug, Serialize)]
 struct Replayed {
     file: String,
     /// Without a planted bug.
     violation: Option<Violation>,
-    /// Whether it shows its planted bug; absent if it has none, or this build has not.
+    /// Whether the plan detects its planted bug; `None` if it names none, or this build lacks the bug.
     shows_bug: Option<bool>,
 }
 
@@ -191,12 +191,12 @@ pub(super) fn replay(options: &ReplayArguments, output: Output) -> Outcome<ExitC
         if let Some(violation) = violation {
             output.line(&format!("{file}: {} {}", style.bad("violated"), describe(violation)))?;
         } else if *shows_bug == Some(false) {
-            output.line(&format!("{file}: {}", style.bad("does not show its planted bug")))?;
+            output.line(&format!("{file}: {}", style.bad("does not detect its planted bug")))?;
         }
     }
     if code == ExitCode::Success {
         let shown = replayed.iter().filter(|one| one.shows_bug.is_some()).count();
-        let bugs = (shown > 0).then(|| format!("; {shown} showed their planted bugs"));
+        let bugs = (shown > 0).then(|| format!("; {shown} detected their planted bugs"));
         let plans = units::plural(replayed.len() as u64, "plan");
         output.line(&format!(
             "{}: {plans} violated no property{}",

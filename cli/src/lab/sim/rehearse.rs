@@ -1,6 +1,6 @@
-//! `kv sim rehearse`: plays a change on a simulated likeness of a running cluster.
+//! `kv sim rehearse`: simulates a layout change on a model of a running cluster.
 //!
-//! The cluster is only asked. What it tells becomes the text of a scenario, which can be saved, changed, and played like any other.
+//! The cluster is only queried. Its layout and metrics become an ordinary scenario, which can be saved, edited and run.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -41,47 +41,47 @@ Changes: join NEW, leave NODE, replace OLD NEW [--lost], weight NODE WEIGHT, zon
 /// For how long the cluster's load is measured.
 const MEASURED: Duration = Duration::from_secs(2);
 
-/// How long a node may take to tell its figures.
+/// The timeout for a node's metrics.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Bytes of the values of all simulated keys, and again of all simulated writes.
+/// Bounds the total size of the initial values, and separately that of all simulated writes.
 const BYTES: u64 = 32 << 20;
 
-/// Requests a second that are simulated: enough to feel a fault, and no more than a run holds for [`SECONDS`].
+/// The range of simulated requests a second: enough to expose a fault, and few enough for a run of [`SECONDS`].
 const RATES: (u64, u64) = (100, 2_400);
 
 /// For how long simulated clients work.
 const SECONDS: u64 = 20;
 
-/// Keys of a run that shows what a change takes without any data.
+/// The number of keys in the run that measures a change's fixed cost.
 const FEW_KEYS: u64 = 100;
 
 /// Arguments of `kv sim rehearse`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RehearseArguments {
-    /// The change, in the words of kv cluster
+    /// The layout change, written as for kv cluster
     #[arg(long, value_name = "WORDS")]
     change: String,
-    /// What goes wrong for five seconds from just after its beginning, in the words of a scenario's step; may be given several times, for a run each
+    /// A fault, written as a scenario step, that starts just after the change and lasts five seconds; repeat for one run per fault
     #[arg(long, value_name = "WORDS", default_values = ["kill any", "cut any"])]
     fault: Vec<String>,
-    /// The bucket whose n, r and w the simulated keys have
+    /// Take n, r and w from this bucket
     #[arg(long, short, default_value = DEFAULT_BUCKET, value_name = "BUCKET")]
     bucket: BucketName,
-    /// Play each run with so many seeds, and tell of the worst
+    /// Repeat each run with this many seeds and report the worst
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     seeds: u64,
     /// Write the scenario with the first fault to this file, for kv sim run and kv chaos run
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     save: Option<PathBuf>,
-    /// Write a page about the runs to this file
+    /// Write an HTML report to this file
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     html: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
 
-/// What the cluster has told.
+/// The layout, data size and load of the real cluster.
 #[derive(Debug, Clone)]
 struct Likeness {
     nodes: Vec<Node>,
@@ -104,10 +104,9 @@ impl Likeness {
         let survey = Survey::ask(client).await?;
         let (cluster, layout) = (&survey.cluster, &survey.cluster.layout);
         if cluster.phase != ChangePhase::Resting {
-            let failure = Failure::new(ExitCode::Refused, "a change is under way");
-            return Err(
-                failure.advise("Rehearse the next one when kv cluster status says `at rest`.")
-            );
+            let failure = Failure::new(ExitCode::Refused, "a layout change is in progress");
+            return Err(failure
+                .advise("Wait until it has finished (see kv cluster status), then try again."));
         }
         let settings = survey.buckets.get(bucket);
         let settings = settings.ok_or_else(|| {
@@ -156,7 +155,7 @@ impl Likeness {
         self.record_bytes.clamp(4, INLINE_VALUE_BYTES as u64)
     }
 
-    /// As many of the keys as a run holds, and enough to meet every node.
+    /// The real key count, limited to what a run can hold, but enough to involve every node.
     fn simulated_keys(&self) -> u64 {
         self.keys.max(FEW_KEYS).min(BYTES / self.value_bytes()).min(MAX_KEYS.into())
     }
@@ -165,7 +164,7 @@ impl Likeness {
         self.rate.clamp(RATES.0, RATES.1).min(BYTES / SECONDS / self.value_bytes()).max(1)
     }
 
-    /// The text of a scenario with so many keys.
+    /// The scenario as TOML.
     fn text(&self, change: &str, fault: Option<&str>, keys: u64) -> String {
         let ([n, r, w], partitions, seconds) =
             (self.quorums, self.partitions, format!("{SECONDS}s"));
@@ -216,7 +215,7 @@ impl Likeness {
         Ok(Named { name, argument: "FILE".to_owned(), scenario })
     }
 
-    /// What was taken from the cluster, and what was not.
+    /// Describes how the model differs from the cluster.
     fn told(&self) -> Vec<String> {
         let mut told = vec![format!(
             "The cluster has about {}, whose records take {} each, and serves {} a second. The simulation has {} and {} a second.",
@@ -227,7 +226,7 @@ impl Likeness {
             units::plural(self.simulated_rate(), "request"),
         )];
         if !self.silent.is_empty() {
-            told.push(format!("Silent now, and simulated as running: {}. The real change waits for every node that is neither back nor named lost.", self.silent.join(", ")));
+            told.push(format!("These nodes do not answer, but are simulated as running: {}. The real change waits until each is back or declared lost.", self.silent.join(", ")));
         }
         if self.fragment_bytes > 0 {
             let bytes = units::bytes(self.fragment_bytes);
@@ -236,7 +235,7 @@ impl Likeness {
         told
     }
 
-    /// How long the change takes with all keys, from a run with the simulated ones and one with few.
+    /// Extrapolates the change's duration to the real key count, from two runs of different sizes.
     fn extrapolated(&self, simulated: &Answer, few: &Answer) -> String {
         let [took_us, fixed_us] = [simulated, few].map(|it| it.figures.changing_us.unwrap_or(0));
         let times = self.keys as f64 / self.simulated_keys() as f64;
@@ -246,7 +245,7 @@ impl Likeness {
         // They are copied, and then dropped by their former owners.
         let busy = Duration::from_secs(2 * (records / RECORDS_PER_S).max(bytes / BYTES_PER_S));
         format!(
-            "With all keys {} move, with {}: about {} if the time grows as in the simulation. Nodes that are busy with clients make way for them, and may take {}.",
+            "At full size, {} ({}) would move, in about {} if the time scales as in the simulation. Under client load, rebalancing is throttled and may take {}.",
             units::plural(records, "record"),
             units::bytes(bytes),
             units::rough_duration(Duration::from_micros(all_us)),
@@ -255,7 +254,7 @@ impl Likeness {
     }
 }
 
-/// What all nodes do together.
+/// Measures the load of the whole cluster.
 async fn measure(client: &Client) -> Figures {
     let before = Moment::ask_present(client, None, PATIENCE).await;
     sleep(MEASURED).await;
@@ -276,15 +275,17 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
     let (change, html) = (options.change.as_str(), options.html.as_deref());
     if !is_change(change) {
         return Err(Failure::usage(format!(
-            "`{change}` is no change: join, leave, replace, weight or zone"
+            "`{change}` is not a layout change: use join, leave, replace, weight or zone"
         )));
     }
     let is_repeated = |fault: &str| fault.split_whitespace().any(|word| word == "each");
     if let Some(fault) = options.fault.iter().find(|fault| is_change(fault) || is_repeated(fault)) {
         let failure = Failure::usage(format!(
-            "--fault `{fault}`: that is no single fault, such as `kill any`"
+            "--fault `{fault}`: expected a single fault, such as `kill any`"
         ));
-        return Err(failure.advise("--save FILE writes the scenario, which takes any steps."));
+        return Err(
+            failure.advise("For other steps, write the scenario with --save FILE and edit it.")
+        );
     }
     check_writable(html).and(check_writable(options.save.as_deref()))?;
     let client = connect(&options.connection, output).await?;
@@ -321,7 +322,7 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
     conclude((&answers, &findings), html, output)
 }
 
-/// The first answer is that without a fault.
+/// The first run is the one without a fault.
 fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
     let told = |answers: &[Answer]| {
         let figures = || answers.iter().map(|answer| &answer.figures);
@@ -337,7 +338,7 @@ fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
         )
     };
     [
-        format!("Undisturbed, `{change}` {}.", told(&answers[..1])),
+        format!("Without faults, `{change}` {}.", told(&answers[..1])),
         format!("With a fault, at worst it {}.", told(&answers[1..])),
     ]
 }

@@ -1,4 +1,4 @@
-//! `kv sim scale`: what the size of a cluster costs, by simulated clusters of several sizes.
+//! `kv sim scale`: simulates clusters of several sizes to measure background traffic and the cost of a join.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ Examples:
   kv sim scale                         10, 30, 100 and 300 nodes; takes some minutes
   kv sim scale --nodes 5,50 --loss 0 --json
 
-Times are virtual, and the same seed gives the same figures. Bytes include the headers of packets, acknowledgements and what is sent again.
+Times are virtual, and the same seed gives the same results. Byte counts include packet headers, acknowledgements and retransmissions.
 ";
 
 /// Arguments of `kv sim scale`.
@@ -25,14 +25,14 @@ pub(crate) struct ScaleArguments {
     #[arg(long, default_value = "10,30,100,300", value_name = "COUNTS", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u16).range(2..=i64::from(MAX_SCALE_NODES)))]
     nodes: Vec<u16>,
-    /// How many packets of a hundred are lost
+    /// Packet loss
     #[arg(long, default_value_t = 10, value_name = "PERCENT")]
     #[arg(value_parser = clap::value_parser!(u8).range(0..=i64::from(MAX_SCALE_LOSS_PERCENT)))]
     loss: u8,
-    /// For how long a cluster at rest is watched, in virtual time
+    /// How long to observe the idle cluster, in virtual time
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     seconds: u32,
-    /// Determines the losses, and whom nodes probe
+    /// Random seed for packet loss and probe targets
     #[arg(long, default_value_t = 0)]
     seed: u64,
 }
@@ -55,7 +55,7 @@ pub(super) fn run(arguments: &ScaleArguments, output: Output) -> Outcome<ExitCod
         return Ok(ExitCode::Success);
     }
     output.line(&format!(
-        "at rest, with {loss_percent} % of the packets lost: bytes that a node sends in a second"
+        "idle cluster with {loss_percent} % packet loss: bytes sent per node per second"
     ))?;
     output.table(&at_rest(&reports))?;
     output.line("")?;
@@ -69,11 +69,11 @@ fn at_rest(reports: &[ScaleReport]) -> Table {
         "nodes",
         "all",
         "membership",
-        "facts",
+        "metadata",
         "clocks",
-        "exchanges",
-        "keep-alives on top",
-        "taken for dead",
+        "anti-entropy",
+        "plus keep-alives",
+        "falsely down",
     ];
     let mut table = Table::new(&heads.map(|head| (head, Align::Right)));
     for ScaleReport { nodes, rest, false_downs, .. } in reports {
@@ -93,7 +93,7 @@ fn at_rest(reports: &[ScaleReport]) -> Table {
 }
 
 fn of_change(reports: &[ScaleReport]) -> Table {
-    let heads = ["nodes", "agreed", "ended", "a node", "a node and member", "the busiest node"];
+    let heads = ["nodes", "agreed", "ended", "per node", "per node and member", "busiest node"];
     let mut table = Table::new(&heads.map(|head| (head, Align::Right)));
     let time = |ms| units::duration(Duration::from_millis(ms));
     for ScaleReport { nodes, change, .. } in reports {

@@ -16,7 +16,7 @@ use crate::terminal::output::{Align, Output, Table};
 pub(super) const LIST_EXAMPLES: &str = "\
 Examples:
   kv sim scenarios
-  kv sim scenarios zone-lost > mine.toml     a copy to change
+  kv sim scenarios zone-lost > mine.toml     a copy to edit
 ";
 
 /// The seed of a scenario when none is given.
@@ -28,7 +28,7 @@ const SCENARIO_BYTES: u64 = 1 << 20;
 fn parsed(name: &str, argument: String, text: &str) -> Outcome<Named> {
     let scenario = Scenario::parse(text).map_err(|error| {
         Failure::usage(format!("{argument}: {error}"))
-            .advise("kv sim scenarios NAME prints one to copy; docs/scenarios.md has all settings.")
+            .advise("kv sim scenarios NAME prints an example; docs/scenarios.md has all settings.")
     })?;
     Ok(Named { name: name.to_owned(), argument, scenario })
 }
@@ -36,13 +36,13 @@ fn parsed(name: &str, argument: String, text: &str) -> Outcome<Named> {
 fn unknown(name: &str) -> Failure {
     let names = BUILT_IN.map(|(name, _)| name).join(", ");
     Failure::usage(format!("no file or scenario is called {}", quoted(name)))
-        .advise(format!("These come with kv: {names}."))
+        .advise(format!("Built-in scenarios: {names}."))
 }
 
-/// The scenarios that a word names: one that comes with `kv`, all of those, or a file.
+/// Resolves an argument to scenarios: a built-in name, `all`, or a file.
 ///
 /// # Errors
-/// There is none, or the file is no scenario.
+/// Nothing has that name, or the file is not a valid scenario.
 pub(crate) fn find(word: &str) -> Outcome<Vec<Named>> {
     let built_in = BUILT_IN.iter().filter(|(name, _)| word == *name || word == "all");
     let found = built_in.map(|(name, text)| parsed(name, (*name).to_owned(), text));
@@ -79,7 +79,7 @@ pub(super) fn list(name: Option<&str>, output: Output) -> Outcome<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-/// Plays the scenarios that `word` names.
+/// Simulates the scenarios that `word` names.
 pub(super) fn run(word: &str, options: &RunArguments, output: Output) -> Outcome<ExitCode> {
     let (all, html) = (find(word)?, options.html.as_deref());
     check_writable(html)?;
@@ -97,7 +97,7 @@ pub(super) fn run(word: &str, options: &RunArguments, output: Output) -> Outcome
     conclude((&answers, &[]), html, output)
 }
 
-/// The answer about the worst of these seeds.
+/// Runs all seeds and reports the worst.
 pub(super) fn answer(
     named: &Named,
     seeds: &[u64],

@@ -21,15 +21,15 @@ Examples:
   kv bench beside get --nodes 3 --through-node
   kv bench beside --endpoint 127.0.0.1:7401 --part 10 --json
 
-The small requests come in an open loop, so their latency counts from when each was due. The upload goes as fast as the
-nodes let it, and needs room for all of that time. Its keys are named bench/large/.. and are deleted at the end.
+Small requests run in an open loop, so latency counts from their scheduled time. The upload runs as fast as the nodes
+allow, and needs disk space for the whole run. Its keys start with bench/large/ and are deleted at the end.
 ";
 
 /// Arguments of `kv bench beside`.
 #[derive(Debug, Clone, Args)]
 #[command(mut_arg("transport", |transport| transport.default_value("tls")))]
 pub(crate) struct BesideArguments {
-    /// The small requests
+    /// Workload of the small requests
     #[arg(value_enum, value_name = "WORKLOAD", default_value = "put")]
     workload: Workload,
     #[command(flatten)]
@@ -42,36 +42,35 @@ pub(crate) struct BesideArguments {
     connection: ConnectionArguments,
 }
 
-/// What runs, and for how long.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Load")]
 pub(crate) struct TurnArguments {
-    /// So many percent of the small requests' peak are offered
+    /// Rate of small requests, as a percentage of their peak
     #[arg(long, value_name = "PERCENT", default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) part: u32,
-    /// The most small requests on their way at a time
+    /// Maximum number of concurrent small requests
     #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) in_flight: u32,
     /// How long each measurement takes
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
     pub(crate) time: Duration,
-    /// How often they are measured without and with the upload
+    /// Number of measurement pairs, each without and with the upload
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) turns: u32,
     /// Size of each large value, in MiB
     #[arg(long, value_name = "MIB", default_value_t = 128, value_parser = clap::value_parser!(u64).range(2..=100_000))]
     pub(crate) value_mib: u64,
-    /// Upload through a node, not straight to the holders
+    /// Upload through a node instead of directly to the fragment holders
     #[arg(long)]
     pub(crate) through_node: bool,
 }
 
 impl BesideArguments {
-    /// The small requests as arguments of a run.
+    /// Validates the arguments and converts them for the load generator.
     fn small(&self) -> Outcome<RunArguments> {
         let TurnArguments { in_flight, time, .. } = self.turns;
         if time.as_secs() < SECONDS_MIN {
-            return Err(Failure::usage(format!("--time is at least {SECONDS_MIN}s")));
+            return Err(Failure::usage(format!("--time must be at least {SECONDS_MIN}s")));
         }
         let (rate, count, warmup) = (None, None, Duration::ZERO);
         let options = RunArguments {
@@ -102,7 +101,7 @@ fn say(report: &BesideReport, output: Output) -> Outcome<()> {
         return output.json(report);
     }
     output.line(&format!(
-        "cluster {} of {}, {}: {} small requests a second, of {} at most",
+        "cluster {} of {}, {}: {} small requests a second (peak: {})",
         output.style().name(&report.cluster),
         units::plural(report.nodes as u64, "node"),
         report.transport,
@@ -112,7 +111,7 @@ fn say(report: &BesideReport, output: Output) -> Outcome<()> {
     output.table(&turns(&report.turns))?;
     let of_turns = |figure: fn(&Turn) -> f64| median(report.turns.iter().map(figure).collect());
     output.line(&format!(
-        "in the median p99 is {:.2} times as long, {:.2} in a usual second; the upload has {} of its {:.0} MB/s alone",
+        "median of all turns: the upload multiplies p99 by {:.2} ({:.2} in a typical second) and reaches {} of its standalone {:.0} MB/s",
         of_turns(|turn| turn.beside.p99_ms / turn.alone.p99_ms),
         of_turns(|turn| usual_p99_ms(&turn.beside) / usual_p99_ms(&turn.alone)),
         units::percent(of_turns(|turn| turn.upload_mb_per_s) / report.upload_alone_mb_per_s),
@@ -122,7 +121,7 @@ fn say(report: &BesideReport, output: Output) -> Outcome<()> {
 
 fn turns(turns: &[Turn]) -> Table {
     let columns =
-        ["p99 ms alone", "beside", "usual second alone", "beside", "upload MB/s", "failed"];
+        ["p99 ms alone", "with upload", "typical second", "with upload", "upload MB/s", "failed"];
     let mut table = Table::new(&columns.map(|name| (name, Align::Right)));
     for Turn { alone, beside, upload_mb_per_s } in turns {
         let figures = [
@@ -138,7 +137,7 @@ fn turns(turns: &[Turn]) -> Table {
     table
 }
 
-/// One stall decides the p99 of a whole turn, and would hide what the upload does in all other seconds.
+/// The p99 of the median second. A single stall dominates the p99 of a whole turn and would hide the upload's effect.
 fn usual_p99_ms(phase: &Phase) -> f64 {
     median(phase.seconds.iter().map(|second| second.p99_ms).collect())
 }

@@ -16,10 +16,10 @@ Examples:
   kv bench large --nodes 6 --value-mib 1000 --count 2 --in-flight 1
   kv bench large --endpoint 127.0.0.1:7401 --json
 
-Each value goes through a node, and then directly to and from its holders: over TCP, as clients prefer it for large values.
-With --nodes and certificates, the same bytes also go over the same transport into plain files on the same disk, and back:
-so fast could it be on this machine without any copies. Every byte that is read is compared with what was written.
-Keys are named bench/large/.. and are deleted at the end.
+Values are transferred first through a node, then directly to and from the fragment holders. The default is TCP, which
+clients prefer for large values. With --nodes and an encrypted transport, the same bytes are also copied to and from
+plain files on the same disk, as a baseline without replication. Every byte read is verified.
+Keys start with bench/large/ and are deleted at the end.
 ";
 
 /// Arguments of `kv bench large`.
@@ -34,7 +34,6 @@ pub(crate) struct LargeArguments {
     pub(crate) connection: ConnectionArguments,
 }
 
-/// What is stored and read.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Values")]
 pub(crate) struct WorkArguments {
@@ -44,10 +43,10 @@ pub(crate) struct WorkArguments {
     /// How many values are stored, and then read
     #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) count: u64,
-    /// Values on their way at a time
+    /// Number of concurrent transfers
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub(crate) in_flight: u64,
-    /// The bucket
+    /// Bucket to use
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
 }
@@ -82,7 +81,7 @@ fn speeds(report: &LargeReport) -> Table {
         ("operation", Align::Left),
         ("MB/s", Align::Right),
         ("plain copy", Align::Right),
-        ("of it", Align::Right),
+        ("ratio", Align::Right),
         ("nodes' CPU s/GB", Align::Right),
         ("client's", Align::Right),
     ]);

@@ -9,7 +9,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 
-/// The most keys: the generator keeps a context for each.
+/// Bounds the generator's memory: it keeps a context for each key.
 const KEYS_MAX: u64 = 100_000_000;
 
 /// Reads a number of keys, in which `k` stands for thousands and `m` for millions.
@@ -22,7 +22,7 @@ pub(super) fn key_count(text: &str) -> Result<u64, String> {
     let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(unit));
     count.filter(|count| (1..=KEYS_MAX).contains(count)).ok_or_else(|| {
         format!(
-            "give one whole number from 1 to {}m, such as 5000, 100k or 1m",
+            "expected a whole number from 1 to {}m, such as 5000, 100k or 1m",
             KEYS_MAX / 1_000_000
         )
     })
@@ -31,11 +31,10 @@ pub(super) fn key_count(text: &str) -> Result<u64, String> {
 /// `--keys` as `kv bench run` takes it.
 pub(super) fn as_list(keys: Arg) -> Arg {
     keys.value_delimiter(',').value_name("COUNT,...").help(
-        "How many keys there are at the beginning, such as 5000, 100k or 1m; several sizes, ascending, are compared",
+        "Initial number of keys, such as 5000, 100k or 1m; list several sizes in ascending order to compare them",
     )
 }
 
-/// Measures the sizes in turns, and says how they compare.
 pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
     let nodes = nodes_of_each(options)?;
     let each: Vec<_> = options.keys.sizes.iter().map(|keys| of_size(options, *keys)).collect();
@@ -44,21 +43,21 @@ pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
         with_several(&places, nodes, async |clusters| sizes::run(clusters, &each, output).await);
     let report = report.await?;
     say(&report, output)?;
-    // Missing keys weigh more than siblings, whichever size has them.
+    // Missing keys take precedence over siblings, across all sizes.
     let checks = report.sizes.iter().map(|size| size.check);
     let worst = checks.max_by_key(|check| (check.missing, check.siblings));
     worst.unwrap_or_default().judge().map(|()| ExitCode::Success)
 }
 
-/// How many nodes each cluster has, if the arguments allow a comparison.
+/// Checks that the arguments allow a comparison, and returns the number of nodes per cluster.
 fn nodes_of_each(options: &RunArguments) -> Outcome<u16> {
     let refuse = |message: &str, advice: &str| Err(Failure::usage(message).advise(advice));
     if !options.keys.sizes.is_sorted_by(|smaller, larger| smaller < larger) {
-        let advice = "Give each size once, the smallest first: --keys 100k,1m.";
-        return refuse("the sizes of --keys do not ascend", advice);
+        let advice = "List each size once, smallest first: --keys 100k,1m.";
+        return refuse("the sizes in --keys are not in ascending order", advice);
     }
     let Some(nodes) = options.cluster.nodes else {
-        let advice = "Give --nodes 3, or one size in --keys.";
+        let advice = "Add --nodes 3, or give one size in --keys.";
         return refuse("several sizes need --nodes: each has a cluster of its own", advice);
     };
     for (is_given, option, reason) in [
@@ -67,7 +66,7 @@ fn nodes_of_each(options: &RunArguments) -> Outcome<u16> {
         (options.html.is_some(), "--html", "the page shows one size"),
     ] {
         if is_given {
-            let message = format!("{option} does not go with several sizes: {reason}");
+            let message = format!("{option} cannot be used with several sizes: {reason}");
             return refuse(&message, &format!("Leave out {option}, or give one size in --keys."));
         }
     }

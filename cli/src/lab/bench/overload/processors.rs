@@ -1,4 +1,4 @@
-//! Keeps the load generator and the nodes on different processors. Only Linux can do that.
+//! Pins the load generator and the nodes to different CPUs (Linux only).
 
 use std::fs;
 

@@ -1,8 +1,8 @@
-//! The verdict on an overload: four criteria, each a function of the measurements.
+//! The four pass criteria of `kv bench overload`, and its report.
 //!
-//! A run that did not overload the nodes would meet all criteria and prove nothing. That is a [`flaw`], which fails the run.
+//! A run that did not overload the nodes proves nothing, so it fails with a [`flaw`].
 //!
-//! Pure, so that tests can break every criterion.
+//! The criteria are pure functions of the measurements, so that tests can violate each one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,48 +18,47 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 
-/// The good operations under overload, as a share of the peak, are at least this.
+/// Minimum goodput under overload, as a fraction of the peak.
 const GOODPUT: f64 = 0.8;
 
-/// Of the operations that did not succeed in time, at least this share was refused as overloaded. The others met their deadline.
+/// Of the operations that did not succeed in time, at least this fraction must be rejected as overloaded instead of timing out.
 const TOLD: f64 = 0.9;
 
-/// 99 % of these refusals came within so many milliseconds. Later ones are of no use to a client.
+/// Maximum p99 latency of those rejections. Later ones are useless to a client.
 const AT_ONCE_MS: f64 = 100.0;
 
-/// With more good operations than so many times the peak, the peak was measured wrongly.
+/// Goodput above this multiple of the peak means that the peak was measured too low.
 const BEYOND: f64 = 1.2;
 
-/// Of what was offered beyond the peak, at least this was refused or lost in an overload.
+/// In a real overload, at least this fraction of the load beyond the peak fails or is late.
 const SURPLUS: f64 = 0.5;
 
 /// The share of the load that the generator may fail to send.
 const UNBEGUN: f64 = 0.01;
 
-/// A node must report its memory at least once in so many seconds of the overload.
+/// During the overload, a node must report its memory on average once in this many seconds.
 const TELLS_EVERY: u64 = 3;
 
-/// The memory that a node may use in addition: half of the sum of its limits for large requests and unread answers.
+/// Allowed memory growth per node: half the sum of its limits for large requests and unread replies.
 const MORE_BYTES: u64 = 256 << 20;
 
-/// The longest time until recovery, from the end of the overload on.
+/// Time allowed for recovery after the overload.
 pub(crate) const BACK_WITHIN: Duration = Duration::from_secs(5);
 
 /// Good seconds in a row that count as recovery.
 const IN_A_ROW: usize = 3;
 
-/// The 99th percentile of a good second, as a multiple of the median second before; and the milliseconds that it may be in any
-/// case: two seconds of the same load differ by so much on a busy machine.
+/// A good second's p99 is at most `SLOWER` times the median p99 before the overload, or `SLOWER_MS` if that is more. Two seconds of the
+/// same load differ that much on a busy machine.
 const SLOWER: f64 = 3.0;
 const SLOWER_MS: f64 = 10.0;
 
-/// Of what is offered, so much is good in a good second.
+/// In a good second, at least this fraction of the offered load succeeds in time.
 const SERVED: f64 = 0.9;
 
-/// The part of the operations that may fail in a good second beyond the median second before.
+/// A good second's failure rate may exceed the median before the overload by this much.
 const FAILING: f64 = 0.001;
 
-/// What was measured.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Course {
     /// Good operations a second at the peak.
@@ -71,12 +70,11 @@ pub(crate) struct Course {
     pub(crate) memory: BTreeMap<String, Option<Held>>,
 }
 
-/// One criterion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Criterion {
     pub(crate) name: &'static str,
     pub(crate) holds: bool,
-    /// What was measured and what it should be.
+    /// The measurement and its bound, as text.
     pub(crate) found: String,
 }
 
@@ -85,7 +83,7 @@ pub(crate) fn judge(course: &Course) -> [Criterion; 4] {
     [refusals(&course.during), memory(course), goodput(course), recovery(course)]
 }
 
-/// Why the run proves nothing, if it does not.
+/// Why the run is inconclusive, if it is.
 pub(crate) fn flaw(course: &Course) -> Option<String> {
     let Course { peak, during, .. } = course;
     let (offered, unbegun) = (during.offered(), during.unbegun);
@@ -104,7 +102,7 @@ pub(crate) fn flaw(course: &Course) -> Option<String> {
         return None;
     }
     Some(format!(
-        "not overloaded: the run shows nothing: {}/s were good with a peak of {}/s, and {}/s refused or lost",
+        "not overloaded: the run is inconclusive: goodput was {}/s with a peak of {}/s, and {}/s failed or were late",
         units::count(good as u64),
         units::count(*peak as u64),
         units::count(surplus as u64)
@@ -116,7 +114,7 @@ fn refusals(during: &Phase) -> Criterion {
     let lost = during.per_second(|second| second.failed + second.late);
     let share = if lost > 0.0 { refused / lost } else { 0.0 };
     let found = format!(
-        "{}/s answered as overloaded (99 % within {:.0} ms, at most {AT_ONCE_MS}): {} of what did not succeed in time, at least {}",
+        "{}/s rejected as overloaded, p99 {:.0} ms (limit {AT_ONCE_MS}); that is {} of the failed or late operations (minimum {})",
         units::count(refused as u64),
         during.refused_p99_ms,
         units::percent(share),
@@ -131,16 +129,16 @@ fn memory(course: &Course) -> Criterion {
     let told = |held: &Held| held.answers.is_none_or(|answers| answers * TELLS_EVERY >= seconds);
     let more = |held: &Held| held.most.saturating_sub(held.before);
     let one = |(node, held): (&String, &Option<Held>)| match held {
-        None => format!("{node} has not told it"),
+        None => format!("{node} did not report its memory"),
         Some(held) if !told(held) => {
-            format!("{node} has told it in {} of {seconds} s", held.answers.unwrap_or(0))
+            format!("{node} reported in only {} of {seconds} s", held.answers.unwrap_or(0))
         }
         Some(held) => {
-            format!("{node} {} after {}", units::bytes(held.most), units::bytes(held.before))
+            format!("{node} {} (before: {})", units::bytes(held.most), units::bytes(held.before))
         }
     };
     let all: Vec<String> = course.memory.iter().map(one).collect();
-    let found = format!("{}; at most {} more", all.join(", "), units::bytes(MORE_BYTES));
+    let found = format!("{}; growth limit {}", all.join(", "), units::bytes(MORE_BYTES));
     let small =
         |held: &Option<Held>| held.is_some_and(|held| told(&held) && more(&held) <= MORE_BYTES);
     let holds = !course.memory.is_empty() && course.memory.values().all(small);
@@ -151,7 +149,7 @@ fn goodput(course: &Course) -> Criterion {
     let good = course.during.good_per_second();
     let share = good / course.peak;
     let found = format!(
-        "{}/s in time, {} of the peak of {}/s, at least {}",
+        "{}/s in time, {} of the peak of {}/s (minimum {})",
         units::count(good as u64),
         units::percent(share),
         units::count(course.peak as u64),
@@ -166,8 +164,8 @@ fn recovery(course: &Course) -> Criterion {
     let back = seconds.windows(IN_A_ROW).position(|row| row.iter().all(|s| usual.holds(s)));
     let within = BACK_WITHIN.as_secs() as usize;
     let found = match back {
-        Some(back) => format!("as before {back} s after its end, at most {within} s"),
-        None => format!("not as before within {} s", seconds.len()),
+        Some(back) => format!("recovered after {back} s, limit {within} s"),
+        None => format!("not recovered within {} s", seconds.len()),
     };
     let bound = format!("p99 below {:.1} ms, good {:.0}/s", usual.p99_ms, usual.good);
     Criterion {
@@ -177,7 +175,7 @@ fn recovery(course: &Course) -> Criterion {
     }
 }
 
-/// What a second of usual load may look like.
+/// The bounds that a second must meet to count as recovered.
 struct Usual {
     p99_ms: f64,
     lost: f64,
@@ -209,37 +207,29 @@ pub(super) const FORMAT: u32 = 1;
 /// Rows of the table over time; `--json` has every second.
 const ROWS: usize = 30;
 
-/// A whole run: everything of `--json`.
+/// The `--json` document.
 #[derive(Debug, Serialize)]
 pub(crate) struct OverloadReport {
-    /// The version of this form.
     pub(crate) format: u32,
-    /// The cluster's name.
     pub(crate) cluster: String,
-    /// How many nodes it has.
     pub(crate) nodes: usize,
-    /// How they were reached.
     pub(crate) transport: String,
     pub(crate) workload: Workload,
-    /// How many times the peak was offered.
+    /// The offered load as a multiple of the peak.
     pub(crate) factor: u32,
-    /// Within what an operation is good.
+    /// The maximum latency of a good operation.
     pub(crate) deadline_seconds: f64,
-    /// One for each number in flight; the best one is the course's peak.
+    /// One per concurrency level. The best is `course.peak`.
     pub(crate) peaks: Vec<Phase>,
     pub(crate) course: Course,
-    /// Why the run proves nothing, if it does not.
+    /// Why the run is inconclusive, if it is.
     pub(crate) flaw: Option<String>,
     pub(crate) criteria: [Criterion; 4],
-    /// What reading all keys again found.
     pub(crate) check: Check,
 }
 
 impl OverloadReport {
-    /// What it means for the run.
-    ///
-    /// # Errors
-    /// When keys are missing or have siblings, when the run shows nothing, and when a criterion does not hold.
+    /// Fails if keys are missing or have siblings, the run is inconclusive, or a criterion is not met.
     pub(crate) fn judge(&self) -> Outcome<()> {
         self.check.judge()?;
         if let Some(flaw) = &self.flaw {
@@ -254,12 +244,11 @@ impl OverloadReport {
         if broken.is_empty() {
             return Ok(());
         }
-        let message = format!("the overload was not borne as it should be: {}", broken.join(", "));
+        let message = format!("the cluster failed these overload criteria: {}", broken.join(", "));
         Err(Failure::new(ExitCode::OverloadFailed, message))
     }
 }
 
-/// Prints it.
 pub(crate) fn say(report: &OverloadReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
@@ -280,13 +269,13 @@ pub(crate) fn say(report: &OverloadReport, output: Output) -> Outcome<()> {
     }
     if during.unbegun > 0 {
         let behind = format!(
-            "the generator fell behind: {} due operations were never sent",
+            "the generator fell behind: {} scheduled operations were never sent",
             units::count(during.unbegun)
         );
         output.line(&style.warn(&behind))?;
     }
     for Criterion { name, holds, found } in &report.criteria {
-        let mark = if *holds { style.good("holds") } else { style.bad("BROKEN") };
+        let mark = if *holds { style.good("ok") } else { style.bad("FAILED") };
         output.line(&format!("{} {mark}: {found}", style.bold(name)))?;
     }
     let verdict = match &report.flaw {
@@ -320,7 +309,7 @@ fn over_time(report: &OverloadReport) -> Table {
     table
 }
 
-/// A row for so many seconds each.
+/// Adds one row per `each` seconds.
 fn rows(table: &mut Table, name: &str, phase: &Phase, each: usize) {
     for (number, seconds) in phase.seconds.chunks(each).enumerate() {
         let mean = |of: fn(&Second) -> u64| {
